@@ -49,9 +49,11 @@ impl BackfillPage {
         if self.is_last {
             let operation = "marking an application table as backfilled";
             let sql = "UPDATE quorate_migrations SET applied_at = -applied_at
-                       WHERE component = $1 AND applied_at < 0";
-            let component = values![component_name(&mapped.schema)];
-            connection.execute(operation, sql, component).await?;
+                       WHERE component = $1 AND version <= $2 AND applied_at < 0";
+            // A newer release may have added columns that this one cannot fill.
+            let version = mapped.schema.versions.len() as i64;
+            let parameters = values![component_name(&mapped.schema), version];
+            connection.execute(operation, sql, parameters).await?;
         }
         Ok(removed)
     }

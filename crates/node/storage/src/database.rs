@@ -19,6 +19,7 @@ use crate::options::{DatabaseUrl, Engine, Options, ServerType, Tls, UrlError};
 use crate::pool::{ConnectionHandle, OpenConnection, Pool};
 use crate::servers::{POLL_INTERVAL, Servers, Session, SessionSettings};
 use crate::sql::{Connection, STATEMENT_CACHE, values};
+use crate::write_queue::WriteQueue;
 
 /// Size of the connection pool for lease operations. It is separate from the reader pool, so that
 /// heavy query load cannot delay a lease renewal.
@@ -43,8 +44,8 @@ const RESPONSE_TIMEOUT_FACTOR: u32 = 2;
 /// sessions with this name.
 pub(crate) const APPLICATION_NAME: &str = "quorate";
 
-/// The PostgreSQL `application_name` of a session that is taking over a lease. A concurrent
-/// takeover does not terminate such a session.
+/// The PostgreSQL `application_name` of a session that is taking over a lease. It is
+/// terminated only if it stalls while it holds the write turn.
 pub(crate) const CANDIDATE_APPLICATION_NAME: &str = "candidate for a quorate lease";
 
 /// The use of a database connection, which determines its session settings.
@@ -70,6 +71,7 @@ enum Pools {
     },
     Sqlite {
         options: Box<SqliteConnectOptions>,
+        queue: WriteQueue,
         readers: Arc<Pool<Sqlite>>,
         control: Arc<Pool<Sqlite>>,
     },
@@ -147,6 +149,7 @@ impl Database {
                     readers: Pool::new(options.readers),
                     control: Pool::new(CONTROL_CONNECTIONS),
                     options: Box::new(sqlite),
+                    queue: WriteQueue::new(path),
                 }
             }
             DatabaseUrl::Postgres { ignored, .. } => {
@@ -224,6 +227,15 @@ impl Database {
         self.connection(ConnectionPurpose::Control, true).await
     }
 
+    /// Runs `work`, which takes SQLite's write lock, after the connections that have waited longer
+    /// for that lock. PostgreSQL orders its waiters itself.
+    pub(crate) async fn queued<T>(&self, work: impl Future<Output = T>) -> T {
+        match &self.pools {
+            Pools::Postgres { .. } => work.await,
+            Pools::Sqlite { queue, .. } => Box::pin(queue.run(work)).await,
+        }
+    }
+
     fn connection(
         &self,
         purpose: ConnectionPurpose,
@@ -248,6 +260,7 @@ impl Database {
                     options,
                     readers,
                     control,
+                    ..
                 } => {
                     let pool = is_pooled.then_some(if is_read { readers } else { control });
                     let open = open_sqlite(options, purpose, timeout);

@@ -158,7 +158,7 @@ impl Store {
         }
         let mut connection = self.database().connect(ConnectionPurpose::Migrate).await?;
         let restored = async {
-            self.check_replaceable(&mut connection, conditions).await?;
+            check_replaceable(&mut connection, conditions).await?;
             // A user without the privilege to change the schema can restore into current tables.
             if migrate::check_current(self).await.is_err() {
                 migrate::execute(self).await?;
@@ -167,13 +167,14 @@ impl Store {
             allow_slow_stream(&mut connection, RESTORING).await?;
             if self.engine() == Engine::Postgres {
                 // Every writer and every takeover needs a conflicting lock.
-                let locked = connection.script("LOCK TABLE leases IN EXCLUSIVE MODE");
+                let locked = connection.script("LOCK TABLE write_turn, leases IN EXCLUSIVE MODE");
                 locked.await.context(RESTORING)?;
             }
-            self.check_replaceable(&mut connection, conditions).await?;
+            check_replaceable(&mut connection, conditions).await?;
             self.replace_rows(&mut connection, input).await?;
             check_owner(&mut connection, conditions).await?;
-            let sql = "UPDATE leases SET released = 1";
+            // This also frees all partitions, and no instance in the dump counts as a standby.
+            let sql = "UPDATE leases SET released = 1, wait_interval = 0";
             connection.execute(RESTORING, sql, values![]).await?;
             // See `Store::has_unrecorded_rollback`.
             let sql = "UPDATE database_state SET quarantine = $1, newest_evidence =
@@ -189,35 +190,6 @@ impl Store {
         let restored = restored.await;
         connection.discard().await;
         restored
-    }
-
-    async fn check_replaceable(
-        &self,
-        connection: &mut Connection,
-        conditions: RestoreConditions<'_>,
-    ) -> Result<(), DumpError> {
-        if Table::read(connection, "leases").await?.columns.is_empty() {
-            return Ok(());
-        }
-        check_owner(connection, conditions).await?;
-        let sql = "SELECT resource FROM leases WHERE released = 0";
-        for row in connection.fetch(RESTORING, sql, values![]).await? {
-            let Some(lease) = lease::current(self, &row.text(0)?).await? else {
-                continue;
-            };
-            let expires_in = conditions.lease_timeout.saturating_sub(lease.age());
-            if !expires_in.is_zero() && lease.holder.process.is_alive() != Some(false) {
-                let holder = lease.holder.instance();
-                return Err(DumpError::InUse { holder, expires_in });
-            }
-        }
-        // Every write needs a lease, so a database without a lease history holds no data.
-        let sql = "SELECT generation FROM lease_history LIMIT 1";
-        let term = connection.fetch_one(RESTORING, sql, values![]).await?;
-        if term.is_some() && !conditions.overwrite {
-            return Err(DumpError::NotEmpty);
-        }
-        Ok(())
     }
 
     async fn replace_rows(
@@ -284,6 +256,30 @@ async fn allow_slow_stream(
     }
     let sql = "SET LOCAL idle_in_transaction_session_timeout = '5min'";
     connection.script(sql).await.context(operation)
+}
+
+async fn check_replaceable(
+    connection: &mut Connection,
+    conditions: RestoreConditions<'_>,
+) -> Result<(), DumpError> {
+    if Table::read(connection, "leases").await?.columns.is_empty() {
+        return Ok(());
+    }
+    check_owner(connection, conditions).await?;
+    for (holder, age) in lease::active_holders(connection).await? {
+        let expires_in = conditions.lease_timeout.saturating_sub(age);
+        if !expires_in.is_zero() && holder.process.is_alive() != Some(false) {
+            let holder = holder.instance();
+            return Err(DumpError::InUse { holder, expires_in });
+        }
+    }
+    // Every write needs a lease, so a database without a lease history holds no data.
+    let sql = "SELECT generation FROM lease_history LIMIT 1";
+    let term = connection.fetch_one(RESTORING, sql, values![]).await?;
+    if term.is_some() && !conditions.overwrite {
+        return Err(DumpError::NotEmpty);
+    }
+    Ok(())
 }
 
 async fn check_owner(

@@ -243,6 +243,17 @@ pub enum SchemaError {
         /// The migration version whose checksum in the database differs from this binary's.
         version: u64,
     },
+    /// A pending migration is incompatible with the release of a running instance.
+    #[error(
+        "migration {version} of the node's tables is incompatible with the release that the \
+         running instance {instance} uses; stop all instances, and migrate again"
+    )]
+    InUse {
+        /// The number of the migration.
+        version: u64,
+        /// The name of an instance that has renewed its lease within the last minute.
+        instance: String,
+    },
     /// Another schema migration is running and holds the database's migration lock.
     #[error(
         "another migration is running ({holder}): wait for it, or run \

@@ -16,6 +16,7 @@ mod adhoc_query;
 mod apply;
 mod audit;
 mod backfill;
+mod changes;
 mod client_tags;
 mod columns;
 mod database;
@@ -24,6 +25,7 @@ mod dump;
 mod error;
 mod failpoints;
 mod filter;
+mod instances;
 pub mod lease;
 mod mark;
 pub mod migrate;
@@ -32,6 +34,7 @@ mod pool;
 mod position;
 mod prepare;
 mod progress;
+mod queue_reads;
 mod reads;
 mod replication;
 mod rollback;
@@ -39,9 +42,11 @@ mod schemas;
 mod servers;
 mod spent;
 mod sql;
+mod turn;
 mod unit;
 mod vault;
 mod write_health;
+mod write_queue;
 mod writer;
 
 use std::sync::Arc;
@@ -50,14 +55,17 @@ use quorate_ledger::schema::MappedSchema;
 
 pub use adhoc_query::AdHocQueryError;
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
+pub use changes::Topic;
 pub use distributions::{Holding, StoredDistribution};
 pub use dump::{DumpError, RestoreConditions};
 pub use error::{DbMessage, Error, SchemaError};
+pub use instances::{FlowChangePage, PendingRequest, StoredFlow};
 pub use lease::Fence;
 pub use options::{
     DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls, UrlError,
 };
 pub use position::{Position, Rollback};
+pub use queue_reads::{InboxHead, InboxPage, OutboxHead};
 pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,
     MAX_ROWS, OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
@@ -70,6 +78,7 @@ pub use unit::{
     NotaryCommit, NotaryEntry, NotaryRepair, NotaryResult, Queued, ReceiveOutcome, Received,
     RejectionError, Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
 };
+pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;
 pub use write_health::{Outage, WriteHealth};
 pub use writer::{Writer, WriterExit, WriterService};

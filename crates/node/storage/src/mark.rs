@@ -10,8 +10,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::blocking;
-use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
 use crate::error::Error;
 use crate::position::Position;
@@ -19,7 +21,16 @@ use crate::position::Position;
 /// The size of a slot. Each has a file system block of its own.
 const SLOT_BYTES: usize = 4_096;
 
-const FORMAT_VERSION: u8 = 1;
+/// The content of a slot. The discriminant is the version of the format.
+#[derive(Debug, PartialEq, BorshSerialize, BorshDeserialize)]
+#[borsh(use_discriminant = true)]
+#[repr(u8)]
+enum Slot {
+    /// Only read. Of two such slots, the one with the later term and commit is newer.
+    V1(Option<Position>) = 1,
+    /// Has the number of updates of the file, because a restore can move the position back.
+    V2(Option<Position>, u64) = 2,
+}
 
 /// How soon an update of the high-water mark must be on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +46,8 @@ pub(crate) enum Durability {
 pub(crate) struct Mark {
     path: PathBuf,
     state: Arc<Mutex<State>>,
+    /// A copy of the position that can be read during a sync.
+    position: watch::Sender<Option<Position>>,
 }
 
 #[derive(Debug)]
@@ -42,6 +55,8 @@ struct State {
     /// `None` if the mark is read-only, so that updates change only the memory.
     file: Option<File>,
     position: Option<Position>,
+    /// How often `position` has changed since the file was created.
+    updates: u64,
     /// The slot that may be overwritten.
     slot: usize,
     /// Whether `position` has changed since the last sync.
@@ -60,6 +75,7 @@ impl Mark {
         match opened.map_err(io::Error::other).flatten() {
             Ok(Some(state)) => Ok(Self {
                 path,
+                position: watch::Sender::new(state.position.clone()),
                 state: Arc::new(Mutex::new(state)),
             }),
             Ok(None) => Err(Error::MarkCorrupt { path }),
@@ -67,21 +83,30 @@ impl Mark {
         }
     }
 
-    pub(crate) async fn position(&self) -> Option<Position> {
-        self.state.lock().await.position.clone()
+    pub(crate) fn position(&self) -> Option<Position> {
+        self.position.borrow().clone()
     }
 
-    /// Raises the mark to `position`, unless it is already as high. Cancellation-safe.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Position>> {
+        self.position.subscribe()
+    }
+
+    /// Raises the mark to `position` if that [supersedes](Position::supersedes) it. The caller must
+    /// have checked that the database contains the mark's commit. Cancellation-safe.
     pub(crate) async fn advance(
         &self,
         position: &Position,
+        valid_from: Timestamp,
         durability: Durability,
     ) -> Result<(), Error> {
         let mut state = Arc::clone(&self.state).lock_owned().await;
-        let is_newer = (state.position.as_ref()).is_none_or(|mark| position.is_newer_than(mark));
+        let current = state.position.as_ref();
+        let is_newer = current.is_none_or(|mark| position.supersedes(mark, valid_from));
         if is_newer {
             state.position = Some(position.clone());
+            state.updates = state.updates.saturating_add(1);
             state.is_dirty = true;
+            self.position.send_replace(Some(position.clone()));
         }
         if durability == Durability::Synced || state.has_failed {
             return self.sync_locked(state).await;
@@ -119,7 +144,7 @@ impl Mark {
 impl State {
     /// Opens or creates the file. Returns `None` if it has no valid slot.
     fn open(path: &Path, read_only: bool) -> io::Result<Option<Self>> {
-        let mut bytes = encode(None)?;
+        let mut bytes = encode(&Slot::V2(None, 0))?;
         bytes.resize(SLOT_BYTES, 0);
         bytes = bytes.repeat(2);
         if !read_only && !path.try_exists()? {
@@ -137,11 +162,15 @@ impl State {
             read => read.unwrap_or(Ok(()))?,
         }
         let slots = bytes.chunks(SLOT_BYTES).enumerate();
-        let valid = slots.filter_map(|(slot, bytes)| Some((slot, decode(bytes)?)));
-        let newest = valid.max_by_key(|(_, position)| {
-            (position.as_ref()).map(|position| (position.started, position.batch))
+        let valid = slots.filter_map(|(slot, bytes)| match decode(bytes)? {
+            Slot::V1(position) => Some((slot, position, 0)),
+            Slot::V2(position, updates) => Some((slot, position, updates)),
         });
-        let Some((slot, position)) = newest else {
+        let newest = valid.max_by_key(|(_, position, updates)| {
+            let commit = position.as_ref().map(|at| (at.started, at.batch));
+            (*updates, commit)
+        });
+        let Some((slot, position, updates)) = newest else {
             return Ok(None);
         };
         let file = file.filter(|_| !read_only);
@@ -150,6 +179,7 @@ impl State {
         Ok(Some(Self {
             file,
             position,
+            updates,
             slot: 1 - slot,
             is_dirty: false,
             has_failed: false,
@@ -157,7 +187,7 @@ impl State {
     }
 
     fn write(&self) -> io::Result<()> {
-        let bytes = encode(self.position.as_ref())?;
+        let bytes = encode(&Slot::V2(self.position.clone(), self.updates))?;
         let offset = (self.slot * SLOT_BYTES) as u64;
         fail::fail_point!("mark::before_write");
         (self.file.iter()).try_for_each(|file| file.write_all_at(&bytes, offset))?;
@@ -177,9 +207,9 @@ impl State {
     }
 }
 
-/// Encodes a slot in Borsh: a CRC-32C, and the version and position that it covers.
-fn encode(position: Option<&Position>) -> io::Result<Vec<u8>> {
-    let content = borsh::to_vec(&(FORMAT_VERSION, position))?;
+/// Encodes a slot in Borsh: a CRC-32C, and the content that it covers.
+fn encode(content: &Slot) -> io::Result<Vec<u8>> {
+    let content = borsh::to_vec(content)?;
     let slot = borsh::to_vec(&(crc32c::crc32c(&content), content))?;
     if slot.len() > SLOT_BYTES {
         return Err(io::Error::other("the name of the lease is too long"));
@@ -188,21 +218,20 @@ fn encode(position: Option<&Position>) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes a slot. Returns `None` if it is damaged or has an unknown version.
-fn decode(mut slot: &[u8]) -> Option<Option<Position>> {
-    let (checksum, content): (u32, Vec<u8>) =
-        borsh::BorshDeserialize::deserialize(&mut slot).ok()?;
+fn decode(mut slot: &[u8]) -> Option<Slot> {
+    let (checksum, content) = <(u32, Vec<u8>)>::deserialize(&mut slot).ok()?;
     if checksum != crc32c::crc32c(&content) {
         return None;
     }
-    let (version, position): (u8, Option<Position>) = borsh::from_slice(&content).ok()?;
-    (version == FORMAT_VERSION).then_some(position)
+    borsh::from_slice(&content).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::Durability::{Deferred, Synced};
     use super::*;
-    use quorate_ledger::Timestamp;
+
+    const NO_RESTORE: Timestamp = Timestamp::from_micros(0);
 
     fn position(batch: u64) -> Position {
         Position {
@@ -215,19 +244,58 @@ mod tests {
         }
     }
 
+    async fn raise(mark: &Mark, batch: u64, durability: Durability) -> Result<(), Error> {
+        mark.advance(&position(batch), NO_RESTORE, durability).await
+    }
+
     async fn stored(path: &Path) -> Result<Option<Position>, Error> {
-        Ok(Mark::open(path.to_owned(), true).await?.position().await)
+        Ok(Mark::open(path.to_owned(), true).await?.position())
     }
 
     #[test]
     fn format_is_stable() {
-        let slot = encode(Some(&position(5))).unwrap();
-        let hex: String = slot.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = |slot: Slot| -> String {
+            let bytes = encode(&slot).unwrap();
+            bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+        };
         assert_eq!(
-            hex,
+            hex(Slot::V1(Some(position(5)))),
             "b632c2ac42000000010101010101010101010101010101010101040000006e6f646502000000\
              000000000303030303030303030303030303030304000000000000000500000000000000"
         );
+        assert_eq!(
+            hex(Slot::V2(Some(position(5)), 6)),
+            "842534df4a000000020101010101010101010101010101010101040000006e6f646502000000000000\
+             0003030303030303030303030303030303040000000000000005000000000000000600000000000000"
+        );
+    }
+
+    /// In version 1, a later term has lower numbers. After a restore, a later turn has.
+    #[tokio::test]
+    async fn newest_slot_need_not_have_the_highest_number() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("mark");
+        let started_at = |micros, batch| Position {
+            started: Timestamp::from_micros(micros),
+            ..position(batch)
+        };
+        let slots = [started_at(5, 3), started_at(4, 500)].map(|position| {
+            let mut slot = encode(&Slot::V1(Some(position))).unwrap();
+            slot.resize(SLOT_BYTES, 0);
+            slot
+        });
+        std::fs::write(&path, slots.concat()).unwrap();
+        let mark = Mark::open(path.clone(), false).await.unwrap();
+        assert_eq!(mark.position(), Some(started_at(5, 3)));
+        for (valid_from, position) in [
+            (0, started_at(7, 501)),
+            (0, started_at(6, 502)),
+            (8, started_at(8, 20)),
+        ] {
+            let valid_from = Timestamp::from_micros(valid_from);
+            mark.advance(&position, valid_from, Synced).await.unwrap();
+            assert_eq!(stored(&path).await.unwrap(), Some(position));
+        }
     }
 
     #[tokio::test]
@@ -236,10 +304,10 @@ mod tests {
         let (path, copy) = (directory.path().join("a"), directory.path().join("b"));
         let mark = Mark::open(path.clone(), false).await.unwrap();
         for synced in [10, 20, 30] {
-            mark.advance(&position(synced), Synced).await.unwrap();
+            raise(&mark, synced, Synced).await.unwrap();
             let before = std::fs::read(&path).unwrap();
             for batch in [synced + 1, synced + 2, synced] {
-                mark.advance(&position(batch), Deferred).await.unwrap();
+                raise(&mark, batch, Deferred).await.unwrap();
             }
             let mut after = std::fs::read(&path).unwrap();
             std::fs::write(&copy, &after).unwrap();
@@ -274,11 +342,11 @@ mod tests {
         let read_only = Some(File::open(&path).unwrap());
         let writable = std::mem::replace(&mut mark.state.lock().await.file, read_only);
         for _ in 0..2 {
-            let error = mark.advance(&position(1), Deferred).await.unwrap_err();
+            let error = raise(&mark, 1, Deferred).await.unwrap_err();
             assert!(matches!(error, Error::Mark { .. }), "{error}");
         }
         mark.state.lock().await.file = writable;
-        mark.advance(&position(1), Deferred).await.unwrap();
+        raise(&mark, 1, Deferred).await.unwrap();
         assert_eq!(stored(&path).await.unwrap(), Some(position(1)));
     }
 }
@@ -286,12 +354,11 @@ mod tests {
 #[cfg(test)]
 mod hostile_tests {
     use proptest::prelude::*;
-    use quorate_ledger::Timestamp;
     use quorate_testkit::{hostile, own_process};
 
     use super::*;
 
-    fn samples() -> [Vec<u8>; 2] {
+    fn samples() -> [Vec<u8>; 3] {
         let position = Position {
             database: [1; 16],
             resource: "node".to_owned(),
@@ -300,7 +367,11 @@ mod hostile_tests {
             started: Timestamp::from_micros(4),
             batch: 5,
         };
-        [None, Some(&position)].map(|position| encode(position).unwrap())
+        let (old, new) = (
+            Slot::V1(Some(position.clone())),
+            Slot::V2(Some(position), 6),
+        );
+        [Slot::V2(None, 0), old, new].map(|slot| encode(&slot).unwrap())
     }
 
     /// Also corrects the checksum, which would keep all damage from the decoder of the position.
@@ -309,8 +380,8 @@ mod hostile_tests {
         let corrected = borsh::to_vec(&(crc32c::crc32c(content), content)).unwrap();
         for slot in [input, &corrected[..]] {
             let slot = &slot[..slot.len().min(SLOT_BYTES)];
-            if let Some(position) = decode(slot) {
-                assert!(slot.starts_with(&encode(position.as_ref()).unwrap()));
+            if let Some(content) = decode(slot) {
+                assert!(slot.starts_with(&encode(&content).unwrap()));
             }
         }
     }

@@ -10,7 +10,10 @@
 //! records a negative `applied_at` time in `quorate_migrations` for each migration whose table
 //! still needs a backfill.
 //!
-//! A release never changes the statements of a published migration. It adds a new version.
+//! A release never changes the statements of a published migration. It adds a new version. Which
+//! older releases can use the database afterwards is decided in `compatibility`.
+
+mod compatibility;
 
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
@@ -29,25 +32,49 @@ use crate::unit::{Cleanup, Outdated, UnitOfWork};
 /// The name under which migrations of the node's own (non-application) tables are recorded.
 const CORE: &str = "quorate";
 
-/// The description and SQL of each migration of the node's own tables, oldest first.
-const CORE_VERSIONS: [(&str, &str); 5] = [
-    ("core node tables", include_str!("migrations/0001-core.sql")),
-    (
-        "RPC audit log, and start times of peer queue epochs",
-        include_str!("migrations/0002-rpc-audit.sql"),
-    ),
-    (
-        "index of in-flight transactions",
-        include_str!("migrations/0003-in-flight.sql"),
-    ),
-    (
-        "new queue epochs after a restore",
-        include_str!("migrations/0004-restored.sql"),
-    ),
-    (
-        "rollback detection and disaster recovery",
-        include_str!("migrations/0005-recovery.sql"),
-    ),
+/// A migration of the node's own tables.
+struct CoreMigration {
+    description: &'static str,
+    sql: &'static str,
+    /// The oldest release that works on the database after this migration, given as the number of
+    /// the last migration that the release contains. If that is this migration's own number, all
+    /// instances must be stopped before it runs.
+    oldest_compatible: u64,
+}
+
+/// The migrations of the node's own tables, oldest first. One that is compatible with an earlier
+/// release must not alter `leases`, because that would block the renewals of running instances.
+const CORE_VERSIONS: [CoreMigration; 6] = [
+    CoreMigration {
+        description: "core node tables",
+        sql: include_str!("migrations/0001-core.sql"),
+        oldest_compatible: 1,
+    },
+    CoreMigration {
+        description: "RPC audit log, and start times of peer queue epochs",
+        sql: include_str!("migrations/0002-rpc-audit.sql"),
+        oldest_compatible: 2,
+    },
+    CoreMigration {
+        description: "index of in-flight transactions",
+        sql: include_str!("migrations/0003-in-flight.sql"),
+        oldest_compatible: 3,
+    },
+    CoreMigration {
+        description: "new queue epochs after a restore",
+        sql: include_str!("migrations/0004-restored.sql"),
+        oldest_compatible: 4,
+    },
+    CoreMigration {
+        description: "rollback detection and disaster recovery",
+        sql: include_str!("migrations/0005-recovery.sql"),
+        oldest_compatible: 5,
+    },
+    CoreMigration {
+        description: "partitions, and a lease for each instance",
+        sql: include_str!("migrations/0006-partitions.sql"),
+        oldest_compatible: 6,
+    },
 ];
 
 /// The checksums that earlier builds recorded for core versions 1 to 4. They covered the SQL
@@ -64,14 +91,16 @@ pub(crate) const CORE_VERSION: u64 = CORE_VERSIONS.len() as u64;
 
 /// Returns the names of the tables that the core migrations create, in order of creation.
 pub(crate) fn core_tables() -> Vec<&'static str> {
-    let lines = CORE_VERSIONS.iter().flat_map(|(_, sql)| sql.lines());
+    let lines = CORE_VERSIONS.iter().flat_map(|core| core.sql.lines());
     let names = lines.filter_map(|line| line.strip_prefix("CREATE TABLE ")?.split(' ').next());
-    names.collect()
+    // A migration may rebuild a table.
+    let mut seen = std::collections::BTreeSet::new();
+    names.filter(|name| seen.insert(*name)).collect()
 }
 
 #[cfg(test)]
 pub(crate) fn core_sql() -> String {
-    CORE_VERSIONS.map(|(_, sql)| sql).concat()
+    CORE_VERSIONS.map(|core| core.sql).concat()
 }
 
 /// A migration treats a node instance as running if it renewed its lease within this many
@@ -140,6 +169,8 @@ struct KnownMigration {
     description: String,
     checksum: String,
     sql: String,
+    /// See [`CoreMigration::oldest_compatible`]. `None` for an application's migration.
+    oldest_compatible: Option<u64>,
     /// The index of the application schema whose table must be filled from the existing vault
     /// states after this migration, if any.
     backfill_schema: Option<usize>,
@@ -171,14 +202,16 @@ impl KnownMigration {
             description,
             checksum,
             sql,
+            oldest_compatible,
             backfill_schema,
         } = self;
+        let declaration = compatibility::declaration(*version, *oldest_compatible);
         let (comment, sign) = match backfill_schema {
             Some(_) => (BACKFILL_COMMENT, "-"),
             None => ("", ""),
         };
         engine.expand(&format!(
-            "-- {component} {version}: {description}\n{}\n{comment}\
+            "-- {component} {version}: {description}\n{}\n{declaration}{comment}\
              INSERT INTO quorate_migrations \
              (component, version, checksum, description, applied_at)\n    \
              VALUES ('{component}', {version}, '{checksum}', '{description}', {sign}{{now}});\n\n",
@@ -198,12 +231,13 @@ fn known(store: &Store) -> Vec<KnownMigration> {
     let mut all: Vec<KnownMigration> = CORE_VERSIONS
         .iter()
         .zip(1..)
-        .map(|((description, sql), version)| KnownMigration {
+        .map(|(core, version)| KnownMigration {
             component: CORE.into(),
             version,
-            description: (*description).into(),
-            checksum: statements_checksum(sql),
-            sql: engine.expand(sql),
+            description: core.description.into(),
+            checksum: statements_checksum(core.sql),
+            sql: engine.expand(core.sql),
+            oldest_compatible: Some(core.oldest_compatible),
             backfill_schema: None,
         })
         .collect();
@@ -230,6 +264,7 @@ fn application_migrations(
             checksum: SecureHash::sha256(description.as_bytes()).to_string(),
             description,
             sql: engine.expand(&sql),
+            oldest_compatible: None,
             backfill_schema: (!matches!(change, SchemaChange::AddIndex { .. })).then_some(index),
         });
     }
@@ -387,7 +422,19 @@ fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<
     all
 }
 
-/// Rejects a database that has a modified migration or was migrated by a newer release.
+/// Returns what [`compare`] does, but without the migrations of newer releases that this binary can
+/// run beside. Fails if the database has any other such migration, or a modified one.
+async fn read_usable(
+    known: &[KnownMigration],
+    connection: &mut Connection,
+) -> Result<Vec<Migration>, Error> {
+    let mut applied = read_applied(connection).await?;
+    compatibility::remove_tolerated(known, &mut applied, connection).await?;
+    let migrations = compare(known, applied);
+    check_history(&migrations)?;
+    Ok(migrations)
+}
+
 fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
     for migration in migrations {
         let (component, version) = (migration.component.clone(), migration.version);
@@ -429,8 +476,7 @@ pub async fn check_backfilled(store: &Store) -> Result<(), Error> {
 }
 
 async fn check(store: &Store, is_missing: fn(MigrationState) -> bool) -> Result<(), Error> {
-    let migrations = status(store).await?;
-    check_history(&migrations)?;
+    let migrations = read_usable(&known(store), &mut store.database().control().await?).await?;
     let mut pending = Vec::new();
     for migration in migrations.iter().filter(|m| is_missing(m.state)) {
         let suffix = match migration.state {
@@ -453,8 +499,7 @@ async fn check(store: &Store, is_missing: fn(MigrationState) -> bool) -> Result<
 /// an empty string if no migration is pending.
 pub async fn dry_run(store: &Store) -> Result<String, Error> {
     let known = known(store);
-    let migrations = status(store).await?;
-    check_history(&migrations)?;
+    let migrations = read_usable(&known, &mut store.database().control().await?).await?;
     let mut script = String::new();
     for known_migration in pending(&known, &migrations) {
         script.push_str(&known_migration.script(store.engine()));
@@ -495,6 +540,7 @@ fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
 pub struct Backfill {
     store: Store,
     remaining: Vec<TableScan>,
+    is_final: bool,
 }
 
 impl Backfill {
@@ -507,13 +553,33 @@ impl Backfill {
             info!(
                 table = store.schemas().mapped[*schema].table.name,
                 "backfilling an application table from the vault, because its migration ran \
-                 by hand"
+                 by hand or while an instance was active"
             );
         }
         Ok(Self {
             store: store.clone(),
             remaining: schemas.into_iter().map(TableScan::new).collect(),
+            is_final: true,
         })
+    }
+
+    /// Returns whether no table lacks rows.
+    pub fn is_empty(&self) -> bool {
+        self.remaining.is_empty()
+    }
+
+    /// Leaves the tables marked as incomplete, because an instance of an older release still records
+    /// states without filling them.
+    #[must_use]
+    pub fn provisional(mut self) -> Self {
+        self.is_final = false;
+        self
+    }
+
+    /// Returns a unit of work after which releases with older application schemas fail
+    /// [`check_current`]. Commit it before checking that none of them is running.
+    pub fn exclude_older_releases(&self) -> UnitOfWork {
+        compatibility::exclude_older_schemas(self.store.schemas())
     }
 
     /// Returns the next page of rows to write to the application tables being filled, or `None`
@@ -523,10 +589,11 @@ impl Backfill {
             return Ok(None);
         };
         let mut reader = self.store.database().reader().await?;
-        let page = scan.next_page(self.store.schemas(), &mut reader).await?;
+        let mut page = scan.next_page(self.store.schemas(), &mut reader).await?;
         if page.is_last {
             self.remaining.pop();
         }
+        page.is_last &= self.is_final;
         Ok(Some(UnitOfWork::cleanup(Cleanup(Outdated::Mapped(page)))))
     }
 }
@@ -578,8 +645,8 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
     let created = connection.script(MIGRATIONS_TABLE).await;
     created.context(operation)?;
     let known = known(store);
-    let mut migrations = compare(&known, read_applied(connection).await?);
-    check_history(&migrations)?;
+    let mut migrations = read_usable(&known, connection).await?;
+    compatibility::coordinate_with_instances(&pending(&known, &migrations), connection).await?;
     for known_migration in pending(&known, &migrations) {
         info!(
             "migrating the database: {} {}: {}",

@@ -18,14 +18,21 @@ pub struct Position {
     /// The start of the term. It increases from term to term of a resource, also across a recorded
     /// restore.
     pub started: Timestamp,
-    /// The number of the commit within the term. Batch 0 is the acquisition of the lease.
+    /// The commit's write turn, which orders the commits of all terms. A term's first commit is the
+    /// acquisition of the lease. Before schema version 6, each term counted from 0.
     pub batch: u64,
 }
 
 impl Position {
-    /// Returns whether this commit follows `other`, a commit under the same lease resource.
-    pub fn is_newer_than(&self, other: &Self) -> bool {
-        (self.started, self.batch) > (other.started, other.batch)
+    /// Returns whether this commit is better evidence than `other`. The database must contain both,
+    /// except that a position is void if its term started before `valid_from`.
+    ///
+    /// A restore moves the turn back, so a void position is replaced whatever its number.
+    pub(crate) fn supersedes(&self, other: &Self, valid_from: Timestamp) -> bool {
+        match other.started < valid_from {
+            true => self != other,
+            false => self.started >= valid_from && self.batch > other.batch,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_flow::{
     ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
-    Recording, StatesToRecord,
+    PartitionSet, Recording, StatesToRecord,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::vault::{Criteria, QueryError};
@@ -15,8 +15,8 @@ use crate::filter::Filter;
 use crate::schemas::Schemas;
 use crate::sql::Value;
 use crate::unit::{
-    Cleanup, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received, Relevance,
-    RpcInvocation, UnitOfWork,
+    Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received,
+    Relevance, RpcInvocation, UnitOfWork,
 };
 
 /// An encoded message that is to be added to a peer's outbox.
@@ -82,6 +82,7 @@ pub(crate) struct PreparedUnit {
     pub(crate) received: Vec<Received>,
     pub(crate) witness: Option<(X500Name, Vec<u8>)>,
     pub(crate) consumed: Vec<InboxId>,
+    pub(crate) consumed_in: Vec<(InboxId, PartitionSet)>,
     pub(crate) outgoing: Vec<Outgoing>,
     pub(crate) recordings: Vec<PreparedRecording>,
     pub(crate) distributions: Vec<quorate_flow::Distribution>,
@@ -94,6 +95,9 @@ pub(crate) struct PreparedUnit {
     pub(crate) forgotten_client_tags: Vec<ClientTag>,
     pub(crate) attachments: Vec<NewAttachment>,
     pub(crate) settings: Vec<(String, Option<String>)>,
+    pub(crate) expected_settings: Vec<(String, Option<String>)>,
+    pub(crate) flow_changes: Vec<Vec<u8>>,
+    pub(crate) instance_requests: Vec<InstanceRequest>,
     pub(crate) notary: Option<NotaryCommit>,
     pub(crate) notary_repair: Option<NotaryRepair>,
     pub(crate) rpc_audit: Vec<RpcInvocation>,
@@ -101,6 +105,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) restored: bool,
     pub(crate) lift_quarantine: bool,
     pub(crate) paused: bool,
+    pub(crate) claimed: PartitionSet,
+    pub(crate) released: PartitionSet,
     /// The approximate number of bytes that this unit of work writes to the database.
     pub(crate) size: usize,
 }
@@ -110,6 +116,7 @@ impl PreparedUnit {
         let mut prepared = Self {
             received: unit.received,
             witness: unit.witness,
+            consumed_in: unit.consumed_in,
             consumed_elsewhere: unit.consumed_elsewhere,
             distributions: unit.distributions,
             settled: unit.settled,
@@ -119,6 +126,9 @@ impl PreparedUnit {
             forgotten_client_tags: unit.forgotten_client_tags,
             attachments: unit.attachments,
             settings: unit.settings,
+            expected_settings: unit.expected_settings,
+            flow_changes: unit.flow_changes,
+            instance_requests: unit.instance_requests,
             notary: unit.notary,
             notary_repair: unit.notary_repair,
             rpc_audit: unit.rpc_audit,
@@ -126,6 +136,8 @@ impl PreparedUnit {
             restored: unit.restored,
             lift_quarantine: unit.lift_quarantine,
             paused: unit.paused,
+            claimed: unit.claimed,
+            released: unit.released,
             ..Self::default()
         };
         let (mut outgoing, mut recordings) = (Vec::new(), Vec::new());
@@ -177,6 +189,7 @@ impl PreparedUnit {
         let audit = self.rpc_audit.iter();
         steps
             .chain(recordings)
+            .chain(self.flow_changes.iter().map(Vec::len))
             .chain(self.received.iter().map(|message| message.envelope.len()))
             .chain(self.outgoing.iter().map(|message| message.envelope.len()))
             .chain(self.attachments.iter().map(|stored| stored.bytes.len()))

@@ -1,9 +1,10 @@
-//! The writer's view of its lease term: the fence check, the count of its commits, and the evidence
-//! of each commit.
+//! The writer's view of its lease term: the fence check, its last commit, its partitions, and the
+//! evidence of each commit.
 //!
-//! The database counts the term's commits, and so does the writer. A difference shows that the
-//! database has been rolled back, or settles a commit whose outcome is in doubt.
+//! The database records the turn of the term's last commit, and so does the writer. A difference
+//! shows that the database has been rolled back, or settles a commit whose outcome is in doubt.
 
+use quorate_flow::PartitionSet;
 use quorate_ledger::Timestamp;
 use tokio::sync::watch;
 
@@ -11,9 +12,10 @@ use crate::Store;
 use crate::error::Error;
 use crate::lease::{self, Fence};
 use crate::mark::Durability;
-use crate::options::Engine;
 use crate::position::Position;
-use crate::sql::{Connection, Row, int, values};
+use crate::rollback::{self, MARK};
+use crate::sql::{Connection, Value, values};
+use crate::turn::{self, Turn};
 
 /// The commits of one writer.
 pub(crate) struct Progress {
@@ -22,35 +24,63 @@ pub(crate) struct Progress {
     /// Whether the writer belongs to a recovery command. It then ignores the quarantine flag and
     /// produces no evidence.
     is_recovery: bool,
-    /// The last batch that is known to be committed.
-    committed: u64,
-    /// The last batch that may be committed. It exceeds `committed` while a commit is in doubt.
-    attempted: u64,
+    /// The last commit that is known to have succeeded.
+    committed: Commit,
+    /// The last commit that may have succeeded. It differs from `committed` while it is in doubt.
+    attempted: Commit,
+    /// The [`Turn::valid_from`] of the last attempted commit.
+    valid_from: Timestamp,
     position: watch::Sender<Option<Position>>,
+    partitions: watch::Sender<PartitionSet>,
+}
+
+/// A commit of the writer, with the partitions that the writer owns after it.
+#[derive(Clone, Copy)]
+struct Commit {
+    turn: u64,
+    partitions: PartitionSet,
 }
 
 /// The result of the check with which every write transaction starts.
 pub(crate) enum FenceCheck {
-    /// The transaction may write. It has this batch number, and this time by the database's clock.
-    Passed(u64, Timestamp),
+    /// The transaction holds the turn, and may write to these partitions.
+    Passed(Turn, PartitionSet),
     /// The writer must stop.
     Failed(Error),
 }
 
 impl Progress {
     pub(crate) fn new(store: &Store, fence: &Fence, is_recovery: bool) -> Self {
+        let acquisition = Commit {
+            turn: fence.turn,
+            partitions: match fence.is_shared() {
+                true => PartitionSet::EMPTY,
+                false => PartitionSet::ALL,
+            },
+        };
         Self {
             store: store.clone(),
             fence: fence.clone(),
             is_recovery,
-            committed: 0,
-            attempted: 0,
-            position: watch::Sender::new((!is_recovery).then(|| fence.position(0))),
+            committed: acquisition,
+            attempted: acquisition,
+            valid_from: Timestamp::from_micros(0),
+            position: watch::Sender::new((!is_recovery).then(|| fence.position(fence.turn))),
+            partitions: watch::Sender::new(acquisition.partitions),
         }
     }
 
+    /// Returns a channel with a position that covers everything that the instance sends. Under a
+    /// shared lease, that includes what other instances have committed.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Position>> {
-        self.position.subscribe()
+        match self.store.guard() {
+            Some(guard) if self.fence.is_shared() && !self.is_recovery => guard.share(),
+            _ => self.position.subscribe(),
+        }
+    }
+
+    pub(crate) fn partitions(&self) -> watch::Receiver<PartitionSet> {
+        self.partitions.subscribe()
     }
 
     /// Checks a new session, which may lead to another server, before it writes.
@@ -63,59 +93,60 @@ impl Progress {
         }
     }
 
-    /// Checks that the fence is still the lease's current token, that the database has exactly the
-    /// writer's commits, and that it is not quarantined. Locks the lease row and counts the batch.
+    /// Takes the turn. Checks that the fence is still the lease's current token, that the database
+    /// has exactly the writer's commits and the commit in the mark, and that it is not quarantined.
     pub(crate) async fn check_fence(
         &self,
         connection: &mut Connection,
+        in_transaction: bool,
+        topics: Vec<Value>,
     ) -> Result<FenceCheck, Error> {
-        if let Some(row) = self.count_batch(connection).await? {
-            let batch = row.count(0)?;
-            let is_expected = (self.committed + 1..=self.attempted + 1).contains(&batch);
-            match row.opt_text(2)? {
-                Some(reason) if !self.is_recovery => {
-                    return Ok(FenceCheck::Failed(Error::Quarantined { reason }));
-                }
-                _ if is_expected => return Ok(FenceCheck::Passed(batch, row.timestamp(1)?)),
-                _ => {}
+        let (store, fence) = (&self.store, &self.fence);
+        // This commit will replace the mark, which may be the only evidence of another instance's
+        // lost commit.
+        let mark = store.mark_position().filter(|_| !self.is_recovery);
+        let mark = mark.as_ref();
+        let taken = turn::take(store, connection, in_transaction, fence, topics, mark).await?;
+        if let Some(turn) = taken {
+            if let Some(reason) = turn.quarantine.clone().filter(|_| !self.is_recovery) {
+                return Ok(FenceCheck::Failed(Error::Quarantined { reason }));
+            }
+            let lost = mark.and_then(|mark| {
+                rollback::compare(mark, &fence.database, turn.valid_from, turn.evidence_batch)
+            });
+            // Another instance may have acted on a commit that a failover then lost. A later turn
+            // in this term would hide that from its evidence, so the instance must take a new term.
+            let ends_term = fence.is_shared() && turn.previous != self.attempted.turn;
+            let previous = self.known_commit(turn.previous).filter(|_| !ends_term);
+            if let (Some(previous), None) = (previous, lost) {
+                return Ok(FenceCheck::Passed(turn, previous.partitions));
             }
         }
-        let error = lease::fenced_error(connection, &self.fence).await;
+        let error = lease::fenced_error(connection, fence).await;
         Ok(FenceCheck::Failed(error))
     }
 
-    /// Returns the new batch number, the time and the quarantine flag, in one round trip. Returns
-    /// `None` if the fence is not the lease's current token.
-    async fn count_batch(&self, connection: &mut Connection) -> Result<Option<Row>, Error> {
-        let (operation, fence) = ("checking the fence", &self.fence);
-        let key = values![fence.resource(), int(fence.generation())?, &fence.term];
-        if connection.engine() == Engine::Postgres {
-            let sql = "WITH lease AS (
-                    UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
-                    WHERE resource = $1 AND generation = $2 AND term = $3 AND released = 0
-                    RETURNING renewed_at)
-                UPDATE lease_history SET last_batch = last_batch + 1 FROM lease WHERE term = $3
-                RETURNING last_batch, renewed_at,
-                    (SELECT quarantine FROM database_state WHERE singleton = 1)";
-            return connection.fetch_one(operation, sql, key).await;
-        }
-        let sql = "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
-                   WHERE resource = $1 AND generation = $2 AND term = $3 AND released = 0";
-        if connection.execute(operation, sql, key).await? == 0 {
-            return Ok(None);
-        }
-        let sql = "UPDATE lease_history SET last_batch = last_batch + 1 WHERE term = $1
-                   RETURNING last_batch, (SELECT renewed_at FROM leases WHERE resource = $2),
-                       (SELECT quarantine FROM database_state WHERE singleton = 1)";
-        let key = values![&fence.term, fence.resource()];
-        connection.fetch_one(operation, sql, key).await
+    fn known_commit(&self, turn: u64) -> Option<Commit> {
+        let mut known = [self.committed, self.attempted].into_iter();
+        known.find(|commit| commit.turn == turn)
     }
 
-    /// Notes that the commit of `batch` is about to be sent. Its results are not released until the
-    /// high-water mark is on disk if it `has_notary_decisions`.
-    pub(crate) fn begin_commit(&mut self, batch: u64, has_notary_decisions: bool) {
+    /// Notes that the commit of `turn` is about to be sent, after which the writer owns
+    /// `partitions`. If it `has_notary_decisions`, its results are not released until the
+    /// high-water mark is on disk.
+    pub(crate) fn begin_commit(
+        &mut self,
+        turn: &Turn,
+        partitions: PartitionSet,
+        has_notary_decisions: bool,
+    ) {
         // The fence check has settled any earlier doubt.
-        (self.committed, self.attempted) = (batch - 1, batch);
+        self.committed = self.known_commit(turn.previous).unwrap_or(self.committed);
+        self.attempted = Commit {
+            turn: turn.number,
+            partitions,
+        };
+        self.valid_from = turn.valid_from;
         if let Some(guard) = self.store.guard().filter(|_| !self.is_recovery) {
             guard.begin_commit(match has_notary_decisions {
                 true => Durability::Synced,
@@ -137,22 +168,26 @@ impl Progress {
             "UPDATE lease_history SET last_batch = last_batch WHERE term = $1 RETURNING last_batch";
         let rows = connection.fetch(operation, sql, values![&self.fence.term]);
         let found = rows.await?.pop().map(|row| row.count(0)).transpose()?;
-        if found == Some(self.committed) {
-            self.attempted = self.committed;
+        if found == Some(self.committed.turn) {
+            // Under a shared lease, the difference ends the term at the next fence check.
+            if !self.fence.is_shared() {
+                self.attempted = self.committed;
+            }
             return Ok(Some(false));
         }
-        Ok((found == Some(self.attempted)).then_some(true))
+        Ok((found == Some(self.attempted.turn)).then_some(true))
     }
 
     /// Records that the last attempted commit has succeeded. Its results may then be released.
     pub(crate) async fn finish_commit(&mut self) -> Result<(), Error> {
         self.committed = self.attempted;
+        self.partitions.send_replace(self.committed.partitions);
         if self.is_recovery {
             return Ok(());
         }
-        let position = self.fence.position(self.committed);
+        let position = self.fence.position(self.committed.turn);
         if let Some(guard) = self.store.guard() {
-            guard.cover_commit(&position).await?;
+            guard.cover_commit(&position, self.valid_from).await?;
         }
         self.position.send_replace(Some(position));
         Ok(())
@@ -164,11 +199,15 @@ impl Progress {
         if self.is_recovery || !matches!(error, Error::Fenced { .. }) {
             return error;
         }
-        let position = self.fence.position(self.committed);
-        let source = "the instance that was writing to it";
-        match self.store.verify_position(&position, source).await {
-            Err(cause @ (Error::Quarantined { .. } | Error::OtherOwner { .. })) => cause,
-            _ => error,
+        let own = self.fence.position(self.committed.turn);
+        let own = (own, "the instance that was writing to it");
+        let mark = self.store.mark_position().map(|mark| (mark, MARK));
+        for (position, source) in [Some(own), mark].into_iter().flatten() {
+            let verified = self.store.verify_position(&position, source).await;
+            if let Err(cause @ (Error::Quarantined { .. } | Error::OtherOwner { .. })) = verified {
+                return cause;
+            }
         }
+        error
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin,
+    Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, PartitionSet,
 };
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{
@@ -40,7 +40,7 @@ batch!(READ_ATTACHMENTS, 0, [id: Bytes],
 
 /// The size limit in bytes of a page of messages or journals. A page ends with the item that
 /// reaches the limit.
-const MAX_PAGE_BYTES: u64 = 16 * 1024 * 1024;
+pub(crate) const MAX_PAGE_BYTES: u64 = 16 * 1024 * 1024;
 
 /// A transaction as stored in the database.
 #[derive(Debug, Clone)]
@@ -179,7 +179,7 @@ pub struct AttachmentRecord {
     pub stored_at: Timestamp,
 }
 
-fn name(row: &Row, column: usize) -> Result<X500Name, Error> {
+pub(crate) fn name(row: &Row, column: usize) -> Result<X500Name, Error> {
     let text = row.text(column)?;
     text.parse()
         .map_err(|error| Error::corrupt(format!("name '{text}'"), error))
@@ -271,23 +271,31 @@ impl Store {
         Ok(refs.iter().filter_map(output).collect())
     }
 
-    /// Returns a page of unfinished flows with their journals, ordered by flow id and starting
-    /// after `after`.
+    /// Returns a page of the unfinished flows in `partitions` with their journals, ordered by flow
+    /// id and starting after `after`. Flows that were started by a release without partitions are
+    /// returned only for [`PartitionSet::ALL`].
     pub async fn unfinished_flows(
         &self,
+        partitions: PartitionSet,
         after: Option<FlowId>,
         limit: u32,
     ) -> Result<UnfinishedFlows, Error> {
         let operation = "reading flows";
         let after = after.map_or(Vec::new(), |flow| flow.as_bytes().to_vec());
         let limit = page_limit(limit.max(1));
+        let mut parameters = values![after, limit];
+        let mut in_partitions = "";
+        if partitions != PartitionSet::ALL {
+            parameters.push(partitions.bits().cast_signed().into());
+            in_partitions = "AND (($3 >> CAST(partition_id AS INTEGER)) & 1) = 1";
+        }
         let page = self.database().snapshot(async move |connection| {
             let sql = format!(
                 "SELECT {FLOW_COLUMNS}, checkpoint FROM flows
-                 WHERE finished_at IS NULL AND flow_id > $1 ORDER BY flow_id LIMIT $2"
+                 WHERE finished_at IS NULL AND flow_id > $1 {in_partitions}
+                 ORDER BY flow_id LIMIT $2"
             );
-            let rows = connection.fetch_dynamic(operation, sql, values![after, limit]);
-            let rows = rows.await?;
+            let rows = connection.fetch_dynamic(operation, sql, parameters).await?;
             let ids = rows.iter().map(|row| row.flow_id(0));
             let mut ids = ids.collect::<Result<Vec<_>, _>>()?;
             let mut sizes = BTreeMap::new();
@@ -312,6 +320,15 @@ impl Store {
             Ok(UnfinishedFlows { flows, next })
         });
         page.await
+    }
+
+    /// Returns true if there is an unfinished flow or an inbox message that was stored by a release
+    /// without partitions. Only an instance that owns all partitions can process such work.
+    pub async fn has_unpartitioned_work(&self) -> Result<bool, Error> {
+        let sql = "SELECT 1 FROM flows WHERE finished_at IS NULL AND partition_id IS NULL
+                   UNION ALL SELECT 1 FROM inbox WHERE partitions IS NULL LIMIT 1";
+        let rows = self.fetch_rows("checking for work of an earlier release", sql, values![]);
+        Ok(!rows.await?.is_empty())
     }
 
     /// Returns summaries of up to `limit` unfinished flows, oldest first.
@@ -729,7 +746,7 @@ fn journal_entries(row: &Row) -> Result<Vec<(u32, Vec<u8>)>, Error> {
     Ok((first..=u32::MAX).zip(entries).collect())
 }
 
-fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
+pub(crate) fn flow_record(row: &Row) -> Result<FlowRecord, Error> {
     let flow = row.flow_id(0)?;
     let corrupt = |reason: String| Error::corrupt(format!("flow {flow}"), reason);
     let status = row.text(5)?;

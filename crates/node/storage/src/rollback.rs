@@ -5,14 +5,19 @@
 //! the database stops every instance until a recovery command lifts it. Recording a restore voids
 //! the evidence of all earlier lease terms.
 //!
+//! Evidence is checked per term, so that a fork cannot catch up, and ordered by the write turn. A
+//! position replaces the mark only after the mark's own commit was found in the same database.
+//!
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
 
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::lock;
+use tokio::sync::watch;
 
 use crate::Store;
 use crate::error::Error;
@@ -24,13 +29,14 @@ use crate::sql::{Connection, values};
 
 const CHECKING: &str = "checking for a rollback";
 
+/// Names the high-water mark as the source of evidence.
+pub(crate) const MARK: &str = "the high-water mark";
+
 /// Describes the instance that [`Store::protect`] protects against a rollback.
 #[derive(Debug, Clone)]
 pub struct Protection {
     /// The high-water mark file, which must not be restored together with the database.
     pub mark: PathBuf,
-    /// The lease resource under which the instance writes.
-    pub resource: String,
     /// The name of the instance, as in [`Holder::instance`](crate::lease::Holder::instance).
     pub instance: String,
     /// The name of the setting that records who owns the database.
@@ -54,9 +60,31 @@ pub(crate) struct Guard {
     had_mark: bool,
     /// Set from the start of a commit until the mark covers it, to the durability that it needs.
     uncovered: Mutex<Option<Durability>>,
+    /// Whether other instances commit while this one serves. It stays set, because the reads of a
+    /// term can outlast its writer.
+    is_shared: AtomicBool,
 }
 
 impl Guard {
+    /// Notes that reads can see the commits of other instances. Returns a channel with the mark's
+    /// position, which covers them.
+    pub(crate) fn share(&self) -> watch::Receiver<Option<Position>> {
+        self.is_shared.store(true, Ordering::SeqCst);
+        self.mark.subscribe()
+    }
+
+    /// Returns the durability with which the mark must cover what readers can see, or `None` if it
+    /// already does.
+    fn needed_for_reads(&self) -> Option<Durability> {
+        // Any commit of another instance may have notary decisions.
+        let foreign = match self.protection.holds_spent_states {
+            true => Durability::Synced,
+            false => Durability::Deferred,
+        };
+        let foreign = self.is_shared.load(Ordering::SeqCst).then_some(foreign);
+        foreign.max(*lock(&self.uncovered))
+    }
+
     /// Notes that a commit is about to become visible to readers.
     pub(crate) fn begin_commit(&self, durability: Durability) {
         let mut uncovered = lock(&self.uncovered);
@@ -65,9 +93,13 @@ impl Guard {
     }
 
     /// Raises the mark to a commit that has succeeded.
-    pub(crate) async fn cover_commit(&self, position: &Position) -> Result<(), Error> {
+    pub(crate) async fn cover_commit(
+        &self,
+        position: &Position,
+        valid_from: Timestamp,
+    ) -> Result<(), Error> {
         let durability = lock(&self.uncovered).unwrap_or(Durability::Deferred);
-        self.mark.advance(position, durability).await?;
+        self.mark.advance(position, valid_from, durability).await?;
         *lock(&self.uncovered) = None;
         Ok(())
     }
@@ -77,10 +109,11 @@ impl Guard {
 /// so that a failover cannot come between its parts.
 struct Inspection {
     database: [u8; 16],
+    valid_from: Timestamp,
     quarantine: Option<String>,
     /// The rollback that the evidence proves, if any.
     rollback: Option<Rollback>,
-    /// The latest commit under the protected resource.
+    /// The latest commit of any instance or worker.
     latest: Option<Position>,
     /// The value of the setting that names the owner.
     owner: Option<String>,
@@ -96,10 +129,11 @@ impl Store {
     pub async fn protect(mut self, protection: Protection) -> Result<Self, Error> {
         let mark = Mark::open(protection.mark.clone(), protection.is_command).await?;
         self.guard = Some(Arc::new(Guard {
-            had_mark: mark.position().await.is_some(),
+            had_mark: mark.position().is_some(),
             mark,
             protection,
             uncovered: Mutex::new(None),
+            is_shared: AtomicBool::new(false),
         }));
         Ok(self)
     }
@@ -117,17 +151,18 @@ impl Store {
     /// Returns [`Error::Quarantined`] after a rollback, and [`Error::OtherOwner`] if the database
     /// belongs to another identity. Such a database is not written to.
     pub async fn verify(&self) -> Result<(), Error> {
-        // Read the mark first. The writer may raise it past what the query sees.
-        let mark = self.mark_position().await;
         let mut connection = self.database().control().await?;
-        let source = "the high-water mark";
-        let inspection = self.require(&mut connection, mark.as_ref(), source).await?;
+        // Read the mark before the query, because the writer may raise it past what the query sees.
+        // Read it after connecting, which may have waited for a failover.
+        let mark = self.mark_position();
+        let inspection = self.require(&mut connection, mark.as_ref(), MARK).await?;
         let database = &inspection.database;
         self.check_timeline(&mut connection, database).await?;
         drop(connection);
         if let (Some(guard), Some(latest)) = (&self.guard, &inspection.latest) {
             let durability = lock(&guard.uncovered).unwrap_or(Durability::Deferred);
-            guard.mark.advance(latest, durability).await?;
+            let valid_from = inspection.valid_from;
+            guard.mark.advance(latest, valid_from, durability).await?;
         }
         Ok(())
     }
@@ -156,23 +191,23 @@ impl Store {
 
     /// Returns once the high-water mark covers every commit that finished reads can have seen. A
     /// commit is visible to readers shortly before the writer raises the mark, so call this before
-    /// data that was read from the database leaves the process. It runs no query while the writer
-    /// is idle.
+    /// data that was read from the database leaves the process. Under an exclusive lease, it runs
+    /// no query while the writer is idle.
     pub async fn cover_reads(&self) -> Result<(), Error> {
         let Some(guard) = &self.guard else {
             return Ok(());
         };
-        let Some(durability) = *lock(&guard.uncovered) else {
+        let Some(durability) = guard.needed_for_reads() else {
             return Ok(());
         };
-        let mark = guard.mark.position().await;
         // Use a reader, so that heavy query load cannot delay a lease renewal.
         let mut connection = self.database().reader().await?;
+        let mark = guard.mark.position();
         let inspection = self.inspect(&mut connection, mark.as_ref()).await?;
         drop(connection);
         let intact = inspection.filter(|inspection| inspection.rollback.is_none());
-        match intact.and_then(|inspection| inspection.latest) {
-            Some(latest) => guard.mark.advance(&latest, durability).await,
+        match intact.and_then(|found| Some((found.latest?, found.valid_from))) {
+            Some((latest, valid_from)) => guard.mark.advance(&latest, valid_from, durability).await,
             None => self.verify().await,
         }
     }
@@ -226,8 +261,8 @@ impl Store {
         self.guard.as_deref()
     }
 
-    async fn mark_position(&self) -> Option<Position> {
-        self.guard()?.mark.position().await
+    pub(crate) fn mark_position(&self) -> Option<Position> {
+        self.guard()?.mark.position()
     }
 
     /// Returns the name of the setting that records the owner, and the value that it must have.
@@ -288,14 +323,12 @@ impl Store {
         let sql = "SELECT s.database_id, s.valid_from, s.quarantine,
                        (SELECT last_batch FROM lease_history WHERE term = $1),
                        (SELECT value FROM settings WHERE name = $2),
-                       h.term, h.generation, h.started_at, h.last_batch
-                   FROM database_state s LEFT JOIN lease_history h ON h.resource = $3
-                       AND h.generation =
-                           (SELECT MAX(generation) FROM lease_history WHERE resource = $3)
+                       h.term, h.generation, h.started_at, h.last_batch, h.resource
+                   FROM database_state s LEFT JOIN lease_history h
+                       ON h.term = (SELECT term FROM write_turn WHERE singleton = 1)
                    WHERE s.singleton = 1";
         let term = evidence.map(|evidence| evidence.term.to_vec());
-        let resource = self.guard().map_or("", |guard| &guard.protection.resource);
-        let parameters = values![term, self.expected_owner().0, resource];
+        let parameters = values![term, self.expected_owner().0];
         let row = match connection.fetch_one(CHECKING, sql, parameters).await {
             Ok(Some(row)) => row,
             Ok(None) => return Ok(None),
@@ -307,7 +340,7 @@ impl Store {
         let latest = row.optional(5, |row, column| {
             Ok(Position {
                 database,
-                resource: resource.to_owned(),
+                resource: row.text(9)?,
                 generation: row.count(6)?,
                 term: row.array(column, "lease term id")?,
                 started: row.timestamp(7)?,
@@ -316,6 +349,7 @@ impl Store {
         })?;
         Ok(Some(Inspection {
             database,
+            valid_from,
             quarantine: row.opt_text(2)?,
             rollback: evidence
                 .and_then(|evidence| compare(evidence, &database, valid_from, last_batch)),
@@ -371,9 +405,9 @@ impl Store {
     }
 }
 
-/// Returns the rollback that `evidence` proves, if any. `last_batch` is the database's commit count
-/// for the evidence's term.
-fn compare(
+/// Returns the rollback that `evidence` proves, if any. `last_batch` is the turn of the database's
+/// last commit in the evidence's term.
+pub(crate) fn compare(
     evidence: &Position,
     database: &[u8; 16],
     valid_from: Timestamp,

@@ -11,16 +11,18 @@ use crate::options::Engine;
 use crate::sql::{BatchStatement, Kind, Value};
 
 /// Table names that are reserved for the node and that applications cannot use.
-const CORE_TABLES: [&str; 27] = [
+const CORE_TABLES: [&str; 31] = [
     "attachments",
     "client_tag_key",
     "counters",
     "database_state",
     "distributions",
+    "flow_changes",
     "flows",
     "inbound_marks",
     "inbound_peers",
     "inbox",
+    "instance_requests",
     "journal",
     "lease_history",
     "leases",
@@ -29,6 +31,7 @@ const CORE_TABLES: [&str; 27] = [
     "notary_transactions",
     "outbox",
     "outbox_peers",
+    "partitions",
     "quorate_migrations",
     "recovered_client_tags",
     "rpc_audit",
@@ -39,6 +42,7 @@ const CORE_TABLES: [&str; 27] = [
     "vault_states",
     "vault_unconsumed",
     "vault_updates",
+    "write_turn",
 ];
 
 /// Maximum total size in bytes of the columns of one index entry in an application table.

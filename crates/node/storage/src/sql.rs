@@ -21,6 +21,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
+use quorate_flow::PartitionSet;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::sqlite::{SqliteArguments, SqliteRow};
 use sqlx::{
@@ -154,6 +155,11 @@ pub(crate) use values;
 /// Converts a count or sequence number to the database's signed integer type, failing on overflow.
 pub(crate) fn int(value: u64) -> Result<i64, Error> {
     i64::try_from(value).map_err(|_| Error::NumberTooLarge { value })
+}
+
+/// Converts partitions to the value of a `partitions` column.
+pub(crate) fn mask(partitions: PartitionSet) -> i64 {
+    partitions.bits().cast_signed()
 }
 
 /// A SQL statement that processes many input rows at once. Its text reads the rows from the

@@ -4,9 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_flow::{
-    ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, Recording, StepCommit,
+    ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, PartitionSet, Recording, StepCommit,
 };
 use quorate_identity::{PublicKey, SigningError, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
@@ -52,6 +53,9 @@ pub struct UnitOfWork {
     pub witness: Option<(X500Name, Vec<u8>)>,
     /// Messages to delete from the inbox, because they were handled or discarded outside a flow.
     pub consumed: Vec<InboxId>,
+    /// Messages that have been handled for some of their partitions. A message is deleted from the
+    /// inbox when all of its partitions have consumed it.
+    pub consumed_in: Vec<(InboxId, PartitionSet)>,
     /// Messages to queue for peers, other than those that flows send.
     pub outgoing: Vec<Envelope>,
     /// Ledger transactions to record, other than those that flows record.
@@ -80,6 +84,13 @@ pub struct UnitOfWork {
     pub attachments: Vec<NewAttachment>,
     /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
+    /// The values that settings must have before this unit writes its own, or `None` for a setting
+    /// that must be unset. Otherwise the unit is rejected with [`RejectionError::SettingChanged`].
+    pub expected_settings: Vec<(String, Option<String>)>,
+    /// Encoded entries to append to the log that [`crate::Store::flow_changes`] reads.
+    pub flow_changes: Vec<Vec<u8>>,
+    /// Requests to the node's other instances, and responses to theirs.
+    pub instance_requests: Vec<InstanceRequest>,
     /// Notarisation requests that this node, as a notary, decides and records in this commit.
     pub notary: Option<NotaryCommit>,
     /// A step in rebuilding the notary's spent states after a rollback.
@@ -96,6 +107,11 @@ pub struct UnitOfWork {
     pub lift_quarantine: bool,
     /// Whether to pause all unfinished flows. See [`UnitOfWork::paused()`].
     pub paused: bool,
+    /// Partitions to claim for the writer's lease. Those that another active lease owns are not
+    /// granted. See [`Committed::claimed`].
+    pub claimed: PartitionSet,
+    /// Partitions to free, before the claim. Those that the lease does not own are ignored.
+    pub released: PartitionSet,
 }
 
 impl UnitOfWork {
@@ -220,6 +236,8 @@ pub struct Received {
     pub sequence: u64,
     /// The encoded message, including its routing metadata (the envelope).
     pub envelope: Arc<[u8]>,
+    /// The partitions whose owners must process the message. See [`Envelope::partitions`].
+    pub partitions: PartitionSet,
 }
 
 /// The result of adding a peer's message to the inbox: stored, or ignored as a duplicate.
@@ -230,6 +248,36 @@ pub enum ReceiveOutcome {
     Accepted(InboxId),
     /// The message was received before, so nothing changed. It can be acknowledged to the sender.
     Duplicate,
+}
+
+/// The random id of a request between the instances of a node.
+pub type RequestId = [u8; 16];
+
+/// A request to whichever instances own some partitions, or one owner's response to it.
+#[derive(Debug, Clone)]
+pub enum InstanceRequest {
+    /// Adds a request to those that [`crate::Store::pending_requests`] returns, and deletes the
+    /// expired ones with their responses.
+    Ask {
+        /// The id of the request.
+        id: RequestId,
+        /// The partitions whose owners must respond.
+        partitions: quorate_flow::PartitionSet,
+        /// The encoded request.
+        body: Vec<u8>,
+        /// The time after which the request expires.
+        timeout: Duration,
+    },
+    /// Adds a response to those that [`crate::Store::responses`] returns, unless the request is
+    /// pending for none of `partitions`.
+    Respond {
+        /// The id of the request.
+        id: RequestId,
+        /// The partitions that the response covers.
+        partitions: quorate_flow::PartitionSet,
+        /// The encoded response.
+        body: Vec<u8>,
+    },
 }
 
 /// An attachment to store.
@@ -281,6 +329,7 @@ impl Cleanup {
                 ..
             } => superseded.is_empty() && undated.is_empty(),
             Outdated::Mapped(_) => false,
+            Outdated::FlowChanges(up_to) => up_to.is_none(),
         }
     }
 }
@@ -302,6 +351,8 @@ pub(crate) enum Outdated {
     /// Rows derived from one page of existing vault states, which replace those states' rows in an
     /// application table.
     Mapped(BackfillPage),
+    /// The flow changes up to and including this number.
+    FlowChanges(Option<i64>),
 }
 
 /// A request that the notary record a transaction's inputs as spent.
@@ -409,6 +460,8 @@ pub struct Committed {
     pub forgotten: Vec<FlowId>,
     /// The number of outdated rows that were deleted.
     pub removed_rows: u64,
+    /// The claimed partitions that the writer's lease now owns, including any that it owned before.
+    pub claimed: PartitionSet,
 }
 
 /// A request to soft-lock vault states for a flow.
@@ -482,6 +535,9 @@ pub enum RejectionError {
     /// A new flow cannot start, because another flow already has its client id (idempotency key).
     #[error("the client id '{0}' belongs to another flow, so the new flow cannot use it")]
     ClientIdTaken(ClientId),
+    /// A setting does not have the value in [`UnitOfWork::expected_settings`].
+    #[error("another instance has just changed the setting '{0}'; try again")]
+    SettingChanged(String),
     /// A received message skips one or more sequence numbers.
     #[error(
         "message {found} from {peer} does not follow message {last}, the last one in the \
@@ -508,6 +564,9 @@ pub enum RejectionError {
     /// The commit updates the checkpoint of a flow that does not exist or has finished.
     #[error("flow {0} is not in the database or has finished")]
     NoSuchFlow(FlowId),
+    /// A step or a soft lock request is for a flow outside the writer's partitions.
+    #[error("flow {0} is in a partition that this instance does not own")]
+    NotOwner(FlowId),
     /// A signed transaction cannot be merged with the stored transaction that has the same id.
     #[error("transaction {tx} cannot be recorded: {reason}")]
     Transaction {

@@ -1,11 +1,12 @@
 //! Group commit: one task writes the units of work of all callers.
 //!
 //! Each commit waits for the disk, so the units that arrive during one database transaction share
-//! the next one. Every transaction starts with the fence check, which updates the lease row under
-//! this writer's lease generation. That update blocks a takeover until the commit, returns the
-//! database's time, serves as a heartbeat, and increments a batch counter. If the connection breaks
-//! during the commit, the counter later shows whether the commit succeeded. [`Progress`] implements
-//! this, and raises the high-water mark before any result is returned.
+//! the next one. Every transaction starts with the fence check, which takes the write turn and
+//! updates the lease row under this writer's lease generation. That blocks a takeover and all other
+//! writers until the commit, returns the database's time, serves as a heartbeat, and records the
+//! turn's number. If the connection breaks during the commit, that number later shows whether the
+//! commit succeeded. [`Progress`] implements this, and raises the high-water mark before any result
+//! is returned.
 //!
 //! A lease renewal has to wait for the open transaction. [`BatchSizer`] therefore limits a batch to
 //! what the database can write quickly, however many units are queued.
@@ -16,6 +17,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use quorate_flow::PartitionSet;
 use quorate_ledger::StateAndRef;
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
 use quorate_runtime::tasks::error_chain;
@@ -25,6 +27,7 @@ use tracing::{debug, info, warn};
 
 use crate::Store;
 use crate::apply::{self, Batch, BatchError, BatchResults};
+use crate::changes::{Changes, Topic};
 use crate::database::{APPLICATION_NAME, ConnectionPurpose};
 use crate::error::{Error, ErrorClass, ErrorContext, response_timeout_error};
 use crate::failpoints;
@@ -34,6 +37,7 @@ use crate::position::Position;
 use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::progress::{FenceCheck, Progress};
 use crate::sql::{Connection, values};
+use crate::turn::TurnMetrics;
 use crate::unit::{
     CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
 };
@@ -92,6 +96,8 @@ pub struct Writer {
     jobs: mpsc::Sender<Job>,
     heartbeats: watch::Receiver<Option<Instant>>,
     position: watch::Receiver<Option<Position>>,
+    partitions: watch::Receiver<PartitionSet>,
+    changes: Arc<Changes>,
     health: WriteHealth,
     /// The cause of [`WriterExit::Fenced`], once the writer has stopped for that reason.
     fenced: Arc<OnceLock<Arc<Error>>>,
@@ -121,8 +127,27 @@ impl Writer {
     /// Returns a channel with the position of the latest commit, which is at first the acquisition
     /// of the lease. It is updated before the commit's results are returned. For a
     /// [recovery writer](Store::recovery_writer), it is always `None`.
+    ///
+    /// Under a shared lease on a [protected](Store::protect) store, it is the position of the
+    /// high-water mark, so it also follows [`Store::verify`] and [`Store::cover_reads`].
     pub fn position(&self) -> watch::Receiver<Option<Position>> {
         self.position.clone()
+    }
+
+    /// Returns the partitions that this writer owns after its latest commit. Steps and soft lock
+    /// requests of flows in other partitions are rejected with [`RejectionError::NotOwner`]. An
+    /// exclusive lease starts with all partitions, and a shared one with none.
+    pub fn partitions(&self) -> PartitionSet {
+        *self.partitions.borrow()
+    }
+
+    /// Returns a channel that fires soon after another instance has committed a change to `topic`,
+    /// while [`WriterService::follow_changes`] is running. Its value is the write turn of the
+    /// topic's latest change. It may fire spuriously, and never fires under an exclusive lease.
+    ///
+    /// Subscribe before the first read, because earlier changes are not reported.
+    pub fn changes(&self, topic: Topic) -> watch::Receiver<u64> {
+        self.changes.subscribe(topic)
     }
 
     /// Returns a handle that reports whether the database is accepting writes.
@@ -188,12 +213,13 @@ pub struct WriterService {
     store: Store,
     fence: Fence,
     progress: Progress,
+    changes: Arc<Changes>,
     jobs: mpsc::Receiver<Job>,
     heartbeats: watch::Sender<Option<Instant>>,
     health: WriteHealth,
     fenced: Arc<OnceLock<Arc<Error>>>,
     session: Option<Session>,
-    /// The writer's previous PostgreSQL session, which may still hold the lock on the lease row.
+    /// The writer's previous PostgreSQL session, which may still hold the write turn.
     abandoned_backend: Option<Backend>,
     batch_sizer: BatchSizer,
     metrics: Option<WriterMetrics>,
@@ -211,6 +237,7 @@ struct WriterMetrics {
     units: Histogram,
     seconds: Histogram,
     retries: IntCounter,
+    turn: TurnMetrics,
 }
 
 /// Identifies a PostgreSQL session, and distinguishes it from a later session with the same PID.
@@ -293,6 +320,7 @@ impl Store {
         let (heartbeats, heartbeat_receiver) = watch::channel(None);
         let health = WriteHealth::default();
         let fenced = Arc::new(OnceLock::new());
+        let changes = Arc::new(Changes::default());
         let writer = Writer {
             store: self.clone(),
             fence: fence.clone(),
@@ -300,6 +328,8 @@ impl Store {
             jobs: sender,
             heartbeats: heartbeat_receiver,
             position: progress.subscribe(),
+            partitions: progress.partitions(),
+            changes: changes.clone(),
             health: health.clone(),
             fenced: fenced.clone(),
         };
@@ -307,6 +337,7 @@ impl Store {
             store: self.clone(),
             fence,
             progress,
+            changes,
             jobs,
             heartbeats,
             health,
@@ -321,7 +352,7 @@ impl Store {
 }
 
 impl WriterService {
-    /// Registers metrics for batch size, commit duration and retries.
+    /// Registers metrics for batch size, commit duration, retries and the write turn.
     #[must_use]
     pub fn with_metrics(mut self, metrics: &Metrics) -> Self {
         self.metrics = Some(WriterMetrics {
@@ -340,6 +371,7 @@ impl WriterService {
                 "Database transactions that were retried because the database was \
                  unreachable or busy",
             ),
+            turn: TurnMetrics::new(metrics),
         });
         self
     }
@@ -354,6 +386,14 @@ impl WriterService {
         async move {
             tokio::join!(space, renewals);
         }
+    }
+
+    /// Returns a future that feeds [`Writer::changes`]. It runs until it is dropped, and does
+    /// nothing under an exclusive lease.
+    pub fn follow_changes(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (store, fence) = (self.store.clone(), self.fence.clone());
+        let changes = self.changes.clone();
+        async move { changes.follow(&store, &fence).await }
     }
 
     /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.
@@ -507,6 +547,22 @@ impl WriterService {
 
     /// Writes and commits a group of queued write requests in one database transaction.
     async fn attempt(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
+        self.connect().await.map_err(AttemptError::NotCommitted)?;
+        let (requested, mut taken) = (Instant::now(), None);
+        let outcome = self.transact(group, &mut taken).await;
+        if let Some(metrics) = &self.metrics {
+            metrics.turn.record(requested, taken);
+        }
+        outcome
+    }
+
+    /// Runs the database transaction of [`attempt`](Self::attempt) on the open session. Sets
+    /// `taken` to the time at which it got the write turn.
+    async fn transact(
+        &mut self,
+        group: &[Job],
+        taken: &mut Option<Instant>,
+    ) -> Result<BatchResults, AttemptError> {
         let (mut units, mut locks) = (Vec::new(), Vec::new());
         for job in group {
             match job {
@@ -515,33 +571,33 @@ impl WriterService {
             }
         }
         let response_timeout = self.store.database().response_timeout();
-        self.connect().await.map_err(AttemptError::NotCommitted)?;
         // Move the session into this future, so that dropping the future also drops the connection
         // and its open transaction.
-        let mut session = self.session.take().expect("the session was opened above");
+        let mut session = self.session.take().expect("the caller opens the session");
         let started = Instant::now();
         let in_transaction = std::mem::take(&mut session.in_transaction);
         let connection = &mut session.connection;
         let work = async {
-            if !in_transaction {
-                let operation = "starting a database transaction";
-                let begun = connection.begin().await.context(operation);
-                begun.map_err(AttemptError::NotCommitted)?;
-            }
-            let checked = self.progress.check_fence(connection).await;
-            let (batch, now) = match checked.map_err(AttemptError::NotCommitted)? {
-                FenceCheck::Passed(batch, now) => (batch, now),
+            let topics = Topic::parameters(&units);
+            let checked = (self.progress).check_fence(connection, in_transaction, topics);
+            let (turn, owned) = match checked.await.map_err(AttemptError::NotCommitted)? {
+                FenceCheck::Passed(turn, owned) => (turn, owned),
                 FenceCheck::Failed(error) => return Err(AttemptError::Fenced(error)),
             };
-            let schemas = self.store.schemas();
-            let mut context = Batch::new(&mut *connection, schemas, &self.fence, now);
-            let results = apply::apply(&mut context, &units, &locks).await;
-            Ok((batch, results.map_err(AttemptError::Rejected)?))
+            *taken = Some(Instant::now());
+            let (schemas, fence) = (self.store.schemas(), &self.fence);
+            let mut batch = Batch::new(connection, schemas, fence, turn.now, turn.number, owned);
+            let results = apply::apply(&mut batch, &units, &locks).await;
+            let results = results.map_err(AttemptError::Rejected)?;
+            Ok((turn, partitions_after(owned, &units, &results.0), results))
         };
         let written = with_timeout(response_timeout, "writing a batch", work).await;
         let written = written.map_err(AttemptError::NotCommitted).flatten();
-        self.batch_sizer.record(group.len(), started.elapsed());
-        let (batch, results) = match written {
+        // Smaller batches would not shorten the wait for other writers.
+        if let Some(taken) = taken {
+            self.batch_sizer.record(group.len(), taken.elapsed());
+        }
+        let (turn, partitions, results) = match written {
             Ok(written) => written,
             Err(AttemptError::Rejected(BatchError::Unit(..) | BatchError::UnidentifiedUnit(_)))
             | Err(AttemptError::Fenced(_))
@@ -551,7 +607,7 @@ impl WriterService {
                 ) =>
             {
                 self.session = Some(session);
-                return written.map(|(_, results)| results);
+                return written.map(|(.., results)| results);
             }
             Err(error) => {
                 self.abandoned_backend = session.backend.clone();
@@ -560,7 +616,8 @@ impl WriterService {
             }
         };
         let has_notary_decisions = units.iter().any(|unit| unit.notary.is_some());
-        self.progress.begin_commit(batch, has_notary_decisions);
+        (self.progress).begin_commit(&turn, partitions, has_notary_decisions);
+        self.changes.note_own_turn(turn.number, turn.previous);
         let operation = "committing";
         // If more jobs are queued, start the next transaction in the same round trip.
         let chained = connection.engine() == Engine::Postgres && !self.jobs.is_empty();
@@ -713,6 +770,18 @@ async fn with_timeout<T>(
     result
         .map_err(|_| response_timeout_error())
         .context(operation)
+}
+
+/// Returns the partitions that a writer with `owned` has once `units` are committed.
+fn partitions_after(
+    mut owned: PartitionSet,
+    units: &[Arc<PreparedUnit>],
+    committed: &[Committed],
+) -> PartitionSet {
+    for (unit, committed) in units.iter().zip(committed) {
+        owned = owned.difference(unit.released).union(committed.claimed);
+    }
+    owned
 }
 
 fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {

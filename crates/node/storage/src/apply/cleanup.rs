@@ -57,6 +57,12 @@ pub(super) async fn apply(
                     .write(operation, &DELETE_EPOCHS, &before, rows)
                     .await?
             }
+            Some(Outdated::FlowChanges(up_to)) => {
+                let operation = "deleting outdated flow changes";
+                let sql = "DELETE FROM flow_changes WHERE number <= $1";
+                let deleted = batch.connection.execute(operation, sql, values![*up_to]);
+                deleted.await?
+            }
             Some(Outdated::Mapped(page)) => page.write(batch.schemas, batch.connection).await?,
         };
         committed.removed_rows = removed;

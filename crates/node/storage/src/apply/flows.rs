@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus};
+use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Partition};
 
 use super::{Batch, BatchError, WriteHandle};
 use crate::columns::id_rows;
@@ -15,11 +15,12 @@ use crate::unit::{Committed, RejectionError};
 batch!(INSERT_FLOWS, 2, [
         flow: Bytes, class: Text, arguments: Text, client: Text, origin: Text, status: Text,
         checkpoint: Bytes, progress: Text, outcome: Text, started: Int, finished: Int,
+        part: Int,
     ],
     "INSERT INTO flows (flow_id, class, arguments, client_id, origin, status, checkpoint, progress,
-         outcome, started_at, finished_at, owner, generation)
+         outcome, started_at, finished_at, partition_id, owner, generation)
      SELECT d.flow, d.class, d.arguments, d.client, d.origin, d.status, d.checkpoint, d.progress,
-         d.outcome, d.started, d.finished, $1, $2 FROM {rows} WHERE true");
+         d.outcome, d.started, d.finished, d.part, $1, $2 FROM {rows} WHERE true");
 batch!(UPDATE_FLOWS, 2, [flow: Bytes, state: Text, header: Bytes, step: Text],
     "UPDATE flows SET status = d.state, checkpoint = d.header,
          progress = COALESCE(d.step, progress), owner = $1, generation = $2
@@ -197,6 +198,7 @@ async fn write_flows(
                     change.outcome(),
                     start.started_at.as_micros(),
                     outcome.map(|_| batch.now.as_micros()),
+                    i64::from(Partition::of_flow(*flow).index()),
                 ]);
             }
             (None, None) => {

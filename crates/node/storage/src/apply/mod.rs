@@ -7,14 +7,17 @@
 //! so any order among them is correct. Most writes are therefore collected and sent to the database
 //! together ([`Batch::defer_write`]).
 //!
-//! The writer is responsible for the database transaction itself and for the fence check.
+//! The writer is responsible for the database transaction itself and for the fence check. It holds
+//! the write turn, so no other instance writes at the same time.
 
 mod cleanup;
 mod distributions;
 mod flows;
+mod instances;
 mod locks;
 mod notary;
 mod notary_repair;
+mod partitions;
 mod queues;
 mod recordings;
 
@@ -22,7 +25,7 @@ pub(crate) use flows::unpack;
 
 use std::sync::Arc;
 
-use quorate_flow::FlowStatus;
+use quorate_flow::{FlowId, FlowStatus, Partition, PartitionSet};
 use quorate_ledger::{StateAndRef, Timestamp};
 
 use crate::error::{Error, ErrorClass};
@@ -30,7 +33,7 @@ use crate::lease::Fence;
 use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
 use crate::schemas::Schemas;
 use crate::sql::{BatchStatement, Connection, Row, Value, Write, batch, int, values};
-use crate::unit::{Committed, LockError, RejectionError};
+use crate::unit::{CommitError, Committed, LockError, RejectionError};
 
 /// The reason why a batch of units of work was not written.
 #[derive(Debug)]
@@ -59,6 +62,10 @@ pub(crate) struct Batch<'a> {
     pub(crate) fence: &'a Fence,
     /// The time of this database transaction, by the database's clock.
     pub(crate) now: Timestamp,
+    /// The number of this database transaction among those of all instances.
+    pub(crate) turn: u64,
+    /// The partitions that the writer owned before this database transaction.
+    pub(crate) partitions: PartitionSet,
     deferred: Vec<Write>,
     /// The number of rows affected by each deferred write that has run, in the order in which the
     /// writes were deferred.
@@ -75,15 +82,23 @@ impl<'a> Batch<'a> {
         schemas: &'a Schemas,
         fence: &'a Fence,
         now: Timestamp,
+        turn: u64,
+        partitions: PartitionSet,
     ) -> Self {
         Self {
             connection,
             schemas,
             fence,
             now,
+            turn,
+            partitions,
             deferred: Vec::new(),
             affected_rows: Vec::new(),
         }
+    }
+
+    fn owns(&self, flow: FlowId) -> bool {
+        self.partitions.contains(Partition::of_flow(flow))
     }
 
     fn now(&self) -> Value {
@@ -172,11 +187,13 @@ pub(crate) async fn apply(
     units: &[Arc<PreparedUnit>],
     requests: &[Arc<PreparedLock>],
 ) -> Result<BatchResults, BatchError> {
+    check_ownership(batch, units)?;
     let mut committed: Vec<Committed> = units.iter().map(|_| Committed::default()).collect();
     let mut responses: Vec<Vec<Outgoing>> = units.iter().map(|_| Vec::new()).collect();
     record_restore(batch, units).await?;
     lift_quarantine(batch, units).await?;
     pause_flows(batch, units).await?;
+    partitions::apply(batch, units, &mut committed).await?;
     notary_repair::apply(batch, units).await?;
     notary::apply(batch, units, &mut committed, &mut responses).await?;
     queues::receive(batch, units, &mut committed).await?;
@@ -188,15 +205,47 @@ pub(crate) async fn apply(
     queues::settle(batch, units);
     distributions::apply(batch, units);
     write_attachments(batch, units);
-    write_settings(batch, units).await?;
+    for (index, unit) in units.iter().enumerate() {
+        check_settings(batch, index, unit).await?;
+        write_settings(batch, unit).await?;
+    }
+    instances::apply(batch, units).await?;
     write_rpc_audit(batch, units);
     batch.flush_deferred().await?;
     consumed.check(batch)?;
     steps.finish(batch).await?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
-    let locked = locks::apply(batch, requests).await?;
+    let locked = lock_states(batch, requests).await?;
     Ok((committed, locked))
+}
+
+/// Rejects a unit with a step of a flow that another instance may be running. A partition changes
+/// owner only if its writer releases it or loses the lease, so this needs no query.
+fn check_ownership(batch: &Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), BatchError> {
+    for (index, unit) in units.iter().enumerate() {
+        if let Some(step) = unit.steps.iter().find(|step| !batch.owns(step.flow)) {
+            return Err(BatchError::Unit(index, RejectionError::NotOwner(step.flow)));
+        }
+    }
+    Ok(())
+}
+
+/// Grants the soft lock requests of the writer's own flows, and rejects the others.
+async fn lock_states(
+    batch: &mut Batch<'_>,
+    requests: &[Arc<PreparedLock>],
+) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, BatchError> {
+    let owned = requests.iter().filter(|request| batch.owns(request.flow));
+    let owned: Vec<_> = owned.cloned().collect();
+    let mut results = locks::apply(batch, &owned).await?;
+    for (index, request) in requests.iter().enumerate() {
+        if !batch.owns(request.flow) {
+            let rejection = Arc::new(RejectionError::NotOwner(request.flow));
+            results.insert(index, Err(CommitError::Rejected(rejection).into()));
+        }
+    }
+    Ok(results)
 }
 
 /// Resets the message queues and advances the lease generation if a unit of work reports that the
@@ -300,12 +349,30 @@ fn write_rpc_audit(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     batch.defer_write(&RECORD_RPC, &[batch.now()], rows);
 }
 
-async fn write_settings(
+/// Rejects the unit at `index` if a setting does not have the value that the unit expects.
+async fn check_settings(
     batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
+    index: usize,
+    unit: &PreparedUnit,
 ) -> Result<(), BatchError> {
+    for (name, expected) in &unit.expected_settings {
+        let sql = "SELECT value FROM settings WHERE name = $1";
+        let (operation, parameters) = ("reading a setting", values![name.as_str()]);
+        let row = batch
+            .connection
+            .fetch_one(operation, sql, parameters)
+            .await?;
+        if row.map(|row| row.text(0)).transpose()? != *expected {
+            let rejection = RejectionError::SettingChanged(name.clone());
+            return Err(BatchError::Unit(index, rejection));
+        }
+    }
+    Ok(())
+}
+
+async fn write_settings(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<(), BatchError> {
     // Settings change rarely, so they are written one at a time, in order.
-    for (name, value) in units.iter().flat_map(|unit| &unit.settings) {
+    for (name, value) in &unit.settings {
         let (sql, parameters) = match value {
             Some(value) => (
                 "INSERT INTO settings (name, value) VALUES ($1, $2)
@@ -338,6 +405,8 @@ mod tests {
             distributions::statements(),
             crate::distributions::statements(),
             flows::statements(),
+            instances::statements(),
+            crate::instances::statements(),
             locks::statements(),
             notary::statements(),
             queues::statements(),

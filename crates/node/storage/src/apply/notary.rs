@@ -5,10 +5,9 @@
 //! in the same database transaction. The number of statements does not depend on the number of
 //! entries.
 //!
-//! Several notary workers may share one database, each under its own lease. Their transactions are
-//! serialised, because what a worker reads must still hold when it commits. Primary keys alone
-//! would not ensure this for reference states, which are only read. The lock is a row lock, so it
-//! is released with the database transaction even if the process dies.
+//! Several notary workers may share one database, each under its own lease. The write turn
+//! serialises their transactions, so what a worker reads still holds when it commits. Primary keys
+//! alone would not ensure this for reference states, which are only read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,11 +32,6 @@ batch!(INSERT_TRANSACTIONS, 1, [tx: Bytes, requester: Text, evidence: Bytes],
     "INSERT INTO notary_transactions (tx_id, requester, request_signature, committed_at)
      SELECT d.tx, d.requester, d.evidence, $1 FROM {rows} WHERE true");
 
-/// The SQL that locks out other notary workers until commit, and counts the notary's batches.
-pub(super) const ACQUIRE_NOTARY_LOCK: &str =
-    "INSERT INTO counters (name, value) VALUES ('notary', 1)
-     ON CONFLICT (name) DO UPDATE SET value = counters.value + 1";
-
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
@@ -52,10 +46,6 @@ pub(super) async fn apply(
     if units.iter().all(|unit| unit.notary.is_none()) {
         return Ok(());
     }
-    let locked = batch
-        .connection
-        .execute(operation, ACQUIRE_NOTARY_LOCK, values![]);
-    locked.await?;
     let requested: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
     let rows = id_rows(&requested);
     let mut notarised = BTreeSet::new();

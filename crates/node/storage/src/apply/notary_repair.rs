@@ -10,7 +10,6 @@ use std::sync::Arc;
 
 use quorate_ledger::{StateRef, TxId};
 
-use super::notary::ACQUIRE_NOTARY_LOCK;
 use super::{Batch, BatchError};
 use crate::prepare::PreparedUnit;
 use crate::sql::{batch, values};
@@ -43,9 +42,6 @@ pub(super) async fn apply(
     units: &[Arc<PreparedUnit>],
 ) -> Result<(), BatchError> {
     for repair in units.iter().filter_map(|unit| unit.notary_repair.as_ref()) {
-        let connection = &mut *batch.connection;
-        let locked = connection.execute(OPERATION, ACQUIRE_NOTARY_LOCK, values![]);
-        locked.await?;
         match repair {
             NotaryRepair::Import(spends) => import(batch, spends).await?,
             NotaryRepair::ReleaseOverridden(first_byte) => {

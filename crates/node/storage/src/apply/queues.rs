@@ -10,7 +10,7 @@ use quorate_identity::X500Name;
 use super::{Batch, BatchError, WriteHandle};
 use crate::error::Error;
 use crate::prepare::{Outgoing, PreparedUnit};
-use crate::sql::{batch, int, values};
+use crate::sql::{batch, int, mask, values};
 use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, RejectionError};
 
 /// Maximum number of one peer's epochs in which duplicates are detected. A peer starts an epoch
@@ -26,25 +26,26 @@ batch!(WRITE_MARKS, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
      SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
      ON CONFLICT (peer, epoch)
      DO UPDATE SET sequence = excluded.sequence, base = excluded.base, resumes = NULL");
-batch!(WRITE_PEERS, 0, [peer: Text, last_number: Int, witness: Bytes],
-    "INSERT INTO inbound_peers (peer, last_number, witness)
-     SELECT d.peer, d.last_number, d.witness FROM {rows} WHERE true
+batch!(WRITE_PEERS, 1, [peer: Text, last_number: Int, witness: Bytes],
+    "INSERT INTO inbound_peers (peer, last_number, witness, turn)
+     SELECT d.peer, d.last_number, d.witness, $1 FROM {rows} WHERE true
      ON CONFLICT (peer)
-     DO UPDATE SET last_number = excluded.last_number,
+     DO UPDATE SET last_number = excluded.last_number, turn = excluded.turn,
                    witness = COALESCE(excluded.witness, inbound_peers.witness)");
-batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
-    "INSERT INTO inbox (peer, sequence, envelope, received_at)
-     SELECT d.peer, d.sequence, d.envelope, $1 FROM {rows} WHERE true");
+batch!(INSERT_INBOX, 1, [peer: Text, sequence: Int, envelope: Bytes, partitions: Int],
+    "INSERT INTO inbox (peer, sequence, envelope, partitions, received_at)
+     SELECT d.peer, d.sequence, d.envelope, d.partitions, $1 FROM {rows} WHERE true");
 batch!(DELETE_INBOX, 0, [peer: Text, sequence: Int],
     // The extra join with the table makes SQLite find each message by its full primary key.
     "DELETE FROM inbox WHERE (peer, sequence) IN
         (SELECT i.peer, i.sequence FROM {rows}
          JOIN inbox i ON i.peer = d.peer AND i.sequence = d.sequence)");
-batch!(NUMBER_OUTBOX, 0, [peer: Text, many: Int],
-    "INSERT INTO outbox_peers (peer, epoch, last_sequence)
-     SELECT d.peer, {random16}, d.many FROM {rows} WHERE true
+batch!(NUMBER_OUTBOX, 1, [peer: Text, many: Int],
+    "INSERT INTO outbox_peers (peer, epoch, last_sequence, turn)
+     SELECT d.peer, {random16}, d.many, $1 FROM {rows} WHERE true
      ON CONFLICT (peer)
-     DO UPDATE SET last_sequence = outbox_peers.last_sequence + excluded.last_sequence
+     DO UPDATE SET last_sequence = outbox_peers.last_sequence + excluded.last_sequence,
+                   turn = excluded.turn
      RETURNING peer, epoch, last_sequence");
 batch!(INSERT_OUTBOX, 1, [peer: Text, sequence: Int, envelope: Bytes],
     "INSERT INTO outbox (peer, sequence, envelope, enqueued_at)
@@ -133,7 +134,8 @@ pub(super) async fn receive(
                 .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
             mark.last = message.sequence;
             (mark.allows_gap, mark.changed) = (false, true);
-            rows.extend(values![message.peer.as_str(), stored, &*message.envelope]);
+            let (envelope, partitions) = (&*message.envelope, mask(message.partitions));
+            rows.extend(values![&message.peer, stored, envelope, partitions]);
             let id = InboxId {
                 peer: message.peer.clone(),
                 sequence: number,
@@ -154,7 +156,8 @@ pub(super) async fn receive(
     for (peer, last_number) in last_numbers {
         peer_rows.extend(values![peer, int(last_number)?, witnesses.remove(peer)]);
     }
-    batch.defer_write(&WRITE_PEERS, &[], peer_rows);
+    let turn = values![int(batch.turn)?];
+    batch.defer_write(&WRITE_PEERS, &turn, peer_rows);
     let now = [batch.now()];
     batch.defer_write(&WRITE_MARKS, &now, mark_rows);
     batch.defer_write(&INSERT_INBOX, &now, rows);
@@ -196,6 +199,7 @@ pub(super) async fn consume(
     units: &[Arc<PreparedUnit>],
     committed: &[Committed],
 ) -> Result<PendingDeletion, BatchError> {
+    consume_in_partitions(batch, units).await?;
     let mut ids: BTreeSet<&InboxId> = BTreeSet::new();
     for (index, unit) in units.iter().enumerate() {
         for id in &unit.consumed {
@@ -217,6 +221,32 @@ pub(super) async fn consume(
         expected: ids.len() as u64,
         deleted: batch.defer_write(&DELETE_INBOX, &[], rows),
     })
+}
+
+/// Removes partitions from messages, and deletes the messages that have none left. Only resets
+/// belong to several partitions. They are rare, so they are written one at a time.
+async fn consume_in_partitions(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
+    let operation = "consuming a message in some partitions";
+    let update = "UPDATE inbox SET partitions = COALESCE(partitions, -1) & ~CAST($3 AS BIGINT)
+                  WHERE peer = $1 AND sequence = $2 AND (COALESCE(partitions, -1) & $3) = $3";
+    let delete = "DELETE FROM inbox WHERE peer = $1 AND sequence = $2 AND partitions = 0";
+    for (index, unit) in units.iter().enumerate() {
+        for (id, partitions) in &unit.consumed_in {
+            batch.flush_deferred().await?;
+            let (connection, sequence) = (&mut *batch.connection, int(id.sequence)?);
+            let parameters = values![&id.peer, sequence, mask(*partitions)];
+            if connection.execute(operation, update, parameters).await? == 0 {
+                let rejection = RejectionError::AlreadyConsumed { count: 1 };
+                return Err(BatchError::Unit(index, rejection));
+            }
+            let parameters = values![&id.peer, sequence];
+            connection.execute(operation, delete, parameters).await?;
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn send(
@@ -245,7 +275,8 @@ pub(super) async fn send(
         rows.extend(values![peer.as_str(), int(*count)?]);
     }
     let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
-    for row in batch.read(operation, &NUMBER_OUTBOX, &[], rows).await? {
+    let turn = values![int(batch.turn)?];
+    for row in batch.read(operation, &NUMBER_OUTBOX, &turn, rows).await? {
         numbers.insert(row.text(0)?, (row.epoch(1)?, row.count(2)?));
     }
     // Derive the first sequence number of this batch from each peer's new last sequence number.

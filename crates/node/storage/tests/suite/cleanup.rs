@@ -224,9 +224,21 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
     node.receive(2, &[1]).await;
     let status = migrate::status(&node.store).await.unwrap();
     assert_eq!(node.count(&VaultQuery::default()).await, 2);
+    let fence = node.writer.fence();
+    quorate_storage::lease::release(&node.store, fence)
+        .await
+        .unwrap();
     // Revert to the first schema version.
     db.run_sql(
-        "DROP TABLE rpc_audit; ALTER TABLE inbound_marks DROP COLUMN begun_at;
+        "DROP TABLE partitions; DROP TABLE write_turn; DROP TABLE flow_changes;
+         DROP TABLE instance_requests; DELETE FROM counters WHERE name = 'flow_changes';
+         ALTER TABLE flows DROP COLUMN partition_id; ALTER TABLE inbox DROP COLUMN partitions;
+         ALTER TABLE outbox_peers DROP COLUMN turn;
+         CREATE TABLE old_leases AS SELECT resource, generation, machine, base_directory,
+             process_id, process_started, host, acquired_at, renewed_at, renewals, released, term
+             FROM leases;
+         DROP TABLE leases; ALTER TABLE old_leases RENAME TO leases;
+         DROP TABLE rpc_audit; ALTER TABLE inbound_marks DROP COLUMN begun_at;
          DROP INDEX transactions_in_flight;
          ALTER TABLE outbox DROP COLUMN epoch; ALTER TABLE inbound_marks DROP COLUMN resumes;
          DROP TABLE client_tag_key; DROP TABLE recovered_client_tags; DROP TABLE inbound_peers;
@@ -250,7 +262,13 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
     let done = migrate::execute(&node.store).await.unwrap();
     assert_eq!(
         names(&done),
-        ["quorate 2", "quorate 3", "quorate 4", "quorate 5"]
+        [
+            "quorate 2",
+            "quorate 3",
+            "quorate 4",
+            "quorate 5",
+            "quorate 6"
+        ]
     );
     migrate::check_current(&node.store).await.unwrap();
     let again = migrate::status(&node.store).await.unwrap();

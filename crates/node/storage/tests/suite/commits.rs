@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_flow::{
-    ClientId, Envelope, Finality, FlowOutcome, FlowStatus, Origin, StatesToRecord, StepCommit,
+    ClientId, Envelope, Finality, FlowOutcome, FlowStatus, Origin, Partition, PartitionSet,
+    StatesToRecord, StepCommit,
 };
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId};
@@ -40,7 +41,11 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     };
     node.commit(UnitOfWork::step(second)).await;
 
-    let unfinished = node.store.unfinished_flows(None, 10).await.unwrap();
+    let unfinished = node
+        .store
+        .unfinished_flows(PartitionSet::ALL, None, 10)
+        .await
+        .unwrap();
     let [checkpoint] = &unfinished.flows[..] else {
         panic!("{unfinished:?}")
     };
@@ -167,6 +172,32 @@ async fn invalid_unit_does_not_affect_its_batch(#[values(Sqlite, Postgres)] engi
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn unfinished_flows_are_read_by_partition(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = node(&db).await;
+    let partitions = [0, 5, 63].map(|index| Partition::new(index).unwrap());
+    let flows = partitions.map(|partition| flow(1).in_partition(partition));
+    for flow in flows {
+        node.start_flow(flow).await;
+    }
+    let read = async |partitions| {
+        let page = node.store.unfinished_flows(partitions, None, 10).await;
+        Vec::from_iter(page.unwrap().flows.iter().map(|it| it.flow))
+    };
+    let outer = PartitionSet::from_iter([partitions[0], partitions[2]]);
+    assert_eq!(read(outer).await, [flows[0], flows[2]]);
+    assert!(!node.store.has_unpartitioned_work().await.unwrap());
+
+    // An earlier release stored no partition.
+    db.run_sql("UPDATE flows SET partition_id = NULL WHERE partition_id = 0")
+        .await;
+    assert_eq!(read(outer).await, [flows[2]]);
+    assert_eq!(read(PartitionSet::ALL).await, flows);
+    assert!(node.store.has_unpartitioned_work().await.unwrap());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn corrupt_flow_does_not_break_pagination(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let node = node(&db).await;
@@ -180,7 +211,11 @@ async fn corrupt_flow_does_not_break_pagination(#[values(Sqlite, Postgres)] engi
     db.run_sql(&sql).await;
     let (mut found, mut broken, mut after) = (Vec::new(), Vec::new(), None);
     loop {
-        let page = node.store.unfinished_flows(after, 3).await.unwrap();
+        let page = node
+            .store
+            .unfinished_flows(PartitionSet::ALL, after, 3)
+            .await
+            .unwrap();
         for checkpoint in page.flows {
             found.push(checkpoint.flow);
             broken.extend(checkpoint.damage.map(|reason| (checkpoint.flow, reason)));
@@ -230,7 +265,11 @@ async fn corrupt_journal_affects_only_its_flow(#[values(Sqlite, Postgres)] engin
          WHERE flow_id = (SELECT flow_id FROM flows ORDER BY flow_id DESC LIMIT 1)",
     )
     .await;
-    let unfinished = node.store.unfinished_flows(None, 10).await.unwrap();
+    let unfinished = node
+        .store
+        .unfinished_flows(PartitionSet::ALL, None, 10)
+        .await
+        .unwrap();
     let [intact, damaged] = &unfinished.flows[..] else {
         panic!("{unfinished:?}")
     };

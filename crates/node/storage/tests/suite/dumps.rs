@@ -4,12 +4,14 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use proptest::prelude::{ProptestConfig, proptest};
+use quorate_flow::PartitionSet;
 use quorate_ledger::vault::VaultQuery;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{DumpError, Engine, RestoreConditions, Store, lease};
 use quorate_testkit::{hostile, tier};
 use rstest::rstest;
 
+use crate::shared_leases::{claiming, join};
 use crate::support::*;
 
 const OVERWRITE: RestoreConditions<'static> = RestoreConditions {
@@ -122,6 +124,31 @@ async fn refused_or_failed_restore_changes_nothing(#[values(Sqlite, Postgres)] e
     restore(store, &bytes, OVERWRITE).await.unwrap();
     assert!(rows(store, "transactions").await.is_empty());
     assert!(rows(store, coins().table).await.is_empty());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_needs_all_instances_stopped(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let (older, newer) = (join(&store, "a").await, join(&store, "b").await);
+    older.commit(claiming(PartitionSet::ALL)).await;
+    let bytes = dump(&store).await;
+    db.run_sql("UPDATE leases SET renewed_at = 0 WHERE machine = 'b'")
+        .await;
+    let error = restore(&store, &bytes, OVERWRITE).await.err();
+    assert!(matches!(error, Some(DumpError::InUse { .. })), "{error:?}");
+
+    lease::release(&store, older.writer.fence()).await.unwrap();
+    restore(&store, &bytes, OVERWRITE).await.unwrap();
+    assert!(lease::renew(&store, newer.writer.fence()).await.is_err());
+    let leases = lease::all(&store, "node").await.unwrap();
+    assert!(
+        leases
+            .iter()
+            .all(|it| it.released && it.partitions.is_empty())
+    );
+    assert_eq!(take_lease(&store, "c").await.generation(), 3);
 }
 
 /// Each line of the golden file has a label and a part of the dump in hexadecimal. A new schema

@@ -6,15 +6,17 @@ use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_flow::{Checkpoint, FlowId};
+use quorate_flow::{Checkpoint, FlowId, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Engine, Error, Options, Store, UnitOfWork, WriterExit, migrate};
+use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, tier};
 use rstest::rstest;
 use rustix::process::Signal;
 use tokio::time::timeout;
 
+use crate::shared_leases::{SHARED, claiming, join};
 use crate::support::*;
 
 /// Limits a takeover that a defect would delay for an hour.
@@ -214,7 +216,8 @@ const CHILD_URL: &str = "TEST_CHILD_URL";
 const CHILD_MODE: &str = "TEST_CHILD_MODE";
 
 /// The body of the child process that the tests below start. It acquires the lease and commits one
-/// unit. It then blocks inside a second commit or, in `flood` mode, commits forever.
+/// unit. It then blocks inside a second commit, with a shared lease in `shared` mode. In `flood`
+/// mode it commits forever instead, and in `busy` mode it does so with slow transactions.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "started by other tests"]
 async fn child_process() {
@@ -224,10 +227,29 @@ async fn child_process() {
     options.idle_transaction_timeout = Duration::from_secs(3_600);
     let store = Store::connect(options, vec![coins()]).await.unwrap();
     migrate::check_current(&store).await.unwrap();
-    let fence = acquired(candidate(&store, holder("a"), 60_000).try_acquire().await);
-    let node = with_fence(store, fence);
+    let mode = std::env::var(CHILD_MODE).unwrap();
+    let mut candidate = match mode.as_str() {
+        "shared" | "busy" => Candidate::new(&store, "node", holder("a"), SHARED),
+        _ => candidate(&store, holder("a"), 60_000),
+    };
+    let node = with_fence(store, acquired(candidate.try_acquire().await));
+    node.commit(claiming(PartitionSet::ALL)).await;
     node.start_flow(flow(1)).await;
-    if std::env::var(CHILD_MODE).unwrap() == "flood" {
+    if mode == "busy" {
+        println!("child: writing");
+        let slow = |_: &[_]| {
+            std::thread::sleep(Duration::from_millis(50));
+            Ok(Vec::new())
+        };
+        let commit_forever = async || {
+            loop {
+                node.commit(notarising(Vec::new(), Arc::new(slow))).await;
+            }
+        };
+        // With several callers, the writer rarely finds its queue empty.
+        futures::future::join_all([(); 3].map(|()| commit_forever())).await;
+    }
+    if mode == "flood" {
         println!("child: writing");
         for number in 10.. {
             node.commit(start_and_send(number)).await;
@@ -337,6 +359,91 @@ async fn suspended_holder_does_not_block_takeover(#[values(Sqlite, Postgres)] en
     let flows = node.unfinished().await;
     assert_eq!(ids(&flows), [flow(1), flow(3)]);
     node.start_flow(flow(4)).await;
+}
+
+/// An instance suspended inside a transaction blocks the others only briefly, long before its lease
+/// lapses.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn suspended_shared_holder_is_evicted(
+    #[values((Sqlite, false), (Sqlite, true), (Postgres, true))] case: (Engine, bool),
+) {
+    let (engine, by_commit) = case;
+    let db = database(engine).await;
+    let store = db.store().await;
+    let node = join(&store, "b").await;
+    let mut process = Process::start(&db, "shared");
+    assert_eq!(process.next_message().as_deref(), Some("stopping"));
+    if engine == Sqlite {
+        let is_killed = lease::evict_stalled_writer(&store).await.unwrap();
+        assert!(!is_killed, "the process is only slow");
+    }
+    process.signal(Signal::STOP);
+    process.wait_until_stopped();
+
+    if by_commit {
+        let committed = timeout(TAKEOVER_TIMEOUT, node.set("name", "value")).await;
+        committed.expect("the commit is not blocked");
+    } else {
+        lease::renew(&store, node.writer.fence()).await.unwrap();
+    }
+    assert_eq!(ids(&node.unfinished().await), [flow(1)]);
+    if engine == Postgres {
+        // The instance has kept its lease, so it retries.
+        process.signal(Signal::CONT);
+        drop(process.child.stdin.take());
+        let mut messages = std::iter::from_fn(|| process.next_message());
+        assert_eq!(messages.find(|it| it != "stopping").unwrap(), "committed");
+    } else {
+        assert_eq!(process.child.wait().unwrap().signal(), Some(9));
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn suspended_holder_does_not_block_revocation(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
+    let mut process = Process::start(&db, "stop");
+    assert_eq!(process.next_message().as_deref(), Some("stopping"));
+    process.signal(Signal::STOP);
+    process.wait_until_stopped();
+
+    // A standby neither waits for an exclusive holder nor kills it while its lease is live.
+    let mut standby = candidate(&store, holder("b"), 60_000);
+    standby.stand_by().await.unwrap();
+    assert!(engine == Postgres || !lease::evict_stalled_writer(&store).await.unwrap());
+    let lease = lease::current(&store, "node").await.unwrap().unwrap();
+    let revoked = timeout(TAKEOVER_TIMEOUT, standby.revoke(&lease)).await;
+    assert!(revoked.expect("the revocation is not blocked").unwrap());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn busy_process_does_not_starve_others_on_sqlite() {
+    const ROUNDS: u64 = 5;
+    let db = database(Sqlite).await;
+    let store = db.store().await;
+    let node = join(&store, "b").await;
+    let mut process = Process::start(&db, "busy");
+    assert_eq!(process.next_message().as_deref(), Some("writing"));
+    let turn = async || -> u64 {
+        let rows = store.ad_hoc_query("SELECT number FROM write_turn", 1).await;
+        let mut digits = rows.unwrap().remove(0);
+        digits.retain(|c| c.is_ascii_digit());
+        digits.parse().unwrap()
+    };
+    let mut turns_waited = 0;
+    for round in 0..2 * ROUNDS {
+        let last = turn().await;
+        until("the other process is writing", async || turn().await > last).await;
+        let before = turn().await;
+        match round % 2 {
+            0 => _ = lease::renew(&store, node.writer.fence()).await.unwrap(),
+            _ => node.set("name", "value").await,
+        }
+        turns_waited += turn().await - before;
+    }
+    assert!(turns_waited <= 10 * ROUNDS, "{turns_waited}");
 }
 
 /// A process killed while writing leaves only complete units, including all acknowledged ones, and

@@ -46,6 +46,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
         "quorate 3",
         "quorate 4",
         "quorate 5",
+        "quorate 6",
     ];
     let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
     assert_eq!(schema_error(error), not_current(&pending));
@@ -58,7 +59,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
-    assert!(done == [7] || done == [7, 0] || done == [0, 7], "{done:?}");
+    assert!(done == [8] || done == [8, 0] || done == [0, 8], "{done:?}");
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");

@@ -1,6 +1,6 @@
 //! Tests exactly-once delivery through the inbox and outbox.
 
-use quorate_flow::FlowStatus;
+use quorate_flow::{FlowStatus, PartitionSet};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::ReceiveOutcome::Duplicate;
 use quorate_storage::{Engine, InboxMessage, RejectionError, UnitOfWork};
@@ -231,4 +231,60 @@ async fn replaced_message_keeps_its_position(#[values(Sqlite, Postgres)] engine:
     let other = other.encode();
     let expected = [&*queued[0].envelope, &*other, &*queued[2].envelope];
     assert_eq!(bodies, expected);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn reset_is_consumed_partition_by_partition(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    node.receive(1, &[1]).await;
+    let consume = |partitions| UnitOfWork {
+        consumed_in: vec![(inbox(1), partitions)],
+        ..UnitOfWork::default()
+    };
+    // The highest partition is the column's sign bit.
+    let high = PartitionSet::from_bits(1 << 63);
+    let rest = PartitionSet::ALL.difference(high);
+    node.commit(consume(high)).await;
+    let peer = them().name;
+    let page = node.store.inbox_page(&peer, 0, 1, PartitionSet::ALL).await;
+    assert_eq!(page.unwrap().messages[0].2, rest);
+    let page = node.store.inbox_page(&peer, 0, 1, high).await.unwrap();
+    assert_eq!((page.messages.len(), page.end), (0, 1));
+    let again = rejection(node.commit_error(consume(PartitionSet::ALL)).await);
+    assert!(matches!(*again, RejectionError::AlreadyConsumed { .. }));
+    node.commit(consume(rest)).await;
+    assert!(node.store.inbox(None, 10).await.unwrap().is_empty());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn queues_are_followed_by_turn_and_page(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let mut messages: Vec<_> = (1..=300).map(|number| received(1, number)).collect();
+    for message in &mut messages[..2] {
+        message.envelope = vec![7; 9_000_000].into();
+    }
+    node.commit(UnitOfWork::receive(messages)).await;
+    node.commit(sending(2)).await;
+    let (store, peer) = (&node.store, them().name);
+    let inbound = store.inbox_heads(0).await.unwrap().remove(0);
+    let outbound = store.outbox_heads(0).await.unwrap().remove(0);
+    assert_eq!((inbound.last_number, inbound.is_empty), (300, false));
+    assert_eq!(outbound.last_sequence, 2);
+    assert_eq!(store.inbox_heads(inbound.turn + 1).await.unwrap(), []);
+    assert_eq!(store.outbox_heads(outbound.turn + 1).await.unwrap(), []);
+    node.receive(1, &[301]).await;
+    node.commit(sending(1)).await;
+    assert_eq!(store.inbox_heads(inbound.turn + 1).await.unwrap().len(), 1);
+    assert_eq!(
+        store.outbox_heads(outbound.turn + 1).await.unwrap().len(),
+        1
+    );
+    // The first page is limited by size, the second by count, and the last by the range.
+    for (after, count, end) in [(0, 2, 2), (2, 256, 258), (258, 42, 300)] {
+        let page = store.inbox_page(&peer, after, 300, PartitionSet::ALL).await;
+        let page = page.unwrap();
+        assert_eq!((page.messages.len(), page.end), (count, end));
+    }
 }

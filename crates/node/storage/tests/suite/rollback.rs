@@ -16,9 +16,17 @@ use rstest::rstest;
 use tokio::task::block_in_place;
 
 use crate::support::*;
+use crate::turns::join;
 
 /// The tables that these tests write to.
-const TABLES: [&str; 4] = ["leases", "lease_history", "database_state", "settings"];
+const TABLES: [&str; 6] = [
+    "leases",
+    "lease_history",
+    "write_turn",
+    "partitions",
+    "database_state",
+    "settings",
+];
 
 async fn back_up(db: &Db) {
     let copy = |table| format!("CREATE TABLE old_{table} AS SELECT * FROM {table};");
@@ -36,7 +44,6 @@ async fn restore(db: &Db) {
 fn protection(directory: &Path, machine: &str) -> Protection {
     Protection {
         mark: directory.join(machine),
-        resource: "node".to_owned(),
         instance: holder(machine).instance(),
         owner_setting: "owner",
         owner: "us".to_owned(),
@@ -91,11 +98,11 @@ async fn writer_notices_lost_commits(#[values(Sqlite, Postgres)] engine: Engine)
     node.set("name", "kept").await;
     back_up(&db).await;
     node.set("name", "lost").await;
-    assert_eq!(position(&node).batch, 2);
+    assert_eq!(position(&node).batch, 3);
     restore(&db).await;
     assert_stopped_by_quarantine(&node).await;
     let reason = node.store.quarantine_status().await.unwrap().unwrap();
-    assert_contains(&reason, "ends at commit 1 but had reached commit 2");
+    assert_contains(&reason, "ends at commit 2 but had reached commit 3");
     // The flag also stops a writer that has no evidence.
     assert_stopped_by_quarantine(&start_writer(db.store().await, "b").await).await;
 }
@@ -118,7 +125,7 @@ async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: En
         fork.set("name", "forked").await;
     }
     let check = async |node| fork.store.check_position(&position(node)).await.unwrap();
-    let (generation, found, expected) = (1, 1, 2);
+    let (generation, found, expected) = (1, 2, 3);
     let lost = Rollback::BatchesLost {
         generation,
         found,
@@ -212,7 +219,7 @@ async fn recovery_voids_evidence_from_the_future(#[values(Sqlite, Postgres)] eng
     recover(&old.store).await;
     old.store.verify_position(&lost, "a witness").await.unwrap();
     let new = position(&start_writer(old.store.clone(), "b").await);
-    assert!(new.is_newer_than(&lost));
+    assert!(new.started > lost.started);
 }
 
 #[rstest]
@@ -287,6 +294,90 @@ async fn one_worker_stops_all_others() {
     // A worker that missed the whole quarantine must not continue in its void term.
     recover(&workers[0].store).await;
     assert!(is_fenced(&workers[2].commit_error(UnitOfWork::new()).await));
+}
+
+/// The terms overlap, so the older one can have the latest commit.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_of_older_term_raises_mark(#[values(Sqlite, Postgres)] engine: Engine) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let restart = async |machine| protected(&db, marks.path(), machine).await;
+    let older = join(restart("a").await, "a").await;
+    let younger = join(restart("b").await, "b").await;
+    younger.set("name", "kept").await;
+    older.store.verify().await.unwrap();
+    back_up(&db).await;
+    older.set("name", "lost").await;
+    younger.store.verify().await.unwrap();
+    for machine in ["a", "b"] {
+        restore(&db).await;
+        quarantine_reason(restart(machine).await.verify().await);
+    }
+}
+
+/// The survivor has lost no commit of its own, and its next one would replace the evidence.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn fork_cannot_erase_evidence_of_other_instance(#[values(Sqlite, Postgres)] engine: Engine) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let survivor = join(protected(&db, marks.path(), "a").await, "a").await;
+    let dead = join(db.store().await, "b").await;
+    let unaware = join(db.store().await, "c").await;
+    survivor.set("name", "kept").await;
+    back_up(&db).await;
+    dead.set("name", "lost").await;
+    survivor.store.cover_reads().await.unwrap();
+    restore(&db).await;
+    for _ in 0..3 {
+        unaware.set("name", "forked").await;
+    }
+    assert_stopped_by_quarantine(&survivor).await;
+    assert_stopped_by_quarantine(&unaware).await;
+    let reason = survivor.store.quarantine_status().await.unwrap().unwrap();
+    assert_contains(&reason, "according to the high-water mark");
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn mark_follows_turn_back_after_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let restart = async || protected(&db, marks.path(), "a").await;
+    let old = join(restart().await, "a").await;
+    back_up(&db).await;
+    for _ in 0..10 {
+        old.set("name", "lost").await;
+    }
+    restore(&db).await;
+    quarantine_reason(old.store.verify().await);
+    recover(&old.store).await;
+    let new = start_writer(restart().await, "a").await;
+    let drop_backup = TABLES.map(|table| format!("DROP TABLE old_{table};"));
+    db.run_sql(&drop_backup.concat()).await;
+    back_up(&db).await;
+    new.set("name", "lost again").await;
+    assert!(position(&new).batch < position(&old).batch);
+    restore(&db).await;
+    quarantine_reason(restart().await.verify().await);
+}
+
+/// An instance sends the messages that others have queued, which may hold notary signatures.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn relayed_commit_is_witnessed_and_synced(#[values(Sqlite, Postgres)] engine: Engine) {
+    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let relay = join(protected(&db, marks.path(), "a").await, "a").await;
+    let origin = join(db.store().await, "b").await;
+    let read_mark = || std::fs::read(marks.path().join("a")).unwrap();
+    let before = read_mark();
+    for number in 1..=2 {
+        let mut unit = UnitOfWork::new();
+        unit.outgoing.push(envelope(&them(), number));
+        origin.commit(unit).await;
+        assert_eq!(relay.queued_after(number - 1).await, 1);
+        assert_eq!(position(&relay), position(&origin));
+    }
+    let (after, slot) = (read_mark(), before.len() / 2);
+    assert!(before[..slot] != after[..slot] && before[slot..] != after[slot..]);
 }
 
 /// The instance `b` has lost no commit of its own, so only the timeline shows what others may have

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_flow::{
     Checkpoint, ClientId, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId,
-    LockTarget, Origin, Owner, Recording, SessionId, SessionMessage, StatesToRecord, StepCommit,
+    LockTarget, Origin, Owner, PartitionSet, Recording, SessionId, SessionMessage, StatesToRecord,
+    StepCommit,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
@@ -215,7 +216,10 @@ impl Node {
     }
 
     pub(crate) async fn unfinished(&self) -> Vec<Checkpoint> {
-        let page = self.store.unfinished_flows(None, MAX_ROWS).await;
+        let page = self
+            .store
+            .unfinished_flows(PartitionSet::ALL, None, MAX_ROWS)
+            .await;
         page.unwrap().flows
     }
 
@@ -482,6 +486,7 @@ pub(crate) fn received(epoch: u8, sequence: u64) -> Received {
         epoch: [epoch; 16],
         sequence,
         envelope,
+        partitions: quorate_flow::PartitionSet::ALL,
     }
 }
 

@@ -1,0 +1,120 @@
+//! Writes the log of flow changes, and the requests and responses between a node's instances.
+
+use std::sync::Arc;
+
+use super::{Batch, BatchError};
+use crate::error::Error;
+use crate::prepare::PreparedUnit;
+use crate::sql::{batch, int, values};
+use crate::unit::InstanceRequest;
+
+batch!(APPEND_CHANGES, 1, [counter: Text, added: Int, content: Bytes],
+    "INSERT INTO flow_changes (number, recorded_at, changes)
+     SELECT c.value + d.added, $1, d.content FROM {rows} JOIN counters c ON c.name = d.counter");
+batch!(COUNT_CHANGES, 0, [counter: Text, added: Int],
+    "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = d.counter");
+
+const COUNTER: &str = "flow_changes";
+
+pub(super) async fn apply(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), BatchError> {
+    if units.iter().any(|unit| unit.restored) {
+        forget_after_restore(batch).await?;
+    }
+    append_changes(batch, units)?;
+    // Requests are rare, so they are written one at a time.
+    for request in units.iter().flat_map(|unit| &unit.instance_requests) {
+        write_request(batch, request).await?;
+    }
+    Ok(())
+}
+
+/// Writes all changes of the batch as one row. Write transactions take turns, so the numbers have
+/// no gaps and follow the commit order.
+fn append_changes(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
+    let changes: Vec<&Vec<u8>> = units.iter().flat_map(|unit| &unit.flow_changes).collect();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let count = int(changes.len() as u64)?;
+    let packed = borsh::to_vec(&changes).map_err(|error| Error::corrupt("flow changes", error))?;
+    // The first statement reads the counter's old value, whether the two are combined or not.
+    let rows = values![COUNTER, count, packed];
+    batch.defer_write(&APPEND_CHANGES, &[batch.now()], rows);
+    batch.defer_write(&COUNT_CHANGES, &[], values![COUNTER, count]);
+    Ok(())
+}
+
+async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Result<(), Error> {
+    let statements = match request {
+        InstanceRequest::Ask {
+            id,
+            partitions,
+            body,
+            timeout,
+        } => {
+            let timeout = i64::try_from(timeout.as_micros()).unwrap_or(i64::MAX);
+            let expires_at = batch.now.as_micros().saturating_add(timeout);
+            let pending = partitions.bits().cast_signed();
+            [
+                (
+                    "DELETE FROM instance_requests WHERE expires_at < $1",
+                    vec![batch.now()],
+                ),
+                (
+                    "INSERT INTO instance_requests (request_id, answered, pending, expires_at, body)
+                     VALUES ($1, 0, $2, $3, $4)",
+                    values![id, pending, expires_at, body.as_slice()],
+                ),
+            ]
+        }
+        InstanceRequest::Respond {
+            id,
+            partitions,
+            body,
+        } => {
+            let answered = partitions.bits().cast_signed();
+            [
+                (
+                    "INSERT INTO instance_requests (request_id, answered, pending, expires_at, body)
+                     SELECT request_id, $2, 0, expires_at, $3 FROM instance_requests
+                     WHERE request_id = $1 AND (pending & $2) <> 0",
+                    values![id, answered, body.as_slice()],
+                ),
+                (
+                    "UPDATE instance_requests SET pending = pending & $2
+                     WHERE request_id = $1 AND answered = 0",
+                    values![id, !answered],
+                ),
+            ]
+        }
+    };
+    for (sql, parameters) in statements {
+        let operation = "writing a request between instances";
+        batch.connection.execute(operation, sql, parameters).await?;
+    }
+    Ok(())
+}
+
+/// Empties both tables, and skips the numbers that the lost flow changes may have had.
+async fn forget_after_restore(batch: &mut Batch<'_>) -> Result<(), Error> {
+    for sql in [
+        "DELETE FROM flow_changes",
+        "DELETE FROM instance_requests",
+        // Both are times in microseconds, and the counter rises more slowly than a clock.
+        "UPDATE counters SET value = (SELECT valid_from FROM database_state)
+         WHERE name = 'flow_changes'",
+    ] {
+        let operation = "recording the restore from a backup";
+        batch.connection.execute(operation, sql, values![]).await?;
+    }
+    Ok(())
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&APPEND_CHANGES, &COUNT_CHANGES]
+}

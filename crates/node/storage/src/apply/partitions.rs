@@ -1,0 +1,61 @@
+//! Claims and releases partitions for the writer's lease term.
+//!
+//! A partition is free unless an active lease has the term that owns it. The batch holds the write
+//! turn, so no other transaction claims or writes meanwhile. A lease that has ended never becomes
+//! active again with the same term, so the previous owner's next fence check fails.
+
+use std::sync::Arc;
+
+use quorate_flow::{Partition, PartitionSet};
+
+use super::{Batch, BatchError};
+use crate::error::Error;
+use crate::lease::NODE_RESOURCE;
+use crate::prepare::PreparedUnit;
+use crate::sql::values;
+use crate::unit::Committed;
+
+pub(super) async fn apply(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    committed: &mut [Committed],
+) -> Result<(), BatchError> {
+    if batch.fence.resource() != NODE_RESOURCE {
+        return Ok(());
+    }
+    for (unit, committed) in units.iter().zip(committed) {
+        if !unit.released.is_empty() {
+            release(batch, unit.released).await?;
+        }
+        if !unit.claimed.is_empty() {
+            committed.claimed = claim(batch, unit.claimed).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> {
+    let sql = "UPDATE partitions SET term = NULL
+               WHERE term = $1 AND (($2 >> CAST(id AS INTEGER)) & 1) = 1";
+    let parameters = values![&batch.fence.term, set.bits() as i64];
+    let released = (batch.connection).execute("releasing partitions", sql, parameters);
+    released.await.map(drop)
+}
+
+/// Returns the partitions of `set` that the term owns afterwards.
+async fn claim(batch: &mut Batch<'_>, set: PartitionSet) -> Result<PartitionSet, Error> {
+    let sql = "UPDATE partitions
+               SET term = $1, epoch = epoch + CASE WHEN term = $1 THEN 0 ELSE 1 END
+               WHERE (($2 >> CAST(id AS INTEGER)) & 1) = 1 AND NOT EXISTS (
+                   SELECT 1 FROM leases l WHERE l.resource = $3 AND l.released = 0
+                       AND l.term = partitions.term AND l.term <> $1)
+               RETURNING id";
+    let parameters = values![&batch.fence.term, set.bits() as i64, NODE_RESOURCE];
+    let rows = (batch.connection).fetch("claiming partitions", sql, parameters);
+    let mut granted = PartitionSet::EMPTY;
+    for row in rows.await? {
+        let partition = u8::try_from(row.int(0)?).ok().and_then(Partition::new);
+        granted.insert(partition.ok_or_else(|| Error::corrupt("partition", "its id is invalid"))?);
+    }
+    Ok(granted)
+}

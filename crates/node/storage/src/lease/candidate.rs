@@ -1,0 +1,393 @@
+//! One instance's view of a resource: standing by, observing the others, and acquiring its lease.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tracing::{debug, info};
+
+use super::NODE_RESOURCE;
+use super::eviction::evicting;
+use super::expiry::{Expiry, Policy, micros};
+use super::fence::Fence;
+use super::holder::Holder;
+use super::locking::{self, TAKEOVER_TIMEOUT};
+use super::rows::{self, Lease};
+use crate::Store;
+use crate::error::{Error, ErrorClass, ErrorContext};
+use crate::options::Engine;
+use crate::sql::{Connection, Value, int, values};
+
+/// Maximum poll interval of [`Candidate::acquire`] while another instance holds the lease. A
+/// released lease is noticed within this time.
+pub const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The delay before the next attempt if a lapsed lease was renewed at the last moment.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
+
+/// How long a standby's renewal waits for the SQLite write lock. It is short, because the standby
+/// may be about to take over from the process that keeps the lock.
+const STANDBY_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// An acquisition deletes the leases that have not been renewed for this long, unless an operator
+/// has set a flag on them.
+const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+
+const ACQUIRING: &str = "acquiring the lease";
+
+/// The result of one attempt to acquire a lease.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AcquireOutcome {
+    /// The lease was acquired. Holds the fencing token that the new holder needs for writing.
+    Acquired(Fence),
+    /// Another instance holds a conflicting lease.
+    Held {
+        /// The current state of the conflicting lease that expires last.
+        lease: Lease,
+        /// The time until that lease expires if its holder sends no further heartbeat.
+        expires_in: Duration,
+    },
+}
+
+/// An instance as [`Candidate::observe`] sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The instance's lease, which is released if it is a standby.
+    pub lease: Lease,
+    /// The time until the lease lapses unless it is renewed. Zero if it has lapsed, or if the
+    /// instance has left or is known to be dead.
+    pub expires_in: Duration,
+}
+
+/// An instance that takes part in the leases on a resource. It remembers the heartbeats that it has
+/// observed, so keep one candidate for as long as possible.
+#[derive(Debug)]
+pub struct Candidate {
+    store: Store,
+    resource: Arc<str>,
+    holder: Holder,
+    policy: Policy,
+    profile: String,
+    expiry: Expiry,
+}
+
+impl Candidate {
+    /// Creates a candidate that tries to acquire the lease on `resource` for `holder`.
+    pub fn new(
+        store: &Store,
+        resource: impl Into<Arc<str>>,
+        holder: Holder,
+        policy: Policy,
+    ) -> Self {
+        Self {
+            store: store.clone(),
+            resource: resource.into(),
+            holder,
+            policy,
+            profile: String::new(),
+            expiry: Expiry::new(policy),
+        }
+    }
+
+    /// Sets the [profile](Lease::profile) that [`stand_by`](Self::stand_by) and acquisitions write.
+    pub fn set_profile(&mut self, profile: String) {
+        self.profile = profile;
+    }
+
+    /// Creates or renews this instance's released lease, so that others see a live standby.
+    /// Cancellation-safe.
+    ///
+    /// It does nothing while the instance's lease is active, because a recovery command in the same
+    /// base directory may hold it. It also skips the renewal while a SQLite file stays locked.
+    pub async fn stand_by(&mut self) -> Result<(), Error> {
+        if self.store.engine() == Engine::Postgres {
+            let mut control = self.store.database().control().await?;
+            return self.write_released_row(&mut control).await;
+        }
+        let begun = locking::begin(&self.store, STANDBY_LOCK_TIMEOUT);
+        let mut connection = match tokio::time::timeout(STANDBY_LOCK_TIMEOUT * 2, begun).await {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(error)) if error.class() != ErrorClass::Temporary => return Err(error),
+            _ => {
+                debug!("skipping the standby's heartbeat, because the database file is locked");
+                return Ok(());
+            }
+        };
+        self.write_released_row(&mut connection).await?;
+        connection.commit().await.context("committing the lease")?;
+        connection.close().await;
+        Ok(())
+    }
+
+    /// Records that this process no longer stands by. Release an active lease first.
+    pub async fn leave(&self) -> Result<(), Error> {
+        let sql = "UPDATE leases SET wait_interval = 0
+                   WHERE resource = $1 AND machine = $2 AND base_directory = $3 AND process_id = $4
+                       AND process_started = $5 AND host = $6 AND released = 1";
+        let (store, operation) = (&self.store, "recording that the instance has left");
+        let mut control = store.database().control().await?;
+        let updated = locking::update(store, &mut control, operation, sql, self.identity());
+        updated.await.map(drop)
+    }
+
+    /// Returns all instances that have a lease, including this one, sorted by instance name.
+    ///
+    /// If this instance's own shared lease shows that it could not write for a while, the others
+    /// get one more update interval afterwards, so that a database outage does not make them lapse.
+    pub async fn observe(&mut self) -> Result<Vec<Member>, Error> {
+        let leases = rows::all(&self.store, &self.resource).await?;
+        Ok(self.members(leases))
+    }
+
+    /// Ends the active lease `lapsed`, which fences its holder and frees its partitions. Returns
+    /// `false` if the lease has been renewed or has ended since it was read.
+    pub async fn revoke(&mut self, lapsed: &Lease) -> Result<bool, Error> {
+        let revocation = async {
+            let mut connection = locking::begin(&self.store, TAKEOVER_TIMEOUT).await?;
+            let is_revoked = end_lease(&mut connection, lapsed, false).await?;
+            connection.commit().await.context("revoking a lease")?;
+            connection.close().await;
+            Ok(is_revoked)
+        };
+        let is_revoked = evicting(&self.store, std::slice::from_ref(lapsed), revocation).await?;
+        if is_revoked {
+            info!(
+                resource = %self.resource, generation = lapsed.generation,
+                "revoked the lapsed lease of {}", lapsed.holder.instance()
+            );
+        }
+        Ok(is_revoked)
+    }
+
+    /// Acquires the lease if the policy allows it now, and revokes the leases that conflict with
+    /// it. If the future is dropped, the lease may have been acquired anyway. The next attempt then
+    /// takes it over from this same process.
+    pub async fn try_acquire(&mut self) -> Result<AcquireOutcome, Error> {
+        let members = self.observe().await?;
+        let conflicts = self.conflicts(members);
+        if let Some(held) = held(&conflicts) {
+            return Ok(held);
+        }
+        let mut connection = locking::begin_turn(&self.store, &leases(conflicts)).await?;
+        let outcome = Box::pin(self.acquire_in_turn(&mut connection)).await;
+        match outcome {
+            Ok(_) => connection.close().await,
+            Err(_) => connection.discard().await,
+        }
+        outcome
+    }
+
+    /// Waits until the lease is acquired, trying at least every [`ACQUIRE_POLL_INTERVAL`]. The
+    /// future can safely be dropped at any time.
+    pub async fn acquire(&mut self) -> Result<Fence, Error> {
+        loop {
+            match self.try_acquire().await? {
+                AcquireOutcome::Acquired(fence) => return Ok(fence),
+                AcquireOutcome::Held { expires_in, .. } => {
+                    tokio::time::sleep(expires_in.min(ACQUIRE_POLL_INTERVAL)).await
+                }
+            }
+        }
+    }
+
+    fn members(&mut self, leases: Vec<Lease>) -> Vec<Member> {
+        self.expiry.record(&leases, &self.holder);
+        let member = |lease| Member {
+            expires_in: self.expiry.expires_in(&lease),
+            lease,
+        };
+        leases.into_iter().map(member).collect()
+    }
+
+    /// Returns the active leases that must end before this one begins, each with the time for which
+    /// this candidate has to wait for it.
+    fn conflicts(&self, mut members: Vec<Member>) -> Vec<Member> {
+        members.retain(|Member { lease, .. }| {
+            let both_share = self.policy.is_shared() && lease.shared;
+            !lease.released && (!both_share || lease.holder.is_same_instance(&self.holder))
+        });
+        for Member { lease, expires_in } in &mut members {
+            // This process holds the lease from an earlier term, or from an attempt whose result it
+            // never received.
+            let is_own = lease.holder == self.holder && self.holder.process.is_alive().is_some();
+            if is_own || self.policy == Policy::Always {
+                *expires_in = Duration::ZERO;
+            }
+        }
+        members
+    }
+
+    /// Tries to acquire the lease in a transaction that holds the write turn, and commits if so.
+    async fn acquire_in_turn(
+        &mut self,
+        connection: &mut Connection,
+    ) -> Result<AcquireOutcome, Error> {
+        // Read again, because another candidate may have had the turn first.
+        let members = self.members(rows::read(connection, Some(&self.resource)).await?);
+        let conflicts = self.conflicts(members);
+        if let Some(held) = held(&conflicts) {
+            return Ok(held);
+        }
+        let (ending, force) = (leases(conflicts), self.policy == Policy::Always);
+        for lease in &ending {
+            let ended = end_lease(connection, lease, force);
+            if !evicting(&self.store, &ending, ended).await? && !force {
+                let (lease, expires_in) = (lease.clone(), RETRY_DELAY);
+                return Ok(AcquireOutcome::Held { lease, expires_in });
+            }
+        }
+        let fence = self.begin_term(connection).await?;
+        self.activate(connection, &fence).await?;
+        fail::fail_point!("lease::before_acquisition");
+        connection.commit().await.context("committing the lease")?;
+        fail::fail_point!("lease::after_acquisition");
+        let previous = Vec::from_iter(ending.iter().map(|lease| lease.holder.instance()));
+        let previous = match previous.is_empty() {
+            true => "none".into(),
+            false => previous.join(", "),
+        };
+        info!(
+            resource = %self.resource, generation = fence.generation,
+            "acquired the lease; previous holder: {previous}"
+        );
+        Ok(AcquireOutcome::Acquired(fence))
+    }
+
+    /// Takes a turn for a new term, and adds the term to the lease history.
+    async fn begin_term(&self, connection: &mut Connection) -> Result<Fence, Error> {
+        let sql = "UPDATE write_turn SET number = number + 1, term = {random16}
+                   RETURNING number, term";
+        let row = connection.fetch_one(ACQUIRING, sql, values![]).await?;
+        let row = row.ok_or_else(|| Error::corrupt("write turn", "its row is missing"))?;
+        let (turn, term) = (row.count(0)?, row.array(1, "lease term id")?);
+        let generation = next_generation(connection, &self.resource).await?;
+        // The term starts after the previous one and after the last recorded restore, even if this
+        // server's clock is behind that of an earlier primary.
+        let sql = "INSERT INTO lease_history (resource, machine, base_directory, process_id,
+                       process_started, host, generation, last_batch, term, acquired_at, started_at)
+                   VALUES ($1, $2, $3, $4, $5, $6, $7, $8, $9, {now},
+                       (SELECT MAX(earliest) FROM (
+                           SELECT {now} AS earliest
+                           UNION ALL SELECT valid_from FROM database_state
+                           UNION ALL SELECT started_at + 1 FROM lease_history WHERE resource = $1
+                       ) AS bounds))
+                   RETURNING (SELECT database_id FROM database_state), started_at, generation";
+        let operation = "writing the lease history";
+        let parameters = [self.identity(), values![generation, int(turn)?, &term]].concat();
+        let row = connection.fetch_one(operation, sql, parameters).await?;
+        let row = row.ok_or(sqlx::Error::RowNotFound).context(operation)?;
+        Ok(Fence {
+            resource: self.resource.clone(),
+            generation: row.count(2)?,
+            instance: self.holder.instance().into(),
+            database: row.array(0, "database id")?,
+            term,
+            turn,
+            started: row.timestamp(1)?,
+            shared: self.policy.is_shared(),
+        })
+    }
+
+    /// Activates this instance's lease under `fence`, and grants an exclusive one all partitions.
+    async fn activate(&self, connection: &mut Connection, fence: &Fence) -> Result<(), Error> {
+        self.write_released_row(connection).await?;
+        let sql = "UPDATE leases SET generation = $7, term = $8, released = 0, renewals = 0,
+                       acquired_at = renewed_at
+                   WHERE resource = $1 AND machine = $2 AND base_directory = $3 AND process_id = $4
+                       AND process_started = $5 AND host = $6";
+        let token = values![int(fence.generation)?, &fence.term];
+        let parameters = [self.identity(), token].concat();
+        connection.execute(ACQUIRING, sql, parameters).await?;
+        let sql = "DELETE FROM leases WHERE resource = $1 AND renewed_at < {now} - $2
+                       AND drained = 0 AND preferred = 0";
+        let parameters = values![&*self.resource, micros(RETENTION)];
+        connection.execute(ACQUIRING, sql, parameters).await?;
+        if !fence.shared && *self.resource == *NODE_RESOURCE {
+            let sql = "UPDATE partitions SET term = $1, epoch = epoch + 1";
+            let granted = connection.execute(ACQUIRING, sql, values![&fence.term]);
+            granted.await?;
+        }
+        Ok(())
+    }
+
+    /// Creates or renews this instance's lease row, unless it is active.
+    async fn write_released_row(&self, connection: &mut Connection) -> Result<(), Error> {
+        // The first condition avoids waiting for the lock on an active row.
+        let sql = "INSERT INTO leases (resource, machine, base_directory, process_id,
+                       process_started, host, wait_interval, shared, profile, acquired_at,
+                       renewed_at, present_since, released, generation, renewals, drained,
+                       preferred)
+                   SELECT $1, $2, $3, $4, $5, $6, $7, $8, $9, {now}, {now}, {now}, 1, 0, 0, 0, 0
+                   WHERE NOT EXISTS (SELECT 1 FROM leases WHERE resource = $1 AND machine = $2
+                       AND base_directory = $3 AND released = 0)
+                   ON CONFLICT (resource, machine, base_directory) DO UPDATE
+                   SET process_id = $4, process_started = $5, host = $6, wait_interval = $7,
+                       shared = $8, profile = $9, renewed_at = excluded.renewed_at,
+                       renewals = leases.renewals + 1,
+                       present_since = CASE WHEN leases.process_id = $4
+                               AND leases.process_started = $5 AND leases.host = $6
+                               AND leases.renewed_at + leases.wait_interval > excluded.renewed_at
+                           THEN leases.present_since ELSE excluded.present_since END
+                   WHERE leases.released = 1";
+        let wait_interval = micros(self.policy.wait_interval());
+        let shared = self.policy.is_shared();
+        let description = values![wait_interval, shared, self.profile.as_str()];
+        let parameters = [self.identity(), description].concat();
+        let written = connection.execute("writing the lease", sql, parameters);
+        written.await.map(drop)
+    }
+
+    /// Returns the parameters `$1` to `$6`, which name the resource, the instance and its process.
+    fn identity(&self) -> Vec<Value> {
+        values![
+            &*self.resource,
+            self.holder.machine.as_str(),
+            self.holder.base_directory.as_str(),
+            self.holder.process.id,
+            // Clock ticks since boot never reach 2^63 in practice.
+            self.holder.process.started as i64,
+            self.holder.process.host.as_str(),
+        ]
+    }
+}
+
+/// Returns the outcome of an attempt that has to wait for one of `conflicts`, if it does.
+fn held(conflicts: &[Member]) -> Option<AcquireOutcome> {
+    let last = conflicts.iter().max_by_key(|member| member.expires_in)?;
+    let Member { lease, expires_in } = last.clone();
+    (!expires_in.is_zero()).then_some(AcquireOutcome::Held { lease, expires_in })
+}
+
+fn leases(members: Vec<Member>) -> Vec<Lease> {
+    members.into_iter().map(|member| member.lease).collect()
+}
+
+/// Revokes an active lease. Unless `force` is set, it must not have been renewed since it was read.
+async fn end_lease(connection: &mut Connection, lease: &Lease, force: bool) -> Result<bool, Error> {
+    let sql = "UPDATE leases SET released = 1, wait_interval = 0, renewals = renewals + 1
+               WHERE resource = $1 AND machine = $2 AND base_directory = $3 AND generation = $4
+                   AND released = 0 AND (renewals = $5 OR $6 = 1)";
+    let parameters = values![
+        lease.resource.as_str(),
+        lease.holder.machine.as_str(),
+        lease.holder.base_directory.as_str(),
+        int(lease.generation)?,
+        lease.renewals,
+        force
+    ];
+    let ended = connection.execute("revoking a lease", sql, parameters);
+    Ok(ended.await? > 0)
+}
+
+/// Returns a lease generation higher than any issued before, even if lease rows were edited by
+/// hand.
+async fn next_generation(connection: &mut Connection, resource: &str) -> Result<i64, Error> {
+    let sql = "SELECT MAX(generation) FROM lease_history WHERE resource = $1
+               UNION ALL SELECT MAX(generation) FROM leases WHERE resource = $1";
+    let found = connection.fetch("reading the lease history", sql, values![resource]);
+    let mut last = 0;
+    for row in found.await? {
+        last = last.max(row.opt_int(0)?.unwrap_or(0));
+    }
+    last.checked_add(1)
+        .ok_or_else(|| rows::corrupt(resource, "its generation cannot be incremented"))
+}

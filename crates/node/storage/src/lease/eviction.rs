@@ -1,0 +1,207 @@
+//! Removes an instance that has stalled inside a transaction and so blocks the others.
+//!
+//! On PostgreSQL, its session is terminated. That is harmless if the instance is only slow, because
+//! its writer retries. On SQLite, only killing the process frees the lock, so the conditions are
+//! stricter. Safety never depends on an eviction.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_runtime::tasks::error_chain;
+use tracing::warn;
+
+use super::holder::ProcessIdentity;
+use super::rows::{self, Lease};
+use crate::Store;
+use crate::database::{APPLICATION_NAME, CANDIDATE_APPLICATION_NAME, ConnectionPurpose};
+use crate::error::Error;
+use crate::options::DatabaseUrl;
+use crate::sql::{Connection, values};
+
+/// How long a lease takeover waits for the old holder's database transaction before it terminates
+/// that session or process. A healthy transaction takes milliseconds.
+pub const TAKEOVER_GRACE: Duration = Duration::from_millis(300);
+
+/// How long a takeover waits before it first checks for a stalled writer.
+const FIRST_EVICTION_DELAY: Duration = Duration::from_millis(30);
+
+/// A transaction that makes no progress for this long counts as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The shorter timeout for a process that is known to be suspended.
+const SUSPENSION_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The byte of SQLite's `-shm` file that a writer locks (<https://sqlite.org/walformat.html>).
+const WAL_WRITE_LOCK: u64 = 120;
+
+/// Evicts the holder of the write turn if it has stalled, and returns whether it did. Call it
+/// repeatedly while waiting for the turn, because the next holder may have stalled too. It can take
+/// a second, and it is cancellation-safe.
+///
+/// * On PostgreSQL, it terminates a writer's session that has waited a second for its client.
+/// * On SQLite, it kills a process that keeps the write lock and is suspended or has let its lease
+///   lapse. The holder of an exclusive lease is killed only by a takeover, and other programs are
+///   never killed.
+pub async fn evict_stalled_writer(store: &Store) -> Result<bool, Error> {
+    evict(store, &[]).await
+}
+
+/// Awaits `work`, which needs a database lock, and evicts stalled writers meanwhile. `ending` lists
+/// the leases that the work revokes. Their holders are evicted even if they are still running.
+pub(super) async fn evicting<T>(
+    store: &Store,
+    ending: &[Lease],
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
+    let evictions = async {
+        if ending.is_empty() {
+            tokio::time::sleep(TAKEOVER_GRACE).await;
+        } else {
+            // A holder whose lease has lapsed has usually stalled long ago, and needs no grace.
+            tokio::time::sleep(FIRST_EVICTION_DELAY).await;
+            // The loop reports a failure.
+            let _ = Box::pin(evict_stalled_writer(store)).await;
+        }
+        loop {
+            tokio::time::sleep(TAKEOVER_GRACE).await;
+            match Box::pin(evict(store, ending)).await {
+                Ok(_) => {}
+                Err(error @ Error::TakeoverBlocked { .. }) if !ending.is_empty() => return error,
+                Err(error) => warn!("cannot evict a stalled writer: {}", error_chain(&error)),
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        result = work => result,
+        error = evictions => Err(error),
+    }
+}
+
+async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
+    // The pooled connections may all be waiting for the stalled writer.
+    let mut connection = store.database().connect(ConnectionPurpose::Control).await?;
+    let evicted = match &store.database().options().url {
+        DatabaseUrl::Postgres { .. } => terminate_sessions(&mut connection, ending).await,
+        DatabaseUrl::Sqlite { path } => kill_process(&mut connection, path, ending).await,
+    };
+    connection.close().await;
+    evicted
+}
+
+/// A row's `xmax` is the transaction that is updating it. Unlike `pg_blocking_pids`, it does not
+/// name the healthy sessions that are waiting for the same row.
+async fn terminate_sessions(connection: &mut Connection, ending: &[Lease]) -> Result<bool, Error> {
+    let operation = "terminating a stalled writer's session";
+    let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+               FROM pg_stat_activity
+               WHERE application_name IN ($1, $3) AND backend_xid IN (SELECT xmax FROM write_turn)
+                   AND wait_event_type = 'Client'
+                   AND state_change < clock_timestamp() - $2 * INTERVAL '1 millisecond'";
+    let millis = STALL_TIMEOUT.as_millis() as i64;
+    let parameters = values![APPLICATION_NAME, millis, CANDIDATE_APPLICATION_NAME];
+    let mut sessions = connection.fetch(operation, sql, parameters).await?;
+    for lease in ending {
+        let sql = "SELECT CAST(pid AS BIGINT), CAST(pg_terminate_backend(pid) AS TEXT)
+                   FROM pg_stat_activity WHERE application_name = $1 AND backend_xid IN
+                       (SELECT xmax FROM leases WHERE resource = $2 AND generation = $3)";
+        let generation = lease.generation as i64;
+        let parameters = values![APPLICATION_NAME, lease.resource.as_str(), generation];
+        sessions.extend(connection.fetch(operation, sql, parameters).await?);
+    }
+    for row in &sessions {
+        let session = row.int(0)?;
+        warn!(
+            session,
+            "terminated a database session that had stalled in a transaction"
+        );
+    }
+    Ok(!sessions.is_empty())
+}
+
+async fn kill_process(
+    connection: &mut Connection,
+    database: &Path,
+    ending: &[Lease],
+) -> Result<bool, Error> {
+    let Some(id) = lock_holder(database, ending).filter(|id| *id != std::process::id()) else {
+        return Ok(false);
+    };
+    let process = ProcessIdentity::local(id);
+    let is_suspended = process.is_suspended();
+    let lease = lease_of(connection, &process).await?;
+    let may_kill = match &lease {
+        _ if ending.iter().any(|lease| lease.holder.process == process) => true,
+        Some(lease) if !lease.shared && !lease.released => false,
+        Some(lease) => {
+            is_suspended || (!lease.wait_interval.is_zero() && lease.age() > lease.wait_interval)
+        }
+        // An instance that is writing its lease row for the first time.
+        None => is_suspended && process.runs_this_program(),
+    };
+    if !may_kill {
+        return Ok(false);
+    }
+    let timeout = match is_suspended {
+        true => SUSPENSION_TIMEOUT,
+        false => STALL_TIMEOUT,
+    };
+    tokio::time::sleep(timeout).await;
+    // Every commit of an instance is a heartbeat, so an unchanged one shows the same transaction.
+    let later = lease_of(connection, &process).await?;
+    if later.as_ref().map(Lease::heartbeat) != lease.as_ref().map(Lease::heartbeat)
+        || lock_holder(database, ending) != Some(id)
+        || (is_suspended && !process.is_suspended())
+    {
+        return Ok(false);
+    }
+    warn!(
+        process = id,
+        "killing a stalled instance that keeps the database file locked"
+    );
+    process.kill().map_err(|error| Error::TakeoverBlocked {
+        resource: lease.map(|lease| lease.resource).unwrap_or_default(),
+        reason: format!(
+            "process {id} has locked the database file and cannot be killed ({error}); stop it \
+             manually"
+        ),
+    })?;
+    Ok(true)
+}
+
+/// Returns a lease of `process`, preferably an active one.
+async fn lease_of(
+    connection: &mut Connection,
+    process: &ProcessIdentity,
+) -> Result<Option<Lease>, Error> {
+    let leases = rows::read(connection, None).await?.into_iter();
+    let own = leases.filter(|lease| lease.holder.process == *process);
+    Ok(own.min_by_key(|lease| lease.released))
+}
+
+/// Returns the PID of the process that holds the write lock of a SQLite database.
+fn lock_holder(database: &Path, ending: &[Lease]) -> Option<u32> {
+    let Ok(locks) = std::fs::read_to_string("/proc/locks") else {
+        // Some sandboxes do not list locks. An exclusive lease then names the likely holder.
+        let exclusive = ending.iter().find(|lease| !lease.shared);
+        return exclusive.map(|lease| lease.holder.process.id);
+    };
+    let mut index = database.canonicalize().ok()?.into_os_string();
+    index.push("-shm");
+    // Do not open the file: closing it would release all of this process's locks on it.
+    let inode = std::fs::metadata(index).ok()?.ino();
+    locks.lines().find_map(|line| write_lock_owner(line, inode))
+}
+
+/// Parses a line of `/proc/locks`, such as `1: POSIX ADVISORY WRITE 4711 08:01:99 120 120`. The
+/// device is ignored, because some file systems report another one to `stat`.
+fn write_lock_owner(line: &str, inode: u64) -> Option<u32> {
+    let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+    let [_, "POSIX", _, "WRITE", process, file, start, end] = fields[..] else {
+        return None;
+    };
+    let range = start.parse::<u64>().ok()?..=end.parse().ok()?;
+    let is_match = file.rsplit(':').next()?.parse() == Ok(inode) && range.contains(&WAL_WRITE_LOCK);
+    process.parse().ok().filter(|_| is_match)
+}

@@ -1,0 +1,46 @@
+//! The flags that an operator sets on an instance's lease. They outlive the instance's process.
+
+use super::locking::{begin_turn, update};
+use crate::Store;
+use crate::error::{Error, ErrorContext};
+use crate::sql::values;
+
+/// Sets or clears the [drained](super::Lease::drained) flag of `instance`, which has the form
+/// `machine:base_directory`. Returns `false` if the instance has no lease on `resource`.
+pub async fn set_drained(
+    store: &Store,
+    resource: &str,
+    instance: &str,
+    drained: bool,
+) -> Result<bool, Error> {
+    let sql = "UPDATE leases SET drained = $3
+               WHERE resource = $1 AND machine || ':' || base_directory = $2 RETURNING drained";
+    let mut control = store.database().control().await?;
+    let parameters = values![resource, instance, drained];
+    let updated = update(store, &mut control, "draining an instance", sql, parameters);
+    Ok(updated.await?.is_some())
+}
+
+/// Makes `instance` the only [preferred](super::Lease::preferred) instance, or clears the
+/// preference. Returns `false` and changes nothing if the instance has no lease on `resource`.
+pub async fn set_preferred(
+    store: &Store,
+    resource: &str,
+    instance: Option<&str>,
+) -> Result<bool, Error> {
+    let operation = "setting the preferred instance";
+    let sql = "UPDATE leases
+               SET preferred = CASE WHEN machine || ':' || base_directory = $2 THEN 1 ELSE 0 END
+               WHERE resource = $1 AND (preferred = 1 OR machine || ':' || base_directory = $2)
+               RETURNING preferred";
+    // The turn orders concurrent calls, which could otherwise leave two instances preferred.
+    let mut connection = begin_turn(store, &[]).await?;
+    let parameters = values![resource, instance.map(str::to_owned)];
+    let rows = connection.fetch(operation, sql, parameters).await?;
+    let is_known = instance.is_none() || rows.iter().any(|row| matches!(row.int(0), Ok(1)));
+    if is_known {
+        connection.commit().await.context(operation)?;
+    }
+    connection.close().await;
+    Ok(is_known)
+}

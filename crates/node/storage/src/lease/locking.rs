@@ -1,0 +1,85 @@
+//! Takes the database locks that lease operations need, despite busy or stalled writers.
+
+use std::time::{Duration, Instant};
+
+use super::eviction::evicting;
+use super::rows::Lease;
+use crate::Store;
+use crate::database::ConnectionPurpose;
+use crate::error::{Error, ErrorClass, ErrorContext, classify};
+use crate::options::Engine;
+use crate::sql::{Connection, Row, Value, values};
+
+/// How long a lease takeover waits in total for the SQLite write lock before it fails.
+pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Poll interval while waiting for the SQLite write lock.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Runs one statement that changes at most one lease row, and returns its result.
+pub(super) async fn update(
+    store: &Store,
+    connection: &mut Connection,
+    operation: &'static str,
+    sql: &'static str,
+    parameters: Vec<Value>,
+) -> Result<Option<Row>, Error> {
+    let statement = connection.fetch_one(operation, sql, parameters);
+    match store.engine() {
+        // Only the instance's own writer keeps the row locked.
+        Engine::Postgres => statement.await,
+        Engine::Sqlite => evicting(store, &[], store.database().queued(statement)).await,
+    }
+}
+
+/// Opens a connection and starts a transaction. On SQLite, it fails with a transient error if the
+/// write lock is not available within `timeout`.
+pub(super) async fn begin(store: &Store, timeout: Duration) -> Result<Connection, Error> {
+    let (database, deadline) = (store.database(), Instant::now() + timeout);
+    let mut connection = database.connect(ConnectionPurpose::Candidate).await?;
+    let attempts = async {
+        loop {
+            match connection.begin().await {
+                Err(error)
+                    if store.engine() == Engine::Sqlite
+                        && classify(&error) == ErrorClass::Temporary
+                        && Instant::now() <= deadline => {}
+                result => return result,
+            }
+            tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+        }
+    };
+    let begun = database.queued(attempts).await;
+    begun.context("starting a lease transaction")?;
+    Ok(connection)
+}
+
+/// Starts a transaction that holds the write turn, so that no instance commits or acquires a lease
+/// until it ends. `ending` lists the leases that the caller is about to revoke.
+pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
+    let locked = evicting(store, ending, async {
+        let mut connection = begin(store, TAKEOVER_TIMEOUT).await?;
+        let (operation, sql) = (
+            "waiting for the write turn",
+            "UPDATE write_turn SET term = term",
+        );
+        connection.execute(operation, sql, values![]).await?;
+        Ok(connection)
+    });
+    let is_elsewhere = |lease: &&Lease| lease.holder.process.is_alive().is_none();
+    match (locked.await, ending.iter().find(is_elsewhere)) {
+        (Err(error), Some(lease))
+            if store.engine() == Engine::Sqlite && error.class() == ErrorClass::Temporary =>
+        {
+            Err(Error::TakeoverBlocked {
+                resource: lease.resource.clone(),
+                reason: format!(
+                    "the database file is locked, and the lease holder (process {} on {}) cannot \
+                     be killed from here; stop it on that host",
+                    lease.holder.process.id, lease.holder.machine
+                ),
+            })
+        }
+        (locked, _) => locked,
+    }
+}

@@ -1,0 +1,42 @@
+//! Leases, which decide which instances may write to the database, and lease takeover.
+//!
+//! Each instance has one lease row for a resource. A standby's lease is *released*. An instance
+//! becomes *active* by acquiring its lease, which starts a new *term* with a new *generation*. Both
+//! form the fencing token: the [`Writer`](crate::Writer) checks and locks the row in every database
+//! transaction, so a takeover happens either entirely before or entirely after a write.
+//! Configuration and clocks determine how soon a failed holder is detected, but the guarantee that
+//! it can no longer write depends on neither.
+//!
+//! Either one exclusive lease or any number of shared leases are active on a resource. The holder
+//! of an exclusive lease on [`NODE_RESOURCE`] owns all partitions. Holders of shared leases claim
+//! and release partitions through their writers. A transaction locks rows in this order: the write
+//! turn, leases, partitions.
+//!
+//! A holder that stalls in the middle of a transaction keeps its locks. Other instances do not wait
+//! for it. On PostgreSQL, they terminate its session. On SQLite, which is shared only within one
+//! host, they kill its process.
+//!
+//! Start reading at [`Candidate`].
+
+mod candidate;
+mod eviction;
+mod expiry;
+mod fence;
+mod flags;
+mod holder;
+mod locking;
+mod rows;
+
+pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
+pub use eviction::{TAKEOVER_GRACE, evict_stalled_writer};
+pub use expiry::Policy;
+pub(crate) use fence::fenced_error;
+pub use fence::{Fence, release, renew, set_profile};
+pub use flags::{set_drained, set_preferred};
+pub use holder::{Holder, ProcessIdentity};
+pub use locking::TAKEOVER_TIMEOUT;
+pub(crate) use rows::active_holders;
+pub use rows::{Lease, LeaseTerm, all, current, history};
+
+/// The resource of a node's instances. Only leases on it own partitions.
+pub const NODE_RESOURCE: &str = "node";

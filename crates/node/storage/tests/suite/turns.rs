@@ -1,0 +1,257 @@
+//! Tests several writers on one database: the write turn, ownership and change topics.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use quorate_flow::{FlowId, Partition, PartitionSet};
+use quorate_runtime::Metrics;
+use quorate_storage::Engine::{self, Postgres, Sqlite};
+use quorate_storage::lease::{self, Candidate, Policy};
+use quorate_storage::{
+    Fence, LockError, NotaryEntry, NotaryResult, RejectionError, Relevance, Store, Topic,
+    UnitOfWork,
+};
+use quorate_testkit::poll::until;
+use rstest::rstest;
+use sqlx::{Connection as _, Executor as _, PgConnection};
+
+use crate::support::*;
+
+async fn shared_fence(store: &Store, machine: &str) -> Fence {
+    let policy = Policy::Shared {
+        update_interval: Duration::from_secs(20),
+        wait_interval: Duration::from_secs(60),
+    };
+    let mut candidate = Candidate::new(store, "node", holder(machine), policy);
+    acquired(candidate.try_acquire().await)
+}
+
+/// Starts a writer under a shared lease, without partitions.
+pub(crate) async fn join(store: Store, machine: &str) -> Node {
+    let fence = shared_fence(&store, machine).await;
+    with_fence(store, fence)
+}
+
+fn partition(index: u8) -> Partition {
+    Partition::new(index).unwrap()
+}
+
+fn flow_in(index: u8, number: u64) -> FlowId {
+    flow(number).in_partition(partition(index))
+}
+
+fn claiming(index: u8) -> UnitOfWork {
+    UnitOfWork {
+        claimed: partition(index).into(),
+        ..UnitOfWork::default()
+    }
+}
+
+/// Opens a session that holds the turn and sends nothing more. Only one whose application name is
+/// `quorate` looks like a frozen writer.
+async fn hold_turn(db: &Db, application: &str) -> PgConnection {
+    let url = db.server.as_ref().unwrap().url(&db.name);
+    let mut session = PgConnection::connect(&url).await.unwrap();
+    let sql = format!(
+        "SET application_name = '{application}'; BEGIN; UPDATE write_turn SET number = number + 1"
+    );
+    let sql = sqlx::raw_sql(sqlx::AssertSqlSafe(sql));
+    session.execute(sql).await.unwrap();
+    session
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_writers_are_serialised(#[values(Sqlite, Postgres)] engine: Engine) {
+    const ROUNDS: u64 = 20;
+    let db = database(engine).await;
+    let mut nodes = Vec::new();
+    for (index, machine) in (0..).zip(["a", "b", "c"]) {
+        let node = join(db.store().await, machine).await;
+        node.commit(claiming(index)).await;
+        nodes.push((index, node));
+    }
+    let issued = transaction(&[], (0..ROUNDS).map(|_| coin(1, "USD", &us())));
+    // In each round, every writer queues a message and tries to spend the same state.
+    let rounds = async |(index, node): &(u8, Node)| {
+        let mut results = Vec::new();
+        for round in 0..ROUNDS {
+            let amount = i64::from(*index) * 100 + round as i64;
+            let entry = NotaryEntry {
+                tx: transaction(&[], [coin(amount, "USD", &us())]).id(),
+                inputs: vec![output(&issued, round as u32)],
+                references: Vec::new(),
+                requester: them().name,
+                request_signature: Vec::new(),
+                within_time_window: true,
+            };
+            let mut unit = notarising(vec![entry], Arc::new(|_| Ok(Vec::new())));
+            unit.steps.push(start(flow_in(*index, round), None));
+            unit.outgoing.push(envelope(&them(), round));
+            let committed = node.commit(unit).await;
+            let turn = node.writer.position().borrow().as_ref().unwrap().batch;
+            let is_spender = committed.notary == [NotaryResult::Committed];
+            results.push((turn, committed.outgoing[0].sequence, is_spender));
+        }
+        results
+    };
+    let mut results = join_all(nodes.iter().map(rounds)).await.concat();
+    results.sort();
+    let turns = BTreeSet::from_iter(results.iter().map(|(turn, ..)| *turn));
+    assert_eq!(turns.len(), results.len());
+    let sequences = results.iter().map(|(_, sequence, _)| *sequence);
+    assert!(sequences.eq(1..=3 * ROUNDS), "{results:?}");
+    let spenders = results.iter().filter(|(.., is_spender)| *is_spender);
+    assert_eq!(spenders.count() as u64, ROUNDS);
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn only_owner_writes_to_partition(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let a = join(db.store().await, "a").await;
+    let b = join(db.store().await, "b").await;
+    assert_eq!(a.writer.partitions(), PartitionSet::EMPTY);
+    a.commit(claiming(1)).await;
+    b.commit(claiming(1)).await;
+    b.commit(claiming(2)).await;
+    assert_eq!(b.writer.partitions(), partition(2).into());
+    let (first, second) = (flow_in(1, 1), flow_in(2, 2));
+    a.start_flow(first).await;
+    b.start_flow(second).await;
+    a.issue("USD", &[1]).await;
+    let assert_not_owner = |error| {
+        let error = rejection(error);
+        assert!(matches!(*error, RejectionError::NotOwner(flow) if flow == first));
+    };
+
+    // A rejection does not affect the other requests of the same batch.
+    let stepping = |flow| UnitOfWork::step(step(flow));
+    let (foreign, own) = tokio::join!(b.commit_error(stepping(first)), b.commit(stepping(second)));
+    assert_not_owner(foreign);
+    assert_eq!(own.claimed, PartitionSet::EMPTY);
+    let request = |flow| {
+        let mut request = lock_request(0, 0, sum(1));
+        request.flow = flow;
+        request
+    };
+    let (foreign, own) = tokio::join!(b.lock_error(request(first)), b.lock(request(second)));
+    let LockError::Commit(foreign) = foreign else {
+        panic!("{foreign}")
+    };
+    assert_not_owner(foreign);
+    assert_eq!(own.len(), 1);
+
+    let mut release = UnitOfWork::new();
+    release.released = partition(1).into();
+    a.commit(release).await;
+    assert_not_owner(a.commit_error(stepping(first)).await);
+    b.commit(claiming(1)).await;
+    b.commit(stepping(first)).await;
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_report_other_instances(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let (store, other) = (db.store().await, join(db.store().await, "b").await);
+    let fence = shared_fence(&store, "a").await;
+    let (writer, service) = store.writer(fence, Relevance::default());
+    let mut following = Box::pin(service.follow_changes());
+    tokio::spawn(service.run());
+    let mut sending = UnitOfWork::new();
+    sending.outgoing.push(envelope(&them(), 1));
+    let mut logging = UnitOfWork::new();
+    logging.flow_changes.push(vec![1]);
+    let issued = transaction(&[], [coin(1, "USD", &us())]);
+    let consuming = UnitOfWork::consumed_elsewhere(vec![(output(&issued, 0), issued.id())]);
+    let cases = [
+        (Topic::Inbox, receiving(1, &[1])),
+        (Topic::Outbox, sending),
+        (Topic::Vault, consuming),
+        (Topic::FlowChanges, logging),
+        (Topic::Settings, UnitOfWork::setting("name", None)),
+    ];
+    for (topic, unit) in cases {
+        let (mut changes, unaffected) = (writer.changes(topic), writer.changes(Topic::Requests));
+        other.commit(unit).await;
+        // The follower is not polled meanwhile, so it sees this instance as the last writer.
+        writer.commit(UnitOfWork::new()).await.unwrap();
+        tokio::select! {
+            () = &mut following => panic!("the follower has stopped"),
+            changed = tokio::time::timeout(Duration::from_secs(20), changes.changed()) => {
+                assert!(changed.is_ok(), "{topic:?}");
+            }
+        }
+        assert!(!unaffected.has_changed().unwrap());
+    }
+}
+
+/// Another instance may have read the lost commit, so the term must not pass its turn. The loss
+/// itself is no evidence of a rollback.
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_commit_ends_a_shared_term_without_quarantine() {
+    let db = database(Postgres).await;
+    let a = join(db.store().await, "a").await;
+    let b = join(db.store().await, "b").await;
+    db.run_sql(
+        "CREATE SEQUENCE attempts;
+         CREATE FUNCTION interrupt() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+             IF nextval('attempts') = 1 THEN PERFORM pg_terminate_backend(pg_backend_pid());
+                 PERFORM pg_sleep(10); END IF;
+             RETURN NEW; END $$;
+         CREATE CONSTRAINT TRIGGER interrupt AFTER UPDATE ON partitions
+             INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION interrupt()",
+    )
+    .await;
+    b.set("name", "value").await;
+    let error = a.commit_error(claiming(1)).await;
+    assert!(is_fenced(&error), "{error}");
+    assert!(a.writer.partitions().is_empty());
+    assert_eq!(a.store.quarantine_status().await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_writer_renews_lease_and_sees_quarantine() {
+    let db = database(Postgres).await;
+    let node = join(db.store().await, "a").await;
+    let holder = hold_turn(&db, "another program").await;
+    let meanwhile = async {
+        let waiting = "SELECT COUNT(*) FROM pg_stat_activity
+                       WHERE datname = current_database() AND wait_event_type = 'Lock'
+                           AND query_start < clock_timestamp() - INTERVAL '300 ms'";
+        let server = db.server.as_ref().unwrap();
+        until("the writer waits", async || {
+            server.psql(&db.name, waiting).unwrap() == "1"
+        })
+        .await;
+        let renewed = lease::renew(&node.store, node.writer.fence()).await;
+        renewed.unwrap();
+        node.store.quarantine("a test").await.unwrap();
+        holder.close().await.unwrap();
+    };
+    let (error, ()) = tokio::join!(node.commit_error(UnitOfWork::new()), meanwhile);
+    assert!(is_fenced(&error), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_holder_is_evicted_and_wait_is_measured() {
+    let db = database(Postgres).await;
+    let (store, metrics) = (db.store().await, Metrics::new());
+    let fence = shared_fence(&store, "a").await;
+    let (writer, service) = store.writer(fence, Relevance::default());
+    tokio::spawn(service.with_metrics(&metrics).run());
+    let mut frozen = hold_turn(&db, "quorate").await;
+    let started = Instant::now();
+    writer.commit(UnitOfWork::new()).await.unwrap();
+    assert!(frozen.ping().await.is_err());
+    let seconds = |kind| {
+        let name = format!("quorate_database_turn_{kind}_seconds_total");
+        metrics.seconds_counter(&name, "").get()
+    };
+    let (waited, held) = (seconds("wait"), seconds("held"));
+    assert!(waited > 0.25 && held > 0.0, "{waited} {held}");
+    assert!(waited + held <= started.elapsed().as_secs_f64());
+}
