@@ -32,11 +32,14 @@
 //! | `outbound` | One sending task per peer |
 //! | `context`, `peers` | The state that those tasks share |
 //! | `tunnel` | The protocol between float, bridge and node |
+//! | `security` | TLS credentials, and the way in which peers reach the node |
+//! | `broker` | An external broker as the tunnel's transport between bridge and node |
 //! | `amqp` | The message format, and the guard between untrusted peers and the AMQP library |
-//! | `options`, `queues`, `security`, `status` | The types of the public API |
+//! | `options`, `queues`, `status` | The types of the public API |
 //! | `transport` | Addresses, TCP, TLS handshakes and connection limits |
 
 mod amqp;
+mod broker;
 mod context;
 pub mod firewall;
 #[cfg(fuzzing)]
@@ -53,6 +56,7 @@ mod status;
 mod transport;
 mod tunnel;
 
+pub use broker::{Broker, BrokerConfig, BrokerConnector, BrokerTlsError, BrokerUnreachable};
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 pub use query::{QueryClient, QueryError, QueryHandler};
 pub use queues::{

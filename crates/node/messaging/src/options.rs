@@ -44,7 +44,8 @@ pub struct Options {
     pub handshake_timeout: Duration,
     /// Timeout for one outbound connection attempt to one address, covering TCP, TLS and AMQP.
     pub connect_timeout: Duration,
-    /// The initial delay before reconnecting after all addresses of a peer have failed.
+    /// The delay before reconnecting after all addresses of a peer have failed. At the start of an
+    /// outage, the delay is shorter: it grows from a twentieth of this value.
     pub retry_min: Duration,
     /// The maximum delay before reconnecting to a peer. It ends early if the peer connects first.
     pub retry_max: Duration,
@@ -56,8 +57,9 @@ pub struct Options {
     pub window: usize,
     /// Maximum size in bytes of the unacknowledged messages per peer. One message may exceed it.
     pub window_bytes: usize,
-    /// The time after which a connection that has received nothing is considered dead. Both sides
-    /// send heartbeats at half this interval.
+    /// The time after which a connection that has received nothing is considered dead. Senders
+    /// send heartbeats at half this interval, and receivers at least twice per second. A sender
+    /// switches earlier if the peer accepts another connection after two seconds of silence.
     pub idle_timeout: Duration,
     /// The time after which an outbound connection with nothing to send is closed. The next message
     /// reopens it.

@@ -2,11 +2,12 @@
 //! report their status.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use quorate_identity::X500Name;
+use quorate_runtime::Tasks;
 use quorate_runtime::tasks::lock;
 use tokio::sync::{Notify, broadcast};
 use tokio::time::Instant;
@@ -63,6 +64,7 @@ impl Peers {
         let unused = Arc::strong_count(peer) == 2
             && peer.received.load(Ordering::Relaxed) == 0
             && peer.unbatched_remaining.load(Ordering::Relaxed) == 0
+            && peer.sender().is_none()
             && peer.state().addresses.is_empty();
         if unused {
             peers.remove(&peer.name);
@@ -98,7 +100,8 @@ pub(crate) struct Peer {
     /// Notified when the peer connects to this node while this node cannot reach the peer. A stale
     /// notification from an earlier outage costs one extra connection attempt.
     pub(crate) reconnected: Notify,
-    pub(crate) sender_started: AtomicBool,
+    /// The group of the task that sends to the peer, while there is one.
+    sender: Mutex<Option<Tasks>>,
     pub(crate) sent: AtomicU64,
     pub(crate) accepted: AtomicU64,
     pub(crate) received: AtomicU64,
@@ -134,7 +137,7 @@ impl Peer {
             wake: Notify::new(),
             addresses_changed: Notify::new(),
             reconnected: Notify::new(),
-            sender_started: AtomicBool::new(false),
+            sender: Mutex::default(),
             sent: AtomicU64::new(0),
             accepted: AtomicU64::new(0),
             received: AtomicU64::new(0),
@@ -147,6 +150,10 @@ impl Peer {
 
     pub(crate) fn state(&self) -> MutexGuard<'_, PeerState> {
         lock(&self.state)
+    }
+
+    pub(crate) fn sender(&self) -> MutexGuard<'_, Option<Tasks>> {
+        lock(&self.sender)
     }
 
     fn is_unreachable(&self) -> bool {

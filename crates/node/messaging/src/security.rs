@@ -6,6 +6,8 @@ use quorate_identity::tls::validate_peer_path;
 use quorate_identity::{Clock, NodeKeys, PeerError, TlsParty, X500Name};
 use rustls::{ClientConfig, ServerConfig};
 
+use crate::broker::Broker;
+
 type ServingNamesFor = dyn Fn(&X500Name) -> Vec<X500Name> + Send + Sync;
 
 /// The TLS configurations for peer connections, and the mapping from each party to the nodes that
@@ -21,6 +23,8 @@ pub struct Security {
     clock: Clock,
     /// The settings for authenticating firewall bridges, if the node is behind a firewall.
     pub(crate) bridge_auth: Option<BridgeAuth>,
+    /// The external broker through which the bridges connect, if there is one.
+    pub(crate) broker: Option<Broker>,
 }
 
 /// The TLS credentials and the expected name with which a node authenticates firewall bridges.
@@ -43,6 +47,7 @@ impl Security {
             party: TlsParty::from_node_keys(keys),
             clock,
             bridge_auth: None,
+            broker: None,
             serving_names_for: Arc::new(|peer| vec![peer.clone()]),
         }
     }
@@ -78,6 +83,14 @@ impl Security {
             },
         });
         self
+    }
+
+    /// Like [`Security::behind_firewall`], but the bridges connect through `broker`, and the node
+    /// opens no port.
+    #[must_use]
+    pub fn behind_broker(mut self, link: Option<TlsParty>, broker: Broker) -> Self {
+        self.broker = Some(broker);
+        self.behind_firewall(link)
     }
 
     /// Returns the TLS configuration of the node's port, which accepts either peers or bridges.

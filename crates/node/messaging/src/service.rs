@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_identity::X500Name;
@@ -13,17 +12,20 @@ use quorate_runtime::{Entropy, Tasks};
 use tokio::sync::{Semaphore, broadcast};
 
 use crate::context::Context;
-use crate::inbound;
+use crate::inbound::{self, Port};
 use crate::options::{MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 use crate::outbound::PeerSender;
 use crate::peers::Peers;
 use crate::query::{QueryClient, QueryHandler, QueryServer};
 use crate::queues::{Inbound, OutboundQueue};
 use crate::security::Security;
-use crate::status::{Event, PeerStatus, Status};
+use crate::status::{Change, Direction, Event, OutboundState, PeerStatus, Status};
 use crate::transport::HostAndPort;
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel;
+
+/// How long [`Handle::stop_sending`] waits for acknowledgements. It delays a planned handover.
+const STOP_SENDING_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An error from setting up the messaging service.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +49,7 @@ pub enum BindError {
 #[derive(Debug)]
 pub struct Messaging {
     context: Arc<Context>,
-    listener: Listener,
+    port: Port,
     queries: Option<Arc<QueryServer>>,
 }
 
@@ -66,10 +68,16 @@ impl Messaging {
     ) -> Result<Self, BindError> {
         options.validate()?;
         let address = options.listen;
-        let listener = Listener::bind_resolved("messaging port", address)
-            .map_err(|source| BindError::Listen { address, source })?;
+        let (address, port) = match security.broker.clone() {
+            Some(broker) => (SocketAddr::new(address.ip(), 0), Port::Broker(broker)),
+            None => {
+                let listener = Listener::bind_resolved("messaging port", address)
+                    .map_err(|source| BindError::Listen { address, source })?;
+                (listener.address(), Port::Tcp(listener))
+            }
+        };
         let context = Context {
-            address: listener.address(),
+            address,
             dialing: Semaphore::new(options.max_dialing),
             pending: Slots::new(options.max_pending_handshakes),
             connections: ConnectionLimiter::new(options.max_connections),
@@ -83,7 +91,7 @@ impl Messaging {
         };
         Ok(Self {
             context: Arc::new(context),
-            listener,
+            port,
             queries: None,
         })
     }
@@ -96,7 +104,8 @@ impl Messaging {
         self
     }
 
-    /// Returns the listening address, with the actual port if port 0 was configured.
+    /// Returns the listening address, with the actual port if port 0 was configured. With an
+    /// external broker, no port is open and the port number is 0.
     pub fn address(&self) -> SocketAddr {
         self.context.address
     }
@@ -106,8 +115,7 @@ impl Messaging {
     pub fn start(self, tasks: &Tasks) -> Handle {
         let context = self.context;
         let tasks = tasks.child("messaging");
-        let listening =
-            inbound::listen(context.clone(), self.listener, self.queries, tasks.clone());
+        let listening = inbound::listen(context.clone(), self.port, self.queries, tasks.clone());
         tasks.spawn_essential("listener", listening);
         let queries = QueryClient::start(&context, &tasks);
         Handle {
@@ -133,12 +141,35 @@ impl Handle {
     pub fn notify(&self, peer: &X500Name) {
         let peer = self.context.peers.get_or_insert(peer);
         peer.wake.notify_one();
-        if !peer.sender_started.swap(true, Ordering::AcqRel) {
-            let shutdown = self.tasks.shutdown().clone();
+        peer.sender().get_or_insert_with(|| {
+            let tasks = self.tasks.child("sender");
+            let shutdown = tasks.shutdown().clone();
             let sender = PeerSender::new(self.context.clone(), peer.clone(), shutdown);
             // A sender that has panicked would block the peer's queue, unnoticed by health checks.
-            self.tasks
-                .spawn_essential(format!("sender to {}", peer.name), sender.run());
+            tasks.spawn_essential(format!("to {}", peer.name), sender.run());
+            tasks
+        });
+    }
+
+    /// Ends the task that sends to `peer` and closes its connection, so that another instance can
+    /// take the queue over. Messages that are not acknowledged within 100 ms stay in the queue.
+    ///
+    /// The next [`Handle::notify`] starts again at the queue's first message. It must not be called
+    /// for this peer before this method has returned.
+    pub async fn stop_sending(&self, peer: &X500Name) {
+        let peer = self.context.peers.get_or_insert(peer);
+        let Some(sender) = peer.sender().take() else {
+            return;
+        };
+        sender.stop(STOP_SENDING_TIMEOUT).await;
+        let previous = {
+            let mut state = peer.state();
+            (state.unsettled, state.last_error) = (0, None);
+            std::mem::take(&mut state.outbound)
+        };
+        if matches!(previous, OutboundState::Connected(_)) {
+            let change = Change::Disconnected("this instance has stopped sending".to_owned());
+            (self.context.peers).publish(&peer.name, Direction::Outbound, change);
         }
     }
 

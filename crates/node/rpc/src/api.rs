@@ -280,7 +280,8 @@ pub struct FlowStatus {
     /// The most recent progress step that the flow reported.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress: Option<String>,
-    /// A description of what the flow is waiting for, such as a peer, a timer or an operator.
+    /// A description of what the flow is waiting for, such as a peer, a timer or an operator. For a
+    /// flow that another instance runs, only the list of all flows has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<String>,
     /// The time at which the flow started.
@@ -303,9 +304,9 @@ pub struct FlowStatus {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct FlowUpdates {
-    /// The cursor to pass in the next request for updates. It is valid only for the process that
-    /// issued it. Another instance, or the same one after a restart, responds with all unfinished
-    /// flows.
+    /// The cursor to pass in the next request for updates. In hot-warm and hot-hot, it is valid on
+    /// every instance for a few minutes, and otherwise only for the process that issued it. An
+    /// instance that does not recognise it responds with all unfinished flows.
     pub cursor: u64,
     /// Whether `flows` lists all unfinished flows, because the node did not recognise the request's
     /// cursor. Any previously reported flow that is missing from such a list has finished.

@@ -11,6 +11,7 @@
 
 mod connection;
 mod error;
+mod liveness;
 mod options;
 
 use std::fmt;

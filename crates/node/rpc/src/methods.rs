@@ -181,8 +181,8 @@ methods! {
     /// cursor, whichever user started them. Waits for a change.
     ///
     /// The result may be truncated, and its cursor shows where to continue. If the cursor is 0, too
-    /// old or from another process, the result is a snapshot of all unfinished flows and is marked
-    /// as such.
+    /// old or unknown, the result is a snapshot of all unfinished flows and is marked as such. In
+    /// hot-warm and hot-hot, all instances know each other's cursors.
     StateMachinesFeed {
         call: fn flow_updates(
             #[serde(default)] cursor: u64,
@@ -587,8 +587,8 @@ methods! {
         policy: default,
     }
 
-    /// Requests a shutdown of the node. With `drain`, the node first rejects new flows and waits
-    /// for its flows to finish.
+    /// Requests a shutdown of this instance. With `drain`, the node first rejects new flows and
+    /// waits for the flows of all its instances to finish.
     ///
     /// Returns once the node has accepted the request, not once it has stopped. The client does not
     /// retry the call, because a retry could stop the instance that has taken over.

@@ -40,6 +40,8 @@ const MAX_SASL_FRAME_BYTES: usize = 512;
 /// The shortest AMQP idle timeout in milliseconds that a peer may announce. It limits the heartbeat
 /// rate that a peer can demand.
 const MIN_IDLE_MILLIS: u32 = 200;
+/// The longest interval in milliseconds between the heartbeats of a receiver.
+const RECEIVER_HEARTBEAT_MILLIS: u32 = 500;
 /// The AMQP link credit that a receiver grants: the number of messages that a peer may send before
 /// this node has consumed them.
 pub(crate) const CREDIT: u32 = 1024;
@@ -295,12 +297,16 @@ impl FrameGuard {
         }
     }
 
-    /// Validates an AMQP `open` frame, and halves its idle timeout on the sending side.
+    /// Validates an AMQP `open` frame, and shortens its idle timeout.
     ///
     /// The AMQP library's client sends heartbeats at exactly the announced idle timeout, while a
     /// server built on the same library closes the connection after exactly that time, so any delay
     /// would be fatal. The standard recommends announcing half the actual timeout. The library's
     /// server does not, so the guard halves the value that the local client receives.
+    ///
+    /// A receiver sends heartbeats more often than requested, so that the sender soon notices when
+    /// they stop. The sender cannot request that, because the library would then close the
+    /// connection after a short stall.
     fn check_open(&mut self, body: &mut [u8], fields: &Performative) -> GuardResult<()> {
         if std::mem::replace(&mut self.opened, true) {
             return Err(ProtocolError("a second open frame"));
@@ -311,11 +317,14 @@ impl FrameGuard {
                 Err(ProtocolError("an idle timeout that is too short"))
             }
             Some(millis) => {
-                if self.side == Side::Sender && self.read_ahead.is_some() {
+                if self.read_ahead.is_some() {
+                    let interval = match self.side {
+                        Side::Sender => millis / 2,
+                        Side::Receiver => millis.min(RECEIVER_HEARTBEAT_MILLIS),
+                    };
                     let (start, end) = fields.range(4).expect("the field was read above");
-                    let half = (millis / 2).to_be_bytes();
                     let digits = end - start - 1;
-                    body[start + 1..end].copy_from_slice(&half[4 - digits..]);
+                    body[start + 1..end].copy_from_slice(&interval.to_be_bytes()[4 - digits..]);
                 }
                 Ok(())
             }
@@ -773,24 +782,25 @@ mod tests {
     }
 
     #[test]
-    fn sender_halves_announced_idle_timeout() {
+    fn announced_idle_timeout_is_shortened() {
         let open_with = |idle_timeout: &[u8]| {
             let fields: [&[u8]; 5] = [b"\xa1\x01x", b"\x40", b"\x40", b"\x40", idle_timeout];
             [AMQP_HEADER, &amqp(OPEN, &fields)].concat()
         };
-        for (announced, halved) in [
+        for (announced, halved, capped) in [
             (
                 b"\x70\x00\x00\x27\x10".as_slice(),
                 b"\x70\x00\x00\x13\x88".as_slice(),
+                b"\x70\x00\x00\x01\xf4".as_slice(),
             ),
-            (b"\x52\xfa", b"\x52\x7d"),
+            (b"\x52\xfa", b"\x52\x7d", b"\x52\xfa"),
         ] {
             let bytes = open_with(announced);
             let (mut sender, mut receiver) = (bytes.clone(), bytes.clone());
             assert_eq!(guard(Side::Sender).check(&mut sender), Ok(bytes.len()));
             assert!(sender.ends_with(halved));
             assert_eq!(guard(Side::Receiver).check(&mut receiver), Ok(bytes.len()));
-            assert_eq!(receiver, bytes);
+            assert!(receiver.ends_with(capped));
         }
         let mut too_frequent = open_with(b"\x52\x01");
         assert!(guard(Side::Receiver).check(&mut too_frequent).is_err());

@@ -31,6 +31,21 @@ pub(crate) struct StreamMonitor {
     state: Arc<SharedState>,
 }
 
+/// Reads the time since data last arrived on a stream, without keeping the stream open.
+pub(crate) struct IdleClock(Arc<SharedState>);
+
+impl IdleClock {
+    /// Returns the time since data last arrived. Returns zero while backpressure suspends reading,
+    /// because nothing can arrive then.
+    pub(crate) fn idle_time(&self) -> Duration {
+        if self.0.read_ahead.is_full() {
+            return Duration::ZERO;
+        }
+        let last_read = Duration::from_millis(self.0.last_read_millis.load(Ordering::Relaxed));
+        self.0.started.elapsed().saturating_sub(last_read)
+    }
+}
+
 struct SharedState {
     started: Instant,
     /// The time of the last received data, in milliseconds after `started`.
@@ -51,14 +66,13 @@ impl StreamMonitor {
         self.state.writer.wake();
     }
 
-    /// Returns the time since data last arrived. Returns zero while backpressure suspends reading,
-    /// because nothing can arrive then.
+    /// Returns the time since data last arrived. See [`IdleClock::idle_time`].
     pub(crate) fn idle_time(&self) -> Duration {
-        if self.state.read_ahead.is_full() {
-            return Duration::ZERO;
-        }
-        let last_read = Duration::from_millis(self.state.last_read_millis.load(Ordering::Relaxed));
-        self.state.started.elapsed().saturating_sub(last_read)
+        self.idle_clock().idle_time()
+    }
+
+    pub(crate) fn idle_clock(&self) -> IdleClock {
+        IdleClock(Arc::clone(&self.state))
     }
 
     /// Records that a message was consumed from the AMQP library, which may allow reading to
@@ -86,6 +100,7 @@ impl Drop for StreamMonitor {
 /// The TLS stream that is given to the AMQP library. It validates every incoming frame.
 pub(crate) struct GuardedStream {
     tls: BoxStream,
+    side: Side,
     guard: FrameGuard,
     /// The input buffer. The bytes from `consumed` to `checked` are validated and ready for the
     /// AMQP library, and the rest is an incomplete AMQP frame.
@@ -111,6 +126,7 @@ impl GuardedStream {
         });
         let stream = Self {
             tls,
+            side,
             guard: FrameGuard::new(side, max_message, read_ahead),
             buffer: Vec::new(),
             consumed: 0,
@@ -126,6 +142,48 @@ impl GuardedStream {
         self.buffer.extend_from_slice(bytes);
         self.checked = self.guard.check(&mut self.buffer)?;
         Ok(())
+    }
+
+    /// Reads and validates more input. Returns `false` at the end of the stream.
+    fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        self.buffer.drain(..self.consumed);
+        (self.consumed, self.checked) = (0, self.checked - self.consumed);
+        let mut chunk = [0; READ_CHUNK_BYTES];
+        let mut read = ReadBuf::new(&mut chunk);
+        ready!(Pin::new(&mut self.tls).poll_read(context, &mut read))
+            .map_err(|error| self.record_failure(error))?;
+        if read.filled().is_empty() {
+            if self.buffer.len() == self.checked {
+                return Poll::Ready(Ok(false));
+            }
+            let error = io::Error::new(
+                io::ErrorKind::UnexpectedEof,
+                "the connection closed in the middle of a frame",
+            );
+            return Poll::Ready(Err(self.record_failure(error)));
+        }
+        let millis = self.state.started.elapsed().as_millis();
+        let millis = u64::try_from(millis).unwrap_or(u64::MAX);
+        self.state.last_read_millis.store(millis, Ordering::Relaxed);
+        self.buffer.extend_from_slice(read.filled());
+        let checked = self.guard.check(&mut self.buffer[self.checked..]);
+        self.checked += checked.map_err(|violation| self.record_failure(violation.into()))?;
+        Poll::Ready(Ok(true))
+    }
+
+    /// Passes on the result of a write. The AMQP library does not read while a write is pending, so
+    /// a sender reads ahead then. Otherwise a slow link would make the receiver appear silent.
+    fn read_while_blocked<T>(
+        &mut self,
+        context: &mut Context<'_>,
+        written: Poll<io::Result<T>>,
+    ) -> Poll<io::Result<T>> {
+        if written.is_pending() && self.side == Side::Sender {
+            while self.buffer.len() - self.consumed < READ_CHUNK_BYTES
+                && self.poll_fill(context)? == Poll::Ready(true)
+            {}
+        }
+        written
     }
 
     fn record_failure(&self, error: io::Error) -> io::Error {
@@ -163,28 +221,9 @@ impl AsyncRead for GuardedStream {
             if this.state.read_ahead.is_full() {
                 return Poll::Pending;
             }
-            this.buffer.drain(..this.checked);
-            (this.consumed, this.checked) = (0, 0);
-            let mut chunk = [0; READ_CHUNK_BYTES];
-            let mut read = ReadBuf::new(&mut chunk);
-            ready!(Pin::new(&mut this.tls).poll_read(context, &mut read))
-                .map_err(|error| this.record_failure(error))?;
-            if read.filled().is_empty() {
-                if this.buffer.is_empty() {
-                    return Poll::Ready(Ok(()));
-                }
-                let error = io::Error::new(
-                    io::ErrorKind::UnexpectedEof,
-                    "the connection closed in the middle of a frame",
-                );
-                return Poll::Ready(Err(this.record_failure(error)));
+            if !ready!(this.poll_fill(context))? {
+                return Poll::Ready(Ok(()));
             }
-            let millis = this.state.started.elapsed().as_millis();
-            let millis = u64::try_from(millis).unwrap_or(u64::MAX);
-            this.state.last_read_millis.store(millis, Ordering::Relaxed);
-            this.buffer.extend_from_slice(read.filled());
-            let checked = this.guard.check(&mut this.buffer);
-            this.checked = checked.map_err(|violation| this.record_failure(violation.into()))?;
         }
     }
 }
@@ -197,13 +236,15 @@ impl AsyncWrite for GuardedStream {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         this.check_aborted(&this.state.writer, context)?;
-        Pin::new(&mut this.tls).poll_write(context, bytes)
+        let written = Pin::new(&mut this.tls).poll_write(context, bytes);
+        this.read_while_blocked(context, written)
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_aborted(&this.state.writer, context)?;
-        Pin::new(&mut this.tls).poll_flush(context)
+        let flushed = Pin::new(&mut this.tls).poll_flush(context);
+        this.read_while_blocked(context, flushed)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

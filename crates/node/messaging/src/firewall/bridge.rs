@@ -5,9 +5,13 @@
 //! identities to the floats. It forwards each inbound peer connection to the node whose identity
 //! the peer requested, and obtains handshake signatures from that node. Any number of bridges can
 //! run side by side.
+//!
+//! Inbound peers are spread over the instances of a node in turn. An instance whose heartbeats have
+//! stopped is skipped.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -20,7 +24,7 @@ use quorate_identity::{
 use quorate_runtime::tasks::{error_chain, lock};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -29,7 +33,6 @@ use super::proxy::{Proxy, ProxyError, ProxyVersion};
 use crate::amqp::frame_guard::{FrameGuard, Side};
 use crate::status::Direction;
 use crate::transport::{AddressError, BoxStream, ConnectError, HostAndPort, connect, sanitise};
-use crate::tunnel::STEP_TIMEOUT;
 use crate::tunnel::control::{
     Control, ControlHandler, SignError, SignFuture, Signer, remote_tls_party,
 };
@@ -39,6 +42,7 @@ use crate::tunnel::frame::{
 use crate::tunnel::hub::{NOT_ANNOUNCED, update_services};
 use crate::tunnel::reconnect::{Endpoint, LinkHandler};
 use crate::tunnel::relay::relay;
+use crate::tunnel::{HEARTBEAT_INTERVAL, SILENCE_LIMIT, STEP_TIMEOUT};
 
 /// Timeout for a bridge's connection attempt to a peer. It is shorter than the requesting node's
 /// connect timeout.
@@ -79,6 +83,8 @@ enum BridgeError {
 /// The shared state of a firewall bridge.
 pub(super) struct Bridge {
     nodes: Mutex<BTreeMap<usize, Node>>,
+    /// The number of inbound peers that have been assigned to an instance.
+    arrivals: AtomicUsize,
     services: watch::Sender<Vec<Service>>,
     proxy: Option<Proxy>,
     clock: CertificateClock,
@@ -93,12 +99,17 @@ pub(super) struct Bridge {
 
 /// A node instance to which this firewall bridge has an open control connection.
 struct Node {
-    /// The order in which this node connected to the bridge. If two instances of one node are
-    /// connected, the newer connection is used, because the other instance has stopped or hangs.
-    link_order: u64,
+    /// The number of the last inbound peer that was assigned to this instance, or 0.
+    last_arrival: usize,
     endpoint: Endpoint,
     control: Arc<Control>,
     services: Vec<Service>,
+}
+
+impl Node {
+    fn service(&self, key: SecureHash) -> Option<&Service> {
+        self.services.iter().find(|service| service.key() == key)
+    }
 }
 
 impl Bridge {
@@ -111,6 +122,7 @@ impl Bridge {
     ) -> Arc<Self> {
         Arc::new(Self {
             nodes: Mutex::default(),
+            arrivals: AtomicUsize::new(0),
             services: watch::Sender::default(),
             proxy,
             clock,
@@ -135,14 +147,31 @@ impl Bridge {
         });
     }
 
-    fn node_for_key(&self, key: SecureHash) -> Option<(Endpoint, Arc<Control>, Service)> {
+    /// Returns the link to the instance with `key` that has most recently sent a frame.
+    fn signer_for(&self, key: SecureHash) -> Option<Arc<Control>> {
         let nodes = lock(&self.nodes);
-        let serving = nodes.values().filter_map(|node| {
-            let service = node.services.iter().find(|service| service.key() == key)?;
-            Some((node, service))
-        });
-        let (node, service) = serving.max_by_key(|(node, _)| node.link_order)?;
-        Some((node.endpoint.clone(), node.control.clone(), service.clone()))
+        let serving = nodes.values().filter(|node| node.service(key).is_some());
+        let node = serving.min_by_key(|node| node.control.idle_time())?;
+        Some(node.control.clone())
+    }
+
+    /// Chooses the instance with `key` that gets the next inbound peer, except for those in
+    /// `tried`, and adds it to them. A silent instance is the last resort.
+    fn assign_instance(
+        &self,
+        key: SecureHash,
+        tried: &mut Vec<usize>,
+    ) -> Option<(Endpoint, Arc<Control>, Service)> {
+        let mut nodes = lock(&self.nodes);
+        let untried = nodes.iter_mut().filter(|(index, _)| !tried.contains(index));
+        let serving = untried.filter(|(_, node)| node.service(key).is_some());
+        let (index, node) = serving.min_by_key(|(_, node)| {
+            (node.control.idle_time() > SILENCE_LIMIT, node.last_arrival)
+        })?;
+        tried.push(*index);
+        node.last_arrival = self.arrivals.fetch_add(1, Ordering::Relaxed) + 1;
+        let service = node.service(key)?.clone();
+        Some((node.endpoint.clone(), node.control.clone(), service))
     }
 
     /// Handles an inbound peer connection from a float, and relays it to the requested node.
@@ -181,15 +210,42 @@ impl Bridge {
         }
     }
 
-    /// Validates the peer's certificates, and opens a stream for its connection to the node that it
-    /// requested.
+    /// Opens a stream for the peer's connection to an instance of the node that it requested. If
+    /// the instance is unreachable or goes silent, tries the next one.
     async fn forward_to_node(
         &self,
         arrival: InboundPeer,
     ) -> Result<(BoxStream, X500Name, Service), BridgeError> {
-        let (endpoint, _, service) = self
-            .node_for_key(arrival.requested)
-            .ok_or(BridgeError::NoNode)?;
+        let (mut tried, mut failure) = (Vec::new(), BridgeError::NoNode);
+        while let Some((endpoint, control, service)) =
+            self.assign_instance(arrival.requested, &mut tried)
+        {
+            let silence = async {
+                sleep(HEARTBEAT_INTERVAL).await;
+                while let Some(remaining) = SILENCE_LIMIT.checked_sub(control.idle_time()) {
+                    sleep(remaining.max(Duration::from_millis(1))).await;
+                }
+            };
+            failure = tokio::select! {
+                opened = self.forward_to_instance(&endpoint, service, arrival.clone()) => {
+                    match opened {
+                        Err(error @ BridgeError::NodeUnreachable(_)) => error,
+                        other => return other,
+                    }
+                }
+                () = silence => BridgeError::NodeTimeout,
+            };
+        }
+        Err(failure)
+    }
+
+    /// Validates the peer's certificates, and opens a stream for its connection to one instance.
+    async fn forward_to_instance(
+        &self,
+        endpoint: &Endpoint,
+        service: Service,
+        arrival: InboundPeer,
+    ) -> Result<(BoxStream, X500Name, Service), BridgeError> {
         let root = Certificate::from_der(&service.root)
             .map_err(|error| BridgeError::NodeIdentity(io::Error::other(error)))?;
         let peer = validate_peer_path(&root, &arrival.certificates, (self.clock)())?;
@@ -265,24 +321,23 @@ impl Bridge {
 }
 
 /// A bridge's link to one node. It records the node's TLS identities and dials peers for it.
+#[derive(Clone)]
 pub(super) struct NodeLink {
     pub(super) bridge: Arc<Bridge>,
-    /// The index of the node's address in the bridge's configured list of nodes.
+    /// Distinguishes this link from the bridge's other links to nodes.
     pub(super) index: usize,
     pub(super) endpoint: Endpoint,
 }
 
 impl LinkHandler for NodeLink {
     fn on_link_up(&self, control: Arc<Control>) {
-        let mut nodes = lock(&self.bridge.nodes);
-        let newest = nodes.values().map(|node| node.link_order).max();
         let node = Node {
-            link_order: newest.map_or(0, |newest| newest + 1),
+            last_arrival: 0,
             endpoint: self.endpoint.clone(),
             control,
             services: Vec::new(),
         };
-        nodes.insert(self.index, node);
+        lock(&self.bridge.nodes).insert(self.index, node);
     }
 
     fn on_link_down(&self) {
@@ -375,9 +430,9 @@ impl Signer for FloatLink {
             );
             return Box::pin(async { Err(SignError::NotServerHandshake) });
         }
-        let node = self.bridge.node_for_key(key);
+        let control = self.bridge.signer_for(key);
         Box::pin(async move {
-            let (_, control, _) = node.ok_or(SignError::NoNode)?;
+            let control = control.ok_or(SignError::NoNode)?;
             Control::sign(&control, key, message).await
         })
     }

@@ -19,6 +19,7 @@ use quorate_runtime::hocon::{self, Environment, Value};
 use quorate_runtime::{Backoff, Secret};
 
 use super::proxy::{MAX_CREDENTIAL_BYTES, Proxy, ProxyVersion};
+use crate::broker::BrokerConfig;
 use crate::options::{
     DEFAULT_HANDSHAKE_TIMEOUT, DEFAULT_MAX_CONNECTIONS, DEFAULT_MAX_PENDING_HANDSHAKES,
 };
@@ -33,7 +34,7 @@ const MAX_FLOATS: usize = 16;
 /// The default initial delay before a bridge reconnects (`artemisReconnectionIntervalMin`).
 const DEFAULT_RECONNECTION_MIN: Duration = Duration::from_secs(1);
 /// The default maximum delay before a bridge reconnects (`artemisReconnectionIntervalMax`). It is
-/// shorter than Corda's, because it limits how long the bridge takes to notice a node failover.
+/// shorter than Corda's, because it limits how long the bridge takes to notice a repaired link.
 const DEFAULT_RECONNECTION_MAX: Duration = Duration::from_secs(10);
 /// The default statistics logging interval (`auditServiceConfiguration.loggingIntervalSec`).
 const DEFAULT_STATISTICS_INTERVAL: Duration = Duration::from_secs(60);
@@ -155,6 +156,8 @@ pub struct InboundConfig {
 pub struct OutboundConfig {
     /// The addresses on which the nodes, including their standby instances, listen for bridges.
     pub nodes: Vec<HostAndPort>,
+    /// The external brokers on which the bridge finds its nodes. If set, `nodes` is empty.
+    pub broker: Option<BrokerConfig>,
     /// The key store and trust store for the bridge's connections to nodes.
     pub link: LinkFiles,
     /// The proxy for outbound connections to peers, if any.
@@ -497,12 +500,19 @@ fn outbound(section: Section<'_>, defaults: &Defaults<'_>) -> Option<OutboundCon
     let others = section.parsed_list::<HostAndPort>(others_key);
     let nodes: Vec<_> = first.iter().cloned().chain(others).collect();
     check_address_list(&section, others_key, &nodes, MAX_NODES);
+    let (nodes, broker) = if section.has(BrokerConfig::SECTION) {
+        let broker = BrokerConfig::decode(&section, nodes, defaults.base);
+        (Vec::new(), broker)
+    } else {
+        (nodes, None)
+    };
     let link = defaults.link(&section, "artemisSSLConfiguration");
     let proxy = proxy(section.section("proxyConfig"));
     section.finish();
     first?;
     Some(OutboundConfig {
         nodes,
+        broker,
         link: link?,
         proxy,
     })
@@ -634,7 +644,10 @@ fn check_unsupported_keys(root: &Section<'_>) {
         "healthCheck",
         "health checks are served at operations.address",
     );
-    root.note_unneeded("p2pConfirmationWindowSize", "Quorate has no message broker");
+    root.note_unneeded(
+        "p2pConfirmationWindowSize",
+        "only the peer confirms a message",
+    );
     root.note_unneeded("custom", "Quorate does not run on a JVM");
     for key in ["artemisCryptoServiceConfig", "tunnelingCryptoServiceConfig"] {
         root.reject_if_set(

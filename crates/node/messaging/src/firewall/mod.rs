@@ -34,11 +34,12 @@ use tokio::io::duplex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::broker::{Broker, BrokerConnector, BrokerTlsError, Route};
 use crate::transport::HostAndPort;
 use crate::transport::accept::TlsListener;
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel::hub::Hub;
-use crate::tunnel::reconnect::{Endpoint, Reconnector, TlsEndpoint};
+use crate::tunnel::reconnect::{Endpoint, LinkHandler, Reconnector, Remote, TlsEndpoint};
 use audit::AuditLog;
 use bridge::{Bridge, FloatLink, NodeLink};
 use float::Float;
@@ -66,6 +67,9 @@ pub enum FirewallError {
         #[source]
         source: Box<LinkError>,
     },
+    /// The certificates that identify the external brokers cannot be used.
+    #[error(transparent)]
+    BrokerTls(#[from] BrokerTlsError),
     /// A configured listening address cannot be resolved or bound.
     #[error("`{key}` = {address} cannot be used")]
     Address {
@@ -108,6 +112,16 @@ struct BridgeLinks {
     bridge: Arc<Bridge>,
     nodes: Vec<Endpoint>,
     floats: Vec<Endpoint>,
+    discovery: Option<Discovery>,
+}
+
+/// The settings of a bridge that finds its nodes on an external broker.
+struct Discovery {
+    connector: BrokerConnector,
+    party: TlsParty,
+    /// The only node to link to, if the bridge uses a copy of that node's TLS key.
+    own_name: Option<X500Name>,
+    clock: CertificateClock,
 }
 
 struct BridgeAcceptor {
@@ -187,7 +201,7 @@ impl Firewall {
             |addresses: &[HostAndPort], party: &TlsParty, expected: Option<&X500Name>| {
                 let endpoint = |address: &HostAndPort| {
                     Endpoint::Tls(Arc::new(TlsEndpoint {
-                        address: address.clone(),
+                        remote: Remote::Tcp(address.clone()),
                         party: party.clone(),
                         expected: expected.cloned(),
                         clock: certificate_clock.clone(),
@@ -202,6 +216,15 @@ impl Firewall {
                 let own_name =
                     (!outbound.link.has_own_keys).then(|| party.identity().name().clone());
                 let nodes = endpoints(&outbound.nodes, &party, own_name.as_ref());
+                let discovery = match &outbound.broker {
+                    Some(broker) => Some(Discovery {
+                        connector: broker.load(certificate_clock.clone())?,
+                        party,
+                        own_name,
+                        clock: certificate_clock.clone(),
+                    }),
+                    None => None,
+                };
                 let floats = match &configuration.bridge_inner {
                     Some(inner) => {
                         let party = load("bridgeInnerConfig.tunnelSSLConfiguration", &inner.link)?;
@@ -224,6 +247,7 @@ impl Firewall {
                     bridge,
                     nodes,
                     floats,
+                    discovery,
                 })
             }
             None => None,
@@ -292,6 +316,10 @@ impl Firewall {
                 };
                 tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
+            if let Some(discovery) = links.discovery {
+                let discovering = discovery.run(links.bridge.clone(), reconnector.clone());
+                tasks.spawn_essential("discovery of nodes", discovering);
+            }
             let local_hub = self.float.map(|float| float.hub.clone());
             let local_float = local_hub.map(|hub| in_process_endpoint(hub, tasks.clone()));
             for endpoint in links.floats.into_iter().chain(local_float) {
@@ -354,6 +382,39 @@ impl FirewallHandle {
             .with_detail("bridges", status.bridges)
             .with_detail("nodes", status.nodes)
             .with_detail("floats", status.floats)
+    }
+}
+
+impl Discovery {
+    /// Links the bridge to each instance that announces itself, until shutdown is requested.
+    async fn run(self, bridge: Arc<Bridge>, reconnector: Reconnector) {
+        let tasks = &reconnector.tasks;
+        let broker = Broker::start(self.connector, reconnector.entropy.clone(), tasks);
+        let mut index = 0;
+        let link = |route: Arc<Route>| {
+            index += 1;
+            let endpoint = Endpoint::Tls(Arc::new(TlsEndpoint {
+                remote: Remote::Broker(route.clone()),
+                party: self.party.clone(),
+                expected: self.own_name.clone(),
+                clock: self.clock.clone(),
+            }));
+            let link = NodeLink {
+                bridge: bridge.clone(),
+                index,
+                endpoint: endpoint.clone(),
+            };
+            let linked = reconnector.clone().run(endpoint, link.clone());
+            async move {
+                tokio::select! {
+                    () = linked => {}
+                    () = route.expired() => tracing::info!(%route, "the route has expired"),
+                }
+                link.on_link_down();
+            }
+        };
+        let discovering = broker.discover(self.own_name.clone(), link);
+        tasks.shutdown().run(discovering).await;
     }
 }
 

@@ -11,6 +11,7 @@
 use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use fe2o3_amqp::acceptor::{
     ConnectionAcceptor, LinkAcceptor, LinkEndpoint, ListenerConnectionHandle,
@@ -53,6 +54,9 @@ const MAX_BATCH: usize = 256;
 const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// Number of accepted messages after which the peer is granted new AMQP link credit.
 const CREDIT_STEP: u32 = 128;
+/// Timeout for closing a superseded connection. Its successor waits for that, and the instance at
+/// the other end may be frozen.
+const SUPERSEDED_CLOSE_TIMEOUT: Duration = Duration::from_millis(50);
 
 // The peer must have credit for a full window however its messages are batched. The credit has to
 // cover the window, the batch being assembled, and the messages accepted since credit was last
@@ -474,6 +478,10 @@ impl ReceiverLink<'_> {
             mut connection,
         } = self.link;
         let reason = close_reason.to_string();
+        let close_timeout = match close_reason {
+            CloseReason::Superseded => SUPERSEDED_CLOSE_TIMEOUT,
+            _ => CLOSE_TIMEOUT,
+        };
         let error = match close_reason {
             CloseReason::Lost(_) => None,
             CloseReason::TimedOut => {
@@ -502,7 +510,7 @@ impl ReceiverLink<'_> {
                 None => connection.close().await,
             }
         };
-        let closed = timeout(CLOSE_TIMEOUT, closing).await;
+        let closed = timeout(close_timeout, closing).await;
         self.monitor.abort();
         if closed.is_err() {
             let _ = timeout(CLOSE_TIMEOUT, connection.on_close()).await;

@@ -15,20 +15,32 @@ use quorate_runtime::{Shutdown, Tasks};
 use tokio::io::AsyncReadExt;
 use tokio::time::timeout;
 
+use crate::broker::Broker;
 use crate::context::Context;
 use crate::query::QueryServer;
 use crate::transport::BoxStream;
-use crate::transport::accept::TlsListener;
+use crate::transport::accept::{TlsListener, accept_tls, await_handshake};
 use crate::transport::query_frame::QUERY_HEADER;
 use crate::tunnel::node::accept_peer;
+
+/// The source of inbound connections.
+#[derive(Debug)]
+pub(crate) enum Port {
+    Tcp(Listener),
+    Broker(Broker),
+}
 
 /// Accepts peers, or bridges if the node is behind a firewall, until shutdown is requested.
 pub(crate) async fn listen(
     context: Arc<Context>,
-    listener: Listener,
+    port: Port,
     queries: Option<Arc<QueryServer>>,
     tasks: Tasks,
 ) {
+    let listener = match port {
+        Port::Tcp(listener) => listener,
+        Port::Broker(broker) => return listen_on_broker(context, broker, queries, tasks).await,
+    };
     let listener = TlsListener {
         listener,
         config: context.security.server_config(),
@@ -38,6 +50,28 @@ pub(crate) async fn listen(
     let shutdown = tasks.shutdown().clone();
     let serve = move |stream, name, from| serve(context, queries, shutdown, stream, name, from);
     listener.serve(tasks, serve).await;
+}
+
+async fn listen_on_broker(
+    context: Arc<Context>,
+    broker: Broker,
+    queries: Option<Arc<QueryServer>>,
+    tasks: Tasks,
+) {
+    let config = context.security.server_config();
+    let mut streams = broker.listen(context.options.own_name.clone());
+    while let Some(Some((stream, from))) = tasks.shutdown().run(streams.recv()).await {
+        let (slot, limit) = (context.pending.acquire(), context.options.handshake_timeout);
+        let handshake = accept_tls(config.clone().into(), stream);
+        let (context, queries) = (context.clone(), queries.clone());
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn("stream through the broker", async move {
+            let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
+            if let Some((stream, name)) = client {
+                serve(context, queries, shutdown, stream, name, from).await;
+            }
+        });
+    }
 }
 
 async fn serve(

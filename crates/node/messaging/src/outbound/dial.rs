@@ -2,6 +2,7 @@
 //! sending link.
 
 use std::io;
+use std::time::Duration;
 
 use fe2o3_amqp::connection::ConnectionHandle;
 use fe2o3_amqp::session::SessionHandle;
@@ -9,7 +10,7 @@ use fe2o3_amqp::types::definitions::SenderSettleMode;
 use fe2o3_amqp::{Connection, Sender, Session};
 use quorate_identity::{X500Name, peer_name, server_name};
 use quorate_runtime::tasks::error_chain;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
 
 use crate::amqp::frame_guard::{MAX_FRAME_BYTES, Side};
@@ -22,6 +23,10 @@ use crate::queues::QueueError;
 use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
 use crate::tunnel::frame::{DialRequest, OpenRequest};
 use crate::tunnel::hub::OpenError;
+
+/// How long a connection attempt runs before another one starts in parallel. The first attempt then
+/// no longer counts against `Options::max_dialing`.
+pub(super) const DIAL_STAGGER: Duration = Duration::from_millis(500);
 
 /// An open AMQP sending link to a peer, with its session and connection.
 pub(super) struct Link {
@@ -76,7 +81,7 @@ async fn open_link(
     peer: &X500Name,
     address: &HostAndPort,
 ) -> Result<Link, DialError> {
-    let tls = connect_tls(context, peer, address).await?;
+    let tls = connect_tls_hedged(context, peer, address).await?;
     let max_message = context.options.max_encoded_bytes();
     let (mut stream, monitor) = GuardedStream::new(tls, Side::Sender, max_message);
     let amqp_error = |step, reason: String| {
@@ -133,6 +138,36 @@ async fn open_link(
             };
             Err(amqp_error("link", reason))
         }
+    }
+}
+
+/// Like [`connect_tls`], but makes further attempts, one at a time, while the first one hangs. A
+/// load balancer may have passed it to a frozen instance, whose kernel still accepts connections.
+///
+/// The first attempt is never cut short, so a slow link works too. Only the TLS handshake is
+/// hedged, because a second AMQP link would supersede the first.
+async fn connect_tls_hedged(
+    context: &Context,
+    peer: &X500Name,
+    address: &HostAndPort,
+) -> Result<BoxStream, DialError> {
+    let started = Instant::now();
+    let hedge = async {
+        sleep(DIAL_STAGGER).await;
+        loop {
+            // Attempts become rarer, in case the peer is only overloaded.
+            let deadline = Instant::now() + DIAL_STAGGER.max(started.elapsed() / 4);
+            let attempt = Box::pin(connect_tls(context, peer, address));
+            if let Ok(Ok(stream)) = timeout_at(deadline, attempt).await {
+                return stream;
+            }
+            sleep_until(deadline).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        first = connect_tls(context, peer, address) => first,
+        stream = hedge => Ok(stream),
     }
 }
 

@@ -68,6 +68,9 @@ pub(super) enum CloseReason {
     /// attempted.
     #[error("nothing was received from the peer within the idle timeout")]
     TimedOut,
+    /// Another connection was opened while this one was silent.
+    #[error("the peer stopped responding on this connection, and accepted another one")]
+    Silent,
     /// The peer rejected a message, or the message exceeds a size limit.
     #[error("message {} was {}rejected", .0.sequence, if .0.retry { "temporarily " } else { "" })]
     Rejected(RejectedMessage),
@@ -427,6 +430,15 @@ impl<'a> SenderLink<'a> {
             return Some(CloseReason::Lost(
                 "the queue has started a new epoch".to_owned(),
             ));
+        }
+        let next = messages.first().map_or(0, |first| first.sequence);
+        if self.fetched_up_to != 0 && next > self.fetched_up_to + 1 {
+            // Another instance has delivered the messages in between, so they will never be
+            // fetched. If they were lost instead, the receiver rejects the gap.
+            self.owner.accepted_up_to = 0;
+            self.owner.reported_up_to = 0;
+            let text = format!("the queue continues at message {next}");
+            return Some(CloseReason::Lost(text));
         }
         for outgoing in messages {
             let (sequence, expected) = (outgoing.sequence, self.fetched_up_to + 1);

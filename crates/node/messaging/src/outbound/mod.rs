@@ -6,39 +6,34 @@
 //! reordered, but some may be sent twice.
 //!
 //! An unreachable peer is retried indefinitely with exponential backoff, and immediately when that
-//! peer connects to this node.
+//! peer connects to this node. A connection that goes silent is replaced ([`silence`]).
 //!
-//! Only a shutdown timeout cancels the task. That loses at most the report of the last accepted
+//! Only a stop timeout cancels the task. That loses at most the report of the last accepted
 //! messages to the queue.
 
 mod backoff;
 pub(crate) mod dial;
+mod dialer;
 mod link;
+mod silence;
 
-use std::collections::VecDeque;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::error_chain;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
 use crate::peers::Peer;
 use crate::queues::{Epoch, QueueError};
 use crate::status::{Change, Direction, OutboundState};
 use crate::transport::HostAndPort;
-use backoff::ReconnectBackoff;
-use dial::{DialError, Link, dial};
+use backoff::Failure;
+use dial::Link;
+use dialer::{DialOutcome, Dialer};
 use link::{CloseReason, RejectedMessage, SenderLink};
-
-/// How long a connection attempt runs before the peer's next address is dialled in parallel. The
-/// first attempt then no longer counts against `Options::max_dialing`.
-const DIAL_STAGGER: Duration = Duration::from_millis(500);
 
 /// The task that delivers one peer's queue, across any number of connections.
 pub(crate) struct PeerSender {
@@ -51,32 +46,27 @@ pub(crate) struct PeerSender {
     accepted_up_to: u64,
     /// The highest sequence number that the outbound queue has recorded as accepted by the peer.
     reported_up_to: u64,
-    /// The index of the peer address to try next.
-    next_address: usize,
-    backoff: ReconnectBackoff,
+    dialer: Dialer,
+    /// The connection that was opened while the previous one was silent.
+    replacement: Option<(Box<Link>, HostAndPort)>,
+    /// The number of consecutive connections that were replaced before they delivered anything.
+    fruitless_connections: u32,
     /// The sequence number of the last rejected message that was logged as an error.
     logged_rejection: Option<u64>,
-}
-
-/// The result of trying all addresses of a peer.
-enum DialOutcome {
-    Connected(Box<Link>, HostAndPort),
-    NoAddress,
-    Failed,
-    Stopped,
 }
 
 impl PeerSender {
     pub(crate) fn new(context: Arc<Context>, peer: Arc<Peer>, shutdown: Shutdown) -> Self {
         Self {
+            dialer: Dialer::new(context.clone(), peer.clone(), shutdown.clone()),
             context,
             peer,
             shutdown,
             epoch: None,
             accepted_up_to: 0,
             reported_up_to: 0,
-            next_address: 0,
-            backoff: ReconnectBackoff::default(),
+            replacement: None,
+            fruitless_connections: 0,
             logged_rejection: None,
         }
     }
@@ -114,7 +104,7 @@ impl PeerSender {
                         () = self.peer.addresses_changed.notified() => continue,
                     }
                 }
-                DialOutcome::Failed => (self.reconnect_delay(), true),
+                DialOutcome::Failed => (self.dialer.next_delay(Failure::Unreachable), true),
                 DialOutcome::Connected(link, address) => {
                     match self.run_connection(*link, address).await {
                         Some(delay) => delay,
@@ -147,18 +137,32 @@ impl PeerSender {
         self.publish(Change::Connected(address));
         let (started, accepted_before) = (Instant::now(), self.accepted_up_to);
         let queue = self.context.queue.clone();
-        let reason = SenderLink::new(self, &*queue, link).run().await;
+        let (peer, idle) = (self.peer.clone(), link.monitor.idle_clock());
+        let (mut dialer, fruitless) = (self.dialer.clone(), self.fruitless_connections);
+        let replacing = silence::find_replacement(&mut dialer, &peer, idle, fruitless);
+        // Dropping the link aborts its connection. Unreported acceptances are reported below.
+        let (reason, replacement) = tokio::select! {
+            biased;
+            reason = SenderLink::new(self, &*queue, link).run() => (reason, None),
+            replacement = replacing => (CloseReason::Silent, Some(replacement)),
+        };
+        if replacement.is_some() {
+            (self.dialer, self.replacement) = (dialer, replacement);
+        }
         self.peer.state().unsettled = 0;
         self.publish(Change::Disconnected(reason.to_string()));
         self.report_accepted().await;
         // After a healthy connection, the peer's next address is tried immediately. A connection
         // that closes right after opening keeps the backoff, to avoid a tight loop.
         let made_progress = self.accepted_up_to != accepted_before;
+        if made_progress {
+            self.fruitless_connections = 0;
+        }
         if made_progress
             || (!matches!(reason, CloseReason::Rejected(_))
                 && started.elapsed() >= self.context.options.retry_min)
         {
-            self.backoff = ReconnectBackoff::default();
+            self.dialer.reset_backoff();
         }
         match reason {
             CloseReason::Idle => {
@@ -166,10 +170,15 @@ impl PeerSender {
                 None
             }
             CloseReason::Stopped => None,
+            CloseReason::Silent => {
+                self.fruitless_connections += u32::from(!made_progress);
+                None
+            }
             CloseReason::Lost(_) | CloseReason::TimedOut => {
                 self.set_last_error(reason.to_string());
                 self.set_state(OutboundState::Waiting);
-                (!self.backoff.is_reset()).then(|| (self.reconnect_delay(), true))
+                let is_backing_off = self.dialer.is_backing_off();
+                is_backing_off.then(|| (self.dialer.next_delay(Failure::Unreachable), true))
             }
             CloseReason::Rejected(rejected) => {
                 if rejected.too_large && self.replace_oversized(&rejected).await {
@@ -177,9 +186,10 @@ impl PeerSender {
                     return None;
                 }
                 let text = rejected.describe(&self.peer);
-                if rejected.retry {
+                let failure = if rejected.retry {
                     tracing::warn!(peer = %self.peer.name, "{text}");
                     self.set_state(OutboundState::Waiting);
+                    Failure::TemporaryRejection
                 } else {
                     let sequence = rejected.sequence;
                     if self.logged_rejection.replace(sequence) == Some(sequence) {
@@ -188,102 +198,25 @@ impl PeerSender {
                         tracing::error!(peer = %self.peer.name, sequence, "{text}");
                     }
                     self.set_state(OutboundState::Rejected(sequence));
-                }
+                    Failure::PermanentRejection
+                };
                 self.set_last_error(text);
-                Some((self.next_delay(!rejected.retry), false))
+                Some((self.dialer.next_delay(failure), false))
             }
         }
     }
 
-    /// Tries each address of the peer once, starting after the one that last succeeded. Attempts
-    /// are staggered and the first to succeed wins, so an address that hangs, such as a powered-off
-    /// host, does not block the others until its timeout. If the peer connects to this node
-    /// meanwhile, the failed addresses are tried again.
+    /// Returns the connection that has replaced a silent one, or tries the peer's addresses.
     async fn dial_round(&mut self) -> DialOutcome {
-        let addresses = self.peer.state().addresses.clone();
-        if addresses.is_empty() {
-            return DialOutcome::NoAddress;
+        if let Some((link, address)) = self.replacement.take() {
+            return DialOutcome::Connected(link, address);
         }
         let update_state = !matches!(self.peer.state().outbound, OutboundState::Rejected(_));
-        let (outcome, after) = self.race_addresses(&addresses, update_state).await;
-        self.next_address = after;
+        let outcome = self.dialer.round(update_state).await;
         if matches!(outcome, DialOutcome::Failed) {
             self.set_state(OutboundState::Waiting);
         }
         outcome
-    }
-
-    /// Runs staggered connection attempts to `addresses`. Returns the outcome and the index of the
-    /// address with which the next round starts.
-    async fn race_addresses(
-        &self,
-        addresses: &[HostAndPort],
-        update_state: bool,
-    ) -> (DialOutcome, usize) {
-        let first = self.next_address % addresses.len();
-        let indexes = (0..addresses.len()).map(|offset| (first + offset) % addresses.len());
-        let mut order: VecDeque<_> = indexes.collect();
-        let (mut attempts, mut failed) = (FuturesUnordered::new(), Vec::new());
-        loop {
-            if let Some(index) = order.pop_front() {
-                let address = &addresses[index];
-                attempts.push(async move { (index, self.dial(address, update_state).await) });
-            }
-            loop {
-                let more = !order.is_empty();
-                tokio::select! {
-                    biased;
-                    () = self.shutdown.requested() => return (DialOutcome::Stopped, first),
-                    Some((index, dialled)) = attempts.next() => match dialled {
-                        Ok(link) => {
-                            let address = addresses[index].clone();
-                            return (DialOutcome::Connected(Box::new(link), address), index + 1);
-                        }
-                        Err(error) => {
-                            let (address, error) = (&addresses[index], error_chain(&error));
-                            tracing::debug!(peer = %self.peer.name, %address, "{error}");
-                            self.set_last_error(error);
-                            failed.push(index);
-                            if more {
-                                break;
-                            }
-                            if attempts.is_empty() {
-                                return (DialOutcome::Failed, first);
-                            }
-                        }
-                    },
-                    // An address that just failed may belong to the standby that has now replaced
-                    // the instance that hangs.
-                    () = self.peer.reconnected.notified(), if !failed.is_empty() => {
-                        // A peer that reconnects repeatedly must not keep this round alive with
-                        // outdated addresses.
-                        if self.peer.state().addresses != addresses {
-                            return (DialOutcome::Failed, first);
-                        }
-                        order.extend(failed.drain(..));
-                        break;
-                    }
-                    () = sleep(DIAL_STAGGER), if more => break,
-                }
-            }
-        }
-    }
-
-    /// Dials one address. Concurrent attempts are limited across all peers, so that handshakes
-    /// after a local failover do not starve other work. An attempt that hangs releases its permit
-    /// after `DIAL_STAGGER`.
-    async fn dial(&self, address: &HostAndPort, update_state: bool) -> Result<Link, DialError> {
-        let permit = self.context.dialing.acquire().await;
-        let permit = permit.expect("the semaphore is never closed");
-        if update_state {
-            self.set_state(OutboundState::Connecting(address.clone()));
-        }
-        let mut dialled = pin!(dial(&self.context, &self.peer.name, address));
-        if let Ok(result) = timeout(DIAL_STAGGER, &mut dialled).await {
-            return result;
-        }
-        drop(permit);
-        dialled.await
     }
 
     /// Requests the outbound queue to replace an oversized message with a smaller one, so that
@@ -321,18 +254,6 @@ impl PeerSender {
         let mut state = self.peer.state();
         state.accepted_up_to = sequence;
         state.last_error = None;
-    }
-
-    fn reconnect_delay(&mut self) -> Duration {
-        let reconnected_at = self.peer.state().reconnected_at;
-        self.backoff.reset_if_reconnected(reconnected_at);
-        self.next_delay(false)
-    }
-
-    fn next_delay(&mut self, grow_immediately: bool) -> Duration {
-        let (options, entropy) = (&self.context.options, &self.context.entropy);
-        self.backoff
-            .next_delay(Instant::now(), options, entropy, grow_immediately)
     }
 
     fn publish(&self, change: Change) {

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
-use super::{BoxStream, configure_socket};
+use super::{BoxStream, Stream, configure_socket};
 
 /// A port that accepts clients with mutual TLS.
 pub(crate) struct TlsListener {
@@ -58,7 +58,15 @@ impl TlsListener {
 
 async fn handshake(acceptor: TlsAcceptor, tcp: TcpStream) -> io::Result<(BoxStream, X500Name)> {
     configure_socket(&tcp)?;
-    let tls = acceptor.accept(tcp).await?;
+    accept_tls(acceptor, tcp).await
+}
+
+/// Performs the server's side of a TLS handshake, and returns the client's legal name.
+pub(crate) async fn accept_tls(
+    acceptor: TlsAcceptor,
+    stream: impl Stream + 'static,
+) -> io::Result<(BoxStream, X500Name)> {
+    let tls = acceptor.accept(stream).await?;
     let name = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
     Ok((Box::new(tls), name))

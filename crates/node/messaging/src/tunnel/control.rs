@@ -18,7 +18,7 @@ use quorate_runtime::tasks::{error_chain, lock};
 use tokio::io::split;
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::frame::{ControlFrame, MAX_SERVICES, Service, read_frame, write_frame};
 use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
@@ -84,6 +84,7 @@ pub(crate) trait ControlHandler: Signer {
 pub(crate) struct Control {
     frames: mpsc::Sender<ControlFrame>,
     pending: Mutex<PendingSignatures>,
+    last_received: Mutex<Instant>,
 }
 
 #[derive(Default)]
@@ -100,8 +101,14 @@ impl Control {
         let control = Self {
             frames,
             pending: Mutex::default(),
+            last_received: Mutex::new(Instant::now()),
         };
         (Arc::new(control), queue)
+    }
+
+    /// Returns the time since the last frame arrived.
+    pub(crate) fn idle_time(&self) -> Duration {
+        lock(&self.last_received).elapsed()
     }
 
     /// Sends the remote bridge or float the list of node TLS identities that this process serves.
@@ -170,6 +177,7 @@ impl Control {
             loop {
                 match timeout(HEARTBEAT_TIMEOUT, read_frame::<ControlFrame>(&mut input)).await {
                     Ok(Ok(frame)) => {
+                        *lock(&self.last_received) = Instant::now();
                         if frame_sender.send(frame).await.is_err() {
                             return "the control connection has closed".to_owned();
                         }

@@ -32,7 +32,10 @@ use std::time::Duration;
 
 /// Maximum interval between frames on a bridge's control connection. An idle side sends a
 /// heartbeat.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
+/// The silence on a control connection after which a bridge passes no new peers to that instance of
+/// a node. It is shorter than the silence after which peers dial again.
+pub(crate) const SILENCE_LIMIT: Duration = Duration::from_millis(1500);
 /// The time after which a bridge's control connection that receives nothing is considered dead.
 pub(crate) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each step of opening a bridge's connection to a float or node: the TLS handshake,

@@ -7,22 +7,27 @@
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_identity::{Clock, TlsParty, X500Name, peer_name, server_name};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Entropy, Tasks};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_util::sync::CancellationToken;
 
 use super::control::{Control, ControlHandler};
 use super::frame::{Greeting, OpenRequest, Purpose, SessionId, read_frame, write_frame};
 use super::{SPARE_CONNECTIONS, STEP_TIMEOUT};
-use crate::transport::{BoxStream, HostAndPort, connect};
+use crate::broker::Route;
+use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
 
 /// Maximum number of open connections, including idle ones, from a bridge to one float or node.
 const MAX_STREAMS: usize = 4096;
+/// The longest delay between attempts to connect to a closed port. A standby opens its port when it
+/// takes over, and a refused connection costs almost nothing, so there is no backoff.
+const CLOSED_PORT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How a firewall bridge connects to a float or node: over TLS, or in memory.
 #[derive(Clone)]
@@ -35,12 +40,18 @@ pub(crate) enum Endpoint {
 
 /// The address of a float or node, with the TLS credentials and the name expected there.
 pub(crate) struct TlsEndpoint {
-    pub(crate) address: HostAndPort,
+    pub(crate) remote: Remote,
     pub(crate) party: TlsParty,
     /// The subject that the float's or node's certificate must have. `None` accepts any certificate
     /// from the CA that the bridge trusts for this connection.
     pub(crate) expected: Option<X500Name>,
     pub(crate) clock: Clock,
+}
+
+/// The transport below a bridge's TLS connections to a float or node.
+pub(crate) enum Remote {
+    Tcp(HostAndPort),
+    Broker(Arc<Route>),
 }
 
 impl Endpoint {
@@ -62,13 +73,16 @@ impl Endpoint {
 
 impl TlsEndpoint {
     async fn connect(&self) -> io::Result<BoxStream> {
-        let tcp = connect(&self.address).await.map_err(io::Error::other)?;
+        let stream: BoxStream = match &self.remote {
+            Remote::Tcp(address) => Box::new(connect(address).await.map_err(io::Error::other)?),
+            Remote::Broker(route) => route.connect().await?,
+        };
         let expected = self.expected.as_ref();
         let config = self
             .party
             .client_config(expected.map(std::slice::from_ref), self.clock.clone());
         let sni = server_name(expected.unwrap_or(self.party.identity().name()));
-        let tls = TlsConnector::from(config).connect(sni, tcp).await?;
+        let tls = TlsConnector::from(config).connect(sni, stream).await?;
         // Check the name again, independently of the TLS verifier.
         let found = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
             .map_err(io::Error::other)?;
@@ -81,10 +95,22 @@ impl TlsEndpoint {
     }
 }
 
+/// Returns whether [`Endpoint::open`] failed because nothing listens on the port.
+fn is_refused(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(
+        cause,
+        Some(ConnectError::Connect(_, error)) if error.kind() == io::ErrorKind::ConnectionRefused
+    )
+}
+
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Tls(endpoint) => endpoint.address.fmt(f),
+            Self::Tls(endpoint) => match &endpoint.remote {
+                Remote::Tcp(address) => address.fmt(f),
+                Remote::Broker(route) => route.fmt(f),
+            },
             Self::InProcess(_) => f.write_str("this process"),
         }
     }
@@ -132,13 +158,17 @@ impl Reconnector {
         let (mut retries, mut last_logged) = (0_u32, None);
         loop {
             let session: SessionId = self.entropy.bytes();
-            match to.open(Purpose::Control { session }).await {
+            let polls = match to.open(Purpose::Control { session }).await {
                 Ok(stream) => {
                     (retries, last_logged) = (0, None);
+                    let opened = Instant::now();
                     let reason = self.run_link(to, handler, stream, session).await;
                     tracing::warn!(%to, "the link is down: {reason}");
+                    // A link that closes right after opening keeps the backoff.
+                    opened.elapsed() >= self.backoff.delay(0)
                 }
                 Err(error) => {
+                    let is_closed_port = is_refused(&error);
                     let error = error_chain(&error);
                     // A standby node may be unreachable indefinitely, so the same error is logged
                     // as a warning only once.
@@ -148,10 +178,16 @@ impl Reconnector {
                         tracing::warn!(%to, "cannot establish the link: {error}; retrying");
                         last_logged = Some(error);
                     }
+                    is_closed_port
                 }
+            };
+            let mut delay = self.backoff.delay(retries);
+            if polls {
+                (retries, delay) = (0, delay.min(CLOSED_PORT_POLL_INTERVAL));
+            } else {
+                retries = retries.saturating_add(1);
             }
-            sleep(self.entropy.jitter(self.backoff.delay(retries))).await;
-            retries = retries.saturating_add(1);
+            sleep(self.entropy.jitter(delay)).await;
         }
     }
 

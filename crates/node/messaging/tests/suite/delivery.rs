@@ -540,7 +540,7 @@ async fn shutdown_aborts_after_timeout() {
     })
     .await;
     let report = a.handle.shutdown(Duration::from_millis(50)).await;
-    assert_eq!(report.aborted, [format!("messaging/sender to {}", b.name)]);
+    assert_eq!(report.aborted, [format!("messaging/sender/to {}", b.name)]);
 }
 
 #[tokio::test(start_paused = true)]

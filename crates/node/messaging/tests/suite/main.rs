@@ -8,6 +8,7 @@
 )]
 
 mod delivery;
+mod failover;
 mod fault_injection;
 mod firewall;
 mod hostile;

@@ -267,13 +267,13 @@ impl FlowWatcher {
     /// followed by changes. Intermediate states may be skipped. Cancellation-safe.
     ///
     /// Every flow that has been reported is also reported when it finishes, regardless of which
-    /// user started it. While the same instance serves the stream and the caller keeps up, the
-    /// completion of every other flow is reported too.
+    /// user started it. While the caller keeps up, the completion of every other flow is reported
+    /// too. In hot-warm and hot-hot, this also holds when the stream moves to another instance.
     ///
-    /// After a failover, a restart or a long delay, all unfinished flows are returned again,
-    /// followed by the flows that finished in the meantime. Those have their outcome if the node
-    /// still stores it under a client id, and the state [`FlowState::Gone`] otherwise. Only flows
-    /// that both started and finished during the gap are missed.
+    /// After a long delay, or a failover or restart in hot-cold, all unfinished flows are returned
+    /// again, followed by the flows that finished in the meantime. Those have their outcome if the
+    /// node still stores it under a client id, and the state [`FlowState::Gone`] otherwise. Only
+    /// flows that both started and finished during the gap are missed.
     ///
     /// Results larger than about 1 MiB are omitted.
     pub async fn next(&mut self) -> Result<FlowStatus, ClientError> {

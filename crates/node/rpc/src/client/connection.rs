@@ -4,10 +4,13 @@
 //! and then logging in. After a successful login, it publishes the connection and drives it until
 //! it closes. HTTP/2 pings detect an unresponsive server. The task then continues with the next
 //! address. Cancelling the task closes the connection, and calls in flight lose their responses.
+//!
+//! Silence may be a frozen instance or a short stall. A silent connection therefore stays open
+//! while the task looks for a replacement, and the search ends as soon as anything arrives.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -15,6 +18,9 @@ use std::time::Duration;
 use backon::{BackoffBuilder, ExponentialBuilder};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use quorate_identity::X500Name;
@@ -23,11 +29,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue};
 use tonic::codegen::http::{Request, Response, Uri};
 use tonic::codegen::{Service, StdError};
 
+use super::liveness::{Liveness, ObservedStream};
 use super::{Event, Options, OptionsError};
 use crate::error::RpcError;
 use crate::wire::proto::{self, node_rpc_client::NodeRpcClient};
@@ -39,6 +46,15 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// The delay before logging in again after the node has rejected the credentials. It is long
 /// because every failed login counts against the user.
 const LOGIN_RETRY_DELAY: Duration = Duration::from_secs(15);
+/// How long an attempt waits for the server's first bytes before another one starts in parallel.
+const ATTEMPT_STAGGER: Duration = Duration::from_millis(500);
+/// The maximum number of parallel connection attempts.
+const MAX_PARALLEL_ATTEMPTS: usize = 32;
+/// The ratio of the time without a connection to the reconnect backoff. A node that comes back is
+/// then reached after at most 10 % more downtime.
+const OUTAGE_DIVISOR: u32 = 10;
+/// The reason for closing a connection on which nothing arrives.
+const NO_RESPONSE: &str = "the node did not respond to a keep-alive ping";
 /// The HTTP/2 flow control window, in bytes. It is large so that a full page of vault states needs
 /// no extra round trips.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
@@ -71,6 +87,7 @@ pub(super) enum ConnectionState {
 pub(crate) struct Connection {
     requests: http2::SendRequest<tonic::body::Body>,
     authorization: HeaderValue,
+    liveness: Arc<Liveness>,
 }
 
 impl Service<Request<tonic::body::Body>> for Connection {
@@ -85,8 +102,13 @@ impl Service<Request<tonic::body::Body>> for Connection {
     fn call(&mut self, mut request: Request<tonic::body::Body>) -> Self::Future {
         let header = self.authorization.clone();
         request.headers_mut().insert(AUTHORIZATION, header);
+        let is_upload = request.uri().path().ends_with("/UploadAttachment");
+        let upload = is_upload.then(|| self.liveness.begin_upload());
         let response = self.requests.send_request(request);
-        Box::pin(async move { response.await.map_err(Into::into) })
+        Box::pin(async move {
+            let _upload = upload;
+            response.await.map_err(Into::into)
+        })
     }
 }
 
@@ -202,56 +224,209 @@ struct Reconnector {
     switch_address: Arc<Notify>,
 }
 
+/// An HTTP/2 connection on which the server has responded.
+struct Transport {
+    stub: Stub,
+    /// Resolves when the connection closes.
+    driver: BoxFuture<'static, Result<(), hyper::Error>>,
+    liveness: Arc<Liveness>,
+    /// The deadline for the login.
+    deadline: Instant,
+}
+
+/// A connection on which the client has logged in.
+struct Session {
+    transport: Transport,
+    address: String,
+    legal_name: X500Name,
+    incarnation: u64,
+}
+
+/// The position in the list of addresses, and the failures since the last stable connection.
+#[derive(Default)]
+struct Rotation {
+    next: usize,
+    failures: usize,
+    failing_since: Option<Instant>,
+}
+
+impl Rotation {
+    /// Returns the reconnect backoff, without jitter.
+    fn backoff(&self, options: &Options) -> Duration {
+        let outage = self.failing_since.map(|since| since.elapsed());
+        let backoff = outage.unwrap_or_default() / OUTAGE_DIVISOR;
+        backoff.max(options.backoff_min).min(options.backoff_max)
+    }
+
+    /// Counts a failure, and returns the time for the next attempt. It is delayed after each round
+    /// of addresses.
+    fn fail(&mut self, options: &Options) -> Instant {
+        self.failures += 1;
+        self.failing_since.get_or_insert_with(Instant::now);
+        if self.failures.is_multiple_of(options.addresses.len()) {
+            return Instant::now() + with_jitter(self.backoff(options));
+        }
+        Instant::now()
+    }
+
+    fn reset(&mut self) {
+        (self.failures, self.failing_since) = (0, None);
+    }
+}
+
 impl Reconnector {
     async fn run(self) {
-        let mut failures = 0_usize;
-        for attempt in 0_usize.. {
-            let target = &self.targets[attempt % self.targets.len()];
+        let mut rotation = Rotation::default();
+        let mut session = self.connect(&mut rotation).await;
+        loop {
             let started = Instant::now();
-            let mut delay = Duration::ZERO;
-            let address = &target.address;
-            match self.run_connection(target).await {
-                ConnectError::Transient(reason) => {
-                    tracing::debug!(%address, %reason, "RPC connection failed or closed");
-                    let reason = format!("{address}: {reason}");
-                    // Keep reporting a rejected login until a login succeeds.
-                    self.state_sender.send_if_modified(|state| {
-                        let should_update = !matches!(state, ConnectionState::Rejected(_));
-                        if should_update {
-                            *state = ConnectionState::Disconnected { reason };
-                        }
-                        should_update
-                    });
-                }
-                ConnectError::Rejected(error) => {
-                    tracing::warn!(%address, %error, "the node rejected this client's login");
-                    self.state_sender
-                        .send_replace(ConnectionState::Rejected(error));
-                    delay = LOGIN_RETRY_DELAY;
-                }
-            }
+            let replacement = self.run_session(session, &mut rotation).await;
             if started.elapsed() >= STABLE_AFTER {
-                failures = 0;
-            } else {
-                failures += 1;
+                rotation.reset();
+            } else if replacement.is_none() {
+                sleep_until(rotation.fail(&self.options)).await;
             }
-            if failures > 0 && failures.is_multiple_of(self.targets.len()) {
-                let rounds = failures / self.targets.len();
-                let (min, max) = (self.options.backoff_min, self.options.backoff_max);
-                delay = delay.max(backoff(min, max, rounds - 1));
-            }
-            sleep(with_jitter(delay)).await;
+            session = match replacement {
+                Some(replacement) => replacement,
+                None => self.connect(&mut rotation).await,
+            };
         }
     }
 
-    /// Connects to one address and drives the connection until it closes. Returns the reason for
-    /// the failure or closure.
-    async fn run_connection(&self, target: &Target) -> ConnectError {
+    /// Tries the addresses in turn until a login succeeds. Cancellation-safe.
+    ///
+    /// An attempt that hangs does not delay the next one. Logins do not overlap, because each
+    /// failed login counts against the user.
+    async fn connect(&self, rotation: &mut Rotation) -> Session {
+        let (mut attempts, mut hanging) = (FuturesUnordered::new(), Vec::new());
+        let mut next_attempt = Instant::now();
+        loop {
+            let (index, opened) = tokio::select! {
+                biased;
+                Some(finished) = attempts.next() => finished,
+                () = sleep_until(next_attempt), if hanging.len() < MAX_PARALLEL_ATTEMPTS => {
+                    let index = rotation.next;
+                    rotation.next = (index + 1) % self.targets.len();
+                    // A single address may be a load balancer that has other instances behind it.
+                    if hanging.contains(&index) && self.targets.len() > 1 {
+                        next_attempt = rotation.fail(&self.options);
+                        continue;
+                    }
+                    hanging.push(index);
+                    let opening = self.open_transport(&self.targets[index]);
+                    attempts.push(async move { (index, opening.await) });
+                    next_attempt = Instant::now() + ATTEMPT_STAGGER;
+                    continue;
+                }
+            };
+            if let Some(position) = hanging.iter().position(|other| *other == index) {
+                hanging.swap_remove(position);
+            }
+            let (target, address) = (&self.targets[index], &self.targets[index].address);
+            let logged_in = match opened {
+                Ok(transport) => start_session(transport, target).await,
+                Err(error) => Err(error),
+            };
+            next_attempt = match logged_in {
+                Ok(session) => {
+                    rotation.next = (index + 1) % self.targets.len();
+                    return session;
+                }
+                Err(ConnectError::Transient(reason)) => {
+                    tracing::debug!(%address, %reason, "RPC connection failed");
+                    // Keep reporting a rejected login until a login succeeds.
+                    self.state_sender.send_if_modified(|state| {
+                        let ConnectionState::Disconnected { reason: last } = state else {
+                            return false;
+                        };
+                        *last = format!("{address}: {reason}");
+                        true
+                    });
+                    rotation.fail(&self.options)
+                }
+                Err(ConnectError::Rejected(error)) => {
+                    tracing::warn!(%address, %error, "the node rejected this client's login");
+                    self.state_sender.send_if_modified(|state| {
+                        // The silent connection that was to be replaced may still recover.
+                        let is_connected = matches!(state, ConnectionState::Connected { .. });
+                        if !is_connected {
+                            *state = ConnectionState::Rejected(error);
+                        }
+                        !is_connected
+                    });
+                    attempts.clear();
+                    hanging.clear();
+                    Instant::now() + with_jitter(LOGIN_RETRY_DELAY)
+                }
+            };
+        }
+    }
+
+    /// Publishes a connection and drives it until it closes. Returns the connection that replaces
+    /// it, if it went silent.
+    async fn run_session(&self, session: Session, rotation: &mut Rotation) -> Option<Session> {
+        let (transport, address) = (session.transport, session.address);
+        // A request to switch that is still pending was about the previous connection.
+        pin!(self.switch_address.notified()).enable();
+        // Sending an event fails if there are no subscribers, which is harmless.
+        let _ = self.events.send(Event::Connected {
+            address: address.clone(),
+            legal_name: session.legal_name.clone(),
+        });
+        self.state_sender.send_replace(ConnectionState::Connected {
+            stub: transport.stub,
+            address: address.clone(),
+            legal_name: session.legal_name,
+            incarnation: session.incarnation,
+        });
+        let (reason, replacement) = tokio::select! {
+            close_result = transport.driver => (disconnect_reason(close_result), None),
+            () = self.switch_address.notified() => {
+                ("this instance is not serving requests".to_owned(), None)
+            }
+            replacement = self.find_replacement(&transport.liveness, rotation) => {
+                (NO_RESPONSE.to_owned(), Some(replacement))
+            }
+        };
+        tracing::debug!(%address, %reason, "RPC connection closed");
+        self.state_sender
+            .send_replace(ConnectionState::Disconnected {
+                reason: format!("{address}: {reason}"),
+            });
+        if replacement.is_some() {
+            transport.liveness.abort();
+        }
+        let _ = self.events.send(Event::Disconnected { address, reason });
+        replacement
+    }
+
+    /// Returns a new connection if one opens while the current one is silent.
+    async fn find_replacement(&self, current: &Liveness, rotation: &mut Rotation) -> Session {
+        let (interval, timeout) = (
+            self.options.keep_alive_interval,
+            self.options.keep_alive_timeout,
+        );
+        loop {
+            current.silence(interval.saturating_add(timeout / 3)).await;
+            rotation.reset();
+            tokio::select! {
+                biased;
+                () = current.next_read() => {}
+                session = self.connect(rotation) => return session,
+            }
+        }
+    }
+
+    /// Connects to one address, and waits for the server's first bytes. The kernel of a frozen
+    /// instance still accepts connections, so only they show that the instance is running.
+    async fn open_transport(&self, target: &Target) -> Result<Transport, ConnectError> {
         let deadline = Instant::now() + self.options.connect_timeout;
-        let stream = match timeout_at(deadline, self.open(target)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return error,
-            Err(_) => return ConnectError::Transient("timed out while connecting".to_owned()),
+        let opening = timeout_at(deadline, self.open(target)).await;
+        let timed_out = |_| ConnectError::Transient("timed out while connecting".to_owned());
+        let liveness = Arc::new(Liveness::default());
+        let stream = ObservedStream {
+            stream: opening.map_err(timed_out)??,
+            liveness: Arc::clone(&liveness),
         };
         let handshake = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
@@ -261,59 +436,34 @@ impl Reconnector {
             .initial_stream_window_size(WINDOW_BYTES)
             .initial_connection_window_size(WINDOW_BYTES)
             .handshake(TokioIo::new(stream));
-        let (requests, driver) = match timeout_at(deadline, handshake).await {
-            Ok(Ok(pair)) => pair,
-            Ok(Err(error)) => return target.closed_before_login(error_chain(&error)),
-            Err(_) => return ConnectError::Transient("the HTTP/2 handshake timed out".to_owned()),
-        };
-        let mut driver = std::pin::pin!(driver);
+        let timed_out = |_| ConnectError::Transient("the HTTP/2 handshake timed out".to_owned());
+        let handshake = timeout_at(deadline, handshake).await.map_err(timed_out)?;
+        let (requests, driver) =
+            handshake.map_err(|error| target.closed_before_login(error_chain(&error)))?;
+        let mut driver = driver.boxed();
+        tokio::select! {
+            biased;
+            close_result = &mut driver => {
+                return Err(target.closed_before_login(disconnect_reason(close_result)));
+            }
+            first_read = timeout_at(deadline, liveness.first_read()) => {
+                first_read.map_err(timed_out)?;
+            }
+        }
         let connection = Connection {
             requests,
             authorization: self.authorization.clone(),
+            liveness: Arc::clone(&liveness),
         };
         let stub = NodeRpcClient::with_origin(connection, target.origin.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-
-        let login = timeout_at(deadline, log_in(stub.clone(), target));
-        let (legal_name, incarnation) = tokio::select! {
-            close_result = &mut driver => {
-                return target.closed_before_login(disconnect_reason(close_result));
-            }
-            response = login => match response {
-                Ok(Ok(node)) => node,
-                Ok(Err(connect_error)) => return connect_error,
-                Err(_) => return ConnectError::Transient("the login timed out".to_owned()),
-            },
-        };
-
-        let address = target.address.clone();
-        // Sending an event fails if there are no subscribers, which is harmless.
-        let _ = self.events.send(Event::Connected {
-            address: address.clone(),
-            legal_name: legal_name.clone(),
-        });
-        self.state_sender.send_replace(ConnectionState::Connected {
+        Ok(Transport {
             stub,
-            address: address.clone(),
-            legal_name,
-            incarnation,
-        });
-        let reason = tokio::select! {
-            close_result = driver => disconnect_reason(close_result),
-            () = self.switch_address.notified() => {
-                "this instance is not serving requests".to_owned()
-            }
-        };
-        self.state_sender
-            .send_replace(ConnectionState::Disconnected {
-                reason: format!("{address}: {reason}"),
-            });
-        let _ = self.events.send(Event::Disconnected {
-            address,
-            reason: reason.clone(),
-        });
-        ConnectError::Transient(reason)
+            driver,
+            liveness,
+            deadline,
+        })
     }
 
     async fn open(&self, target: &Target) -> Result<Box<dyn ByteStream>, ConnectError> {
@@ -340,6 +490,25 @@ impl Reconnector {
 trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
+/// Logs in on a new connection.
+async fn start_session(mut transport: Transport, target: &Target) -> Result<Session, ConnectError> {
+    let login = timeout_at(transport.deadline, log_in(transport.stub.clone(), target));
+    let (legal_name, incarnation) = tokio::select! {
+        close_result = &mut transport.driver => {
+            return Err(target.closed_before_login(disconnect_reason(close_result)));
+        }
+        response = login => {
+            response.map_err(|_| ConnectError::Transient("the login timed out".to_owned()))??
+        }
+    };
+    Ok(Session {
+        transport,
+        address: target.address.clone(),
+        legal_name,
+        incarnation,
+    })
+}
 
 /// Logs in, and returns the node's legal name and the incarnation of its database.
 async fn log_in(mut stub: Stub, target: &Target) -> Result<(X500Name, u64), ConnectError> {
@@ -377,9 +546,7 @@ async fn log_in(mut stub: Stub, target: &Target) -> Result<(X500Name, u64), Conn
 fn disconnect_reason(close_result: Result<(), hyper::Error>) -> String {
     match close_result {
         Ok(()) => "the node closed the connection".to_owned(),
-        Err(error) if error.is_timeout() => {
-            "the node did not respond to a keep-alive ping".to_owned()
-        }
+        Err(error) if error.is_timeout() => NO_RESPONSE.to_owned(),
         Err(error) => error_chain(&error),
     }
 }

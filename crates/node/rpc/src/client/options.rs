@@ -67,17 +67,18 @@ pub struct Options {
     pub call_timeout: Duration,
     /// The idle time after which the client sends an HTTP/2 keep-alive ping.
     pub keep_alive_interval: Duration,
-    /// The time to wait for a ping response before closing the connection.
+    /// The time to wait for a ping response before closing the connection. After a third of this
+    /// time, the client starts to connect again, and switches if that succeeds first.
     pub keep_alive_timeout: Duration,
     /// The initial reconnect backoff, applied after all addresses have failed once.
     pub backoff_min: Duration,
-    /// The maximum reconnect backoff. The backoff doubles after each failed round of addresses.
+    /// The maximum reconnect backoff. The backoff is a tenth of the time without a connection.
     pub backoff_max: Duration,
 }
 
 impl Options {
-    /// Creates options with the default timeouts: 5 s to connect, 30 s per call, and 5 s to detect
-    /// an unresponsive server.
+    /// Creates options with the default timeouts: 5 s to connect, 30 s per call, and 5 s to give up
+    /// on an unresponsive server, or 2 s if another instance responds.
     pub fn new<A: Into<String>>(
         addresses: impl IntoIterator<Item = A>,
         user: impl Into<String>,
@@ -90,9 +91,9 @@ impl Options {
             tls: None,
             connect_timeout: Duration::from_secs(5),
             call_timeout: Duration::from_secs(30),
-            keep_alive_interval: Duration::from_secs(2),
-            keep_alive_timeout: Duration::from_secs(3),
-            backoff_min: Duration::from_millis(100),
+            keep_alive_interval: Duration::from_millis(500),
+            keep_alive_timeout: Duration::from_millis(4500),
+            backoff_min: Duration::from_millis(50),
             backoff_max: Duration::from_secs(5),
         }
     }

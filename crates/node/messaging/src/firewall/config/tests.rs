@@ -96,6 +96,13 @@ fn corda_examples_are_accepted() {
         assert!(!description.contains(secret), "{description}");
     }
 
+    let login = "outboundConfig.externalBroker { userName = u, password = hunter2 }";
+    let on_broker = parse(&format!("{BRIDGE}{login}")).unwrap();
+    assert!(!on_broker.describe().contains("hunter2"));
+    let outbound = on_broker.outbound.unwrap();
+    assert!(outbound.nodes.is_empty());
+    assert_eq!(outbound.broker.unwrap().addresses.len(), 2);
+
     let both = parse(BOTH).unwrap();
     let link = both.outbound.unwrap().link;
     assert_eq!(

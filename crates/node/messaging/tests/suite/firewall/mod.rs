@@ -9,12 +9,12 @@ mod hostile;
 mod proxies;
 mod queries;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use self::dmz::{Dmz, FirewallProcess};
 use crate::support::{self, Party};
 use quorate_messaging::HostAndPort;
-use quorate_testkit::poll::until;
+use quorate_testkit::poll::{until, within};
 use quorate_testkit::tier;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,4 +253,47 @@ async fn bridge_finds_active_instance() {
     outside.wait_until_settled(&inside.name).await;
     assert_eq!(inside.inbox.count(), 60);
     assert_eq!(outside.inbox.count(), 30);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bridge_spreads_peers_over_instances_and_skips_silent_one() {
+    let dmz = Dmz::new();
+    let first = Party::start_behind("Inside", Some(dmz.node_link()));
+    let mut second = Party::start_behind("Inside", Some(dmz.node_link()));
+    second.kill().await;
+    second.keys = first.keys.clone();
+    let relay = support::Relay::start(first.address).await;
+    let float = dmz.float("").await;
+    let addresses = [relay.address, second.address].map(HostAndPort::from);
+    // With this backoff, only the polling of a closed port finds the second instance.
+    let backoff = "artemisReconnectionIntervalMin = 1h, artemisReconnectionIntervalMax = 1h";
+    let floats = [&float];
+    let _bridge = dmz.bridge_as("bridge", &addresses, &floats, backoff).await;
+    let float_address = float.listening().await;
+    second.restart();
+    let linked = async || second.handle.bridges() == Some(1);
+    let linked = within(support::TIMEOUT, "the bridge is linked", linked);
+    linked.await.unwrap();
+
+    let deliver = async |organisation: String| {
+        let peer = Party::start(&organisation);
+        peer.add_peer_at(&first.name, &[float_address]);
+        peer.deliver(&first.name, 1).await;
+        peer.kill().await;
+    };
+    for number in 0..4 {
+        deliver(format!("Early {number}")).await;
+    }
+    let (by_first, by_second) = (first.inbox.count(), second.inbox.count());
+    assert!(by_first > 0 && by_second > 0, "{by_first}, {by_second}");
+
+    relay.black_hole();
+    let started = Instant::now();
+    for number in 0..4 {
+        deliver(format!("Late {number}")).await;
+    }
+    assert_eq!(second.inbox.count(), by_second + 4);
+    // The link to the silent instance lasts for ten seconds.
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(8), "{elapsed:?}");
 }
