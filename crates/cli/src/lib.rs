@@ -84,11 +84,13 @@ enum Command {
     Shell(shell::ShellArgs),
     /// Explain a node's error code and how to fix the problem
     Explain(explain::Arguments),
-    /// Run a demo in which a node's active instance is killed during payments and its standby takes
-    /// over
+    /// Run a demo in which a node's instances are killed and frozen during payments
     Demo(demo::Arguments),
     /// Run benchmarks on the local machine
     Bench(bench::Arguments),
+    /// Run a node for `quorate bench node --slow-contract`
+    #[command(name = bench::SLOW_NODE_COMMAND, hide = true)]
+    SlowNode(node::Arguments),
 }
 
 /// Runs the command in the process's arguments and returns the exit code for `main`.
@@ -138,6 +140,7 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Explain(arguments) => explain::run(&arguments),
             Command::Demo(arguments) => demo::run(arguments, load_options()).await,
             Command::Bench(arguments) => bench::run(arguments).await,
+            Command::SlowNode(arguments) => node::run(arguments, vec![bench::slow_cash()]).await,
         }
     });
     result.unwrap_or_else(|error| {

@@ -92,7 +92,8 @@ enum Command {
         #[command(subcommand)]
         command: keys::HsmCommand,
     },
-    /// Show the role of the instance that is running in the base directory
+    /// Show the role of the instance that is running in the base directory, and all instances of its
+    /// node
     Status,
     /// Allow the standby in the base directory to take over when the lease expires
     Promote {
@@ -102,6 +103,22 @@ enum Command {
     },
     /// Make the active instance in the base directory hand over to another instance
     Handover,
+    /// Choose the hot-warm instance that is active whenever it can be
+    Prefer {
+        /// A machine name, or MACHINE:DIRECTORY [default: the instance in the base directory]
+        instance: Option<String>,
+        /// Prefer no instance
+        #[arg(long, conflicts_with = "instance")]
+        none: bool,
+    },
+    /// Move an instance's work to the other instances, for maintenance
+    Drain {
+        /// A machine name, or MACHINE:DIRECTORY [default: the instance in the base directory]
+        instance: Option<String>,
+        /// Let the instance take work again
+        #[arg(long)]
+        off: bool,
+    },
     /// Check that flows, messaging and the database work. Uses the exit codes of a Nagios plugin
     Health,
     /// Check that peers respond, or that notaries sign. Exits with code 1 if one of them fails, and
@@ -158,11 +175,21 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             rpc_ssl::run(&arguments, &load()?.base_directory)
         }
         Command::Hsm { command } => keys::run_hsm_command(&load()?, &command),
-        Command::Status => control::run(location, ControlRequest::Status).await,
+        Command::Status => control::status(location).await,
         Command::Promote { force } => {
             control::run(location, ControlRequest::Promote { force }).await
         }
         Command::Handover => control::run(location, ControlRequest::HandOver).await,
+        Command::Prefer { none: true, .. } => {
+            control::change(location, ControlRequest::PreferNone).await
+        }
+        Command::Prefer { instance, .. } => {
+            control::change(location, ControlRequest::Prefer { instance }).await
+        }
+        Command::Drain { instance, off } => {
+            let drained = !off;
+            control::change(location, ControlRequest::Drain { instance, drained }).await
+        }
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
         Command::Health => Ok(health::run(location).await),
         Command::Ping(arguments) => Ok(ping::run(arguments, location).await),
@@ -414,7 +441,10 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
                 "active in generation {generation}: P2P {}, RPC {}",
                 addresses.p2p, addresses.rpc
             ));
-            show!("P2P messaging listens on          : {}", addresses.p2p);
+            match addresses.p2p.port() {
+                0 => show!("P2P messaging uses                : an external broker"),
+                _ => show!("P2P messaging listens on          : {}", addresses.p2p),
+            }
             show!("RPC connection address            : {}", addresses.rpc);
             if let Some(web) = addresses.web {
                 show!("Web address                       : {web}");

@@ -3,9 +3,12 @@
 //!
 //! A request is either queued or, under overload, rejected with a retry delay. The service
 //! validates the tear-off, the requester's signature and the notary's identity, and adds the
-//! request to a batch. A [`UniquenessProvider`] commits the batch's inputs together with
-//! the responses, and the notary signs the batch's Merkle root once. Responses go through the
-//! outbox, so they are sent if and only if the commit is durable.
+//! request to a batch. A [`UniquenessProvider`] commits the batch's inputs and
+//! the responses, and the notary signs the batch's Merkle root once. A request leaves the inbox in
+//! the commit that queues its response, so it is answered if and only if its decision is durable.
+//!
+//! Every active instance of a notary's node runs a service for the requests in its partitions. The
+//! store serialises their decisions.
 //!
 //! Message transport is in `node` and the tables are in `storage`. For a validating notary, a flow
 //! of the standard application verifies the whole transaction and then calls

@@ -4,7 +4,8 @@
 //! retry delay (load shedding). The message router therefore does not block on the notary, and a
 //! flood of requests neither exhausts memory nor delays other messages.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use quorate_flow::{Envelope, InboxId, SessionId, SessionMessage};
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{NotarisationMessage, NotarisationResponse, NotaryError};
 use tokio::sync::mpsc::error::TrySendError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::metrics::NotaryMetrics;
 
@@ -62,6 +63,7 @@ pub(crate) enum Job {
         /// The encoded notarisation request, or `None` if the peer's message has no payload.
         request: Option<Vec<u8>>,
         permit: Permit,
+        ticket: Ticket,
     },
     /// A notarisation request from a local flow that has already verified the transaction.
     Call {
@@ -78,6 +80,20 @@ pub(crate) struct DeclinedRequest {
     pub(crate) inbox: InboxId,
     pub(crate) return_address: ReturnAddress,
     pub(crate) error: NotaryError,
+    pub(crate) ticket: Ticket,
+}
+
+/// Marks a request from the inbox as unanswered until it is dropped. See [`NotaryHandle::flush`].
+pub(crate) struct Ticket {
+    shared: Arc<QueueState>,
+    number: u64,
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let unanswered = &self.shared.unanswered;
+        unanswered.send_if_modified(|numbers| numbers.remove(&self.number));
+    }
 }
 
 /// A reservation of bytes in the notary queue's memory budget, released on drop.
@@ -95,6 +111,9 @@ impl Drop for Permit {
 struct QueueState {
     limits: QueueLimits,
     bytes: AtomicUsize,
+    next_ticket: AtomicU64,
+    /// The numbers of the tickets that have not been dropped.
+    unanswered: watch::Sender<BTreeSet<u64>>,
     estimator: Mutex<RateEstimator>,
     metrics: NotaryMetrics,
 }
@@ -129,6 +148,8 @@ pub(crate) fn queue(limits: QueueLimits, metrics: &NotaryMetrics) -> (NotaryHand
     let shared = Arc::new(QueueState {
         limits,
         bytes: AtomicUsize::new(0),
+        next_ticket: AtomicU64::new(0),
+        unanswered: watch::Sender::default(),
         estimator: Mutex::new(RateEstimator {
             batch_duration: None,
             requests_per_batch: limits.batch_size.max(1) as f64,
@@ -153,6 +174,7 @@ impl NotaryHandle {
     /// receives an overload response with a retry delay. This method blocks only if the queue of
     /// overload responses is full.
     pub async fn submit(&self, inbox: InboxId, envelope: Envelope) {
+        let ticket = self.new_ticket();
         let return_address = ReturnAddress {
             peer: envelope.sender,
             session: envelope.session,
@@ -170,6 +192,7 @@ impl NotaryHandle {
                         return_address,
                         request,
                         permit,
+                        ticket,
                     });
                     return self.update_metrics();
                 }
@@ -182,8 +205,29 @@ impl NotaryHandle {
             error: self.overloaded(return_address.session.as_bytes()[0]),
             inbox,
             return_address,
+            ticket,
         };
         let _ = self.declined.send(declined).await;
+    }
+
+    /// Waits until every request that was [submitted](Self::submit) before has been answered, or
+    /// has been dropped and left in the inbox. Later requests do not delay it.
+    ///
+    /// This method is cancellation-safe.
+    pub async fn flush(&self) {
+        let next = self.shared.next_ticket.load(Ordering::Relaxed);
+        let is_flushed = |numbers: &BTreeSet<u64>| numbers.first().is_none_or(|n| *n >= next);
+        let mut unanswered = self.shared.unanswered.subscribe();
+        // This cannot fail, because the handle keeps the sender alive.
+        let _ = unanswered.wait_for(is_flushed).await;
+    }
+
+    fn new_ticket(&self) -> Ticket {
+        let shared = Arc::clone(&self.shared);
+        let number = shared.next_ticket.fetch_add(1, Ordering::Relaxed);
+        let unanswered = &shared.unanswered;
+        unanswered.send_if_modified(|numbers| numbers.insert(number));
+        Ticket { shared, number }
     }
 
     /// Notarises a transaction that this node has already verified. Returns `None` if the notary is

@@ -39,7 +39,7 @@ pub(crate) enum RequestStatus {
 pub(crate) type Request = (RequestStatus, Option<RequestDigest>);
 
 /// Builds the notary's responses to a batch of requests. It is prepared before the database commit
-/// and invoked during it.
+/// and invoked once the decisions are known.
 pub(crate) struct BatchResponder {
     pub(crate) identity: Identity,
     /// The transaction ID and time window of each notarisation request in the batch.

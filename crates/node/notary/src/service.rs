@@ -15,7 +15,9 @@ use tokio::sync::oneshot;
 
 use crate::check::{ValidatedRequest, full_transaction_required, validate_request};
 use crate::metrics::NotaryMetrics;
-use crate::queue::{DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, queue};
+use crate::queue::{
+    DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, Ticket, queue,
+};
 use crate::responses::{BatchResponder, Identity, RequestStatus};
 use crate::uniqueness::{Batch, UniquenessError, UniquenessProvider};
 
@@ -103,6 +105,7 @@ pub struct Service {
 struct PendingRequest {
     data: RequestData,
     reply: Option<oneshot::Sender<NotarisationResponse>>,
+    ticket: Option<Ticket>,
 }
 
 /// The cloneable part of a notarisation request, which can be resubmitted if its batch fails.
@@ -258,6 +261,7 @@ impl Service {
                     invalid,
                 },
                 reply: Some(reply),
+                ticket: None,
             },
             Job::Message {
                 inbox,
@@ -265,6 +269,7 @@ impl Service {
                 request,
                 // Hold the permit until the request's bytes are dropped.
                 permit: _permit,
+                ticket,
             } => PendingRequest {
                 data: RequestData {
                     validation: self.decode_and_validate(&return_address.peer, request.as_deref()),
@@ -273,6 +278,7 @@ impl Service {
                     invalid: None,
                 },
                 reply: None,
+                ticket: Some(ticket),
             },
         }
     }
@@ -317,10 +323,11 @@ impl Service {
         shutdown: &Shutdown,
         sink: &Sink,
     ) -> Result<(), FatalError> {
-        let (mut batch, mut replies): (Vec<_>, Vec<_>) = pending
+        // The tickets must be held until the responses are committed.
+        let (mut batch, mut replies, _tickets): (Vec<_>, Vec<_>, Vec<_>) = pending
             .into_iter()
-            .map(|request| (request.data, request.reply))
-            .unzip();
+            .map(|request| (request.data, request.reply, request.ticket))
+            .collect();
         let processed = self.process_batch(&batch, &mut replies, shutdown, sink);
         let Err(rejection) = processed.await? else {
             return Ok(());
@@ -419,6 +426,7 @@ impl Service {
             entries: entries.clone(),
             consumed: consumed.clone(),
             respond: Arc::clone(&respond),
+            respond_may_block: self.identity.key.is_remote(),
         };
         let (results, queued) = match self.commit_with_retries(batch, shutdown).await? {
             Ok(committed) => committed,
@@ -450,9 +458,8 @@ impl Service {
 
     /// Makes one attempt to commit a batch of notarisation requests.
     ///
-    /// A key in an HSM is probed first. Responses are signed during the commit, where an
-    /// unresponsive HSM would block all database writers and eventually cause the loss of the
-    /// lease.
+    /// A key in an HSM is probed first. Otherwise states would be recorded as spent during an HSM
+    /// outage, although no requester can get a signature.
     async fn attempt(
         &self,
         batch: Batch,
@@ -529,6 +536,7 @@ impl From<DeclinedRequest> for PendingRequest {
                 invalid: None,
             },
             reply: None,
+            ticket: Some(declined.ticket),
         }
     }
 }

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use quorate_flow::InboxId;
+use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{
     CommitError, NotaryCommit, NotaryEntry, NotaryResult, Queued, RejectionError, ResponseBuilder,
     UnitOfWork, Writer,
@@ -18,6 +19,9 @@ pub struct Batch {
     pub consumed: Vec<InboxId>,
     /// The callback that turns the notary's decisions into response messages for the requesters.
     pub respond: ResponseBuilder,
+    /// True if `respond` waits for an HSM. It must then not run inside a database transaction,
+    /// where it would block the writers of all instances.
+    pub respond_may_block: bool,
 }
 
 /// The error for a notary batch that was not confirmed as committed. No result of it may be used.
@@ -81,54 +85,78 @@ impl SharedDatabaseProvider {
             writer,
         }
     }
-
-    async fn commit_states(
-        &self,
-        entries: Vec<NotaryEntry>,
-    ) -> Result<Vec<NotaryResult>, UniquenessError> {
-        if entries.is_empty() {
-            return Ok(Vec::new());
-        }
-        let mut unit = UnitOfWork::new();
-        unit.notary = Some(NotaryCommit {
-            entries,
-            build_responses: Arc::new(|_| Ok(Vec::new())),
-        });
-        match self.shared_writer.commit(unit).await {
-            Ok(committed) => Ok(committed.notary),
-            // The commit is idempotent, so it can be retried even if its outcome is unknown.
-            Err(source) => Err(UniquenessError {
-                transient: matches!(source, CommitError::Transient(_) | CommitError::Unknown(_)),
-                source,
-            }),
-        }
-    }
 }
 
 impl UniquenessProvider for SharedDatabaseProvider {
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>> {
-        Box::pin(async move {
-            let results = self.commit_states(batch.entries).await?;
-            let outgoing = (batch.respond)(&results).map_err(|reason| UniquenessError {
-                source: CommitError::Rejected(Arc::new(RejectionError::ResponseFailed(reason))),
-                transient: true,
-            })?;
-            if batch.consumed.is_empty() && outgoing.is_empty() {
-                return Ok((results, Vec::new()));
+        Box::pin(decide_then_respond(
+            &self.shared_writer,
+            &self.writer,
+            batch,
+        ))
+    }
+}
+
+/// Commits the decisions through `states`, and then the signed responses through `messages`.
+/// The requests stay in the inbox until the second commit, so a crash in between only repeats them.
+async fn decide_then_respond(states: &Writer, messages: &Writer, batch: Batch) -> BatchResult {
+    let results = decide(states, batch.entries).await?;
+    let outgoing = if batch.respond_may_block {
+        let (respond, results) = (batch.respond, results.clone());
+        let signed = blocking("signing a notary batch", move || respond(&results)).await;
+        signed.map_err(|failure| {
+            tracing::error!(error = %error_chain(&failure), "cannot sign a notary batch");
+            UniquenessError {
+                source: CommitError::Closed,
+                transient: false,
             }
-            let mut unit = UnitOfWork::new();
-            unit.consumed = batch.consumed;
-            unit.outgoing = outgoing;
-            let committed = self.writer.commit(unit).await.map_err(|source| {
-                let transient = matches!(source, CommitError::Transient(_));
-                UniquenessError { source, transient }
-            })?;
-            Ok((results, committed.outgoing))
-        })
+        })?
+    } else {
+        (batch.respond)(&results)
+    };
+    let outgoing = outgoing.map_err(|reason| UniquenessError {
+        source: CommitError::Rejected(Arc::new(RejectionError::ResponseFailed(reason))),
+        transient: true,
+    })?;
+    if batch.consumed.is_empty() && outgoing.is_empty() {
+        return Ok((results, Vec::new()));
+    }
+    let mut unit = UnitOfWork::new();
+    unit.consumed = batch.consumed;
+    unit.outgoing = outgoing;
+    let committed = messages.commit(unit).await.map_err(|source| {
+        let transient = matches!(source, CommitError::Transient(_));
+        UniquenessError { source, transient }
+    })?;
+    Ok((results, committed.outgoing))
+}
+
+async fn decide(
+    writer: &Writer,
+    entries: Vec<NotaryEntry>,
+) -> Result<Vec<NotaryResult>, UniquenessError> {
+    if entries.is_empty() {
+        return Ok(Vec::new());
+    }
+    let mut unit = UnitOfWork::new();
+    unit.notary = Some(NotaryCommit {
+        entries,
+        build_responses: Arc::new(|_| Ok(Vec::new())),
+    });
+    match writer.commit(unit).await {
+        Ok(committed) => Ok(committed.notary),
+        // The commit is idempotent, so it can be retried even if its outcome is unknown.
+        Err(source) => Err(UniquenessError {
+            transient: matches!(source, CommitError::Transient(_) | CommitError::Unknown(_)),
+            source,
+        }),
     }
 }
 
 /// A uniqueness provider that keeps consumed states in the node's own database.
+///
+/// With a local key, one commit holds the decisions and their responses. With a key in an HSM, the
+/// responses are signed after the decisions are durable, and follow in a second commit.
 pub struct LocalDatabaseProvider {
     writer: Writer,
 }
@@ -143,6 +171,9 @@ impl LocalDatabaseProvider {
 impl UniquenessProvider for LocalDatabaseProvider {
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>> {
         Box::pin(async move {
+            if batch.respond_may_block {
+                return decide_then_respond(&self.writer, &self.writer, batch).await;
+            }
             let mut unit = UnitOfWork::new();
             unit.consumed = batch.consumed;
             unit.notary = Some(NotaryCommit {

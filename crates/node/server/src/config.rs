@@ -12,8 +12,8 @@
 //! An unknown key is rejected, and the error suggests the closest known key. All problems in a file
 //! are reported together.
 //!
-//! Quorate adds the keys `builtInApps`, `operations.address` and `logging`, and `whenHeld` and
-//! `whenLost` in the mutual exclusion section.
+//! Quorate adds the keys `builtInApps`, `highAvailability`, `operations.address` and `logging`, and
+//! `whenHeld` and `whenLost` in the mutual exclusion section.
 //!
 //! This module only reads files. It opens no port or database and creates no directory. Start
 //! reading at [`NodeConfiguration::load`].
@@ -49,8 +49,8 @@ use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FIL
 use quorate_runtime::traces::Endpoint;
 
 pub use availability::{
-    DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, MutualExclusion, WhenHeld,
-    WhenLost,
+    DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, Mode, MutualExclusion,
+    WhenHeld, WhenLost,
 };
 pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration};
 pub use firewall::ExternalBridge;
@@ -94,7 +94,8 @@ pub struct NodeConfiguration {
     /// The address on which the node listens for peers.
     ///
     /// This is `messagingServerAddress` if set. Otherwise it is the port of `p2pAddress` on all
-    /// interfaces, because the advertised host may be a load balancer.
+    /// interfaces, because the advertised host may be a load balancer. It is not opened if the
+    /// node uses an external broker.
     pub p2p_listen: NetworkHostAndPort,
     /// The settings of the RPC server for applications and operators.
     pub rpc: RpcSettings,
@@ -114,7 +115,7 @@ pub struct NodeConfiguration {
     pub database: DatabaseConfiguration,
     /// The notary settings, if this node is a notary.
     pub notary: Option<NotaryConfiguration>,
-    /// The settings for hot-cold high availability.
+    /// The high availability mode and the lease timings.
     pub mutual_exclusion: MutualExclusion,
     /// Whether this node instance is read-only: it serves RPC queries and changes nothing.
     pub read_only: bool,
@@ -201,6 +202,11 @@ impl From<hocon::Error> for ConfigurationError {
 }
 
 impl NodeConfiguration {
+    /// Returns how the node's instances share its work. A single instance counts as hot-cold.
+    pub fn mode(&self) -> Mode {
+        self.mutual_exclusion.mode
+    }
+
     /// Returns the settings that concern the node's private keys and certificates.
     pub fn key_options(&self) -> KeyOptions<'_> {
         KeyOptions {
@@ -400,7 +406,11 @@ fn decode(
         "set it to the address at which peers reach this node",
     );
     let additional = root.parsed_list::<NetworkHostAndPort>("additionalP2PAddresses");
-    let listen = root.parsed::<NetworkHostAndPort>("messagingServerAddress");
+    let has_broker = root.boolean_or("messagingServerExternal", false);
+    let listen = match has_broker {
+        true => None,
+        false => root.parsed::<NetworkHostAndPort>("messagingServerAddress"),
+    };
     let advertised: Vec<_> = p2p.iter().cloned().chain(additional).collect();
     for (index, address) in advertised.iter().enumerate() {
         let key = if index == 0 {
@@ -440,7 +450,7 @@ fn decode(
     check_distinct_ports(
         root,
         &[
-            (listen_key, p2p_listen.as_ref()),
+            (listen_key, p2p_listen.as_ref().filter(|_| !has_broker)),
             ("rpcSettings", rpc.as_ref().map(|rpc| &rpc.address)),
             ("webAddress", web_address.as_ref()),
             ("operations", operations_address.as_ref()),
@@ -455,7 +465,7 @@ fn decode(
     let mut database = database::decode(root, base, dev_mode);
     let mut notary = notary::decode(root, base, dev_mode, my_legal_name.as_ref());
     let enterprise = root.section("enterpriseConfiguration");
-    let mutual_exclusion = availability::decode(&enterprise, options, base);
+    let mutual_exclusion = availability::decode(root, &enterprise, options, base);
     let read_only = enterprise.boolean_or("readOnlyMode", false);
     let shared = (notary.as_mut()).and_then(|notary| notary.shared_database.as_mut());
     for database in database.iter_mut().chain(shared) {
@@ -464,7 +474,7 @@ fn decode(
             database.lease_intervals = (lease.update_interval, lease.wait_interval);
         }
     }
-    let external_bridge = firewall::decode(&enterprise, base);
+    let external_bridge = firewall::decode(root, &enterprise, has_broker, base);
     let events_to_record = maintenance::events_to_record(&enterprise);
     let maintenance = maintenance::decode_mode(&enterprise);
     let crypto_services = crypto_service::decode(root, &enterprise, report, base, options);

@@ -59,6 +59,12 @@ pub enum NodeError {
          enterpriseConfiguration.messagingServerSslConfiguration"
     )]
     Link(#[from] quorate_messaging::firewall::LinkError),
+    /// The certificates that identify the external brokers cannot be loaded.
+    #[error(transparent)]
+    BrokerTls(#[from] quorate_messaging::BrokerTlsError),
+    /// The instance reaches none of its external brokers.
+    #[error(transparent)]
+    Broker(#[from] quorate_messaging::BrokerUnreachable),
     /// A configured listen address cannot be resolved.
     #[error("`{key}` is {address}, which is not an address of this host")]
     Address {
@@ -81,6 +87,18 @@ pub enum NodeError {
         database: String,
         /// The legal name and abbreviated public key in this instance's certificates directory.
         ours: String,
+    },
+    /// This instance differs from a running instance of the same node.
+    #[error("this instance {ours}, but the running instance {instance} {theirs}; {remedy}")]
+    InstanceMismatch {
+        /// This instance's side of the difference.
+        ours: String,
+        /// The name of the other instance.
+        instance: String,
+        /// The other instance's side of the difference.
+        theirs: String,
+        /// What the operator can do.
+        remedy: &'static str,
     },
     /// A database has lost commits or is being recovered. The instance waits for the recovery.
     #[error(
@@ -168,6 +186,19 @@ pub enum NodeError {
         /// The name of the node instance that holds the lease and is therefore active.
         holder: String,
     },
+    /// A hot-hot instance was started with the option to pause all flows.
+    #[error(
+        "a hot-hot instance cannot pause all flows at startup, because other instances may be \
+         running them; remove smmStartMode = Safe and --pause-all-flows, or stop all instances and \
+         start one in hot-cold"
+    )]
+    PauseInHotHot,
+    /// The database has flows or messages of a release that had no partitions.
+    #[error(
+        "the database has flows or messages from an earlier release, which hot-hot cannot divide \
+         among instances; run the node in hot-cold or hot-warm until those flows have finished"
+    )]
+    UnpartitionedWork,
     /// Another process is running in the same base directory. The two would share a log file and a
     /// control socket.
     #[error(
@@ -288,18 +319,53 @@ impl NodeError {
             }
             Self::NotaryNotInitialised { .. } => FailureReason::transient("notary-not-initialised"),
             Self::RestoreIncomplete { .. } => FailureReason::permanent("restore-incomplete"),
+            Self::InstanceMismatch { .. } => FailureReason::permanent("instance-mismatch"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),
             Self::Messaging(_) | Self::RpcBind(_) | Self::Address { .. } => {
                 FailureReason::transient("port")
             }
             // Loading the configuration normally reports this error first.
             Self::Users(_) => FailureReason::CONFIGURATION,
+            Self::PauseInHotHot | Self::UnpartitionedWork => FailureReason::CONFIGURATION,
             Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
-            Self::Link(_) => FailureReason::permanent("firewall-keys"),
+            Self::Link(_) | Self::BrokerTls(_) => FailureReason::permanent("firewall-keys"),
+            Self::Broker(_) => FailureReason::transient("broker"),
             Self::AlreadyRunning { .. } => FailureReason::transient("already-running"),
             Self::ControlSocket(_) | Self::Panicked(_) | Self::ServiceStopped(_) => {
                 FailureReason::transient("other")
             }
+        }
+    }
+
+    pub(crate) fn is_quarantine(&self) -> bool {
+        self.reason() == FailureReason::QUARANTINED
+    }
+
+    /// Returns whether the error can clear while the process waits: a temporary failure of the
+    /// database, the disk or the broker, a quarantine, or the loss of the lease.
+    pub(crate) fn can_clear(&self) -> bool {
+        match self {
+            _ if self.is_quarantine() => true,
+            Self::Mark(_) | Self::NotaryNotInitialised { .. } | Self::Broker(_) => true,
+            Self::DatabaseTimeout(_) | Self::AsynchronousReplication { .. } => true,
+            Self::Store(error) | Self::NotaryStore(error) => error.is_transient(),
+            Self::Commit(error) => !matches!(error, CommitError::Rejected(_)),
+            _ => false,
+        }
+    }
+
+    /// Returns whether an instance failed because of the state of its database or broker, and not
+    /// because it lost the lease.
+    pub(crate) fn is_outage(&self) -> bool {
+        match self {
+            Self::LeaseNotRenewed { .. } | Self::Outage(_) => true,
+            Self::Commit(CommitError::Fenced(cause)) => {
+                self.is_quarantine() || matches!(**cause, StoreError::Mark { .. })
+            }
+            Self::Commit(error) => {
+                matches!(error, CommitError::Transient(_) | CommitError::Unknown(_))
+            }
+            _ => self.can_clear(),
         }
     }
 

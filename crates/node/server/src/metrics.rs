@@ -18,17 +18,28 @@ pub(crate) fn gauge_value(count: impl TryInto<i64>) -> i64 {
 /// Resets the gauges that only an active instance updates, after its services have stopped. A
 /// standby would otherwise report their last values forever.
 pub(crate) fn reset_active_gauges(metrics: &Metrics) {
-    const PREFIXES: [&str; 5] = [
+    const PREFIXES: [&str; 6] = [
         "quorate_flows",
         "quorate_maintenance_",
         "quorate_notary_",
         "quorate_p2p_",
+        "quorate_partitions_",
         "quorate_transactions_",
     ];
     metrics.reset_gauges(|name| {
         // An `InboundGuard` that is dropped later would make its gauge negative.
         name != INBOUND_QUEUE_LENGTH && PREFIXES.iter().any(|prefix| name.starts_with(prefix))
     });
+}
+
+/// Resets the gauges of the jobs that run on only one instance, after they have moved to another.
+pub(crate) fn reset_singleton_gauges(metrics: &Metrics) {
+    const PREFIXES: [&str; 3] = [
+        "quorate_maintenance_",
+        "quorate_notary_check_",
+        "quorate_transactions_in_flight_overdue",
+    ];
+    metrics.reset_gauges(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
 }
 
 const INBOUND_QUEUE_LENGTH: &str = "quorate_p2p_inbound_queue_length";
@@ -327,6 +338,14 @@ impl RouterMetrics {
             .with_label_values(labels)
             .set(i64::from(connected));
     }
+
+    /// Removes the series of a queue that another instance now sends.
+    pub(crate) fn remove_peer_queue(&self, peer: &str) {
+        for gauges in [&self.length, &self.age, &self.connected] {
+            // The series does not exist until the queue has been reported once.
+            let _ = gauges.remove_label_values(&[peer]);
+        }
+    }
 }
 
 /// A guard that counts received messages while they are being processed. It also corrects the gauge
@@ -405,6 +424,7 @@ pub(crate) struct RoleMetrics {
     active: IntGauge,
     generation: IntGauge,
     terms: IntCounter,
+    pub(crate) revocations: IntCounter,
 }
 
 impl RoleMetrics {
@@ -423,6 +443,10 @@ impl RoleMetrics {
                 "quorate_lease_terms_total",
                 "Number of times this process has become active.",
             ),
+            revocations: metrics.counter(
+                "quorate_lease_revocations_total",
+                "Expired leases of other hot-hot instances that this instance has revoked.",
+            ),
         }
     }
 
@@ -434,5 +458,47 @@ impl RoleMetrics {
 
     pub(crate) fn set_inactive(&self) {
         self.active.set(0);
+    }
+}
+
+/// The partitions that this instance owns, and how they move.
+pub(crate) struct PartitionMetrics {
+    owned: IntGauge,
+    adopted: IntCounter,
+    released: IntCounter,
+    pub(crate) adoption: Histogram,
+}
+
+impl PartitionMetrics {
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        Self {
+            owned: metrics.gauge(
+                "quorate_partitions_owned",
+                "Partitions that this instance serves, out of 64.",
+            ),
+            adopted: metrics.counter(
+                "quorate_partitions_adopted_total",
+                "Partitions that this instance has adopted.",
+            ),
+            released: metrics.counter(
+                "quorate_partitions_released_total",
+                "Partitions that this instance has released to others while it was active.",
+            ),
+            adoption: metrics.histogram(
+                "quorate_partitions_adoption_seconds",
+                "Time to restore the flows and messages of a set of partitions.",
+                DURATION_BUCKETS,
+            ),
+        }
+    }
+
+    pub(crate) fn adopted(&self, count: usize, owned: usize) {
+        self.adopted.inc_by(count as u64);
+        self.owned.set(gauge_value(owned));
+    }
+
+    pub(crate) fn released(&self, count: usize, owned: usize) {
+        self.released.inc_by(count as u64);
+        self.owned.set(gauge_value(owned));
     }
 }

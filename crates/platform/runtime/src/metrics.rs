@@ -17,7 +17,7 @@ use prometheus::{
 
 use crate::tasks::lock;
 
-pub use prometheus::{Histogram, IntCounter, IntGauge};
+pub use prometheus::{Counter, Histogram, IntCounter, IntGauge};
 /// Prometheus metric families, which hold one metric per combination of label values.
 pub mod families {
     pub use prometheus::{HistogramVec, IntCounterVec, IntGaugeVec};
@@ -56,6 +56,11 @@ impl Metrics {
     pub fn counter(&self, name: &str, help: &str) -> IntCounter {
         self.counter_family(name, help, &[])
             .with_label_values::<&str>(&[])
+    }
+
+    /// Returns the counter of fractional seconds called `name`, registering it on first use.
+    pub fn seconds_counter(&self, name: &str, help: &str) -> Counter {
+        self.get_or_register(name, || Counter::new(name, help))
     }
 
     /// Returns the labelled counter family called `name`, registering it on first use.

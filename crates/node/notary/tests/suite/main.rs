@@ -9,6 +9,7 @@
 )]
 
 mod batches;
+mod instances;
 mod model;
 mod overload;
 mod requests;

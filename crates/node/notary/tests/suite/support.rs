@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use quorate_flow::{Envelope, InboxId, Owner, SessionId, SessionMessage};
-use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
+use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, SigningKey, X500Name};
 use quorate_ledger::{
     Command, ContractRef, HashedTxId, NotarisationMessage, NotarisationPayload,
     NotarisationResponse, NotaryError, SignedTransaction, StateRef, TimeWindow, Timestamp,
@@ -280,6 +280,14 @@ pub(crate) struct TestNotary {
 
 impl TestNotary {
     pub(crate) async fn open(db: &TestDatabase, options: Options) -> Self {
+        Self::open_with_key(db, options, key("Notary").into()).await
+    }
+
+    pub(crate) async fn open_with_key(
+        db: &TestDatabase,
+        options: Options,
+        key: SigningKey,
+    ) -> Self {
         let (store, fence) = db.acquire("node").await;
         let owner = Owner {
             instance: fence.instance().to_owned(),
@@ -297,7 +305,7 @@ impl TestNotary {
         gate.open();
         let identity = Identity {
             party: notary(),
-            key: key("Notary").into(),
+            key,
             owner,
         };
         let known = ["PartyA", "PartyB"].map(party);
@@ -379,6 +387,7 @@ impl TestNotary {
             epoch: [1; 16],
             sequence,
             envelope: envelope.encode().into(),
+            partitions: envelope.partitions(),
         }]);
         let committed = self.writer.commit(unit).await.unwrap();
         let ReceiveOutcome::Accepted(inbox) = committed.received[0].clone() else {

@@ -67,6 +67,7 @@ fn batch(entries: Vec<NotaryEntry>) -> Batch {
         entries,
         consumed: Vec::new(),
         respond: Arc::new(|_| Ok(Vec::new())),
+        respond_may_block: false,
     }
 }
 

@@ -1,55 +1,50 @@
 //! Implements the RPC methods that need the active instance: those that change state or query
 //! running flows. All other methods are delegated to [`Queries`].
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowStatus, FlowView};
+use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowView};
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId};
-use quorate_messaging::OutboundState;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
-use quorate_storage::{CommitError, NewAttachment, UnitOfWork, Writer};
-use tokio::sync::{oneshot, watch};
+use quorate_storage::{CommitError, NewAttachment, Topic, UnitOfWork, Writer};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::stopping_error;
 use super::queries::{
-    DRAINING_SETTING, Queries, client_id, flow_id, flow_not_found, status_from_record,
-    to_api_client_id, to_api_flow_id, to_api_flow_state,
+    Queries, client_id, flow_id, flow_not_found, status_from_record, store_error, to_api_client_id,
+    to_api_flow_id, to_api_flow_state,
 };
 use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
 use super::{AuditedCall, Caller, NodeOperations};
-use crate::flows::change_log::FlowChange;
-use crate::flows::driver::{DriverHandle, OperatorAction, StartError, is_owner, rpc_origin};
+use crate::flows::cluster::{ClusterError, ClusterFlows, FoundFlow, Request};
+use crate::flows::driver::{DriverHandle, StartError, is_owner, rpc_origin};
 use crate::flows::host::FlowHost;
 use crate::network::agreement::ParametersAcceptor;
-use crate::network::router::MessageRouter;
 
 /// The advice returned to a client whose flow was rejected because the node is draining.
 const DRAINING_REMEDY: &str = "to turn draining mode off, run \
     'run setFlowsDrainingModeEnabled enabled: false' in the shell";
 
-/// The minimum interval between checks of the number of running flows while the node drains.
+/// The interval between checks of the number of running flows while the node drains.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The RPC operations of an active instance. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct ActiveOperations {
     pub(crate) flows: DriverHandle,
+    pub(crate) cluster: Arc<ClusterFlows>,
     pub(crate) queries: Queries,
     pub(crate) restored_ids: RestoredIds,
     pub(crate) acceptor: Arc<ParametersAcceptor>,
     pub(crate) writer: Writer,
     pub(crate) host: Arc<FlowHost>,
-    pub(crate) router: Arc<MessageRouter>,
-    /// Publishes whether flow draining mode is on. The mutex is held while the mode changes.
-    pub(crate) draining: Arc<tokio::sync::Mutex<watch::Sender<bool>>>,
     /// The audit recorder, if RPC calls are audited.
     pub(crate) audit: Option<Arc<RpcAudit>>,
     /// The signal through which an RPC call shuts down the whole process.
@@ -57,18 +52,17 @@ pub(crate) struct ActiveOperations {
 }
 
 impl ActiveOperations {
-    async fn find_flow(&self, user: &str, key: &api::FlowKey) -> RpcResult<api::FlowStatus> {
-        let id = match key {
-            api::FlowKey::Flow(id) => flow_id(id)?,
+    async fn find_flow(&self, user: &str, key: &api::FlowKey) -> RpcResult<FlowId> {
+        match key {
+            api::FlowKey::Flow(id) => flow_id(id),
             api::FlowKey::Client(id) => match self.find_by_client_id(Some(user), id).await? {
-                Some((flow, _)) => flow,
+                Some((flow, _)) => Ok(flow),
                 None => {
                     self.restored_ids.check(&client_id(id)?, None).await?;
-                    return Err(flow_not_found(key));
+                    Err(flow_not_found(key))
                 }
             },
-        };
-        self.status(id).await?.ok_or_else(|| flow_not_found(key))
+        }
     }
 
     /// Returns the flow that has this client id, and whether it is still running. If `user` is set,
@@ -83,47 +77,26 @@ impl ActiveOperations {
             let requester = user.map(rpc_origin);
             return Ok(is_owner(requester.as_ref(), &origin).then_some((flow, true)));
         }
-        let finished = self.queries.find_by_client_id(user, &id).await?;
-        Ok(finished.map(|flow| (flow, false)))
+        let stored = self.queries.find_by_client_id(user, &id).await?;
+        Ok(stored.map(|record| (record.flow, record.outcome.is_none())))
     }
 
-    /// Returns the status of a flow that is running, recently finished or stored in the database.
-    async fn status(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
-        if let Some(view) = self.flows.view(flow).await {
-            return Ok(Some(self.status_from_view(view)));
-        }
-        // A flow without a client id is deleted from the database when it finishes.
-        if let Some(finished) = self.flows.changes().recently_finished(flow) {
-            return Ok(Some(status_from_record(Arc::unwrap_or_clone(finished))));
-        }
-        self.queries.stored_flow(flow).await
-    }
-
-    /// Returns all unfinished flows and the sequence number of the latest flow change they reflect.
-    async fn unfinished_flows(&self) -> RpcResult<(u64, Vec<api::FlowStatus>)> {
-        let snapshot = self.flows.snapshot().await;
-        let (latest, views) = snapshot.ok_or_else(stopping_error)?;
-        let flows = views.into_iter().map(|view| self.status_from_view(view));
-        Ok((latest, flows.collect()))
-    }
-
-    /// Returns the final or current status of each changed flow, once per flow. A flow that
-    /// finishes during this call is reported with a later entry of the flow change log.
-    async fn changed_flows(&self, changes: Vec<FlowChange>) -> Vec<api::FlowStatus> {
-        let (mut running, mut flows) = (BTreeSet::new(), Vec::new());
-        for (flow, record) in changes {
-            if let Some(record) = record {
-                running.remove(&flow);
-                flows.push(status_from_record(Arc::unwrap_or_clone(record)));
-            } else {
-                running.insert(flow);
+    fn status(&self, found: FoundFlow) -> api::FlowStatus {
+        match found {
+            FoundFlow::Local(view) => self.status_from_view(view),
+            FoundFlow::Stored { flow, waiting_for } => {
+                let status = status_from_record(flow.record);
+                api::FlowStatus {
+                    waiting_for,
+                    error: flow.hospital_reason.or(status.error),
+                    ..status
+                }
             }
         }
-        if !running.is_empty() {
-            let views = self.flows.views_of(running.into_iter().collect()).await;
-            flows.extend(views.into_iter().map(|view| self.status_from_view(view)));
-        }
-        flows
+    }
+
+    fn statuses(&self, flows: Vec<FoundFlow>) -> Vec<api::FlowStatus> {
+        flows.into_iter().map(|flow| self.status(flow)).collect()
     }
 
     fn status_from_view(&self, view: FlowView) -> api::FlowStatus {
@@ -142,8 +115,10 @@ impl ActiveOperations {
         }
     }
 
-    async fn apply_action(&self, flow: &api::FlowId, action: OperatorAction) -> RpcResult<bool> {
-        Ok(self.flows.apply_action(flow_id(flow)?, action).await)
+    /// Sends an operator's command to the flows' owners. Returns the number of flows affected.
+    async fn control(&self, request: Request) -> RpcResult<u64> {
+        let reply = self.cluster.ask(request).await;
+        Ok(reply.map_err(cluster_error)?.applied)
     }
 
     /// Returns the status of a flow once it has finished, or after `wait` at the latest.
@@ -154,20 +129,15 @@ impl ActiveOperations {
         wait: Duration,
     ) -> RpcResult<api::FlowStatus> {
         let deadline = Instant::now() + wait;
-        let changes = self.flows.changes();
+        let flow = self.find_flow(user, &key).await?;
         loop {
-            // Read the change number before the status, so that a flow that finishes in between
-            // is not missed.
-            let seen = changes.latest();
-            let status = self.find_flow(user, &key).await?;
+            let finished = self.cluster.possible_finish(flow);
+            let found = self.cluster.find(flow).await.map_err(store_error)?;
+            let status = self.status(found.ok_or_else(|| flow_not_found(&key))?);
             if status.state.is_finished() || Instant::now() >= deadline {
                 return Ok(status);
             }
-            let flow = flow_id(&status.flow_id)?;
-            let finished = changes.wait_for_possible_finish(flow, seen);
-            if timeout_at(deadline, finished).await.is_err() {
-                return self.find_flow(user, &key).await;
-            }
+            let _ = timeout_at(deadline, finished).await;
         }
     }
 
@@ -188,46 +158,49 @@ impl ActiveOperations {
         Ok(!self.commit(unit).await?.forgotten.is_empty())
     }
 
-    /// Applies `action` to each flow that matches `filter`. Returns the number of flows affected.
-    async fn apply_to_all(&self, action: OperatorAction, filter: fn(&FlowView) -> bool) -> u64 {
-        let mut count = 0;
-        for view in self.flows.views().await {
-            if filter(&view) {
-                count += u64::from(self.flows.apply_action(view.flow, action).await);
-            }
+    /// Returns the number of the node's unfinished flows, or `None` if the database cannot be read.
+    async fn remaining_flows(&self) -> Option<u64> {
+        let local = *self.flows.running().borrow() as u64;
+        if !self.cluster.is_shared() {
+            return Some(local);
         }
-        count
+        let counts = self.cluster.counts().await.ok()?;
+        Some(local.max(counts.values().sum()))
     }
 
-    /// Shuts the node down once its running flows have finished, unless draining mode is turned off
-    /// first.
+    /// Shuts this instance down once the flows of all instances have finished, unless draining mode
+    /// is turned off first.
     async fn stop_when_drained(self) {
-        let mut running = self.flows.running();
-        let mut draining = self.draining.lock().await.subscribe();
+        let (mut draining, mut logged) = (self.cluster.draining(), None);
+        let mut is_cancelled = false;
         loop {
-            let remaining = *running.borrow_and_update();
-            if remaining == 0 {
+            // Count before cancelling: another instance that has drained clears draining mode.
+            let remaining = self.remaining_flows().await;
+            if remaining == Some(0) {
                 break;
             }
-            tracing::info!(
-                remaining,
-                "draining: waiting for flows to finish; `flow list` shows them"
-            );
+            if is_cancelled {
+                self.flows.stop_when_drained().send_replace(false);
+                tracing::info!("draining mode was turned off, so the shutdown is cancelled");
+                return;
+            }
+            if std::mem::replace(&mut logged, remaining) != remaining {
+                tracing::info!(
+                    remaining,
+                    "draining: waiting for flows to finish; `flow list` shows them"
+                );
+            }
             tokio::select! {
+                biased;
                 // An immediate shutdown was requested in the meantime.
                 () = self.shutdown.requested() => break,
-                changed = running.changed() => if changed.is_err() { return },
-                _ = draining.wait_for(|enabled| !enabled) => {
-                    self.flows.stop_when_drained().send_replace(false);
-                    tracing::info!("draining mode was turned off, so the shutdown is cancelled");
-                    return;
-                }
+                () = self.flows.tasks().shutdown().requested() => return,
+                _ = draining.wait_for(|enabled| !enabled) => is_cancelled = true,
+                () = tokio::time::sleep(DRAIN_POLL_INTERVAL) => {}
             }
-            tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
         }
         // Clear draining mode, so that the node accepts flows after a restart.
-        let unit = UnitOfWork::setting(DRAINING_SETTING, None);
-        if let Err(error) = self.writer.commit(unit).await {
+        if let Err(error) = self.cluster.clear_stored_draining().await {
             tracing::warn!(
                 error = %error_chain(&error),
                 "cannot clear draining mode, so it stays on after a restart"
@@ -256,31 +229,14 @@ impl ActiveOperations {
     }
 }
 
-/// Returns a flow's hospital record, or `None` if the flow is neither hospitalised nor retrying an
-/// operation.
-pub(crate) fn hospital_record(view: FlowView) -> Option<api::HospitalRecord> {
-    let flow_id = to_api_flow_id(view.flow);
-    if view.status == FlowStatus::Hospitalised {
-        return Some(api::HospitalRecord {
-            flow_id,
-            class: view.class,
-            admitted_at: view.since,
-            attempts: view.admissions,
-            error: view.hospital_reason.unwrap_or_default(),
-            treatment: "observation".to_owned(),
-            next_attempt_at: None,
-        });
+fn cluster_error(error: ClusterError) -> RpcError {
+    match error {
+        ClusterError::Read(error) => store_error(error),
+        ClusterError::Commit(error) => commit_error(error),
+        ClusterError::Stopping => stopping_error(),
+        ClusterError::Json(_) => RpcError::new(ErrorCode::Internal, error_chain(&error)),
+        ClusterError::NoResponse(_) => RpcError::new(ErrorCode::Overloaded, error.to_string()),
     }
-    let failure = view.transient_failure?;
-    Some(api::HospitalRecord {
-        flow_id,
-        class: view.class,
-        admitted_at: failure.since,
-        attempts: failure.failures,
-        error: failure.reason,
-        treatment: "retry".to_owned(),
-        next_attempt_at: failure.next_attempt,
-    })
 }
 
 fn start_error(error: StartError) -> RpcError {
@@ -398,7 +354,7 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn flows(&self, _: &Caller) -> RpcResult<Vec<api::FlowStatus>> {
-        Ok(self.unfinished_flows().await?.1)
+        Ok(self.statuses(self.cluster.list().await.map_err(cluster_error)?))
     }
 
     async fn flow_updates(
@@ -408,22 +364,23 @@ impl Operations<Caller> for ActiveOperations {
         wait: api::WaitMillis,
     ) -> RpcResult<api::FlowUpdates> {
         let deadline = Instant::now() + wait.duration();
-        let changes = self.flows.changes();
+        let changes = self.cluster.changes().await.map_err(store_error)?;
         loop {
             let Some((cursor, changed)) = changes.since(after) else {
-                // The cursor is too old or from another process, so return all flows.
-                let (cursor, flows) = self.unfinished_flows().await?;
+                // The cursor is too old or from another log, so return all flows.
+                let (cursor, flows) = self.cluster.snapshot().await.map_err(cluster_error)?;
                 return Ok(api::FlowUpdates {
                     cursor,
                     all: true,
-                    flows,
+                    flows: self.statuses(flows),
                 });
             };
             if !changed.is_empty() || Instant::now() >= deadline {
+                let flows = self.cluster.changed(changed).await.map_err(store_error)?;
                 return Ok(api::FlowUpdates {
                     cursor,
                     all: false,
-                    flows: self.changed_flows(changed).await,
+                    flows: self.statuses(flows),
                 });
             }
             let _ = timeout_at(deadline, changes.wait_for_change(cursor)).await;
@@ -431,55 +388,50 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn kill_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
-        let killed = self.flows.kill_if_uncommitted(flow_id(&flow)?).await;
-        killed.map_err(|commitments| {
-            let message = format!("killing flow {flow} would not undo its work: {commitments}");
-            RpcError::new(ErrorCode::Conflict, message).with_remedy(format!(
-                "let the flow finish, or run 'flow kill --force {flow}' (forceKillFlow) and check \
-                 the ledger before you repeat the request"
-            ))
-        })
+        let reply = self.cluster.ask(Request::Kill(flow_id(&flow)?)).await;
+        let reply = reply.map_err(cluster_error)?;
+        let Some(commitments) = reply.commitments else {
+            return Ok(reply.applied > 0);
+        };
+        let message = format!("killing flow {flow} would not undo its work: {commitments}");
+        let remedy = format!(
+            "let the flow finish, or run 'flow kill --force {flow}' (forceKillFlow) and check the \
+             ledger before you repeat the request"
+        );
+        Err(RpcError::new(ErrorCode::Conflict, message).with_remedy(remedy))
     }
 
     async fn force_kill_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
-        self.apply_action(&flow, OperatorAction::Kill).await
+        Ok(self.control(Request::ForceKill(flow_id(&flow)?)).await? > 0)
     }
 
     async fn pause_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
-        self.apply_action(&flow, OperatorAction::Pause).await
+        Ok(self.control(Request::Pause(flow_id(&flow)?)).await? > 0)
     }
 
     async fn retry_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
-        let stopped = self.flows.view(flow_id(&flow)?).await.is_some_and(|view| {
-            matches!(view.status, FlowStatus::Paused | FlowStatus::Hospitalised)
-        });
-        Ok(stopped && self.apply_action(&flow, OperatorAction::Retry).await?)
+        Ok(self.control(Request::Retry(flow_id(&flow)?)).await? > 0)
     }
 
     async fn pause_all_flows(&self, _: &Caller) -> RpcResult<u64> {
-        let filter = |view: &FlowView| view.status != FlowStatus::Paused;
-        Ok(self.apply_to_all(OperatorAction::Pause, filter).await)
+        self.control(Request::PauseAll).await
     }
 
     async fn pause_all_hospitalized_flows(&self, _: &Caller) -> RpcResult<u64> {
-        let filter = |view: &FlowView| view.status == FlowStatus::Hospitalised;
-        Ok(self.apply_to_all(OperatorAction::Pause, filter).await)
+        self.control(Request::PauseHospitalised).await
     }
 
     async fn retry_all_paused_flows(&self, _: &Caller) -> RpcResult<u64> {
-        let filter = |view: &FlowView| view.status == FlowStatus::Paused;
-        Ok(self.apply_to_all(OperatorAction::Retry, filter).await)
+        self.control(Request::RetryPaused).await
     }
 
     async fn retry_all_paused_hospitalized_flows(&self, _: &Caller) -> RpcResult<u64> {
-        let filter =
-            |view: &FlowView| view.status == FlowStatus::Paused && view.hospital_reason.is_some();
-        Ok(self.apply_to_all(OperatorAction::Retry, filter).await)
+        self.control(Request::RetryPausedHospitalised).await
     }
 
     async fn hospital(&self, _: &Caller) -> RpcResult<Vec<api::HospitalRecord>> {
-        let views = self.flows.views().await;
-        Ok(views.into_iter().filter_map(hospital_record).collect())
+        let reply = self.cluster.ask(Request::Hospital).await;
+        Ok(reply.map_err(cluster_error)?.hospital)
     }
 
     async fn vault_updates(
@@ -492,14 +444,19 @@ impl Operations<Caller> for ActiveOperations {
         let deadline = Instant::now() + wait.duration();
         let after = self.queries.cursor_or_latest(cursor).await?;
         let mut live_updates = self.host.updates();
+        let mut foreign_updates = self.writer.changes(Topic::Vault);
         loop {
             if let Some(updates) = self.queries.vault_updates_since(after, limit).await? {
                 return Ok(updates);
             }
-            // A lag error also means that there are new updates to read.
-            if Instant::now() >= deadline
-                || timeout_at(deadline, live_updates.recv()).await.is_err()
-            {
+            let updated = async {
+                tokio::select! {
+                    // A lag error also means that there are new updates to read.
+                    _ = live_updates.recv() => {}
+                    Ok(()) = foreign_updates.changed() => {}
+                }
+            };
+            if Instant::now() >= deadline || timeout_at(deadline, updated).await.is_err() {
                 return Ok(api::VaultUpdates {
                     cursor: after,
                     updates: Vec::new(),
@@ -532,13 +489,17 @@ impl Operations<Caller> for ActiveOperations {
     async fn diagnostics(&self, _: &Caller) -> RpcResult<api::Diagnostics> {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
         diagnostics.stops_when_drained = *self.flows.stop_when_drained().borrow();
-        for view in self.flows.views().await {
-            let state = to_api_flow_state(view.status);
-            *diagnostics.flows_by_state.entry(state).or_default() += 1;
+        let counts = self.cluster.counts().await.map_err(store_error)?;
+        for (status, count) in counts {
+            let state = to_api_flow_state(status);
+            diagnostics.flows_by_state.insert(state, count);
         }
-        for queue in &mut diagnostics.queues {
-            if let Some(link) = self.router.peer_status(&queue.peer) {
-                queue.connected = matches!(link.outbound, OutboundState::Connected(..));
+        let queues = &mut diagnostics.queues;
+        let peers = queues.iter().map(|queue| queue.peer.clone()).collect();
+        let links = self.cluster.ask_briefly(Request::PeerLinks(peers)).await;
+        for link in links.links {
+            if let Some(queue) = queues.iter_mut().find(|queue| queue.peer == link.peer) {
+                queue.connected = link.connected;
                 queue.last_error = link.last_error;
             }
         }
@@ -546,17 +507,9 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn set_flows_draining_mode(&self, _: &Caller, enabled: bool) -> RpcResult<()> {
-        let this = self.clone();
+        let cluster = Arc::clone(&self.cluster);
         self.run_to_completion("set draining mode", async move {
-            // Hold the lock, so that the database and the flow driver apply concurrent calls in the
-            // same order.
-            let draining = this.draining.lock().await;
-            let unit = UnitOfWork::setting(DRAINING_SETTING, Some(enabled.to_string()));
-            this.commit(unit).await?;
-            this.flows.set_draining(enabled).await;
-            draining.send_replace(enabled);
-            tracing::info!(enabled, "set the flow draining mode");
-            Ok(())
+            cluster.set_draining(enabled).await.map_err(commit_error)
         })
         .await
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, describe_entry};
+use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, PartitionSet, describe_entry};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cursor, VaultQuery, VaultUpdate};
 use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
@@ -17,12 +17,10 @@ use tokio::sync::watch;
 
 use super::Caller;
 use crate::flows::applications::Applications;
+use crate::flows::cluster::is_draining;
 use crate::flows::driver::{failure_message, is_owner, rpc_origin};
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
-
-/// The key of the database setting that preserves draining mode across restarts and failovers.
-pub(crate) const DRAINING_SETTING: &str = "flowsDrainingMode";
 
 /// The number of finished flows read per query. One response holds at most [`MAX_FINISHED_FLOWS`],
 /// and the client pages through the rest.
@@ -70,12 +68,11 @@ impl Queries {
         &self,
         user: Option<&str>,
         id: &ClientId,
-    ) -> RpcResult<Option<FlowId>> {
+    ) -> RpcResult<Option<FlowRecord>> {
         let found = self.store.flow_by_client_id(id).await;
         let found = found.map_err(store_error)?;
         let requester = user.map(rpc_origin);
-        let found = found.filter(|record| is_owner(requester.as_ref(), &record.start.origin));
-        Ok(found.map(|record| record.flow))
+        Ok(found.filter(|record| is_owner(requester.as_ref(), &record.start.origin)))
     }
 
     /// Returns the status of a flow as stored in the database.
@@ -201,8 +198,7 @@ impl Queries {
     }
 
     async fn is_draining(&self) -> RpcResult<bool> {
-        let value = self.store.setting(DRAINING_SETTING).await;
-        Ok(value.map_err(store_error)?.as_deref() == Some("true"))
+        is_draining(&self.store).await.map_err(store_error)
     }
 
     /// Returns the node diagnostics that can be read from the database. These do not include the
@@ -266,7 +262,9 @@ impl Operations<Caller> for Queries {
     }
 
     async fn dump_checkpoints(&self, _: &Caller) -> RpcResult<Vec<api::Checkpoint>> {
-        let stored = self.store.unfinished_flows(None, MAX_DUMPED_CHECKPOINTS);
+        let stored = self
+            .store
+            .unfinished_flows(PartitionSet::ALL, None, MAX_DUMPED_CHECKPOINTS);
         let stored = stored.await.map_err(store_error)?;
         let checkpoints = stored.flows.into_iter().map(|checkpoint| {
             let header: serde_json::Value =

@@ -43,7 +43,7 @@ impl ReadOnlyOperations {
             api::FlowKey::Client(id) => {
                 let id = client_id(id)?;
                 let found = self.queries.find_by_client_id(Some(user), &id).await?;
-                found.ok_or_else(|| flow_not_found(&key))?
+                found.ok_or_else(|| flow_not_found(&key))?.flow
             }
         };
         loop {

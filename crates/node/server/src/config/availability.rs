@@ -1,5 +1,5 @@
-//! Decodes the mutual exclusion settings in `enterpriseConfiguration`, which let only one instance
-//! of a node be active at a time.
+//! Decodes the settings that determine how several instances share one node: `highAvailability`,
+//! and Corda's mutual exclusion section in `enterpriseConfiguration`, which means hot-cold.
 
 use std::fmt;
 use std::path::Path;
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_runtime::config::Section;
 use quorate_runtime::host::host_name;
+use serde::{Deserialize, Serialize};
 
 use super::LoadOptions;
 
@@ -17,17 +18,62 @@ pub const DEFAULT_UPDATE_INTERVAL: Duration = Duration::from_secs(20);
 /// Corda's hot-cold deployment documentation.
 pub const DEFAULT_WAIT_INTERVAL: Duration = Duration::from_secs(40);
 
+/// The default intervals in hot-warm and hot-hot. The wait leaves 1.5 s of a 4 s failover for
+/// revoking the lease, restoring flows and reconnecting.
+const FAST_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_WAIT_INTERVAL: Duration = Duration::from_millis(2_500);
+
+const DEFAULT_FAILBACK_DELAY: Duration = Duration::from_secs(30);
+const MAX_INTERVAL: Duration = Duration::from_secs(86_400);
+
 /// The maximum length of `machineName`, the host's name in a hot-cold pair, in bytes.
 const MAX_MACHINE_NAME_BYTES: usize = 255;
 
-/// The hot-cold settings from `enterpriseConfiguration.mutualExclusionConfiguration`.
+/// How the instances of a node share its work. A node with a single instance counts as hot-cold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Mode {
+    /// One instance is active until it stops or fails, with Corda's timings.
+    HotCold,
+    /// One instance is active. A standby takes over within seconds, and one can be preferred.
+    HotWarm,
+    /// All instances are active, and each owns a share of the partitions.
+    HotHot,
+}
+
+impl FromStr for Mode {
+    type Err = InvalidChoiceError;
+
+    fn from_str(text: &str) -> Result<Self, InvalidChoiceError> {
+        match text.to_ascii_lowercase().as_str() {
+            "hot-cold" => Ok(Self::HotCold),
+            "hot-warm" => Ok(Self::HotWarm),
+            "hot-hot" => Ok(Self::HotHot),
+            _ => Err(InvalidChoiceError("hot-cold, hot-warm, hot-hot")),
+        }
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(match self {
+            Self::HotCold => "hot-cold",
+            Self::HotWarm => "hot-warm",
+            Self::HotHot => "hot-hot",
+        })
+    }
+}
+
+/// The settings from `highAvailability` and `enterpriseConfiguration.mutualExclusionConfiguration`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MutualExclusion {
-    /// Whether several instances may run this node, with one active at a time.
+    /// Whether several instances may run this node. Always `true` in hot-warm and hot-hot.
     ///
     /// If disabled, there is still only one writer, but a second instance takes the lease from the
     /// first instead of waiting.
     pub enabled: bool,
+    /// How the instances share the work.
+    pub mode: Mode,
     /// The name of this host. Together with the base directory, it identifies the instance.
     pub machine_name: String,
     /// How often the active node instance renews the database lease that keeps it active.
@@ -35,10 +81,21 @@ pub struct MutualExclusion {
     /// How long after the last lease renewal another instance may take over. Always greater than
     /// `update_interval`.
     pub wait_interval: Duration,
+    /// How long the preferred instance must have been a healthy standby before the active instance
+    /// hands over to it.
+    pub failback_delay: Duration,
     /// What a node instance does when another instance holds the lease and is therefore active.
     pub when_held: WhenHeld,
     /// What a node instance does after it has lost the lease that made it the active instance.
     pub when_lost: WhenLost,
+}
+
+impl MutualExclusion {
+    /// Returns whether the process exits after another instance has taken its lease. Without mutual
+    /// exclusion it must, or the two would keep taking the lease from each other.
+    pub(crate) fn exits_when_lost(&self) -> bool {
+        !self.enabled || self.when_lost == WhenLost::Exit
+    }
 }
 
 /// What a node instance does when another instance holds the lease and is therefore active. This is
@@ -113,22 +170,18 @@ impl fmt::Display for WhenLost {
 }
 
 pub(super) fn decode(
+    root: &Section<'_>,
     enterprise: &Section<'_>,
     options: &LoadOptions,
     base: &Path,
 ) -> Option<MutualExclusion> {
     let section = enterprise.section("mutualExclusionConfiguration");
-    let exclusion = mutual_exclusion(section, options, base);
+    let exclusion = mutual_exclusion(root.section("highAvailability"), section, options, base);
 
-    for key in [
+    enterprise.note_unneeded(
         "messagingServerConnectionConfiguration",
-        "messagingServerBackupAddresses",
-    ] {
-        enterprise.note_unneeded(
-            key,
-            "messages are stored in the node's database, so there is no broker to connect to",
-        );
-    }
+        "the node reconnects to an external broker indefinitely",
+    );
     for key in ["useMultiThreadedSMM", "tuning"] {
         enterprise.note_unneeded(key, "the node chooses its concurrency automatically");
     }
@@ -164,18 +217,42 @@ pub(super) fn decode(
     exclusion
 }
 
+/// Decodes `highAvailability` (`own`) and Corda's `mutualExclusionConfiguration` (`corda`).
 fn mutual_exclusion(
-    section: Section<'_>,
+    own: Section<'_>,
+    corda: Section<'_>,
     options: &LoadOptions,
     base: &Path,
 ) -> Option<MutualExclusion> {
-    let enabled = section.boolean_or("on", false);
-    let interval = |key, default| {
-        let range = Duration::from_millis(10)..=Duration::from_secs(86_400);
+    let is_on = corda.boolean_or("on", false);
+    let mode = match own.is_present() {
+        true => own.required("mode", "set it to hot-cold, hot-warm or hot-hot"),
+        false => None,
+    };
+    let (enabled, mode) = (is_on || mode.is_some(), mode.unwrap_or(Mode::HotCold));
+    let (default_update, default_wait) = match mode {
+        Mode::HotCold => (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL),
+        Mode::HotWarm | Mode::HotHot => (FAST_UPDATE_INTERVAL, FAST_WAIT_INTERVAL),
+    };
+    let section_of = |key| {
+        if own.has(key) && corda.has(key) {
+            let other = corda.full_key(key);
+            own.report_problem(key, format!("is also set as {other}; keep one of the two"));
+        }
+        if own.is_present() && !corda.has(key) {
+            &own
+        } else {
+            &corda
+        }
+    };
+    let interval = |section: &Section<'_>, key, default| {
+        let range = Duration::from_millis(10)..=MAX_INTERVAL;
         section.duration_or(key, "milliseconds", default, range)
     };
-    let update_interval = interval("updateInterval", DEFAULT_UPDATE_INTERVAL);
-    let wait_interval = interval("waitInterval", DEFAULT_WAIT_INTERVAL);
+    let section = section_of("updateInterval");
+    let update_interval = interval(section, "updateInterval", default_update);
+    let section = section_of("waitInterval");
+    let wait_interval = interval(section, "waitInterval", default_wait);
     if wait_interval <= update_interval {
         section.report_problem(
             "waitInterval",
@@ -187,8 +264,31 @@ fn mutual_exclusion(
             ),
         );
     }
-    let when_held = section.parsed_or("whenHeld", WhenHeld::Wait);
-    let when_lost = section.parsed_or("whenLost", WhenLost::Exit);
+    let failback_delay = if mode == Mode::HotWarm {
+        let range = Duration::ZERO..=MAX_INTERVAL;
+        own.duration_or(
+            "failbackDelay",
+            "milliseconds",
+            DEFAULT_FAILBACK_DELAY,
+            range,
+        )
+    } else {
+        own.warn_ignored("failbackDelay", "only hot-warm has a preferred instance");
+        DEFAULT_FAILBACK_DELAY
+    };
+    let (when_held, when_lost) = if mode == Mode::HotCold {
+        let when_held = corda.parsed_or("whenHeld", WhenHeld::Wait);
+        (when_held, corda.parsed_or("whenLost", WhenLost::Exit))
+    } else {
+        let reason = format!("applies to hot-cold, but highAvailability.mode is {mode}; remove it");
+        if is_on {
+            corda.report_problem("on", &reason);
+        }
+        corda.reject_if_set("whenHeld", &reason);
+        corda.reject_if_set("whenLost", &reason);
+        (WhenHeld::Wait, WhenLost::Standby)
+    };
+    let section = section_of("machineName");
     let configured = section.text("machineName");
     let configured = configured.or_else(|| options.machine_name.clone());
     let name = match configured.map_or_else(host_name, Ok) {
@@ -213,17 +313,24 @@ fn mutual_exclusion(
         section.record_setting("machineName", &name);
     }
     if enabled && !base.is_absolute() {
+        let (section, key) = if is_on {
+            (&corda, "on")
+        } else {
+            (&own, "mode")
+        };
         section.report_warning(
-            "on",
+            key,
             "the base directory is part of this instance's identity; specify it as an \
              absolute path",
         );
     }
     Some(MutualExclusion {
         enabled,
+        mode,
         machine_name: name,
         update_interval,
         wait_interval,
+        failback_delay,
         when_held,
         when_lost,
     })

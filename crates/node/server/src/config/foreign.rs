@@ -62,10 +62,6 @@ const UNNEEDED: &[(&[&str], &str)] = &[
         ],
         "Quorate does not run on a JVM",
     ),
-    (
-        &["messagingServerBackupAddresses"],
-        "messages are stored in the node's database",
-    ),
     (&["h2Settings", "h2port"], "Quorate does not use H2"),
     (
         &["flowExternalOperationThreadPoolSize"],
@@ -139,11 +135,6 @@ pub(super) fn decode(root: &Section<'_>) {
         "relay",
         "tunnels to a relay are not supported; forward the port by other means and remove this \
          section",
-    );
-    root.reject_if_true(
-        "messagingServerExternal",
-        "an external message broker is not supported: messages are stored in the node's \
-         database; remove this key",
     );
     let test_clock_reason = "a test clock is not supported; remove this key";
     root.reject_if_true("useTestClock", test_clock_reason);

@@ -418,7 +418,6 @@ fn invalid_values_are_rejected_with_remedy() {
             "enterpriseConfiguration.mutualExclusionConfiguration.whenHeld = FIGHT",
             "WAIT, EXIT, MANUAL",
         ),
-        ("messagingServerExternal = true", "not supported"),
         ("cryptoServiceName = UTIMACO", "use PKCS11"),
         ("crlCheckSoftFail = false", "set it to true"),
         (
@@ -640,6 +639,26 @@ fn rare_corda_keys_are_accepted() {
 }
 
 #[test]
+fn external_broker_is_decoded() {
+    let text = "messagingServerExternal = true, messagingServerAddress = \"b1:5671\"\n\
+                enterpriseConfiguration { externalBridge = true\n\
+                messagingServerBackupAddresses = [ \"b2:5671\" ]\n\
+                externalBroker { userName = u, password = hunter2, trustedCertificates = ca } }";
+    let config = parse_valid(&minimal_with(text));
+    assert!(!format!("{config:?}{}", config.findings.describe()).contains("hunter2"));
+    let broker = config.external_bridge.unwrap().broker.unwrap();
+    assert_eq!(to_strings(&broker.addresses), ["b1:5671", "b2:5671"]);
+    assert_eq!(
+        broker.trusted_certificates,
+        Some(Path::new(BASE).join("ca"))
+    );
+    let no_bridge = text.replace("externalBridge = true", "");
+    assert_rejected(&no_bridge, "messagingServerExternal", "externalBridge");
+    let key = "enterpriseConfiguration.externalBroker.password";
+    assert_rejected(&text.replace("password = hunter2,", ""), key, "is missing");
+}
+
+#[test]
 fn all_settings_are_decoded() {
     let config = parse_valid(&minimal_with(
         "additionalP2PAddresses = [\"b.example:10002\", \"[::1]:10002\"], \
@@ -677,6 +696,8 @@ fn all_settings_are_decoded() {
         config.mutual_exclusion,
         MutualExclusion {
             enabled: true,
+            mode: Mode::HotCold,
+            failback_delay: Duration::from_secs(30),
             machine_name: "m".to_owned(),
             update_interval: Duration::from_millis(500),
             wait_interval: Duration::from_millis(1500),
@@ -689,6 +710,60 @@ fn all_settings_are_decoded() {
     assert_eq!((config.logging.kept_files, config.logging.json), (2, true));
     let path = Path::new(BASE).join("data/node.db");
     assert_eq!(config.database.url, DatabaseUrl::Sqlite { path });
+}
+
+#[test]
+fn mode_selects_default_timings() {
+    const CORDA: &str = "enterpriseConfiguration.mutualExclusionConfiguration";
+    let corda_on = format!("{CORDA}.on = true");
+    for (text, enabled, mode, millis) in [
+        ("", false, Mode::HotCold, 40_000),
+        (&corda_on, true, Mode::HotCold, 40_000),
+        (
+            "highAvailability.mode = hot-cold",
+            true,
+            Mode::HotCold,
+            40_000,
+        ),
+        (
+            "highAvailability.mode = hot-warm",
+            true,
+            Mode::HotWarm,
+            2_500,
+        ),
+        (
+            "highAvailability { mode = hot-hot, waitInterval = 9s }",
+            true,
+            Mode::HotHot,
+            9_000,
+        ),
+    ] {
+        let found = parse_valid(&minimal_with(text)).mutual_exclusion;
+        let found = (found.enabled, found.mode, found.wait_interval.as_millis());
+        assert_eq!(found, (enabled, mode, millis), "{text}");
+    }
+    for (own, corda, expected) in [
+        ("machineName = a", "", "highAvailability.mode"),
+        (
+            "mode = warm",
+            "",
+            "must be one of hot-cold, hot-warm, hot-hot",
+        ),
+        ("mode = hot-hot", "on = true", "applies to hot-cold"),
+        (
+            "mode = hot-warm",
+            "whenHeld = MANUAL",
+            "applies to hot-cold",
+        ),
+        (
+            "mode = hot-cold, machineName = a",
+            "machineName = b",
+            "is also set",
+        ),
+    ] {
+        let text = format!("highAvailability {{ {own} }}\n{CORDA} {{ {corda} }}");
+        assert_any_contains(&problems(&minimal_with(&text)), expected);
+    }
 }
 
 #[test]

@@ -13,9 +13,11 @@
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use quorate_flow::{FlowId, FlowOutcome, Origin};
+use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, Origin, UnknownOutcome};
+use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::lock;
 use quorate_storage::FlowRecord;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// The number of flow status changes kept in memory. A subscriber that lags further behind must
@@ -34,8 +36,9 @@ const NOTIFY_SHARDS: usize = 32;
 
 /// A numbered log of the most recent flow status changes.
 ///
-/// Numbering starts at the process start time in microseconds, so that every number from an earlier
-/// process is lower than the numbers of this process.
+/// The driver's log starts at the process start time in microseconds, so that every number from an
+/// earlier process is lower than the numbers of this process. A copy of the log in the database has
+/// the database's numbers.
 pub(crate) struct FlowChangeLog {
     log: Mutex<LogState>,
     /// The sequence number of the latest entry in the flow change log.
@@ -51,6 +54,14 @@ struct LogState {
     latest: u64,
     buffer: ChangeBuffer,
     finished: FinishedFlows,
+}
+
+impl LogState {
+    fn since(&self, after: u64) -> Option<impl Iterator<Item = &FlowChange>> {
+        let new_count = usize::try_from(self.latest.checked_sub(after)?).ok()?;
+        let seen_count = self.buffer.changes.len().checked_sub(new_count)?;
+        Some(self.buffer.changes.range(seen_count..))
+    }
 }
 
 /// A queue of recent flow status changes, limited by count and size.
@@ -150,6 +161,19 @@ impl FlowChangeLog {
         }
     }
 
+    /// Continues the log after `number` if that is ahead. Readers then learn that they have missed
+    /// the changes in between.
+    pub(crate) fn skip_to(&self, number: u64) {
+        let mut log = lock(&self.log);
+        if number > log.latest {
+            log.latest = number;
+            log.buffer = ChangeBuffer::default();
+            for channel in self.finish_shards.iter().chain([&self.latest]) {
+                channel.send_replace(number);
+            }
+        }
+    }
+
     /// Returns the sequence number of the latest flow change.
     pub(crate) fn latest(&self) -> u64 {
         lock(&self.log).latest
@@ -162,10 +186,8 @@ impl FlowChangeLog {
     /// been evicted.
     pub(crate) fn since(&self, after: u64) -> Option<(u64, Vec<FlowChange>)> {
         let log = lock(&self.log);
-        let new_count = usize::try_from(log.latest.checked_sub(after)?).ok()?;
-        let seen_count = log.buffer.changes.len().checked_sub(new_count)?;
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for change in log.buffer.changes.range(seen_count..) {
+        for change in log.since(after)? {
             bytes += record_bytes(change);
             if bytes > MAX_BATCH_BYTES && !batch.is_empty() {
                 break;
@@ -192,9 +214,23 @@ impl FlowChangeLog {
         wait_past(self.shard(flow), after).await;
     }
 
+    /// Waits until `flow` finishes after change log position `after`, or until the log has lost
+    /// changes that follow it. Use it if checking a flow's status is expensive.
+    pub(crate) async fn wait_for_finish(&self, flow: FlowId, mut after: u64) {
+        let is_finish = |(id, record): &FlowChange| *id == flow && record.is_some();
+        loop {
+            self.wait_for_possible_finish(flow, after).await;
+            let log = lock(&self.log);
+            if log.since(after).is_none_or(|mut new| new.any(is_finish)) {
+                return;
+            }
+            after = log.latest;
+        }
+    }
+
     fn shard(&self, flow: FlowId) -> &watch::Sender<u64> {
-        // Flow ids are random, so the first byte spreads them evenly.
-        &self.finish_shards[usize::from(flow.as_bytes()[0]) % NOTIFY_SHARDS]
+        // Flow ids are random, except that the first byte selects the partition.
+        &self.finish_shards[usize::from(flow.as_bytes()[15]) % NOTIFY_SHARDS]
     }
 }
 
@@ -204,11 +240,88 @@ async fn wait_past(shard: &watch::Sender<u64>, number: u64) {
     let _ = receiver.wait_for(|latest| *latest > number).await;
 }
 
+/// The final record of a flow in a stored change. Instances of different releases read each other's
+/// changes, so a field that is added must have a default.
+#[derive(Serialize, Deserialize)]
+struct StoredFinish {
+    class: String,
+    client_id: Option<ClientId>,
+    origin: Origin,
+    started_at: Timestamp,
+    status: FlowStatus,
+    progress: Option<String>,
+    #[serde(with = "StoredOutcome")]
+    outcome: FlowOutcome,
+    finished_at: Option<Timestamp>,
+    owner: String,
+    generation: u64,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "FlowOutcome")]
+enum StoredOutcome {
+    Completed { result: String },
+    Failed { error: String },
+    Killed,
+    Unknown(UnknownOutcome),
+}
+
+/// Encodes a change for the database: the flow's id, followed by its final record in JSON if the
+/// change finishes the flow.
+pub(crate) fn encode_change(flow: FlowId, record: Option<FlowRecord>) -> Vec<u8> {
+    let mut bytes = flow.as_bytes().to_vec();
+    if let Some(record) = record
+        && let Some(outcome) = record.outcome
+    {
+        let finish = StoredFinish {
+            class: record.start.class,
+            client_id: record.start.client_id,
+            origin: record.start.origin,
+            started_at: record.start.started_at,
+            status: record.status,
+            progress: record.progress,
+            outcome,
+            finished_at: record.finished_at,
+            owner: record.owner,
+            generation: record.generation,
+        };
+        serde_json::to_writer(&mut bytes, &finish).expect("a flow's record serialises to JSON");
+    }
+    bytes
+}
+
+/// Decodes a change from the database. An unreadable one still takes its place in the log.
+pub(crate) fn decode_change(bytes: &[u8]) -> FlowChange {
+    let (flow, json) = bytes.split_first_chunk().unwrap_or((&[0; 16], bytes));
+    let flow = FlowId::from_bytes(*flow);
+    if json.is_empty() {
+        return (flow, None);
+    }
+    let finish = serde_json::from_slice::<StoredFinish>(json).inspect_err(|error| {
+        tracing::warn!(%flow, %error, "cannot read the stored result of a finished flow");
+    });
+    let record = finish.ok().map(|finish| FlowRecord {
+        flow,
+        start: FlowStart {
+            class: finish.class,
+            arguments: String::new(),
+            client_id: finish.client_id,
+            origin: finish.origin,
+            started_at: finish.started_at,
+        },
+        status: finish.status,
+        progress: finish.progress,
+        outcome: Some(finish.outcome),
+        finished_at: finish.finished_at,
+        owner: finish.owner,
+        generation: finish.generation,
+    });
+    (flow, record.map(Arc::new))
+}
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use quorate_flow::{ClientId, FlowStart, FlowStatus};
-    use quorate_ledger::Timestamp;
 
     use super::*;
 
@@ -258,6 +371,36 @@ mod tests {
         let wait = |after| changes.wait_for_possible_finish(flow(1), after);
         assert!(wait(before).now_or_never().is_some());
         assert!(wait(changes.latest()).now_or_never().is_none());
+    }
+
+    #[test]
+    fn exact_waiter_wakes_for_its_flow_or_a_gap() {
+        let changes = FlowChangeLog::starting_after(100);
+        let has_woken = |after| changes.wait_for_finish(flow(1), after).now_or_never();
+        finish(&changes, 1 + NOTIFY_SHARDS as u8, 0);
+        assert_eq!(has_woken(100), None);
+        finish(&changes, 1, 0);
+        assert_eq!((has_woken(100), has_woken(102)), (Some(()), None));
+        changes.skip_to(200);
+        assert_eq!((has_woken(102), has_woken(200)), (Some(()), None));
+        assert_eq!(changes.since(199), None);
+    }
+
+    #[test]
+    fn stored_change_keeps_its_format() {
+        let record = finished_record(flow(b'a'), "7".to_owned());
+        let encoded = encode_change(flow(b'a'), record.as_deref().cloned());
+        let golden = concat!(
+            r#"aaaaaaaaaaaaaaaa{"class":"test.Flow","client_id":null,"origin":"Service","#,
+            r#""started_at":"1970-01-01T00:00:00.000000Z","status":"Completed","progress":null,"#,
+            r#""outcome":{"Completed":{"result":"7"}},"#,
+            r#""finished_at":"1970-01-01T00:00:00.000000Z","owner":"test:/","generation":1}"#
+        );
+        assert_eq!(String::from_utf8_lossy(&encoded), golden);
+        assert_eq!(decode_change(&encoded), (flow(b'a'), record));
+        for cut in [16, 20] {
+            assert_eq!(decode_change(&encoded[..cut]), (flow(b'a'), None));
+        }
     }
 
     #[test]

@@ -5,9 +5,12 @@
 //! are handled by [`FlowHost`] in separate tasks. Messages are sent through the [`MessageRouter`]
 //! once their commit is durable. The [`Machine`], not the driver, makes all decisions about a flow.
 //!
+//! The driver runs the flows of the partitions that this instance has adopted, at first none.
+//!
 //! Other components reach the driver through [`DriverHandle`].
 
 mod handle;
+mod releases;
 mod starts;
 mod transient_failures;
 
@@ -21,21 +24,25 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use quorate_flow::{
     Action, Checkpoint, ClientId, Envelope, Event, FlowError, FlowId, FlowOutcome, FlowStart,
-    FlowStatus, FlowTrace, HostError, HostRequest, Machine, Origin, Recording, StepCommit,
-    standard,
+    FlowStatus, FlowTrace, HostError, HostRequest, Machine, Origin, Partition, PartitionSet,
+    Recording, StepCommit, standard,
 };
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::{error_chain, panic_text};
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
-use quorate_storage::{CommitError, Committed, FlowRecord, Store, UnitOfWork, Writer};
+use quorate_storage::{
+    CommitError, Committed, FlowRecord, RejectionError, Store, UnitOfWork, Writer,
+};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use self::handle::{CommandChannel, DriverCommand, ReadError};
 pub(crate) use self::handle::{DriverHandle, OperatorAction, command_channel};
+use self::releases::Releases;
 pub(crate) use self::starts::{StartError, is_owner, rpc_origin};
 use self::starts::{StartRegistry, StartRequest, StartedFlow};
 use self::transient_failures::RetryLog;
+use crate::flows::change_log::encode_change;
 use crate::flows::host::{FlowCategory, FlowHost};
 use crate::metrics::FlowMetrics;
 use crate::network::router::MessageRouter;
@@ -77,12 +84,16 @@ pub(crate) struct DriverContext {
     pub(crate) entropy: Entropy,
     pub(crate) metrics: FlowMetrics,
     pub(crate) traces: Traces,
+    /// Whether each step also writes its flow change to the database, for other instances.
+    pub(crate) shares_changes: bool,
     /// The task group in which requests from flows are handled.
     pub(crate) tasks: Tasks,
 }
 
 struct CommitResult {
     flow: Option<FlowId>,
+    /// The partitions whose release waits for this commit.
+    partitions: PartitionSet,
     summary: StepSummary,
     result: Result<Committed, CommitError>,
 }
@@ -101,6 +112,7 @@ pub(crate) struct FlowDriver {
     channel: CommandChannel,
     commits: FuturesUnordered<BoxFuture<'static, CommitResult>>,
     starts: StartRegistry,
+    releases: Releases,
     /// For each flow that awaits a node service, such as signing, a sender to cancel the request.
     request_cancellers: HashMap<FlowId, oneshot::Sender<()>>,
     /// Limits the flow driver's concurrent database reads to [`MAX_CONCURRENT_READS`].
@@ -110,12 +122,14 @@ pub(crate) struct FlowDriver {
 
 impl FlowDriver {
     /// Creates a flow driver. It does nothing until [`FlowDriver::run`] is called.
-    pub(crate) fn new(context: DriverContext, channel: CommandChannel) -> Self {
+    pub(crate) fn new(mut context: DriverContext, channel: CommandChannel) -> Self {
+        context.machine.release(PartitionSet::ALL);
         Self {
             starts: StartRegistry::new(context.store.clone()),
             context,
             channel,
             commits: FuturesUnordered::new(),
+            releases: Releases::new(),
             request_cancellers: HashMap::new(),
             read_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_READS)),
             retry_log: RetryLog::default(),
@@ -186,10 +200,34 @@ impl FlowDriver {
             }
             () = sleep => {}
         }
+        while let Some((partitions, done)) = self.releases.take_idle() {
+            self.finish_release(partitions);
+            let _ = done.send(());
+        }
         let wakeup = self.context.machine.next_wakeup();
         if wakeup.is_some_and(|at| at <= self.now()) {
             self.handle_event(Event::Tick);
         }
+    }
+
+    fn begin_release(&mut self, partitions: PartitionSet) {
+        self.context.machine.begin_release(partitions);
+        let adopted = &self.channel.partitions;
+        adopted.send_modify(|adopted| *adopted = adopted.difference(partitions));
+        // A side effect or an HSM may hang. The next owner repeats the request.
+        let cancellers = &mut self.request_cancellers;
+        for (_, cancel) in cancellers.extract_if(|flow, _| partitions.contains_flow(*flow)) {
+            let _ = cancel.send(());
+        }
+    }
+
+    fn finish_release(&mut self, partitions: PartitionSet) {
+        self.context.machine.release(partitions);
+        // These flows never committed, so the next owner will not find them.
+        for request in self.starts.release(partitions) {
+            self.request_start(request);
+        }
+        self.handle_event(Event::Tick);
     }
 
     fn until_next_wakeup(&self) -> impl Future<Output = ()> + Send + 'static {
@@ -219,18 +257,18 @@ impl FlowDriver {
 
     fn apply(&mut self, command: DriverCommand) {
         match command {
-            DriverCommand::Start(request) => {
-                if let Some(request) = self.starts.admit(request) {
-                    self.start(request);
-                }
-            }
+            DriverCommand::Start(request) => self.request_start(request),
             DriverCommand::Deliver {
-                inbox, envelope, ..
+                inbox,
+                envelope,
+                partitions,
+                ..
             } => {
                 let seed = self.context.entropy.bytes();
                 self.handle_event(Event::Deliver {
                     inbox,
                     envelope: Box::new(envelope),
+                    partitions,
                     seed,
                 });
             }
@@ -246,6 +284,7 @@ impl FlowDriver {
                 result,
             } => {
                 self.request_cancellers.remove(&flow);
+                self.releases.work_ended(Partition::of_flow(flow));
                 let failed = result.is_err();
                 self.handle_event(Event::HostResult {
                     flow,
@@ -257,27 +296,44 @@ impl FlowDriver {
                     self.retry_log.log_failure(now, flow, failure);
                 }
             }
-            DriverCommand::Loaded { flow, result, .. } => match result {
-                Ok(checkpoint) => self.restore(checkpoint),
-                Err(error) => {
-                    let reason = error_chain(&error);
-                    self.handle_event(Event::NotRestored { flow, reason });
+            DriverCommand::Loaded { flow, result, .. } => {
+                self.releases.work_ended(Partition::of_flow(flow));
+                match result {
+                    Ok(checkpoint) => self.restore(checkpoint),
+                    Err(error) => {
+                        let reason = error_chain(&error);
+                        self.handle_event(Event::NotRestored { flow, reason });
+                    }
                 }
-            },
+            }
             DriverCommand::Fetched {
                 flow,
                 inbox,
                 result,
                 ..
-            } => self.handle_event(Event::Fetched {
-                flow,
-                inbox,
-                // The state machine shows only the outermost message of the error.
-                result: result.map_err(|error| error_chain(&error).into()),
-            }),
-            DriverCommand::InboxReplayed => {
-                self.context.machine.set_replaying_inbox(false);
+            } => {
+                self.releases.work_ended(Partition::of_flow(flow));
+                self.handle_event(Event::Fetched {
+                    flow,
+                    inbox,
+                    // The state machine shows only the outermost message of the error.
+                    result: result.map_err(|error| error_chain(&error).into()),
+                });
+            }
+            DriverCommand::BeginAdoption(partitions) => {
+                self.context.machine.begin_adoption(partitions);
+            }
+            DriverCommand::FinishAdoption(partitions, done) => {
+                self.context.machine.finish_adoption(partitions);
+                let partitions = partitions.intersection(self.context.machine.partitions());
+                let adopted = &self.channel.partitions;
+                adopted.send_modify(|adopted| *adopted = adopted.union(partitions));
                 self.handle_event(Event::Tick);
+                let _ = done.send(());
+            }
+            DriverCommand::Release(partitions, done) => {
+                self.begin_release(partitions);
+                self.releases.add(partitions, done);
             }
             DriverCommand::OperatorAction {
                 flow,
@@ -306,7 +362,9 @@ impl FlowDriver {
             DriverCommand::Snapshot(reply) => {
                 // Only this task appends to the change log, so the position matches the views.
                 let latest = self.channel.flows.changes.latest();
-                let _ = reply.send((latest, self.context.machine.views().collect()));
+                let views = self.context.machine.views();
+                let views = views.filter(|view| self.is_listed(view.flow));
+                let _ = reply.send((latest, views.collect()));
             }
             DriverCommand::Statuses(reply) => {
                 let _ = reply.send(self.context.machine.statuses().collect());
@@ -317,14 +375,21 @@ impl FlowDriver {
                 let _ = reply.send(views.collect());
             }
             DriverCommand::FindByClientId(client_id, reply) => {
-                let _ = reply.send(self.starts.find_by_client_id(&client_id));
+                let found = self.starts.find_by_client_id(&client_id);
+                let _ = reply.send(found.filter(|(flow, _)| self.is_listed(*flow)));
             }
         }
     }
 
+    /// Returns false for a flow that may still lose its client id to a flow on another instance.
+    fn is_listed(&self, flow: FlowId) -> bool {
+        !(self.context.writer.fence().is_shared() && self.starts.is_claiming_client_id(flow))
+    }
+
     /// Returns `false` if no such flow is running.
     fn apply_action(&mut self, flow: FlowId, action: OperatorAction) -> bool {
-        let exists = self.context.machine.view(flow).is_some();
+        let machine = &self.context.machine;
+        let exists = machine.partitions().contains_flow(flow) && machine.view(flow).is_some();
         if exists {
             tracing::info!(%flow, ?action, "applying an operator action to a flow");
             // Cancel the flow's host request, which may be hanging. A retried flow repeats
@@ -341,6 +406,19 @@ impl FlowDriver {
         exists
     }
 
+    fn request_start(&mut self, request: StartRequest) {
+        if let Some(request) = self.starts.admit(request) {
+            self.start(request);
+        }
+    }
+
+    /// Returns a random flow id in an adopted partition, or `None` if there is no such partition.
+    fn new_flow_id(&self) -> Option<FlowId> {
+        let (adopted, entropy) = (*self.channel.partitions.borrow(), &self.context.entropy);
+        let index = usize::from_le_bytes(entropy.bytes()).checked_rem(adopted.len())?;
+        Some(FlowId::from_bytes(entropy.bytes()).in_partition(adopted.iter().nth(index)?))
+    }
+
     fn start(&mut self, request: StartRequest) {
         let (start, reply) = (request.start, request.reply);
         let machine = &self.context.machine;
@@ -354,7 +432,10 @@ impl FlowDriver {
             let _ = reply.send(Err(StartError::Store(outage.to_string())));
             return;
         }
-        let flow = FlowId::from_bytes(self.context.entropy.bytes());
+        let Some(flow) = self.new_flow_id() else {
+            let _ = reply.send(Err(StartError::Stopping));
+            return;
+        };
         self.starts.register(flow, &start, Some(reply));
         self.context.metrics.started.inc();
         let seed = self.context.entropy.bytes();
@@ -385,11 +466,15 @@ impl FlowDriver {
                     unit
                 });
             }
-            Action::EndSessions { inbox, messages } => {
+            Action::EndSessions {
+                inbox,
+                partitions,
+                messages,
+            } => {
                 tracing::debug!(peer = %inbox.peer, "ending the sessions that a peer has lost");
                 self.queue_commit(None, StepSummary::default(), move || {
                     let mut unit = UnitOfWork::new();
-                    unit.consumed.push(inbox.clone());
+                    unit.consumed_in.push((inbox.clone(), partitions));
                     unit.outgoing.clone_from(&messages);
                     unit
                 });
@@ -400,6 +485,7 @@ impl FlowDriver {
                 request,
             } => self.spawn_request(flow, sequence, request),
             Action::Load { flow } => {
+                self.releases.work_started(Partition::of_flow(flow));
                 let store = self.context.store.clone();
                 let read = move || {
                     let store = store.clone();
@@ -414,6 +500,7 @@ impl FlowDriver {
                 });
             }
             Action::Fetch { flow, inbox } => {
+                self.releases.work_started(Partition::of_flow(flow));
                 let (store, id) = (self.context.store.clone(), inbox.clone());
                 let read = move || {
                     let (store, id) = (store.clone(), id.clone());
@@ -437,6 +524,7 @@ impl FlowDriver {
         let category = self.flow_category(flow);
         let (cancel, cancelled) = oneshot::channel();
         self.request_cancellers.insert(flow, cancel);
+        self.releases.work_started(Partition::of_flow(flow));
         let commands = self.channel.flows.commands.clone();
         let timer = self.context.metrics.start_request_timer(request.kind());
         self.context.tasks.spawn("request", async move {
@@ -566,7 +654,15 @@ impl FlowDriver {
             recorded: step.recordings.clone(),
             span: self.final_span(&step).map(Box::new),
         };
-        self.queue_commit(Some(flow), summary, move || UnitOfWork::step(step.clone()));
+        let change = self.context.shares_changes.then(|| {
+            let outcome = step.outcome.clone();
+            encode_change(flow, outcome.and_then(|it| self.final_record(flow, it)))
+        });
+        self.queue_commit(Some(flow), summary, move || {
+            let mut unit = UnitOfWork::step(step.clone());
+            unit.flow_changes.extend(change.clone());
+            unit
+        });
     }
 
     /// Queues a database commit for the flow driver. `unit` builds the work for each attempt.
@@ -577,9 +673,16 @@ impl FlowDriver {
         unit: impl Fn() -> UnitOfWork + Send + Sync + 'static,
     ) {
         let writer = self.context.writer.clone();
+        let partitions = match flow {
+            Some(flow) => Partition::of_flow(flow).into(),
+            // The consumed message may belong to any of them.
+            None => self.context.machine.partitions(),
+        };
+        self.releases.work_started(partitions);
         self.commits.push(Box::pin(async move {
             CommitResult {
                 flow,
+                partitions,
                 summary,
                 result: commit_with_retries(&writer, unit).await,
             }
@@ -587,6 +690,7 @@ impl FlowDriver {
     }
 
     fn on_commit_result(&mut self, completed: CommitResult) {
+        self.releases.work_ended(completed.partitions);
         let summary = completed.summary;
         match (completed.flow, completed.result) {
             (flow, Ok(committed)) => {
@@ -611,6 +715,16 @@ impl FlowDriver {
                 });
                 self.handle_event(Event::Committed { flow });
                 self.channel.flows.changes.push(flow, final_record);
+            }
+            (Some(flow), Err(CommitError::Rejected(reason)))
+                if matches!(*reason, RejectionError::ClientIdTaken(_)) =>
+            {
+                // Another instance was faster. The repeated requests find its flow.
+                let reason = error_chain(reason.as_ref());
+                self.handle_event(Event::CommitFailed { flow, reason });
+                for request in self.starts.abandon(flow) {
+                    self.request_start(request);
+                }
             }
             (Some(flow), Err(CommitError::Rejected(reason))) => {
                 let reason = error_chain(reason.as_ref());
@@ -652,7 +766,9 @@ impl FlowDriver {
             ..self.starts.get(flow)?.clone()
         };
         let error = serde_json::to_string(&FlowError::failed(reason)).unwrap_or_default();
-        Some(self.finish_flow(flow, start, None, FlowOutcome::Failed { error }))
+        self.starts.remove(flow);
+        let outcome = FlowOutcome::Failed { error };
+        Some(Arc::new(self.build_record(flow, start, None, outcome)))
     }
 
     fn notify_started(&mut self, flow: FlowId) {
@@ -696,11 +812,17 @@ impl FlowDriver {
 
     /// Records the metrics of a finished flow and returns its final record.
     fn on_flow_finished(&mut self, flow: FlowId, outcome: FlowOutcome) -> Option<Arc<FlowRecord>> {
-        let view = self.context.machine.view(flow)?;
-        let success = matches!(outcome, FlowOutcome::Completed { .. });
-        let elapsed = self.now().since(view.started_at);
+        let record = self.final_record(flow, outcome)?;
+        let success = record.status == FlowStatus::Completed;
+        let elapsed = self.now().since(record.start.started_at);
         let metrics = &self.context.metrics;
-        metrics.record_finished(&view.class, success, elapsed);
+        metrics.record_finished(&record.start.class, success, elapsed);
+        self.starts.remove(flow);
+        Some(Arc::new(record))
+    }
+
+    fn final_record(&self, flow: FlowId, outcome: FlowOutcome) -> Option<FlowRecord> {
+        let view = self.context.machine.view(flow)?;
         let start = FlowStart {
             class: view.class,
             arguments: String::new(),
@@ -708,27 +830,26 @@ impl FlowDriver {
             origin: view.origin,
             started_at: view.started_at,
         };
-        Some(self.finish_flow(flow, start, view.progress, outcome))
+        Some(self.build_record(flow, start, view.progress, outcome))
     }
 
-    /// Stops tracking a finished flow and builds its final record.
+    /// Builds the final record of a finished flow.
     ///
     /// `start` carries no arguments, because they may be large and are no longer needed.
-    fn finish_flow(
-        &mut self,
+    fn build_record(
+        &self,
         flow: FlowId,
         start: FlowStart,
         progress: Option<String>,
         outcome: FlowOutcome,
-    ) -> Arc<FlowRecord> {
-        self.starts.remove(flow);
+    ) -> FlowRecord {
         let status = match &outcome {
             FlowOutcome::Completed { .. } => FlowStatus::Completed,
             FlowOutcome::Failed { .. } => FlowStatus::Failed,
             FlowOutcome::Killed | FlowOutcome::Unknown(_) => FlowStatus::Killed,
         };
         let fence = self.context.writer.fence();
-        Arc::new(FlowRecord {
+        FlowRecord {
             flow,
             start,
             status,
@@ -737,7 +858,7 @@ impl FlowDriver {
             finished_at: Some(self.now()),
             owner: fence.instance().to_owned(),
             generation: fence.generation(),
-        })
+        }
     }
 }
 

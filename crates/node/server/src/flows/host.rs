@@ -14,8 +14,8 @@ use quorate_flow::{
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
 use quorate_ledger::{
-    Attachment, ContractRegistry, NotarisationRequest, SignedTransaction, StateAndRef, StateRef,
-    Timestamp, TxId, try_sign_transaction,
+    Attachment, NotarisationRequest, SignedTransaction, StateAndRef, StateRef, Timestamp, TxId,
+    try_sign_transaction,
 };
 use quorate_notary::NotaryHandle as Notary;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, broadcast, watch};
 
 use super::load_budget::{LoadBudget, MAX_LOAD_BYTES};
 use super::verification::{
-    ResolvedReferences, check_network_rules, verify_contracts, verify_signatures,
+    ContractVerifier, ResolvedReferences, check_network_rules, verify_signatures,
 };
 use crate::flows::applications::Applications;
 use crate::network::agreement::SeenParameters;
@@ -94,7 +94,7 @@ pub(crate) struct FlowHost {
     writer: Writer,
     keys: BTreeMap<PublicKey, SigningKey>,
     identity: PublicKey,
-    contracts: Arc<ContractRegistry>,
+    verifier: ContractVerifier,
     effects: BTreeMap<String, Arc<dyn SideEffect>>,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
@@ -178,7 +178,7 @@ impl FlowHost {
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
             identity,
-            contracts: Arc::clone(&applications.contracts),
+            verifier: ContractVerifier::new(Arc::clone(&applications.contracts)),
             effects: applications.effects.clone(),
             network,
             notary,
@@ -645,8 +645,7 @@ impl FlowHost {
                     resolved.states.insert(*reference, state);
                 }
             }
-            verify_contracts(item, &resolved, &self.contracts)
-                .map_err(|error| error.into_flow_error(item.id()))?;
+            self.verifier.verify(item, &resolved).await?;
             known.insert(item.id(), item.clone());
             // Yield, so that a long backchain does not block other tasks on this thread.
             tokio::task::yield_now().await;

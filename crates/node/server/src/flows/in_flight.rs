@@ -4,6 +4,8 @@
 //! the initiator may have abandoned the transaction on purpose. Recording a transaction is
 //! idempotent, so it does not matter if a flow records the same outcome.
 //!
+//! It runs on one instance of the node, and considers the flows of all of them.
+//!
 //! [`Schedule`] decides when to ask, and [`InFlightResolver::run`] does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
@@ -24,7 +26,7 @@ use quorate_storage::{CommitError, InFlightTransaction, Store, UnitOfWork, Write
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::driver::DriverHandle;
+use super::cluster::ClusterFlows;
 use super::host::FlowHost;
 use super::notary_status::{NotaryStatus, ask_notary};
 use crate::network::map::NetworkSnapshot;
@@ -70,7 +72,7 @@ enum ResolveError {
 pub(crate) struct InFlightResolver {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
-    pub(crate) flows: DriverHandle,
+    pub(crate) flows: Arc<ClusterFlows>,
     pub(crate) host: Arc<FlowHost>,
     pub(crate) peers: PeerClient,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
@@ -151,7 +153,7 @@ impl InFlightResolver {
         if due.is_empty() {
             return Ok(());
         }
-        let active = self.flows.active_transactions().await;
+        let active = self.flows.active_transactions(&due).await;
         schedule.select(&mut due, &active, Instant::now());
 
         let mut questions: BTreeMap<X500Name, Vec<(Party, Question)>> = BTreeMap::new();

@@ -2,10 +2,12 @@
 //!
 //! The [`driver`] owns the state machine and commits its steps. The [`host`] serves the requests
 //! that flows make, using the installed [`applications`]. Delivering messages to peers is left to
-//! the router in [`crate::network`]. Start reading at [`driver`].
+//! the router in [`crate::network`]. [`cluster`] adds the flows of the node's other instances.
+//! Start reading at [`driver`].
 
 pub(crate) mod applications;
 pub(crate) mod change_log;
+pub(crate) mod cluster;
 pub(crate) mod dispatch;
 pub(crate) mod driver;
 pub(crate) mod host;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_flow::standard::NodeInfoRequest;
 use quorate_flow::{FlowError, HostError, SideEffect};
-use quorate_identity::{PublicKey, X500Name};
+use quorate_identity::{PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::{NodeInfo, SignedNodeInfo};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Error as StoreError, Store, UnitOfWork, Writer};
@@ -38,27 +38,40 @@ pub(crate) struct NodeInfoExchange {
 }
 
 /// Loads the node infos that peers sent earlier from the database into the network map.
-pub(crate) async fn load_stored_node_infos(
-    store: &Store,
-    map: &NodeInfoImporter,
-) -> Result<(), StoreError> {
-    let mut infos: Vec<SignedNodeInfo> = Vec::new();
-    for stored in store.settings(NODE_INFO_PREFIX).await? {
-        match serde_json::from_str(&stored) {
-            Ok(info) => infos.push(info),
-            Err(error) => tracing::error!(%error, "cannot read a node info stored in the database"),
+#[derive(Default)]
+pub(crate) struct StoredNodeInfos {
+    /// The hashes of those already loaded, because verifying them again is expensive.
+    loaded: BTreeSet<SecureHash>,
+}
+
+impl StoredNodeInfos {
+    /// Imports the node infos that are new since the last call.
+    pub(crate) async fn load(
+        &mut self,
+        store: &Store,
+        map: &NodeInfoImporter,
+    ) -> Result<(), StoreError> {
+        let (mut infos, mut hashes) = (Vec::<SignedNodeInfo>::new(), BTreeSet::new());
+        for stored in store.settings(NODE_INFO_PREFIX).await? {
+            let hash = SecureHash::sha256(stored.as_bytes());
+            hashes.insert(hash);
+            if !self.loaded.contains(&hash) {
+                match serde_json::from_str(&stored) {
+                    Ok(info) => infos.push(info),
+                    Err(error) => tracing::error!(%error, "cannot read a stored node info"),
+                }
+            }
         }
-    }
-    if infos.is_empty() {
-        return Ok(());
-    }
-    for introduced in map.import(infos).await.unwrap_or_default() {
-        if let Err(error) = introduced {
-            tracing::warn!(error = %error_chain(&error),
-                "a stored node info that was received from a peer is no longer valid");
+        if !infos.is_empty() {
+            let results = map.import(infos).await.unwrap_or_default();
+            for error in results.into_iter().filter_map(Result::err) {
+                tracing::warn!(error = %error_chain(&error),
+                    "a stored node info that was received from a peer is no longer valid");
+            }
         }
+        self.loaded = hashes;
+        Ok(())
     }
-    Ok(())
 }
 
 impl SideEffect for NodeInfoExchange {

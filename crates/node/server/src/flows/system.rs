@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_flow::standard::CheckNotary;
-use quorate_flow::{Flow, FlowOutcome, FlowStart, Origin};
+use quorate_flow::{Flow, FlowId, FlowOutcome, FlowStart, Origin};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_runtime::tasks::error_chain;
@@ -16,7 +16,8 @@ use quorate_runtime::{Clock, Shutdown};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::flows::driver::{DriverHandle, StartError, failure_message};
+use crate::flows::cluster::{ClusterFlows, FoundFlow};
+use crate::flows::driver::{StartError, failure_message};
 use crate::metrics::NotaryCheckMetrics;
 use crate::network::map::NetworkSnapshot;
 
@@ -40,6 +41,8 @@ pub(crate) enum SystemFlowError {
     Start(#[from] StartError),
     #[error(transparent)]
     Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Store(#[from] quorate_storage::Error),
     /// The flow failed with this stored error.
     #[error("{}", failure_message(.0))]
     Failed(String),
@@ -51,7 +54,7 @@ pub(crate) enum SystemFlowError {
 
 /// Starts a flow on behalf of the node and waits for its result.
 pub(crate) async fn run_flow<F: Flow>(
-    flows: &DriverHandle,
+    flows: &ClusterFlows,
     clock: &Clock,
     flow: &F,
 ) -> Result<F::Output, SystemFlowError> {
@@ -62,8 +65,10 @@ pub(crate) async fn run_flow<F: Flow>(
         origin: Origin::Service,
         started_at: Timestamp::from_micros(clock.now_micros()),
     };
-    let started = flows.start(start, None).await?;
-    match flows.wait_for_outcome(started.flow).await {
+    let started = flows.driver().start(start, None).await?;
+    let shutdown = flows.driver().tasks().shutdown();
+    let outcome = shutdown.run(wait_for_outcome(flows, started.flow)).await;
+    match outcome.transpose()?.flatten() {
         Some(FlowOutcome::Completed { result }) => Ok(serde_json::from_str(&result)?),
         Some(FlowOutcome::Failed { error }) => Err(SystemFlowError::Failed(error)),
         Some(FlowOutcome::Killed) => Err(SystemFlowError::Killed),
@@ -71,9 +76,27 @@ pub(crate) async fn run_flow<F: Flow>(
     }
 }
 
+/// Follows a flow to its end, even if its partition moves to another instance. Returns `None` if
+/// the flow is unknown.
+async fn wait_for_outcome(
+    flows: &ClusterFlows,
+    flow: FlowId,
+) -> Result<Option<FlowOutcome>, quorate_storage::Error> {
+    loop {
+        let possible_finish = flows.possible_finish(flow);
+        match flows.find(flow).await? {
+            None => return Ok(None),
+            Some(FoundFlow::Stored { flow, .. }) if flow.record.outcome.is_some() => {
+                return Ok(flow.record.outcome);
+            }
+            Some(_) => possible_finish.await,
+        }
+    }
+}
+
 /// Starts the node's periodic flows.
 pub(crate) struct SystemFlows {
-    pub(crate) flows: DriverHandle,
+    pub(crate) flows: Arc<ClusterFlows>,
     pub(crate) clock: Clock,
     pub(crate) shutdown: Shutdown,
 }

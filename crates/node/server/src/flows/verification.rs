@@ -1,10 +1,12 @@
 //! Decides whether one transaction is valid. The caller looks up its states and attachments.
 
 use std::collections::HashMap;
+use std::num::NonZero;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
-use quorate_flow::{FlowError, SignaturePolicy};
+use quorate_flow::{FlowError, HostError, SignaturePolicy};
 use quorate_identity::{Party, PublicKey};
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::{
@@ -12,7 +14,14 @@ use quorate_ledger::{
     SignaturesError, SignedTransaction, StateRef, TransactionState, TxId, VerificationError,
     WireTransaction,
 };
-use quorate_runtime::tasks::{error_chain, panic_text};
+use quorate_runtime::tasks::{blocking, error_chain, lock, panic_text};
+use tokio::sync::Semaphore;
+
+/// Contracts that take longer than this on average are worth a switch to another thread.
+const SLOW_VERIFICATION: Duration = Duration::from_millis(1);
+/// The weight of the history in the moving average of verification times. With it, one fast
+/// contract whose thread was preempted does not count as slow.
+const HISTORY_WEIGHT: u32 = 15;
 
 /// The states and attachments that a transaction refers to.
 pub(crate) struct ResolvedReferences {
@@ -79,11 +88,24 @@ pub(crate) fn verify_contracts(
     resolved: &ResolvedReferences,
     contracts: &ContractRegistry,
 ) -> Result<(), InvalidTransaction> {
-    let ledger = LedgerTransaction::resolve(
+    run_contracts(&resolve(transaction, resolved)?, contracts)
+}
+
+fn resolve(
+    transaction: &SignedTransaction,
+    resolved: &ResolvedReferences,
+) -> Result<LedgerTransaction, ResolutionError> {
+    LedgerTransaction::resolve(
         Arc::clone(transaction.wire()),
         |reference| resolved.states.get(reference).cloned(),
         |id| resolved.attachments.get(id).cloned(),
-    )?;
+    )
+}
+
+fn run_contracts(
+    ledger: &LedgerTransaction,
+    contracts: &ContractRegistry,
+) -> Result<(), InvalidTransaction> {
     // The transaction is untrusted input to application code. If a contract panics on it, the
     // transaction is invalid.
     match catch_unwind(AssertUnwindSafe(|| ledger.verify(contracts))) {
@@ -91,6 +113,59 @@ pub(crate) fn verify_contracts(
         Err(panic) => Err(InvalidTransaction::ContractPanicked(
             panic_text(panic.as_ref()).to_owned(),
         )),
+    }
+}
+
+/// Runs [`verify_contracts`] for flows, on blocking threads while the contracts are slow.
+///
+/// Slow contracts on the async executor would delay each statement of the writer. It would then
+/// hold the write turn for long, and so stop the node's other instances too.
+pub(crate) struct ContractVerifier {
+    contracts: Arc<ContractRegistry>,
+    /// The exponential moving average of the time that a verification takes.
+    average: Mutex<Duration>,
+    /// One permit per CPU, so that the executor's threads still get CPU time promptly.
+    threads: Arc<Semaphore>,
+}
+
+impl ContractVerifier {
+    pub(crate) fn new(contracts: Arc<ContractRegistry>) -> Self {
+        let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+        Self {
+            contracts,
+            average: Mutex::default(),
+            threads: Arc::new(Semaphore::new(cpus)),
+        }
+    }
+
+    /// This is cancellation-safe, but a contract that has started runs to its end.
+    pub(crate) async fn verify(
+        &self,
+        transaction: &SignedTransaction,
+        resolved: &ResolvedReferences,
+    ) -> Result<(), HostError> {
+        let invalid = |error: InvalidTransaction| error.into_flow_error(transaction.id());
+        let ledger = resolve(transaction, resolved).map_err(|error| invalid(error.into()))?;
+        let contracts = Arc::clone(&self.contracts);
+        let run = move || {
+            let started_at = Instant::now();
+            (run_contracts(&ledger, &contracts), started_at.elapsed())
+        };
+        let is_slow = *lock(&self.average) > SLOW_VERIFICATION;
+        let (verified, elapsed) = match is_slow {
+            false => run(),
+            true => {
+                let permit = Arc::clone(&self.threads).acquire_owned().await;
+                let ran = blocking("contract verification", move || {
+                    let _permit = permit;
+                    run()
+                });
+                (ran.await).map_err(|failure| HostError::Transient(failure.to_string()))?
+            }
+        };
+        let mut average = lock(&self.average);
+        *average = (*average * HISTORY_WEIGHT + elapsed) / (HISTORY_WEIGHT + 1);
+        Ok(verified.map_err(invalid)?)
     }
 }
 

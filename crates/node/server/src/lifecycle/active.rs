@@ -1,40 +1,35 @@
-//! Starts and stops the services that only a node's active instance (the lease holder) runs.
+//! Starts and stops the services that only an instance with an active lease runs.
 //!
 //! These services exist from the moment the lease is acquired until it is released. A standby runs
 //! none of them, so their ports stay closed.
 //!
 //! The start order matters. Peers are asked for evidence of a rollback before any work resumes.
-//! Flows are restored before messages reach them, the inbox is replayed before peers can add to it,
-//! and clients are admitted last.
+//! The services start without partitions. [`Ownership`] then resumes the flows and messages of
+//! each partition, and admits clients last.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_messaging::Handle as Messaging;
+use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
-use quorate_runtime::{Tasks, Traces, in_use};
 use quorate_storage::{CommitError, Fence, WriteHealth};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::watch;
 
 use super::key_health::KeyHealth;
+use super::ownership::Ownership;
 use super::ping::Pinger;
 use super::prepared::PreparedNode;
-use super::startup::Startup;
+use super::settings::SharedSettings;
+use super::startup::{STOP_TIMEOUT, Startup};
 use crate::api::operations::ActiveOperations;
-use crate::api::queries::DRAINING_SETTING;
 use crate::api::restored_ids::RestoredIds;
 use crate::api::rpc_audit::RpcAudit;
-use crate::api::{
-    ListenOptions, NodeOperations, RpcOptions, RpcServer, Users, WebServer, new_dispatcher,
-};
 use crate::error::NodeError;
+use crate::flows::cluster::{ClusterContext, ClusterFlows, is_draining};
 use crate::flows::driver::DriverHandle;
-use crate::flows::node_info_exchange;
+use crate::network::agreement::ParametersAcceptor;
 use crate::network::router::MessageRouter;
-
-/// How long each group of services may take to finish its requests during a graceful stop.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long all services together may take to stop after this node instance fails or loses its
 /// lease. This is enough to close connections cleanly.
@@ -86,108 +81,36 @@ impl ServiceTasks {
 }
 
 /// The running services of an active node.
-pub(crate) struct ActiveNode {
-    services: ServiceTasks,
+pub(super) struct ActiveNode<'a> {
     messaging: Messaging,
     router: Arc<MessageRouter>,
+    pub(super) ownership: Ownership<'a>,
+    pub(super) status: ServiceStatus,
+}
+
+/// The handles through which the state of the running services is observed.
+pub(super) struct ServiceStatus {
+    services: ServiceTasks,
     pub(super) flows: DriverHandle,
+    pub(super) cluster: Arc<ClusterFlows>,
     pub(super) pinger: Pinger,
     /// Shows whether the database accepts writes.
     pub(super) writes: WriteHealth,
     pub(super) keys: KeyHealth,
     /// `true` while the node is in draining mode and starts no new flows.
     pub(super) draining: watch::Receiver<bool>,
-    pub(crate) addresses: ListenAddresses,
 }
 
-/// The addresses on which an active node listens.
-#[derive(Debug, Clone)]
-pub struct ListenAddresses {
-    /// The address on which the node accepts connections from other nodes.
-    pub p2p: SocketAddr,
-    /// The address for gRPC clients.
-    pub rpc: SocketAddr,
-    /// The address for HTTP clients and health probes, if configured.
-    pub web: Option<SocketAddr>,
-}
-
-impl ActiveNode {
-    /// Starts the active node's services in `services`. `fence` is the lease's fencing token.
-    ///
-    /// If this function fails or is cancelled, the caller must [abort](ServiceTasks::abort) the
-    /// services.
-    pub(crate) async fn start(
-        prepared: &PreparedNode,
-        fence: Fence,
-        tasks: &Tasks,
-        services: &ServiceTasks,
-    ) -> Result<Self, NodeError> {
-        let startup = Startup::new(prepared, fence, &services.core, &services.writers);
-        let writer = &startup.writer;
-        let _ = services.last_commit.set(writer.heartbeats());
-        startup.update_database().await?;
-        // Load the accepted network parameters first, because the services below depend on them.
-        let acceptor = startup.start_acceptor().await?;
-        node_info_exchange::load_stored_node_infos(&prepared.store, &prepared.introducer).await?;
-        // The network map snapshot that flows currently see.
-        let flow_snapshot = watch::Sender::new(Arc::clone(&prepared.network.borrow()));
-        let draining = prepared.store.setting(DRAINING_SETTING).await?;
-        let (draining, draining_rx) = watch::channel(draining.as_deref() == Some("true"));
-        let machine = startup.machine(&flow_snapshot.borrow(), *draining.borrow());
-
-        let (flows, router, host) = startup
-            .start_flows(machine, flow_snapshot.subscribe())
-            .await?;
-        let (messaging, max_message_bytes) = startup.start_messaging(&router).await?;
-        let p2p = messaging.address();
-        startup.resume_work(&flows, &router).await?;
-        startup.follow_network(&flows, &messaging, max_message_bytes, flow_snapshot);
-        router.open(messaging.clone()).await?;
-        startup.start_maintenance();
-        startup.start_flow_monitor(&flows);
-        startup.start_system_flows(&flows);
-        startup.start_resolver(&flows, &host);
-
-        let is_audited = prepared.configuration.events_to_record.includes_rpc();
-        let audit = is_audited.then(|| {
-            let (clock, entropy) = (prepared.clock.clone(), prepared.entropy.clone());
-            let audit = RpcAudit::new(writer.clone(), clock, entropy, &prepared.metrics);
-            Arc::new(audit)
-        });
-        let operations = Arc::new(ActiveOperations {
-            flows: flows.clone(),
-            queries: prepared.queries(),
-            restored_ids: RestoredIds::load(&prepared.store).await?,
-            acceptor,
-            writer: writer.clone(),
-            host,
-            router: router.clone(),
-            draining: Arc::new(Mutex::new(draining)),
-            audit,
-            shutdown: tasks.shutdown().root(),
-        });
-        let (rpc, web) =
-            start_rpc_servers(prepared, operations, startup.traces.clone(), &services.api).await?;
-        let addresses = ListenAddresses { p2p, rpc, web };
-        Ok(Self {
-            services: services.clone(),
-            messaging,
-            router,
-            pinger: Pinger {
-                flows: flows.clone(),
-                peers: startup.peers.clone(),
-                network: prepared.network.clone(),
-            },
-            flows,
-            writes: writer.health().clone(),
-            keys: KeyHealth::start(&prepared.keys, &prepared.clock, &services.core),
-            draining: draining_rx,
-            addresses,
-        })
+impl ServiceStatus {
+    /// Returns the current outage of the node's database or of the notary workers' shared one.
+    pub(super) fn outage(&self, prepared: &PreparedNode) -> Option<NodeError> {
+        let shared = prepared.notary_database.as_ref();
+        let outage = self.writes.outage().or_else(|| shared?.outage());
+        outage.map(NodeError::Outage)
     }
 
     /// Waits until an essential service fails and returns the failure.
-    pub(crate) async fn wait_for_failure(&self) -> Arc<NodeError> {
+    pub(super) async fn wait_for_failure(&self, prepared: &PreparedNode) -> Arc<NodeError> {
         let core = self.services.core.shutdown();
         let api = self.services.api.shutdown();
         let stopped = tokio::select! {
@@ -197,9 +120,102 @@ impl ActiveNode {
         if let Some(error) = stopped.failure::<CommitError>() {
             return Arc::new(NodeError::Commit(CommitError::clone(&error)));
         }
-        let reason = || stopped.reason().unwrap_or_default().to_string();
-        let failure = stopped.failure();
-        failure.unwrap_or_else(|| Arc::new(NodeError::ServiceStopped(reason())))
+        stopped.failure().unwrap_or_else(|| {
+            let reason = || stopped.reason().unwrap_or_default().to_string();
+            // A service that exhausts its commit retries stops without naming the cause.
+            let outage = self.outage(prepared);
+            Arc::new(outage.unwrap_or_else(|| NodeError::ServiceStopped(reason())))
+        })
+    }
+}
+
+impl<'a> ActiveNode<'a> {
+    /// Starts the active node's services in `services`, and adopts the partitions that came with
+    /// the lease. `fence` is the lease's fencing token.
+    ///
+    /// If this function fails or is cancelled, the caller must [abort](ServiceTasks::abort) the
+    /// services.
+    pub(crate) async fn start(
+        prepared: &'a PreparedNode,
+        fence: Fence,
+        tasks: &Tasks,
+        services: &'a ServiceTasks,
+    ) -> Result<Self, NodeError> {
+        let startup = Startup::new(prepared, fence, &services.core, &services.writers);
+        let writer = &startup.writer;
+        let _ = services.last_commit.set(writer.heartbeats());
+        startup.update_database().await?;
+        // Complete the network map first, because the services below depend on it.
+        let settings = SharedSettings::start(prepared, writer, &services.core).await?;
+        // The network map snapshot that flows currently see.
+        let flow_snapshot = watch::Sender::new(Arc::clone(&prepared.network.borrow()));
+        let (draining, draining_rx) = watch::channel(is_draining(&prepared.store).await?);
+        let machine = startup.machine(&flow_snapshot.borrow(), *draining.borrow());
+
+        let (flows, router, host) = startup
+            .start_flows(machine, flow_snapshot.subscribe())
+            .await?;
+        let (messaging, max_message_bytes) = startup.start_messaging(&router).await?;
+        let p2p = messaging.address();
+        startup.pause_flows().await?;
+        startup.follow_network(&flows, &messaging, max_message_bytes, flow_snapshot);
+        router.open(messaging.clone());
+        startup.start_flow_monitor(&flows);
+
+        let is_audited = prepared.configuration.events_to_record.includes_rpc();
+        let audit = is_audited.then(|| {
+            let (clock, entropy) = (prepared.clock.clone(), prepared.entropy.clone());
+            let audit = RpcAudit::new(writer.clone(), clock, entropy, &prepared.metrics);
+            Arc::new(audit)
+        });
+        let cluster = ClusterContext {
+            flows: flows.clone(),
+            store: prepared.store.clone(),
+            writer: writer.clone(),
+            router: router.clone(),
+            entropy: prepared.entropy.clone(),
+            shares_changes: prepared.shares_flow_changes(),
+            draining,
+        };
+        // Every instance runs it, because only one of them may have the file of a later proposal.
+        let agreement = prepared.agreement.clone();
+        let acceptor = Arc::new(ParametersAcceptor::new(agreement, writer.clone()));
+        let activation = Arc::clone(&acceptor).run(services.core.shutdown().clone());
+        (services.core).spawn("network parameter activation", activation);
+        let operations = Arc::new(ActiveOperations {
+            flows: flows.clone(),
+            cluster: ClusterFlows::start(cluster, &services.core),
+            queries: prepared.queries(),
+            restored_ids: RestoredIds::load(&prepared.store).await?,
+            acceptor,
+            writer: writer.clone(),
+            host,
+            audit,
+            shutdown: tasks.shutdown().root(),
+        });
+        let status = ServiceStatus {
+            services: services.clone(),
+            cluster: Arc::clone(&operations.cluster),
+            pinger: Pinger {
+                flows: Arc::clone(&operations.cluster),
+                peers: startup.peers.clone(),
+                network: prepared.network.clone(),
+            },
+            flows,
+            writes: writer.health().clone(),
+            keys: KeyHealth::start(&prepared.keys, &prepared.clock, &services.core),
+            draining: draining_rx,
+        };
+        let granted = writer.partitions();
+        let api = &services.api;
+        let mut ownership = Ownership::new(startup, operations, settings, router.clone(), api, p2p);
+        ownership.adopt(granted).await?;
+        Ok(Self {
+            messaging,
+            router,
+            ownership,
+            status,
+        })
     }
 
     /// Stops the node gracefully, in reverse start order: RPC servers, peer connections, then
@@ -208,53 +224,21 @@ impl ActiveNode {
     /// Commits in progress are completed. The database writer exits last, once nothing can write
     /// any more.
     pub(crate) async fn stop(self) -> Vec<StopReport> {
-        let api = self.services.api.stop(STOP_TIMEOUT).await;
+        let services = self.status.services.clone();
+        let api = services.api.stop(STOP_TIMEOUT).await;
         let peers = self.messaging.shutdown(STOP_TIMEOUT).await;
-        let core = self.services.core.stop(STOP_TIMEOUT).await;
+        let core = services.core.stop(STOP_TIMEOUT).await;
         // The writer exits only after all handles to it have been dropped.
         self.router.close();
-        drop((self.messaging, self.router, self.flows));
-        let writers = self.services.writers.stop(STOP_TIMEOUT).await;
+        drop(self);
+        let writers = services.writers.stop(STOP_TIMEOUT).await;
         vec![api, peers, core, writers]
     }
 
     /// Stops all services immediately, because this node instance has failed or lost its lease.
     pub(crate) async fn abort(self) -> Vec<StopReport> {
-        let reports = self.services.abort().await;
+        let reports = self.status.services.abort().await;
         self.router.close();
         reports
     }
-}
-
-/// Starts the gRPC server and, if configured, the HTTP server. Returns their listen addresses.
-pub(crate) async fn start_rpc_servers(
-    prepared: &PreparedNode,
-    operations: Arc<dyn NodeOperations>,
-    traces: Traces,
-    tasks: &Tasks,
-) -> Result<(SocketAddr, Option<SocketAddr>), NodeError> {
-    let configuration = &prepared.configuration;
-    let options = RpcOptions {
-        users: Users::new(configuration.rpc_users.iter().cloned())?,
-        legal_name: prepared.instance_info.legal_name.clone(),
-        release: prepared.instance_info.release.clone(),
-        traces,
-        entropy: prepared.entropy.clone(),
-        clock: prepared.clock.clone(),
-    };
-    let dispatcher = new_dispatcher(operations, options);
-    // Both servers carry the same passwords, so both use the same TLS configuration.
-    let listen = |address: String| ListenOptions::new(address, prepared.rpc_tls.clone());
-    let options = listen(configuration.rpc.address.to_string());
-    let rpc = in_use::retry_bind(|| RpcServer::bind(&options)).await?;
-    let address = rpc.address();
-    let mut web = None;
-    if let Some(address) = &configuration.web_address {
-        let options = listen(address.to_string());
-        let server = in_use::retry_bind(|| WebServer::bind(&options)).await?;
-        web = Some(server.address());
-        server.serve(tasks, Arc::clone(&dispatcher));
-    }
-    rpc.serve(tasks, dispatcher);
-    Ok((address, web))
 }

@@ -1,5 +1,5 @@
 //! The control socket, through which a local operator queries the running process, promotes it,
-//! requests a handover, runs a self-check or pings peers.
+//! requests a handover, drains or prefers an instance, runs a self-check or pings peers.
 //!
 //! The socket is a Unix domain socket in the node's base directory, accessible only to the
 //! process's user. Each request and each response is one line of JSON. The socket is available in
@@ -16,7 +16,7 @@ use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
-use quorate_runtime::tasks::lock;
+use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Clock, Metrics, Tasks};
 use quorate_storage::{Outage, WriteHealth};
 use serde::{Deserialize, Serialize};
@@ -24,10 +24,14 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, Semaphore, watch};
 
+pub use super::instances::InstanceStatus;
+use super::instances::{Instances, InstancesError};
 pub use super::ping::PingResult;
 use super::ping::Pinger;
+use crate::config::Mode;
 use crate::error::NodeError;
-use crate::flows::driver::{DriverHandle, StartError};
+use crate::flows::cluster::ClusterFlows;
+use crate::flows::driver::StartError;
 use crate::flows::system::{SystemFlowError, run_flow};
 
 /// The name of the file in a new base directory that shows an unfinished restore.
@@ -60,6 +64,9 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an operator's handover request waits for another instance to take over before it
 /// responds. A standby normally takes over within a second.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a request about the node's instances waits for the database.
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The `/readyz` field that gives the reason why this instance cannot serve or take over now.
 pub(crate) const FAILURE_KEY: &str = "failure";
@@ -98,6 +105,22 @@ pub enum ControlRequest {
     },
     /// Makes this active instance release the lease, so that another instance takes over.
     HandOver,
+    /// Lists all instances of the node. Unlike `Status`, this needs the database.
+    Instances,
+    /// Makes an instance the one that is active whenever it can be, in hot-warm.
+    Prefer {
+        /// A machine name, or `machine:base_directory`. `None` means this instance.
+        instance: Option<String>,
+    },
+    /// Clears the preference for an instance.
+    PreferNone,
+    /// Makes an instance leave its work to the others, or ends that.
+    Drain {
+        /// A machine name, or `machine:base_directory`. `None` means this instance.
+        instance: Option<String>,
+        /// Whether the instance is drained from now on.
+        drained: bool,
+    },
     /// Runs the node instance's health self-check.
     Check,
     /// Checks that peers respond, or that notaries sign. Only the active instance can do this.
@@ -139,6 +162,9 @@ pub struct ControlResponse {
     /// The result of [`ControlRequest::Diagnostics`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub diagnostics: Option<Diagnostics>,
+    /// The result of [`ControlRequest::Instances`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub instances: Vec<InstanceStatus>,
 }
 
 /// The node process could not be reached through its control socket.
@@ -164,11 +190,20 @@ enum RequestError {
     #[error("cannot hand over: this instance is {0}, not active")]
     NotActive(String),
     #[error(
-        "cannot hand over: no instance would be active, because \
-         enterpriseConfiguration.mutualExclusionConfiguration.on is not true and so there is no \
+        "cannot hand over: no instance would be active, because highAvailability.mode is not set \
+         and enterpriseConfiguration.mutualExclusionConfiguration.on is not true, so there is no \
          standby"
     )]
     NoStandby,
+    #[error(
+        "all instances are active in hot-hot; use `quorate node drain` to move the work of one to \
+         the others, and `quorate node drain --off` to return it"
+    )]
+    AllActive,
+    #[error("{}", error_chain(.0))]
+    Instances(InstancesError),
+    #[error("the database did not respond within {DATABASE_TIMEOUT:?}")]
+    DatabaseTimeout,
     #[error("the handover has not finished: this instance has not stepped down yet; see its log")]
     StillActive,
     #[error("this instance is {0}")]
@@ -203,14 +238,15 @@ struct Inner {
     promotion: Mutex<Option<Promotion>>,
     promoted: Notify,
     handover: Notify,
-    serving: Mutex<Option<(DriverHandle, WriteHealth)>>,
+    serving: Mutex<Option<(Arc<ClusterFlows>, WriteHealth)>>,
     report: watch::Sender<ReadinessReport>,
     pinger: Mutex<Option<Pinger>>,
     monitoring: OnceLock<(Health, Metrics)>,
+    instances: OnceLock<Instances>,
 }
 
 impl NodeControl {
-    /// Creates the node's control handle. `exclusive` is whether hot-cold mutual exclusion is on.
+    /// Creates the node's control handle. `exclusive` is whether the node may have standbys.
     pub fn new(exclusive: bool) -> Self {
         Self {
             inner: Arc::new(Inner {
@@ -221,6 +257,7 @@ impl NodeControl {
                 serving: Mutex::new(None),
                 pinger: Mutex::new(None),
                 monitoring: OnceLock::new(),
+                instances: OnceLock::new(),
                 report: watch::Sender::new(ReadinessReport::new(false, "starting")),
             }),
         }
@@ -246,7 +283,7 @@ impl NodeControl {
 
     /// Marks this instance as active. Discards any handover request left from the last time it was
     /// active.
-    pub(crate) fn set_serving(&self, flows: DriverHandle, writes: WriteHealth) {
+    pub(crate) fn set_serving(&self, flows: Arc<ClusterFlows>, writes: WriteHealth) {
         use futures::FutureExt as _;
         let _ = self.inner.handover.notified().now_or_never();
         *lock(&self.inner.serving) = Some((flows, writes));
@@ -258,6 +295,10 @@ impl NodeControl {
 
     pub(crate) fn set_monitoring(&self, health: &Health, metrics: &Metrics) {
         let _ = self.inner.monitoring.set((health.clone(), metrics.clone()));
+    }
+
+    pub(super) fn set_instances(&self, instances: Instances) {
+        let _ = self.inner.instances.set(instances);
     }
 
     pub(crate) fn clear_serving(&self) {
@@ -305,11 +346,24 @@ impl NodeControl {
 
     /// Executes a control request and returns the response.
     pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
-        let (mut pings, mut diagnostics) = (Vec::new(), None);
+        let (mut pings, mut diagnostics, mut instances) = (Vec::new(), None, Vec::new());
         let outcome = match request {
             ControlRequest::Status => Ok(String::new()),
             ControlRequest::Promote { force } => self.promote(force),
             ControlRequest::HandOver => self.hand_over().await,
+            ControlRequest::Instances => {
+                let listed = self.with_instances(Instances::list).await;
+                listed.map(|all| instances = all).map(|()| String::new())
+            }
+            ControlRequest::Prefer { instance } => {
+                self.with_instances(|all| all.prefer(instance.as_deref()))
+                    .await
+            }
+            ControlRequest::PreferNone => self.with_instances(Instances::prefer_none).await,
+            ControlRequest::Drain { instance, drained } => {
+                self.with_instances(|all| all.set_drained(instance.as_deref(), drained))
+                    .await
+            }
             ControlRequest::Check => self.check(clock).await,
             ControlRequest::Ping { name, notaries } => {
                 let pinged = self.ping(name.as_deref(), notaries, clock).await;
@@ -336,6 +390,27 @@ impl NodeControl {
             report: report.to_json(),
             pings,
             diagnostics,
+            instances,
+        }
+    }
+
+    async fn with_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
+        &'a self,
+        request: impl FnOnce(&'a Instances) -> F,
+    ) -> Result<T, RequestError> {
+        let instances = self.inner.instances.get();
+        let instances = instances.ok_or_else(|| RequestError::InTransition(self.role()))?;
+        match tokio::time::timeout(DATABASE_TIMEOUT, request(instances)).await {
+            Ok(result) => result.map_err(RequestError::Instances),
+            Err(_) => Err(RequestError::DatabaseTimeout),
+        }
+    }
+
+    /// Fails in hot-hot, where no single instance has the active role.
+    fn check_one_is_active(&self) -> Result<(), RequestError> {
+        match self.inner.instances.get().map(|instances| instances.mode) {
+            Some(Mode::HotHot) => Err(RequestError::AllActive),
+            _ => Ok(()),
         }
     }
 
@@ -372,6 +447,7 @@ impl NodeControl {
     }
 
     fn promote(&self, force: bool) -> Result<String, RequestError> {
+        self.check_one_is_active()?;
         if self.role() != "standby" {
             return Err(RequestError::NotStandby(self.role()));
         }
@@ -389,6 +465,7 @@ impl NodeControl {
     }
 
     async fn hand_over(&self) -> Result<String, RequestError> {
+        self.check_one_is_active()?;
         if self.role() != "active" {
             return Err(RequestError::NotActive(self.role()));
         }
@@ -563,6 +640,7 @@ async fn serve_connection(
             report: serde_json::Value::Null,
             pings: Vec::new(),
             diagnostics: None,
+            instances: Vec::new(),
         },
     };
     let mut text = serde_json::to_vec(&response)?;

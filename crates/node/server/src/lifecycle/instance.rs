@@ -6,21 +6,23 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Duration;
 
 use quorate_flow::App;
 use quorate_identity::UnixTime;
 use quorate_ledger::Timestamp;
+use quorate_messaging::Broker;
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
-use quorate_storage::lease::{Holder, Policy};
+use quorate_storage::lease::Holder;
 use quorate_storage::{Store, migrate};
 
 use super::control::{NodeControl, RESTORE_MARKER};
 use super::database::follow_promotions;
 use super::notary::SharedNotaryDatabase;
-use super::prepared::{LEASE_RESOURCE, PreparedNode, load_rpc_tls, unrecorded_identities};
+use super::prepared::{
+    LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
+};
 use crate::api::queries::InstanceInfo;
 use crate::config::NodeConfiguration;
 use crate::error::NodeError;
@@ -28,10 +30,6 @@ use crate::flows::applications::Applications;
 use crate::keys::load_or_create;
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{NetworkMap, NetworkMapError};
-
-/// The lease renewal interval when mutual exclusion is off. Renewal then serves only to detect
-/// early that another process has taken over.
-const NON_EXCLUSIVE_RENEWAL_INTERVAL: Duration = Duration::from_secs(20);
 
 /// The configuration and process-wide services from which a node is built.
 pub struct NodeOptions {
@@ -63,8 +61,6 @@ pub struct Node {
     pub(crate) health: Health,
     pub(crate) readiness: Readiness,
     pub(crate) holder: Holder,
-    pub(crate) policy: Policy,
-    pub(crate) update_interval: Duration,
     pub(crate) control: NodeControl,
 }
 
@@ -108,6 +104,11 @@ impl Node {
             })
             .await??
         };
+        let bridge = configuration.external_bridge.as_ref();
+        let broker = bridge.and_then(|bridge| bridge.broker.as_ref());
+        let broker = (broker.filter(|_| !configuration.read_only))
+            .map(|broker| broker.load(certificate_clock(&clock)))
+            .transpose()?;
         let mut store_options = configuration.database.store_options();
         store_options.read_only = configuration.read_only;
         let store = Store::connect(store_options, applications.schemas.clone()).await?;
@@ -120,7 +121,7 @@ impl Node {
             // Migration is left to the instances that write to the database.
             migrate::check_backfilled(&store).await?;
         } else if configuration.database.run_migration {
-            for migration in migrate::execute(&store).await? {
+            for migration in super::notary::migrate_when_unlocked(&store).await? {
                 tracing::info!(
                     component = migration.component,
                     version = migration.version,
@@ -153,6 +154,7 @@ impl Node {
         if let Some(shared) = &notary_database {
             follow_promotions(&shared.store, &tasks);
         }
+        let broker = broker.map(|broker| Broker::start(broker, options.entropy.clone(), &tasks));
         let introducer = map.importer();
         map.with_poll_interval(configuration.node_info_poll_interval)
             .spawn_watcher(&tasks);
@@ -160,14 +162,6 @@ impl Node {
         let follow = agreement.clone().follow(tasks.shutdown().clone());
         tasks.spawn("accepted network parameters", follow);
 
-        let policy = if exclusion.enabled {
-            Policy::Exclusive {
-                update_interval: exclusion.update_interval,
-                wait_interval: exclusion.wait_interval,
-            }
-        } else {
-            Policy::Always
-        };
         let instance_info = InstanceInfo {
             resource: LEASE_RESOURCE.to_owned(),
             instance: holder.instance(),
@@ -177,16 +171,12 @@ impl Node {
             started_at,
         };
         Ok(Self {
-            update_interval: if exclusion.enabled {
-                exclusion.update_interval
-            } else {
-                NON_EXCLUSIVE_RENEWAL_INTERVAL
-            },
             prepared: PreparedNode {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
                 configuration,
                 keys,
                 bridge_link,
+                broker,
                 rpc_tls,
                 applications,
                 store,
@@ -202,7 +192,6 @@ impl Node {
             health: options.health,
             readiness: options.readiness,
             holder,
-            policy,
             control: NodeControl::new(exclusion.enabled),
         })
     }

@@ -1,30 +1,43 @@
 //! The life of a node process: preparation, competing for the lease, serving and stopping.
 //!
 //! This is the only module that knows all components and connects them. `instance` builds a
-//! [`Node`], `roles` follows the lease, and `active` starts and stops the services of the lease
-//! holder, using the steps in `startup`. Start reading at [`Node::run`].
+//! [`Node`], and `roles` alternates between `standby` and `active`, which starts and stops the
+//! services with the steps in `startup`. `membership` reads the leases of all instances, `placement`
+//! decides what this one does, and `ownership` adopts and releases its partitions. Start reading at
+//! [`Node::run`].
 
 mod active;
+mod backfill;
+mod compatibility;
 pub mod control;
 mod database;
 mod instance;
+mod instances;
 mod key_health;
+mod membership;
 mod notary;
 mod offline;
+mod ownership;
 mod ping;
+mod placement;
 mod prepared;
 mod quarantine;
+mod renewal;
+mod reporting;
 pub(crate) mod restore;
 mod roles;
+mod rpc_servers;
+mod settings;
 mod spent_states;
+mod standby;
 mod startup;
 
-pub use active::ListenAddresses;
 pub use database::wait_for_databases;
 pub use instance::{Node, NodeOptions, write_node_info};
 pub use offline::OfflineNode;
+pub use reporting::LifecycleEvent;
 pub use restore::{RecoveryError, mark_restored};
-pub use roles::LifecycleEvent;
+pub use rpc_servers::ListenAddresses;
 pub(crate) use spent_states::SpentStates;
 
 pub(crate) use notary::NOTARY_SETTING;

@@ -5,9 +5,9 @@
 //! and store spent states in a shared database.
 //!
 //! Each worker writes to the shared database under its own lease, so a second process with the same
-//! name, such as the other half of a hot-cold pair, fences off the first. The store serialises the
-//! writes of different workers. Workers without a shared database would allow double spends, so
-//! this module rejects that setup.
+//! name, such as the other half of a hot-cold pair, fences off the first. The instances of a
+//! hot-hot worker hold shared leases instead. The store serialises all their writes. Workers
+//! without a shared database would allow double spends, so this module rejects that setup.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -23,7 +23,8 @@ use quorate_storage::{
 };
 use tokio::sync::watch;
 
-use crate::config::{DatabaseConfiguration, NodeConfiguration};
+use super::membership::lease_policy;
+use crate::config::{DatabaseConfiguration, Mode, NodeConfiguration};
 use crate::error::NodeError;
 use crate::keys::describe_identity;
 use crate::network::map::NetworkSnapshot;
@@ -42,6 +43,7 @@ pub(crate) struct SharedNotaryDatabase {
     /// processes with the same legal name.
     resource: String,
     holder: Holder,
+    policy: Policy,
     notary: String,
     /// The health of the latest writer.
     writes: Mutex<WriteHealth>,
@@ -77,6 +79,10 @@ impl SharedNotaryDatabase {
             store,
             resource: format!("notary worker {}", configuration.my_legal_name),
             holder,
+            policy: match configuration.mode() {
+                Mode::HotHot => lease_policy(&configuration.mutual_exclusion),
+                Mode::HotCold | Mode::HotWarm => Policy::Always,
+            },
             notary: ours,
             writes: Mutex::default(),
         }))
@@ -86,7 +92,6 @@ impl SharedNotaryDatabase {
     pub(crate) fn protection(&self, mark: PathBuf, is_command: bool) -> Protection {
         Protection {
             mark,
-            resource: self.resource.clone(),
             instance: self.holder.instance(),
             owner_setting: NOTARY_SETTING,
             owner: self.notary.clone(),
@@ -100,15 +105,15 @@ impl SharedNotaryDatabase {
         lock(&self.writes).outage()
     }
 
-    /// Takes this notary worker's lease on the shared database, even if another process holds it,
-    /// and starts a writer fenced by that lease.
+    /// Takes this notary worker's lease on the shared database, and starts a writer fenced by that
+    /// lease. Except in hot-hot, that fences any other process of this worker.
     pub(crate) async fn start_writer(
         &self,
         core: &Tasks,
         writers: &Tasks,
     ) -> Result<Writer, NodeError> {
         let (store, holder) = (&self.store, self.holder.clone());
-        let mut candidate = Candidate::new(store, self.resource.as_str(), holder, Policy::Always);
+        let mut candidate = Candidate::new(store, self.resource.as_str(), holder, self.policy);
         let fence = candidate.acquire().await.map_err(NodeError::NotaryStore)?;
         // The database may have changed since the last check. The high-water mark must also cover
         // the previous holder's last commits.
@@ -158,9 +163,11 @@ async fn prepare_schema(
     Ok(())
 }
 
-/// Migrates the notary workers' shared database. Workers that start at the same time wait for each
-/// other's migration lock.
-async fn migrate_when_unlocked(store: &Store) -> Result<Vec<Migration>, quorate_storage::Error> {
+/// Migrates a database that other instances or workers share. Those that start at the same time
+/// wait for each other's migration lock.
+pub(super) async fn migrate_when_unlocked(
+    store: &Store,
+) -> Result<Vec<Migration>, quorate_storage::Error> {
     let start_time = Instant::now();
     loop {
         match migrate::execute(store).await {

@@ -21,7 +21,7 @@ use quorate_storage::lease::Holder;
 use super::instance::{Node, NodeOptions};
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
-use crate::flows::node_info_exchange::load_stored_node_infos;
+use crate::flows::node_info_exchange::StoredNodeInfos;
 use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use crate::network::witness;
 
@@ -51,7 +51,8 @@ impl OfflineNode {
         let node = Node::prepare(options).await?;
         let (mut prepared, holder) = (node.prepared, node.holder);
         prepared.open_marks(true).await?;
-        load_stored_node_infos(&prepared.store, &prepared.introducer).await?;
+        let mut node_infos = StoredNodeInfos::default();
+        (node_infos.load(&prepared.store, &prepared.introducer)).await?;
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
         let server = QueryServer::new(prepared.network.clone(), router);

@@ -22,7 +22,7 @@ use crate::network::agreement::AgreementFollower;
 use crate::network::map::{NetworkSnapshot, NodeInfoImporter};
 
 /// The name under which the database stores the lease that selects a node's active instance.
-pub(crate) const LEASE_RESOURCE: &str = "node";
+pub(crate) const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
 
 /// The parts of a node that are set up before it tries to take the lease and become active.
 pub(crate) struct PreparedNode {
@@ -30,6 +30,9 @@ pub(crate) struct PreparedNode {
     pub(crate) keys: NodeKeys,
     /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
     pub(crate) bridge_link: Option<TlsParty>,
+    /// The connections to the external brokers. A standby has them too, so that it takes over only
+    /// if it can reach its peers.
+    pub(crate) broker: Option<quorate_messaging::Broker>,
     /// The TLS configuration of the gRPC and HTTP servers. A standby loads it too, so that an
     /// unusable key store is reported before a failover.
     pub(crate) rpc_tls: Option<Arc<rustls::ServerConfig>>,
@@ -63,6 +66,12 @@ impl PreparedNode {
         }
     }
 
+    /// Returns whether flow changes are written to the database, so that clients can continue on
+    /// another instance.
+    pub(crate) fn shares_flow_changes(&self) -> bool {
+        self.configuration.mode() != crate::config::Mode::HotCold
+    }
+
     /// Returns the identity and options of this node's notary service, or `None` if the node is not
     /// a notary.
     pub(crate) fn notary_identity(
@@ -84,9 +93,26 @@ impl PreparedNode {
         let (network, clock) = (self.network.clone(), certificate_clock(&self.clock));
         let security = quorate_messaging::Security::from_node_keys(&self.keys, clock)
             .with_serving_names(move |party| network.borrow().serving_nodes(party));
-        match self.configuration.external_bridge {
-            Some(_) => security.behind_firewall(self.bridge_link.clone()),
-            None => security,
+        let link = self.bridge_link.clone();
+        match (&self.broker, &self.configuration.external_bridge) {
+            (Some(broker), _) => security.behind_broker(link, broker.clone()),
+            (None, Some(_)) => security.behind_firewall(link),
+            (None, None) => security,
+        }
+    }
+
+    /// Returns the external broker without which this instance must leave the work to others. A
+    /// single instance has no others, so it keeps serving RPC.
+    pub(super) fn required_broker(&self) -> Option<&quorate_messaging::Broker> {
+        let has_others = self.configuration.mutual_exclusion.enabled;
+        self.broker.as_ref().filter(|_| has_others)
+    }
+
+    /// Waits until the [required broker](Self::required_broker) is lost. Cancellation-safe.
+    pub(super) async fn watch_broker(&self) -> NodeError {
+        match self.required_broker() {
+            Some(broker) => broker.lost().await.into(),
+            None => std::future::pending().await,
         }
     }
 

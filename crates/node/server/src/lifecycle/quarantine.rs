@@ -1,8 +1,8 @@
 //! Keeps an instance from serving on a database that has lost commits.
 //!
 //! The store keeps the evidence and the quarantine flag (see [`Store::verify`]). This module
-//! applies them to the node's own database and to the notary workers' shared one. `roles` calls it
-//! before and after it acquires the lease, and polls it in every role.
+//! applies them to the node's own database and to the notary workers' shared one. An instance calls
+//! it before and after it acquires the lease, and polls it in every role.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use quorate_runtime::Tasks;
 use quorate_storage::{Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
 
-use super::prepared::{IDENTITY_SETTING, LEASE_RESOURCE, PreparedNode};
+use super::prepared::{IDENTITY_SETTING, PreparedNode};
 use crate::error::NodeError;
 use crate::keys::describe_identity;
 
@@ -43,7 +43,6 @@ impl PreparedNode {
         let directory = &self.configuration.base_directory;
         let protection = Protection {
             mark: directory.join(NODE_MARK),
-            resource: LEASE_RESOURCE.to_owned(),
             instance: self.instance_info.instance.clone(),
             owner_setting: IDENTITY_SETTING,
             owner: describe_identity(self.keys.legal_identity()),

@@ -7,7 +7,9 @@
 
 use std::time::{Duration, Instant};
 
-use quorate_flow::{Checkpoint, Envelope, FlowOutcome, FlowStatus, SessionMessage, StepCommit};
+use quorate_flow::{
+    Checkpoint, Envelope, FlowOutcome, FlowStatus, PartitionSet, SessionMessage, StepCommit,
+};
 use quorate_identity::X500Name;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
@@ -269,7 +271,9 @@ pub(crate) async fn finish_with(
 async fn end_flows(store: &Store, writer: &Writer) -> Result<u64, RecoveryError> {
     let (mut ended, mut after) = (0, None);
     loop {
-        let page = store.unfinished_flows(after, PAGE_SIZE).await?;
+        let page = store
+            .unfinished_flows(PartitionSet::ALL, after, PAGE_SIZE)
+            .await?;
         ended += page.flows.len() as u64;
         let mut unit = UnitOfWork::new();
         unit.steps.extend(page.flows.into_iter().map(last_step));

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use quorate_flow::standard::NODE_INFOS;
 use quorate_flow::{Limits, Machine, Owner, RetryPolicy};
@@ -14,14 +15,15 @@ use quorate_notary::{
     UniquenessProvider,
 };
 use quorate_runtime::{Tasks, Traces, in_use};
-use quorate_storage::migrate::Backfill;
-use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer, WriterExit};
+use quorate_storage::{CommitError, Fence, Relevance, UnitOfWork, Writer, WriterExit};
 use tokio::sync::watch;
 
 use super::database::ReplicationCheck;
 use super::notary::enforce_sole_provider;
 use super::prepared::{PreparedNode, unrecorded_identities};
+use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
+use crate::flows::cluster::ClusterFlows;
 use crate::flows::dispatch::InboxDispatcher;
 use crate::flows::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use crate::flows::host::FlowHost;
@@ -36,7 +38,6 @@ use crate::metrics::{
     FlowMetrics, FlowMonitorMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
     overdue_transactions_gauge,
 };
-use crate::network::agreement::ParametersAcceptor;
 use crate::network::ledger_queries;
 use crate::network::map::NetworkSnapshot;
 use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
@@ -44,18 +45,20 @@ use crate::network::router::spans::MessageSpans;
 use crate::network::router::{MessageRouter, RouterContext};
 use crate::network::witness::{self, PositionWatch, WitnessContext, Witnesses};
 
-/// The number of flows read per database query when flows are restored.
-const FLOWS_PAGE_SIZE: u32 = 1_000;
+/// How long each group of services may take to finish its requests during a graceful stop.
+pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The node, task groups and database writer that all startup steps of an active node use.
 pub(super) struct Startup<'a> {
-    prepared: &'a PreparedNode,
+    pub(super) prepared: &'a PreparedNode,
     core: &'a Tasks,
     writers: &'a Tasks,
     pub(super) writer: Writer,
     pub(super) traces: Traces,
     /// Sends queries to peers, once the P2P port is open.
     pub(super) peers: PeerClient,
+    /// This node's notary service, once it has been built.
+    pub(super) notary: OnceLock<NotaryHandle>,
     /// The position of the notary workers' shared database, once its writer exists.
     notary_position: OnceLock<PositionWatch>,
     /// Responds to status queries, once this node's notary has been built.
@@ -77,6 +80,10 @@ impl<'a> Startup<'a> {
         let (probe, shutdown) = (service.probe(), core.shutdown().clone());
         core.spawn_essential("write probe", async move {
             shutdown.run(probe).await;
+        });
+        let (changes, shutdown) = (service.follow_changes(), core.shutdown().clone());
+        core.spawn("commits of other instances", async move {
+            shutdown.run(changes).await;
         });
         // The writer exits last, once all handles to it have been dropped.
         writers.spawn("writer", async move {
@@ -104,6 +111,7 @@ impl<'a> Startup<'a> {
             writer,
             traces,
             peers: PeerClient::new(prepared.network.clone()),
+            notary: OnceLock::new(),
             notary_position: OnceLock::new(),
             notary_status: OnceLock::new(),
         }
@@ -121,6 +129,9 @@ impl<'a> Startup<'a> {
     /// vault states.
     pub(super) async fn update_database(&self) -> Result<(), NodeError> {
         let PreparedNode { store, keys, .. } = self.prepared;
+        if self.writer.fence().is_shared() && store.has_unpartitioned_work().await? {
+            return Err(NodeError::UnpartitionedWork);
+        }
         // An instance that stepped down on a full disk must not report itself as ready again.
         self.writer.health().check_space(store).await;
         for (setting, identity) in unrecorded_identities(store, keys).await? {
@@ -128,24 +139,10 @@ impl<'a> Startup<'a> {
             self.writer.commit(unit).await?;
         }
         // Backfill the application tables before any vault query can filter on them.
-        let mut backfill = Backfill::new(store).await?;
-        while let Some(unit) = backfill.next_unit().await? {
-            self.writer.commit(unit).await?;
-        }
-        Ok(())
+        super::backfill::fill_tables(self.prepared, &self.writer, self.core).await
     }
 
-    pub(super) async fn start_acceptor(&self) -> Result<Arc<ParametersAcceptor>, NodeError> {
-        let agreement = self.prepared.agreement.clone();
-        let state = agreement.reload().await?;
-        let writer = self.writer.clone();
-        let acceptor = Arc::new(ParametersAcceptor::new(agreement, state, writer));
-        let activation = Arc::clone(&acceptor).run(self.core.shutdown().clone());
-        self.core.spawn("network parameter activation", activation);
-        Ok(acceptor)
-    }
-
-    /// Creates the flow state machine. Its timers do not fire until the inbox has been replayed.
+    /// Creates the flow state machine. It has no partitions yet.
     pub(super) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
         let configuration = &self.prepared.configuration;
         let applications = &self.prepared.applications;
@@ -162,7 +159,6 @@ impl<'a> Startup<'a> {
             },
         );
         machine.set_draining(draining);
-        machine.set_replaying_inbox(true);
         machine
     }
 
@@ -176,6 +172,9 @@ impl<'a> Startup<'a> {
         machine.set_client_tag_key(prepared.store.client_tag_key().await?);
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
+        if let Some(notary) = &notary {
+            let _ = self.notary.set(notary.clone());
+        }
         let router_context = RouterContext {
             store: prepared.store.clone(),
             writer: writer.clone(),
@@ -214,6 +213,7 @@ impl<'a> Startup<'a> {
             entropy: prepared.entropy.clone(),
             metrics: FlowMetrics::new(&prepared.metrics),
             traces: self.traces.clone(),
+            shares_changes: prepared.shares_flow_changes(),
             tasks: core.clone(),
         };
         core.spawn_essential("flows", FlowDriver::new(context, command_channel).run());
@@ -268,24 +268,14 @@ impl<'a> Startup<'a> {
         )))
     }
 
-    /// Restores the unfinished flows, and then redelivers the messages stored in the inbox.
-    pub(super) async fn resume_work(
-        &self,
-        flows: &DriverHandle,
-        router: &MessageRouter,
-    ) -> Result<(), NodeError> {
+    /// Pauses all existing flows, if the operator has asked for that and it is yet to be done.
+    pub(super) async fn pause_flows(&self) -> Result<(), NodeError> {
         let prepared = self.prepared;
         if prepared.pause_flows.load(Ordering::Relaxed) {
             self.writer.commit(UnitOfWork::paused()).await?;
             prepared.pause_flows.store(false, Ordering::Relaxed);
             tracing::info!("existing flows are paused until an operator retries them");
         }
-        restore_flows(&prepared.store, flows).await?;
-        let pending = router.replay_inbox().await?;
-        if pending > 0 {
-            tracing::info!(messages = pending, "replaying messages from the inbox");
-        }
-        flows.notify_inbox_replayed().await;
         Ok(())
     }
 
@@ -388,7 +378,16 @@ impl<'a> Startup<'a> {
         });
     }
 
-    pub(super) fn start_maintenance(&self) {
+    /// Starts the jobs that only one instance of a node runs, in a task group of their own.
+    pub(super) fn start_singleton_jobs(&self, operations: &ActiveOperations) -> Tasks {
+        let jobs = self.core.child("singletons");
+        self.start_maintenance(&jobs);
+        self.start_system_flows(&operations.cluster, &jobs);
+        self.start_resolver(operations, &jobs);
+        jobs
+    }
+
+    fn start_maintenance(&self, jobs: &Tasks) {
         let prepared = self.prepared;
         let Some(mode) = prepared.configuration.maintenance.clone() else {
             return;
@@ -396,12 +395,12 @@ impl<'a> Startup<'a> {
         let tables = TableCleaner {
             store: prepared.store.clone(),
             writer: self.writer.clone(),
-            shutdown: self.core.shutdown().clone(),
+            shutdown: jobs.shutdown().clone(),
         };
         let maintenance = MaintenanceScheduler {
             mode: mode.clone(),
             clock: prepared.clock.clone(),
-            shutdown: self.core.shutdown().clone(),
+            shutdown: jobs.shutdown().clone(),
             metrics: MaintenanceMetrics::new(&prepared.metrics),
         };
         let network = prepared.network.clone();
@@ -409,8 +408,7 @@ impl<'a> Startup<'a> {
             let horizon = network.borrow().parameters().event_horizon();
             MaintenanceTask::from_config(&mode, horizon)
         };
-        self.core
-            .spawn("maintenance", maintenance.run(tables, tasks));
+        jobs.spawn("maintenance", maintenance.run(tables, tasks));
     }
 
     pub(super) fn start_flow_monitor(&self, flows: &DriverHandle) {
@@ -426,35 +424,34 @@ impl<'a> Startup<'a> {
         });
     }
 
-    pub(super) fn start_system_flows(&self, flows: &DriverHandle) {
-        let (prepared, core) = (self.prepared, self.core);
+    fn start_system_flows(&self, flows: &Arc<ClusterFlows>, jobs: &Tasks) {
+        let prepared = self.prepared;
         let system_flows = SystemFlows {
             flows: flows.clone(),
             clock: prepared.clock.clone(),
-            shutdown: core.shutdown().clone(),
+            shutdown: jobs.shutdown().clone(),
         };
         if let Some(check) = prepared.configuration.notary_health_check {
             let metrics = NotaryCheckMetrics::new(&prepared.metrics);
             let network = prepared.network.clone();
             let checks = system_flows.check_notaries(check, network, metrics);
-            core.spawn("notary health checks", checks);
+            jobs.spawn("notary health checks", checks);
         }
     }
 
-    pub(super) fn start_resolver(&self, flows: &DriverHandle, host: &Arc<FlowHost>) {
+    fn start_resolver(&self, operations: &ActiveOperations, jobs: &Tasks) {
         let resolver = InFlightResolver {
             store: self.prepared.store.clone(),
             writer: self.writer.clone(),
-            flows: flows.clone(),
-            host: Arc::clone(host),
+            flows: Arc::clone(&operations.cluster),
+            host: Arc::clone(&operations.host),
             peers: self.peers.clone(),
             network: self.prepared.network.clone(),
             clock: self.prepared.clock.clone(),
             overdue: overdue_transactions_gauge(&self.prepared.metrics),
         };
-        let shutdown = self.core.shutdown().clone();
-        let core = self.core;
-        core.spawn_essential("in-flight transactions", async move {
+        let shutdown = jobs.shutdown().clone();
+        jobs.spawn_essential("in-flight transactions", async move {
             shutdown.run(resolver.run()).await;
         });
     }
@@ -464,32 +461,4 @@ impl<'a> Startup<'a> {
 fn signing_keys(keys: &NodeKeys) -> impl Iterator<Item = &SigningKey> {
     let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
     identities.map(|identity| identity.key())
-}
-
-/// Loads all unfinished flows into the driver. A flow whose database rows are unreadable waits for
-/// an operator.
-async fn restore_flows(store: &Store, flows: &DriverHandle) -> Result<(), NodeError> {
-    let (mut count, mut after) = (0, None);
-    loop {
-        let page = store.unfinished_flows(after, FLOWS_PAGE_SIZE).await?;
-        for checkpoint in &page.flows {
-            if let Some(damage) = &checkpoint.damage {
-                tracing::error!(
-                    flow = %checkpoint.flow,
-                    damage,
-                    "cannot read a flow's database rows; repair the rows and retry the flow, \
-                     or kill it"
-                );
-            }
-        }
-        count += page.flows.len();
-        after = page.next;
-        flows.restore(page.flows).await;
-        if after.is_none() {
-            if count > 0 {
-                tracing::info!(flows = count, "restored flows");
-            }
-            return Ok(());
-        }
-    }
 }

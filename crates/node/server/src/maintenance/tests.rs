@@ -194,6 +194,7 @@ async fn tasks_delete_only_expired_rows() {
             epoch: [epoch; 16],
             sequence: 1,
             envelope: vec![epoch].into(),
+            partitions: quorate_flow::PartitionSet::ALL,
         };
         let unit = UnitOfWork::receive(vec![message]);
         writer.commit(unit).await.unwrap();

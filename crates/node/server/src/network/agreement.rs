@@ -1,7 +1,7 @@
 //! Tracks which proposed network parameters the operator has accepted, and when they take effect.
 //!
-//! The network map shows the proposal. The operator accepts it on the active instance, and the
-//! database stores the acceptance for all instances of the node. Only the active instance decides
+//! The network map shows the proposal. The operator accepts it on an active instance, and the
+//! database stores the acceptance for all instances of the node. Only an active instance decides
 //! what happens next ([`ParametersAcceptor`]). It records that the accepted parameters took effect
 //! at their deadline, or that a newer proposal withdrew them before it. Every instance follows the
 //! stored state ([`AgreementFollower`]), regardless of its local files.
@@ -144,19 +144,24 @@ pub(crate) struct AgreementFollower {
 impl AgreementFollower {
     /// Reads from the database which network parameters the operator has accepted.
     pub(crate) async fn load_state(&self) -> Result<AgreementState, StoreError> {
-        let Some(stored) = self.store.setting(AGREEMENT_SETTING).await? else {
-            return Ok(AgreementState::default());
+        let stored = self.store.setting(AGREEMENT_SETTING).await?;
+        Ok(self.decode(stored.as_deref()))
+    }
+
+    fn decode(&self, stored: Option<&str>) -> AgreementState {
+        let Some(stored) = stored else {
+            return AgreementState::default();
         };
         let now = UnixTime(self.clock.now_seconds());
-        let state = AgreementState::from_json(&stored, &self.trust_root, now);
-        Ok(state.unwrap_or_else(|error| {
+        let state = AgreementState::from_json(stored, &self.trust_root, now);
+        state.unwrap_or_else(|error| {
             tracing::error!(
                 error = error_chain(&error),
                 "the accepted network parameters are no longer usable; the node keeps \
                  its current parameters"
             );
             AgreementState::default()
-        }))
+        })
     }
 
     /// Applies the accepted network parameters in the database to the map and awaits the update.
@@ -196,19 +201,26 @@ impl AgreementFollower {
 }
 
 /// Records the operator's acceptance of proposed network parameters and activates them at their
-/// deadline. Runs only on the active instance.
+/// deadline. Runs only on active instances.
 pub(crate) struct ParametersAcceptor {
     agreement: AgreementFollower,
     writer: Writer,
-    state: Mutex<AgreementState>,
+    known: Mutex<KnownAgreement>,
+}
+
+/// The setting as it was last read, and the state that was verified from it.
+#[derive(Default)]
+struct KnownAgreement {
+    stored: Option<String>,
+    state: AgreementState,
 }
 
 impl ParametersAcceptor {
-    pub(crate) fn new(agreement: AgreementFollower, state: AgreementState, writer: Writer) -> Self {
+    pub(crate) fn new(agreement: AgreementFollower, writer: Writer) -> Self {
         Self {
             agreement,
             writer,
-            state: Mutex::new(state),
+            known: Mutex::default(),
         }
     }
 
@@ -218,25 +230,37 @@ impl ParametersAcceptor {
         &self,
         proposal: Arc<ParametersProposal>,
     ) -> Result<(), CommitError> {
-        let mut state = self.state.lock().await;
+        let mut known = self.known.lock().await;
+        let refreshed = self.refresh(&mut known).await;
+        refreshed.map_err(|error| CommitError::Transient(Arc::new(error)))?;
         tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline,
             "accepted new network parameters");
         let next = AgreementState {
             accepted: Some(proposal),
-            ..state.clone()
+            ..known.state.clone()
         };
-        self.persist(&mut state, next).await
+        self.persist(&known, next).await
     }
 
+    async fn refresh(&self, known: &mut KnownAgreement) -> Result<(), StoreError> {
+        let stored = self.agreement.store.setting(AGREEMENT_SETTING).await?;
+        if stored != known.stored {
+            let state = self.agreement.decode(stored.as_deref());
+            *known = KnownAgreement { stored, state };
+        }
+        Ok(())
+    }
+
+    /// Stores `next`, unless another instance has changed the setting since it was read.
     async fn persist(
         &self,
-        state: &mut AgreementState,
+        known: &KnownAgreement,
         next: AgreementState,
     ) -> Result<(), CommitError> {
-        let unit = UnitOfWork::setting(AGREEMENT_SETTING, Some(next.to_json()));
+        let mut unit = UnitOfWork::setting(AGREEMENT_SETTING, Some(next.to_json()));
+        unit.expected_settings = vec![(AGREEMENT_SETTING.to_owned(), known.stored.clone())];
         self.writer.commit(unit).await?;
         self.agreement.apply(&next).await;
-        *state = next;
         Ok(())
     }
 
@@ -253,7 +277,12 @@ impl ParametersAcceptor {
                 let proposed = network.proposed_parameters().cloned();
                 (network.parameters().epoch, proposed)
             };
-            let mut state = self.state.lock().await;
+            let mut known = self.known.lock().await;
+            // The writer and the health check report a database outage.
+            if self.refresh(&mut known).await.is_err() {
+                continue;
+            }
+            let state = &known.state;
             if let Some(next) = state.transition(epoch, proposed.as_deref(), now) {
                 if next.current == state.current {
                     tracing::warn!(
@@ -262,7 +291,7 @@ impl ParametersAcceptor {
                          must be accepted separately"
                     );
                 }
-                if let Err(error) = self.persist(&mut state, next).await {
+                if let Err(error) = self.persist(&known, next).await {
                     tracing::warn!(error = %error_chain(&error),
                         "cannot store the new state of the accepted network parameters");
                 }

@@ -95,23 +95,43 @@ pub enum NetworkMapError {
     OwnInfo(#[from] LocalNodeInfoError),
 }
 
-/// Node infos received from a peer, and the channel on which to return the import results.
-struct ImportRequest {
-    infos: Vec<SignedNodeInfo>,
-    reply: oneshot::Sender<Vec<ImportResult>>,
+/// A change to the network map that does not come from its files, and the channel for the result.
+enum MapRequest {
+    Import(Vec<SignedNodeInfo>, oneshot::Sender<Vec<ImportResult>>),
+    SetRevoked(BTreeSet<String>, oneshot::Sender<()>),
 }
 
-/// A handle for importing node infos into a running network map. Cheap to clone.
+/// A handle for importing node infos and revocations into a running network map. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct NodeInfoImporter(mpsc::Sender<ImportRequest>);
+pub(crate) struct NodeInfoImporter {
+    requests: mpsc::Sender<MapRequest>,
+    empty_files: watch::Sender<BTreeSet<String>>,
+}
 
 impl NodeInfoImporter {
     /// Runs [`NetworkMap::import`] on the map's task. Returns `None` if the node is stopping.
     pub(crate) async fn import(&self, infos: Vec<SignedNodeInfo>) -> Option<Vec<ImportResult>> {
         let (reply, results) = oneshot::channel();
-        let request = ImportRequest { infos, reply };
-        self.0.send(request).await.ok()?;
+        let request = MapRequest::Import(infos, reply);
+        self.requests.send(request).await.ok()?;
         results.await.ok()
+    }
+
+    /// Excludes the nodes whose node info files have these names, whatever this map's own files
+    /// contain. Replaces the earlier set, and returns once the change is published.
+    pub(crate) async fn set_revoked(&self, files: BTreeSet<String>) {
+        let (reply, done) = oneshot::channel();
+        // Both fail only if the node is stopping.
+        let _ = self
+            .requests
+            .send(MapRequest::SetRevoked(files, reply))
+            .await;
+        let _ = done.await;
+    }
+
+    /// Subscribes to the names of the empty files in the node info directory.
+    pub(crate) fn empty_files(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.empty_files.subscribe()
     }
 }
 
@@ -124,7 +144,9 @@ pub struct NetworkMap {
     own: PublishedNodeInfo,
     /// The node infos received from peers, by the legal name of the node they describe.
     from_peers: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
-    import_requests: mpsc::Receiver<ImportRequest>,
+    /// The names of the node info files that some instance of this node has found empty.
+    revoked: BTreeSet<String>,
+    import_requests: mpsc::Receiver<MapRequest>,
     /// Cloned to create handles for importing node infos. It also keeps the import channel open.
     importer: NodeInfoImporter,
     known_keys: KnownKeys,
@@ -179,20 +201,26 @@ impl NetworkMap {
         let snapshot = build_snapshot(
             &directory,
             std::iter::empty(),
+            &BTreeSet::new(),
             &parameters,
             &published,
             &mut known_keys,
             &mut notices,
         );
-        let (importer, import_requests) = mpsc::channel(IMPORT_QUEUE_CAPACITY);
+        let (requests, import_requests) = mpsc::channel(IMPORT_QUEUE_CAPACITY);
+        let importer = NodeInfoImporter {
+            requests,
+            empty_files: watch::Sender::new(directory.empty_files()),
+        };
         Ok(Self {
             directory,
             parameters,
             agreed,
             own: published,
             from_peers: BTreeMap::new(),
+            revoked: BTreeSet::new(),
             import_requests,
-            importer: NodeInfoImporter(importer),
+            importer,
             known_keys,
             notices,
             clock,
@@ -245,6 +273,10 @@ impl NetworkMap {
     pub fn poll(&mut self) -> bool {
         let now = poll_time(&self.clock);
         let infos_changed = self.directory.poll(now, true);
+        let empty_files = self.directory.empty_files();
+        if *self.importer.empty_files.borrow() != empty_files {
+            self.importer.empty_files.send_replace(empty_files);
+        }
         let parameters_changed = self.parameters.poll(now.wall);
         if !infos_changed && !parameters_changed {
             return false;
@@ -310,6 +342,7 @@ impl NetworkMap {
         let snapshot = Arc::new(build_snapshot(
             &self.directory,
             self.from_peers.values().chain(candidates),
+            &self.revoked,
             &self.parameters,
             &self.own,
             &mut self.known_keys,
@@ -337,9 +370,17 @@ impl NetworkMap {
             };
             self = blocking("poll node infos", move || {
                 self.poll();
-                if let Some(ImportRequest { infos, reply }) = request {
-                    // The caller may have stopped waiting.
-                    let _ = reply.send(self.import(&infos));
+                // The caller may have stopped waiting for the reply.
+                match request {
+                    Some(MapRequest::Import(infos, reply)) => drop(reply.send(self.import(&infos))),
+                    Some(MapRequest::SetRevoked(files, reply)) => {
+                        if files != self.revoked {
+                            self.revoked = files;
+                            self.publish(&[]);
+                        }
+                        let _ = reply.send(());
+                    }
+                    None => {}
                 }
                 self
             })
@@ -370,6 +411,7 @@ fn poll_time(clock: &Clock) -> PollTime {
 fn build_snapshot<'a>(
     directory: &'a NodeInfoDirectory,
     from_peers: impl Iterator<Item = &'a Arc<VerifiedNodeInfo>>,
+    revoked: &BTreeSet<String>,
     parameters: &ParametersWatcher,
     own: &PublishedNodeInfo,
     known_keys: &mut KnownKeys,
@@ -381,12 +423,24 @@ fn build_snapshot<'a>(
             !in_files.contains(candidate.name()) && !directory.has_file_of(candidate.name())
         })
         .map(|candidate| (PEER_SOURCE, candidate));
+    let is_revoked = |(file, info): &(&str, &Arc<VerifiedNodeInfo>)| {
+        !revoked.is_empty()
+            && (revoked.contains(*file) || revoked.contains(&node_info_file(info.name())))
+    };
+    let candidates = directory.verified().chain(from_peers);
     let (nodes, mut notices) = select_node_infos(
-        directory.verified().chain(from_peers),
+        candidates.filter(|candidate| !is_revoked(candidate)),
         &own.info.identities[0].party(),
         parameters.known().current.minimum_platform_version,
         known_keys,
     );
+    notices.extend(directory.verified().filter(is_revoked).map(|(file, info)| {
+        format!(
+            "ignoring {file}: the node's database records that {} is revoked; to admit it again, \
+             replace its empty node info file on the instance that has it",
+            info.name()
+        )
+    }));
     let own = VerifiedNodeInfo {
         info: own.info.clone(),
         signed: own.signed.clone(),

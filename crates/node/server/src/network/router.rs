@@ -1,45 +1,43 @@
 //! Routes messages between the durable queues, peer connections, flows and the notary.
 //!
-//! Outgoing messages are cached in memory after their commit, so that a healthy connection never
-//! reads the database. Anything missing from the cache is read from the database. An incoming batch
-//! is written to the inbox in one commit. Only then is it acknowledged and dispatched to the flows
-//! or the notary service. Messages from the node to itself (loopback) take the same path without a
-//! connection.
+//! Any instance receives messages from any peer. A batch is written to the inbox in one commit and
+//! is then acknowledged. The owner of each message's partition dispatches it to the flows or the
+//! notary service ([`inbox`]). The owner of a peer's partition sends its queue ([`outbox`]).
+//! Messages from the node to itself (loopback) take the same path without a connection.
 //!
-//! Each message is dispatched once in the router's lifetime. No message, not even a loopback
-//! message, may therefore be received before the inbox has been replayed. If the outcome of an
-//! inbox commit is unknown, this instance must stop. The resent batch would otherwise count as a
-//! duplicate and never be dispatched.
+//! If the outcome of an inbox commit is unknown, this instance must stop. The resent batch would
+//! otherwise count as a duplicate and might never be dispatched.
 
 mod cache;
+mod inbox;
+mod outbox;
 pub(crate) mod spans;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockWriteGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_flow::{Envelope, InboxId, MessageError, SessionMessage};
+use quorate_flow::{Envelope, MessageError, PartitionSet, SessionMessage};
 use quorate_identity::X500Name;
 use quorate_messaging::{
-    DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, OutboundState, Outgoing,
-    PeerStatus, QueueError,
+    DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, Outgoing, PeerStatus,
+    QueueError,
 };
-use quorate_runtime::tasks::{error_chain, lock};
-use quorate_runtime::{Shutdown, Tasks};
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Backoff, Shutdown, Tasks};
 use quorate_storage::{
-    CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store, UnitOfWork,
-    Writer,
+    CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store, Topic,
+    UnitOfWork, Writer,
 };
-use tokio::sync::{Notify, mpsc, watch};
+use tokio::sync::{Notify, watch};
 
-use self::cache::TailCache;
+pub(crate) use self::inbox::InboxConsumer;
+use self::inbox::InboxCursors;
+use self::outbox::Outboxes;
 use self::spans::MessageSpans;
 use crate::metrics::RouterMetrics;
 use crate::network::map::NetworkSnapshot;
-
-/// The number of stored inbox messages read per query when they are redelivered at startup.
-const INBOX_PAGE_SIZE: u32 = 1_000;
 
 /// The maximum number of messages from the node to itself that one commit moves to its inbox.
 const LOOPBACK_BATCH_SIZE: usize = 256;
@@ -47,18 +45,11 @@ const LOOPBACK_BATCH_SIZE: usize = 256;
 /// How often the metrics of the P2P message queues are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The poll interval while waiting for a peer to acknowledge the messages that were queued before
-/// the database was restored from a backup.
-const OLD_EPOCH_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay before retrying a failed read of the queues that other instances have changed.
+const CATCH_UP_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
 
 /// The delay before retrying a failed delivery of messages from the node to itself.
 const LOOPBACK_RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Processes received P2P messages after they have been stored in the database inbox.
-pub(crate) trait InboxConsumer: Send + Sync {
-    /// Takes ownership of `messages`, in order. The future stays pending to apply backpressure.
-    fn consume(&self, messages: Vec<(InboxId, Envelope)>) -> BoxFuture<'_, ()>;
-}
 
 pub(crate) struct RouterContext {
     pub(crate) store: Store,
@@ -73,14 +64,17 @@ pub(crate) struct RouterContext {
 
 /// Routes messages between the durable queues, peers, flows and the notary.
 pub(crate) struct MessageRouter {
-    context: RouterContext,
-    /// The handle of the P2P messaging service, present while the router is sending. That service
-    /// also references the router, so this must be cleared to break the reference cycle.
-    messaging: RwLock<Option<Handle>>,
-    /// Whether the inbox has been replayed. Messages from peers wait until then.
+    writer: Writer,
+    network: watch::Receiver<Arc<NetworkSnapshot>>,
+    own_names: BTreeSet<X500Name>,
+    metrics: RouterMetrics,
+    spans: MessageSpans,
+    inbox: InboxCursors,
+    outboxes: Outboxes,
+    /// Whether the router has been opened. Messages from peers wait until then.
     opened: watch::Sender<bool>,
-    tails: Mutex<TailCache>,
-    loopback: mpsc::Sender<()>,
+    /// Notified when messages that this instance has stored could not be dispatched.
+    dispatch_failed: Notify,
     gap_found: Notify,
     /// The signal through which the router stops all services of the active instance.
     shutdown: Shutdown,
@@ -98,125 +92,125 @@ enum LoopbackError {
 }
 
 impl MessageRouter {
-    /// Creates a message router and spawns its background tasks in `tasks`.
+    /// Creates a message router that owns no partitions, and spawns its tasks in `tasks`.
     pub(crate) fn new(context: RouterContext, tasks: &Tasks) -> Arc<Self> {
-        let (loopback, wake) = mpsc::channel(1);
-        let shutdown = tasks.shutdown().clone();
         let router = Arc::new(Self {
-            context,
-            messaging: RwLock::new(None),
+            inbox: InboxCursors::new(context.store.clone(), context.consumer),
+            outboxes: Outboxes::new(context.store, context.own_names.clone()),
+            writer: context.writer,
+            network: context.network,
+            own_names: context.own_names,
+            metrics: context.metrics,
+            spans: context.spans,
             opened: watch::Sender::new(false),
-            tails: Mutex::default(),
-            loopback,
+            dispatch_failed: Notify::new(),
             gap_found: Notify::new(),
-            shutdown: shutdown.clone(),
+            shutdown: tasks.shutdown().clone(),
         });
-        let (metrics_router, stopping) = (router.clone(), shutdown.clone());
+        let this = router.clone();
         tasks.spawn("queue metrics", async move {
-            stopping.run(metrics_router.update_metrics()).await;
+            this.shutdown.run(this.update_metrics()).await;
         });
-        let worker = router.clone();
+        for (name, topic) in [
+            ("inbox follower", Topic::Inbox),
+            ("outbox follower", Topic::Outbox),
+        ] {
+            // Subscribe now, so that no change after an adoption is missed.
+            let (this, changes) = (router.clone(), router.writer.changes(topic));
+            tasks.spawn_essential(name, async move {
+                this.shutdown.run(this.follow(topic, changes)).await;
+            });
+        }
+        let this = router.clone();
         tasks.spawn_essential("loopback messages", async move {
-            shutdown.run(worker.run_loopback(wake)).await;
+            this.shutdown.run(this.run_loopback()).await;
             // Close here too, because nothing else closes the router if startup is aborted.
-            worker.close();
+            this.close();
         });
         router
     }
 
-    /// Starts sending through `messaging`, including loopback messages and messages already queued
-    /// in the database. Must be called after the inbox has been replayed.
-    pub(crate) async fn open(&self, messaging: Handle) -> Result<(), quorate_storage::Error> {
-        // Set the handle first, so that every message is either found by the query below or wakes
-        // its sender.
-        *self.messaging_slot() = Some(messaging);
+    /// Starts receiving, and sending through `messaging`, including loopback messages and messages
+    /// already queued in the database. It may be called before or after an adoption.
+    pub(crate) fn open(&self, messaging: Handle) {
+        self.outboxes.open(messaging);
         self.opened.send_replace(true);
-        let waiting = self.context.store.outbox_peers().await?;
-        for queue in waiting.into_iter().filter(|queue| queue.waiting > 0) {
-            lock(&self.tails).count_stored(&queue);
-            self.wake(&queue.peer);
+    }
+
+    /// Starts dispatching and sending the messages of `partitions`, whose claim must have been
+    /// committed. Returns the number of stored messages, all of which have been dispatched.
+    ///
+    /// After an error, the partitions must be released here and in the flows before another
+    /// attempt. Not cancellation-safe, and must not overlap with [`MessageRouter::release`].
+    pub(crate) async fn adopt(
+        &self,
+        partitions: PartitionSet,
+    ) -> Result<usize, quorate_storage::Error> {
+        self.outboxes.adopt(partitions).await?;
+        self.inbox.adopt(partitions).await
+    }
+
+    /// Returns when no more messages of `partitions` are dispatched or sent to peers.
+    pub(crate) async fn release(&self, partitions: PartitionSet) {
+        let (inbox, outboxes) = (&self.inbox, &self.outboxes);
+        let ((), peers) = tokio::join!(inbox.release(partitions), outboxes.release(partitions));
+        for peer in peers {
+            self.spans.finish_send_spans(&peer, u64::MAX);
+            self.metrics.remove_peer_queue(peer.as_str());
         }
-        Ok(())
     }
 
     /// Updates the metrics of the P2P message queues periodically.
     async fn update_metrics(&self) {
         loop {
             tokio::time::sleep(METRICS_INTERVAL).await;
-            let bridges = self.messaging().and_then(|messaging| messaging.bridges());
-            self.context.metrics.bridges(bridges.unwrap_or_default());
-            let mut waiting = 0;
-            for (peer, length, age) in lock(&self.tails).depths() {
-                waiting += length;
-                let connected = self.peer_status(peer).is_some_and(|peer_status| {
-                    matches!(peer_status.outbound, OutboundState::Connected(_))
-                });
-                self.context
-                    .metrics
-                    .set_peer_queue(peer.as_str(), length, age, connected);
-            }
-            self.context.metrics.outbound_total(waiting);
+            self.outboxes.report(&self.metrics);
         }
     }
 
-    /// Dispatches the messages that were in the inbox when this instance became active, and returns
-    /// their number.
-    pub(crate) async fn replay_inbox(&self) -> Result<usize, quorate_storage::Error> {
-        let (mut count, mut after) = (0, None);
+    /// Picks up the messages that other instances add to the inbox or to the outbox.
+    async fn follow(&self, topic: Topic, mut changes: watch::Receiver<u64>) {
+        let is_inbox = matches!(topic, Topic::Inbox);
+        let mut next_turn = 0;
         loop {
-            let page = self.context.store.inbox(after.as_ref(), INBOX_PAGE_SIZE);
-            let page = page.await?;
-            let Some(last) = page.last() else {
-                return Ok(count);
-            };
-            after = Some(last.id.clone());
-            count += page.len();
-            let mut messages = Vec::with_capacity(page.len());
-            for message in page {
-                match Envelope::decode(&message.envelope) {
-                    Ok(envelope) => messages.push((message.id, envelope)),
-                    Err(error) => tracing::error!(
-                        peer = %message.id.peer,
-                        sequence = message.id.sequence,
-                        error = %error_chain(&error),
-                        "cannot decode a message, so it stays in the inbox; the database may \
-                         have been written by a newer version"
-                    ),
-                }
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = self.dispatch_failed.notified(), if is_inbox => {}
+                // The writer has stopped, so the instance is stopping too.
+                else => std::future::pending().await,
             }
-            self.context.consumer.consume(messages).await;
+            let mut retries = 0_u32;
+            next_turn = loop {
+                let caught_up = if is_inbox {
+                    self.inbox.catch_up(next_turn).await
+                } else {
+                    self.outboxes.catch_up(next_turn).await
+                };
+                match caught_up {
+                    Ok(turn) => break turn,
+                    Err(error) if retries == 0 => {
+                        let error = error_chain(&error);
+                        tracing::warn!(error, "cannot read new messages, retrying");
+                    }
+                    Err(_) => {}
+                }
+                tokio::time::sleep(CATCH_UP_BACKOFF.delay(retries)).await;
+                retries = retries.saturating_add(1);
+            };
         }
     }
 
-    /// Caches outgoing messages that were just committed, and wakes the tasks that send them.
+    /// Passes outgoing messages that were just committed to the tasks that send them.
     pub(crate) fn enqueued(&self, queued: Vec<Queued>) {
-        let mut peers = BTreeSet::new();
-        self.context.spans.start_send_spans(&queued);
-        {
-            let mut tails = lock(&self.tails);
-            for message in queued {
-                peers.insert(message.peer.clone());
-                tails.push(message);
-            }
-        }
-        for peer in peers {
-            self.wake(&peer);
-        }
+        let is_sent_here = |message: &&Queued| self.outboxes.owns(&message.peer);
+        self.spans
+            .start_send_spans(queued.iter().filter(is_sent_here));
+        self.outboxes.push(queued);
     }
 
     /// Drops the router's handle to the P2P messaging service, after that service has stopped.
     pub(crate) fn close(&self) {
-        *self.messaging_slot() = None;
-    }
-
-    fn messaging_slot(&self) -> RwLockWriteGuard<'_, Option<Handle>> {
-        let slot = self.messaging.write();
-        slot.unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn messaging(&self) -> Option<Handle> {
-        let slot = self.messaging.read();
-        slot.unwrap_or_else(PoisonError::into_inner).clone()
+        self.outboxes.close();
     }
 
     /// Waits until a peer's messages have been rejected for a gap in their sequence numbers. It
@@ -227,39 +221,34 @@ impl MessageRouter {
 
     /// Returns the status of the connection to `peer`.
     pub(crate) fn peer_status(&self, peer: &X500Name) -> Option<PeerStatus> {
-        self.messaging()?.peer_status(peer)
+        self.outboxes.peer_status(peer)
     }
 
-    fn wake(&self, peer: &X500Name) {
-        let Some(messaging) = self.messaging() else {
-            // The message stays in the database until the router is opened.
-            return;
-        };
-        if self.context.own_names.contains(peer) {
-            // One pending wake-up is enough.
-            let _ = self.loopback.try_send(());
-        } else {
-            messaging.notify(peer);
-        }
-    }
-
-    /// Stores received messages in the inbox, and passes non-duplicates to the flows or the notary.
+    /// Stores one peer's messages in the inbox, and passes the new ones that belong to this
+    /// instance to the flows or the notary.
     async fn receive(&self, unit: UnitOfWork, envelopes: Vec<Envelope>) -> Result<(), CommitError> {
-        let committed = self.commit(unit).await?;
-        let outcomes = committed.received.into_iter().zip(envelopes);
-        let new = outcomes.filter_map(|(outcome, envelope)| match outcome {
-            ReceiveOutcome::Accepted(inbox) => Some((inbox, envelope)),
+        let partitions: Vec<_> = unit.received.iter().map(|new| new.partitions).collect();
+        let outcomes = self.commit(unit).await?.received;
+        let outcomes = outcomes.into_iter().zip(envelopes).zip(partitions);
+        let new = outcomes.filter_map(|((outcome, envelope), partitions)| match outcome {
+            ReceiveOutcome::Accepted(inbox) => Some((inbox, envelope, partitions)),
             ReceiveOutcome::Duplicate => None,
         });
         let new: Vec<_> = new.collect();
-        self.context.consumer.consume(new).await;
+        if let Err(error) = self.inbox.dispatch(new).await {
+            // The messages are durable, so they are acknowledged and dispatched later.
+            let error = error_chain(&error);
+            tracing::warn!(error, "cannot read a peer's earlier messages, retrying");
+            self.dispatch_failed.notify_one();
+        }
         Ok(())
     }
 
-    async fn run_loopback(&self, mut wake: mpsc::Receiver<()>) {
+    async fn run_loopback(&self) {
         let mut last_delivered = BTreeMap::new();
-        while wake.recv().await.is_some() {
-            for own_name in &self.context.own_names {
+        loop {
+            self.outboxes.wait_for_loopback().await;
+            for own_name in &self.own_names {
                 let last_delivered = last_delivered.entry(own_name).or_default();
                 while let Err(error) = self.deliver_loopback_queue(own_name, last_delivered).await {
                     let error = error_chain(&error);
@@ -271,14 +260,16 @@ impl MessageRouter {
     }
 
     /// Moves the node's messages to itself after sequence number `last_delivered` into the inbox,
-    /// and advances `last_delivered`.
+    /// and advances `last_delivered`. If the partition moves meanwhile, two instances may move the
+    /// same batch, and the inbox discards the duplicates.
     async fn deliver_loopback_queue(
         &self,
         own_name: &X500Name,
         last_delivered: &mut u64,
     ) -> Result<(), LoopbackError> {
-        loop {
+        while self.outboxes.owns(own_name) {
             let (epoch, batch) = self
+                .outboxes
                 .next_messages(own_name, *last_delivered, LOOPBACK_BATCH_SIZE)
                 .await?;
             let Some(last) = batch.last().map(|message| message.sequence) else {
@@ -287,13 +278,15 @@ impl MessageRouter {
             let mut received = Vec::with_capacity(batch.len());
             let mut envelopes = Vec::with_capacity(batch.len());
             for message in batch {
-                envelopes.push(Envelope::decode(&message.body)?);
+                let envelope = Envelope::decode(&message.body)?;
                 received.push(Received {
                     peer: own_name.clone(),
                     epoch,
                     sequence: message.sequence,
                     envelope: message.body,
+                    partitions: envelope.partitions(),
                 });
+                envelopes.push(envelope);
             }
             let mut unit = UnitOfWork::receive(received);
             unit.settled.push((own_name.clone(), last));
@@ -301,32 +294,7 @@ impl MessageRouter {
             self.acknowledge(own_name, last);
             *last_delivered = last;
         }
-    }
-
-    async fn next_messages(
-        &self,
-        peer: &X500Name,
-        after: u64,
-        limit: usize,
-    ) -> Result<(Epoch, Vec<Outgoing>), quorate_storage::Error> {
-        if let Some(found) = lock(&self.tails).after(peer, after, limit) {
-            return Ok(found);
-        }
-        let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let stored = loop {
-            let stored = self.context.store.outbox(peer, after, limit).await?;
-            if !(stored.truncated && stored.messages.is_empty()) {
-                break stored;
-            }
-            tokio::time::sleep(OLD_EPOCH_POLL_INTERVAL).await;
-        };
-        if stored.truncated {
-            // The sender takes a short batch to mean that the queue is empty, so wake it again.
-            self.wake(peer);
-        }
-        let messages = stored.messages.into_iter();
-        let messages = messages.map(|(sequence, body)| Outgoing { sequence, body });
-        Ok((stored.epoch.unwrap_or_default(), messages.collect()))
+        Ok(())
     }
 
     /// Fails the flow session of a message that is too large to send.
@@ -341,6 +309,7 @@ impl MessageRouter {
     ) -> Result<(), QueueError> {
         let failure = format!("cannot replace message {sequence} to {peer} with an error");
         let (_, found) = self
+            .outboxes
             .next_messages(peer, sequence.saturating_sub(1), 1)
             .await
             .map_err(|error| QueueError::with_source(failure.clone(), error))?;
@@ -364,8 +333,7 @@ impl MessageRouter {
             outgoing: vec![local_error],
             ..UnitOfWork::default()
         };
-        // The cached copy of the message is about to become stale.
-        lock(&self.tails).clear(peer);
+        self.outboxes.invalidate(peer);
         let committed = self.commit(unit).await;
         let committed = committed.map_err(|error| QueueError::with_source(failure, error))?;
         self.enqueued(committed.outgoing);
@@ -375,7 +343,7 @@ impl MessageRouter {
     /// Commits a change to the message queues. If the outcome is unknown, the queue contents are
     /// unknown too, so the instance stops serving.
     async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
-        let outcome = self.context.writer.commit(unit).await;
+        let outcome = self.writer.commit(unit).await;
         if let Err(error @ CommitError::Unknown(_)) = &outcome {
             self.shutdown.fail(Arc::new(error.clone()));
         }
@@ -383,12 +351,8 @@ impl MessageRouter {
     }
 
     fn acknowledge(&self, peer: &X500Name, up_to: u64) {
-        self.context.spans.finish_send_spans(peer, up_to);
-        let accepted = lock(&self.tails).acknowledge(peer, up_to);
-        for message in accepted.values() {
-            let waited = message.queued_at.elapsed();
-            self.context.metrics.send.observe(waited.as_secs_f64());
-        }
+        self.spans.finish_send_spans(peer, up_to);
+        self.outboxes.acknowledge(peer, up_to, &self.metrics);
     }
 }
 
@@ -401,7 +365,7 @@ impl OutboundQueue for MessageRouter {
     ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
         let peer = peer.clone();
         Box::pin(async move {
-            let messages = self.next_messages(&peer, after, limit).await;
+            let messages = self.outboxes.next_messages(&peer, after, limit).await;
             messages.map_err(|error| {
                 let message = format!("cannot read the outbound queue for {peer}");
                 QueueError::with_source(message, error)
@@ -413,7 +377,7 @@ impl OutboundQueue for MessageRouter {
         let peer = peer.clone();
         Box::pin(async move {
             let unit = UnitOfWork::settle(peer.clone(), up_to);
-            self.context.writer.commit(unit).await.map_err(|error| {
+            self.writer.commit(unit).await.map_err(|error| {
                 let message = format!(
                     "cannot remove acknowledged messages from the outbound queue for {peer}"
                 );
@@ -449,34 +413,35 @@ impl Inbound for MessageRouter {
                 return Err(DeliveryError::temporary("the receiving node is stopping"));
             }
             let mut witness = None;
-            let timer = self.context.metrics.receive.start_timer();
-            self.context.metrics.received.inc_by(batch.len() as u64);
-            let _arriving = self.context.metrics.inbound(batch.len());
+            let timer = self.metrics.receive.start_timer();
+            self.metrics.received.inc_by(batch.len() as u64);
+            let _arriving = self.metrics.inbound(batch.len());
             let mut received = Vec::with_capacity(batch.len());
             let mut envelopes = Vec::with_capacity(batch.len());
             {
-                let network = self.context.network.borrow();
+                let network = self.network.borrow();
                 check_member(&from, &network)?;
                 for message in batch {
                     let envelope = Envelope::decode(&message.body)
                         .map_err(|error| DeliveryError::permanent(error_chain(&error)))?;
-                    check_addresses(&envelope, &from, &self.context.own_names, &network)?;
+                    check_addresses(&envelope, &from, &self.own_names, &network)?;
                     received.push(Received {
                         peer: from.clone(),
                         epoch,
                         sequence: message.sequence,
                         envelope: message.body.into(),
+                        partitions: envelope.partitions(),
                     });
                     envelopes.push(envelope);
                     witness = message.witness.or(witness);
                 }
             }
-            let receive_spans = self.context.spans.start_receive_spans(&envelopes);
+            let receive_spans = self.spans.start_receive_spans(&envelopes);
             let mut unit = UnitOfWork::receive(received);
             unit.witness = witness.map(|witness| (from.clone(), witness));
             let outcome = self.receive(unit, envelopes).await;
             if outcome.is_ok() {
-                self.context.spans.finish_spans(receive_spans);
+                self.spans.finish_spans(receive_spans);
             }
             timer.observe_duration();
             outcome.map_err(|error| {
@@ -485,7 +450,7 @@ impl Inbound for MessageRouter {
                     if matches!(**rejection, RejectionError::SequenceGap { .. }) {
                         // The peer may be lying, so only a witness can quarantine the database.
                         self.gap_found.notify_one();
-                        let gaps = &self.context.metrics.gaps;
+                        let gaps = &self.metrics.gaps;
                         gaps.with_label_values(&[from.as_str()]).inc();
                         tracing::error!(peer = %from, error = %reason,
                             "a peer's messages have a gap, so either the peer is faulty or this \

@@ -56,6 +56,7 @@ impl App for TestApp {
             .flow::<Ask>()
             .flow::<Share>()
             .flow::<SpendAgain>()
+            .flow::<Propose>()
             .flow::<Offer>()
             .flow::<Smuggle>()
             .flow::<Finish>()
@@ -256,6 +257,30 @@ impl Contract for NoteContract {
             1 => Ok(()),
             count => Err(ContractViolation::new(format!("{count} attachments"))),
         }
+    }
+}
+
+/// Leaves an expired transaction in flight for a long time. Its progress is the transaction's id.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Propose {}
+
+impl Flow for Propose {
+    const NAME: &'static str = "test.Propose";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let me = ctx.me().owning_key;
+        let notary = ctx.notaries().await?.remove(0).identity;
+        let code = ctx.contract(Note::CONTRACT).await?.code;
+        let (owners, expiry) = (vec![me.clone()], quorate_ledger::Timestamp::EPOCH);
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_output(TransactionState::new(&Note { owners }, code, notary))
+            .add_command(Command::new("test.Make", [me]))
+            .time_window(quorate_ledger::TimeWindow::until_time(expiry));
+        let signed = sign(&ctx, builder).await?;
+        collect_signatures(&ctx, &signed, &[]).await?;
+        ctx.progress(&signed.id().to_string());
+        ctx.sleep(Duration::from_secs(600)).await
     }
 }
 

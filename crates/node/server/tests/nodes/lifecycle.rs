@@ -185,6 +185,7 @@ async fn receive_request(store: &Store) {
         epoch: [9; 16],
         sequence: 1,
         envelope: envelope.encode().into(),
+        partitions: envelope.partitions(),
     }]);
     let holder = Holder::this_process("test", "/");
     let mut candidate = Candidate::new(store, "node", holder, Policy::Always);

@@ -6,6 +6,7 @@
     reason = "this crate contains only tests and their helpers"
 )]
 
+mod any_instance;
 mod app;
 mod audit;
 mod backup;
@@ -14,12 +15,15 @@ mod diagnostics;
 mod forgeries;
 mod hostile_members;
 mod hostile_recovery;
+mod hot_notary;
 mod hsm;
 mod in_doubt;
+mod instances;
 mod leases;
 mod ledger_recovery;
 mod lifecycle;
 mod metrics;
+mod modes;
 mod notaries;
 mod notary_recovery;
 mod operators;
@@ -28,7 +32,9 @@ mod peer_queries;
 mod read_only;
 mod releases;
 mod restored_clients;
+mod role_changes;
 mod rollback;
+mod routing;
 mod traces;
 mod web;
 mod witnesses;

@@ -105,6 +105,12 @@ impl TestNetwork {
         tokio::task::spawn_blocking(run).await.unwrap().unwrap();
     }
 
+    /// Returns the port of the PostgreSQL server and the name of a node's database on it.
+    pub(crate) fn postgres_database(&self, organisation: &str) -> Option<(u16, String)> {
+        let port = self.postgres.as_ref()?.port();
+        Some((port, database_name(self.number, organisation)))
+    }
+
     /// Runs `sql` directly on a node's PostgreSQL database.
     pub(crate) async fn sql(&self, organisation: &str, sql: &str) {
         self.spawn_sql(organisation, sql).await.unwrap().unwrap();

@@ -10,6 +10,7 @@ use quorate_rpc::{
     Client, ClientError, ErrorCode, Event, Events, FlowWatcher, TrackFrom, VaultTracker,
 };
 use quorate_testkit::assert_contains;
+use quorate_testkit::proxy::Proxy;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -339,6 +340,48 @@ async fn client_fails_over_from_unresponsive_server() {
         matches!(event(&mut events).await, Event::Connected { address, .. }
         if address == second.rpc.to_string())
     );
+}
+
+/// The load balancer passes two of three connections to the frozen instance.
+#[tokio::test]
+async fn client_leaves_silent_instance_behind_load_balancer() {
+    let shared = FakeDatabase::new();
+    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let (frozen, silence) = blackhole_proxy(first.rpc).await;
+    let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut options = options(&[balancer.local_addr().unwrap()], "ops");
+    let backends = [frozen, frozen, second.rpc];
+    tokio::spawn(async move {
+        for backend in backends.into_iter().cycle() {
+            let (mut near, _) = balancer.accept().await.unwrap();
+            let mut far = TcpStream::connect(backend).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    options.connect_timeout = 100 * TIMEOUT;
+    options.keep_alive_timeout = Duration::from_secs(6);
+    let client = Client::connect(options).await.unwrap();
+    silence.send(true).unwrap();
+    let started = Instant::now();
+    timeout(TIMEOUT, client.node_info()).await.unwrap().unwrap();
+    let elapsed = started.elapsed();
+    assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
+}
+
+#[tokio::test]
+async fn client_keeps_connection_that_recovers_from_stall() {
+    let shared = FakeDatabase::new();
+    let instance = Instance::start(&shared);
+    let proxy = Proxy::start(instance.rpc.port()).unwrap();
+    let mut options = options(&[([127, 0, 0, 1], proxy.port()).into()], "ops");
+    options.keep_alive_interval = Duration::from_millis(100);
+    options.keep_alive_timeout = Duration::from_millis(4500);
+    let client = Client::connect(options).await.unwrap();
+    let mut events = client.events();
+    // This is longer than the silence after which the client looks for a replacement.
+    proxy.set_delay(Duration::from_secs(2));
+    client.node_info().await.unwrap();
+    assert!(futures::FutureExt::now_or_never(events.next()).is_none());
 }
 
 #[tokio::test]

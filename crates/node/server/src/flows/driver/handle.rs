@@ -4,8 +4,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use quorate_flow::{
-    Checkpoint, ClientId, Commitments, Envelope, FlowId, FlowOutcome, FlowStart, FlowStatus,
-    FlowView, HostError, InboxId, MessageError, NetworkView, Origin, Reply, TraceContext,
+    Checkpoint, ClientId, Commitments, Envelope, FlowId, FlowStart, FlowStatus, FlowView,
+    HostError, InboxId, MessageError, NetworkView, Origin, PartitionSet, Reply, TraceContext,
 };
 use quorate_ledger::Timestamp;
 use quorate_ledger::TxId;
@@ -47,6 +47,7 @@ pub(super) enum DriverCommand {
     Deliver {
         inbox: InboxId,
         envelope: Envelope,
+        partitions: PartitionSet,
         /// Counts the message against the byte limit of the flow driver's queue until dropped.
         _budget_permit: OwnedSemaphorePermit,
     },
@@ -67,8 +68,9 @@ pub(super) enum DriverCommand {
         result: Result<Box<Envelope>, ReadError>,
         _permit: OwnedSemaphorePermit,
     },
-    /// All messages that were in the inbox at startup have been delivered.
-    InboxReplayed,
+    BeginAdoption(PartitionSet),
+    FinishAdoption(PartitionSet, oneshot::Sender<()>),
+    Release(PartitionSet, oneshot::Sender<()>),
     OperatorAction {
         flow: FlowId,
         action: OperatorAction,
@@ -95,6 +97,7 @@ pub(crate) struct DriverHandle {
     byte_budget: Arc<Semaphore>,
     pub(super) changes: Arc<FlowChangeLog>,
     running: watch::Receiver<usize>,
+    partitions: watch::Receiver<PartitionSet>,
     stop_when_drained: watch::Sender<bool>,
     tasks: Tasks,
 }
@@ -132,22 +135,48 @@ impl DriverHandle {
         self.request(command).await.ok_or(StartError::Stopping)?
     }
 
-    /// Restores flows from their stored checkpoints. All flows must be restored before the first
-    /// message is delivered.
+    /// Starts to accept the flows and messages of `partitions`, but holds back their timers. An
+    /// earlier [`release`](Self::release) of them must have returned.
+    pub(crate) async fn begin_adoption(&self, partitions: PartitionSet) {
+        self.send(DriverCommand::BeginAdoption(partitions)).await;
+    }
+
+    /// Restores flows from their stored checkpoints. All flows of a partition must be restored
+    /// before its first message is delivered.
     pub(crate) async fn restore(&self, flows: Vec<Checkpoint>) {
         // Wait for each batch, so that the checkpoints are not all queued in memory at once.
         self.request(|done| DriverCommand::Restore(flows, done))
             .await;
     }
 
-    /// Notifies the flow driver that all messages stored in the inbox before startup have been
-    /// delivered, so that flow timers may fire.
-    pub(crate) async fn notify_inbox_replayed(&self) {
-        self.send(DriverCommand::InboxReplayed).await;
+    /// Notifies the flow driver that all stored messages of `partitions` have been delivered. Their
+    /// timers may now fire, and new flows may start in them.
+    pub(crate) async fn finish_adoption(&self, partitions: PartitionSet) {
+        let command = |done| DriverCommand::FinishAdoption(partitions, done);
+        self.request(command).await;
+    }
+
+    /// Stops and forgets the flows in `partitions`. Returns when none of their commits, requests or
+    /// reads is in progress, or when the driver has stopped. If the future is dropped, the release
+    /// may still take place.
+    pub(crate) async fn release(&self, partitions: PartitionSet) {
+        let command = |done| DriverCommand::Release(partitions, done);
+        self.request(command).await;
+    }
+
+    /// Returns a watch channel with the partitions that are fully adopted and not being released.
+    pub(crate) fn partitions(&self) -> watch::Receiver<PartitionSet> {
+        self.partitions.clone()
     }
 
     /// Passes a received P2P message, already stored in the database inbox, to the flow driver.
-    pub(crate) async fn deliver(&self, inbox: InboxId, envelope: Envelope) {
+    /// A session reset affects only the flows in `partitions`.
+    pub(crate) async fn deliver(
+        &self,
+        inbox: InboxId,
+        envelope: Envelope,
+        partitions: PartitionSet,
+    ) {
         let size = envelope.body.size().clamp(1, MAX_QUEUED_BYTES);
         let byte_budget = Arc::clone(&self.byte_budget)
             .acquire_many_owned(u32::try_from(size).unwrap_or(u32::MAX));
@@ -157,6 +186,7 @@ impl DriverHandle {
         let message = DriverCommand::Deliver {
             inbox,
             envelope,
+            partitions,
             _budget_permit,
         };
         // If the driver has stopped, the message stays in the inbox.
@@ -232,18 +262,6 @@ impl DriverHandle {
         self.request(command).await.flatten()
     }
 
-    /// Waits for a flow without a client id to finish and returns its outcome. Returns `None` if
-    /// the flow is unknown.
-    pub(crate) async fn wait_for_outcome(&self, flow: FlowId) -> Option<FlowOutcome> {
-        loop {
-            let seen = self.changes.latest();
-            if self.view(flow).await.is_none() {
-                return self.changes.recently_finished(flow)?.outcome.clone();
-            }
-            self.changes.wait_for_possible_finish(flow, seen).await;
-        }
-    }
-
     /// Returns whether the flow driver task still processes commands.
     pub(crate) async fn is_responsive(&self) -> bool {
         let command = |reply| DriverCommand::Views(Vec::new(), reply);
@@ -279,6 +297,7 @@ impl DriverHandle {
 pub(crate) struct CommandChannel {
     pub(super) commands: mpsc::Receiver<DriverCommand>,
     pub(super) running: watch::Sender<usize>,
+    pub(super) partitions: watch::Sender<PartitionSet>,
     pub(super) flows: DriverHandle,
 }
 
@@ -287,18 +306,21 @@ pub(crate) struct CommandChannel {
 pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, CommandChannel) {
     let (sender, commands) = mpsc::channel(QUEUE_CAPACITY);
     let (running, running_watch) = watch::channel(0);
+    let partitions = watch::Sender::new(PartitionSet::EMPTY);
     let process_start = u64::try_from(clock.now_micros()).unwrap_or(1);
     let flows = DriverHandle {
         commands: sender,
         byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
         changes: Arc::new(FlowChangeLog::starting_after(process_start)),
         running: running_watch,
+        partitions: partitions.subscribe(),
         stop_when_drained: watch::Sender::new(false),
         tasks: tasks.clone(),
     };
     let channel = CommandChannel {
         commands,
         running,
+        partitions,
         flows: flows.clone(),
     };
     (flows, channel)

@@ -3,14 +3,17 @@
 //!
 //! A client id is an idempotency key. It belongs to the user who first started a flow with it.
 //! Repeating the same request returns that flow, whether it is still running or has finished and is
-//! stored in the database.
+//! stored in the database. If two instances start a flow for one client id, the database rejects
+//! the second commit, and that instance handles its requests again.
 
 use std::collections::HashMap;
 
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_flow::{ClientId, FlowId, FlowStart, FlowStartError, Origin, TraceContext};
+use quorate_flow::{
+    ClientId, FlowId, FlowStart, FlowStartError, Origin, PartitionSet, TraceContext,
+};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{FlowRecord, Store};
 use tokio::sync::oneshot;
@@ -115,9 +118,42 @@ impl StartRegistry {
     /// Stops tracking a finished flow. From now on, its client id is looked up in the database.
     pub(super) fn remove(&mut self, flow: FlowId) {
         let tracked = self.flows.remove(&flow);
-        if let Some(client_id) = tracked.and_then(|tracked| tracked.start.client_id) {
+        // A flow that has lost its client id must not remove the entry of the adopted winner.
+        if let Some(client_id) = tracked.and_then(|tracked| tracked.start.client_id)
+            && self.by_client.get(&client_id) == Some(&flow)
+        {
             self.by_client.remove(&client_id);
         }
+    }
+
+    /// Stops tracking a flow that no longer runs here. Returns the requests that still wait for its
+    /// start to become durable, each of which must be passed to [`Self::admit`] again.
+    pub(super) fn abandon(&mut self, flow: FlowId) -> Vec<StartRequest> {
+        let waiting = self.take_waiting(flow).into_iter();
+        let requests = waiting.filter_map(|reply| {
+            Some(StartRequest {
+                start: self.get(flow)?.clone(),
+                parent: None,
+                reply,
+            })
+        });
+        let requests = requests.collect();
+        self.remove(flow);
+        requests
+    }
+
+    /// Calls [`Self::abandon`] for every flow in `partitions`.
+    pub(super) fn release(&mut self, partitions: PartitionSet) -> Vec<StartRequest> {
+        let mut flows: Vec<FlowId> = self.flows.keys().copied().collect();
+        flows.retain(|flow| partitions.contains_flow(*flow));
+        let flows = flows.into_iter();
+        flows.flat_map(|flow| self.abandon(flow)).collect()
+    }
+
+    /// Returns true if the flow has a client id and its start is not durable yet.
+    pub(super) fn is_claiming_client_id(&self, flow: FlowId) -> bool {
+        let tracked = self.flows.get(&flow);
+        tracked.is_some_and(|it| it.start.client_id.is_some() && !it.waiting.is_empty())
     }
 
     /// Returns the parameters with which a flow was started.

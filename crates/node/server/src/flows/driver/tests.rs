@@ -26,8 +26,8 @@ use quorate_testkit::poll::until;
 use serde::{Deserialize, Serialize};
 
 use super::*;
-use crate::api::operations::hospital_record;
 use crate::flows::applications::Applications;
+use crate::flows::cluster::hospital_record;
 use crate::flows::dispatch::InboxDispatcher;
 use crate::network::map::{LocalNodeInfo, NetworkMap};
 use crate::network::router::RouterContext;
@@ -49,6 +49,21 @@ struct Recorder {
 #[derive(Serialize, Deserialize)]
 struct Perform {
     effect: String,
+}
+
+/// A flow that makes a request before its first commit.
+#[derive(Serialize, Deserialize)]
+struct Lookup {}
+
+impl Flow for Lookup {
+    const NAME: &'static str = "faulty.Lookup";
+    const STARTABLE_BY_RPC: bool = true;
+    type Output = Vec<TxId>;
+
+    async fn call(self, ctx: Context) -> Result<Vec<TxId>, FlowError> {
+        let unknown = TxId::new(SecureHash::ZERO);
+        ctx.missing_transactions(vec![unknown]).await
+    }
 }
 
 enum FaultyEffect {
@@ -113,6 +128,7 @@ impl App for FaultyApp {
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<Recorder>();
         registry.flow::<Perform>();
+        registry.flow::<Lookup>();
     }
 
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
@@ -238,6 +254,7 @@ impl TestNode {
             entropy: Entropy::system(),
             metrics: FlowMetrics::new(&metrics),
             traces: Traces::disabled(),
+            shares_changes: false,
             tasks: tasks.clone(),
         };
         let node = Self {
@@ -250,7 +267,11 @@ impl TestNode {
             me: keys.legal_identity().party(),
             _directory: directory,
         };
-        (node, FlowDriver::new(parts, intake))
+        let mut driver = FlowDriver::new(parts, intake);
+        let (all, (done, _)) = (PartitionSet::ALL, oneshot::channel());
+        driver.apply(DriverCommand::BeginAdoption(all));
+        driver.apply(DriverCommand::FinishAdoption(all, done));
+        (node, driver)
     }
 
     async fn start(
@@ -259,13 +280,7 @@ impl TestNode {
         arguments: &str,
         id: &str,
     ) -> Result<StartedFlow, StartError> {
-        let start = FlowStart {
-            class: class.to_owned(),
-            arguments: arguments.to_owned(),
-            client_id: Some(ClientId::new(id).unwrap()),
-            origin: rpc_origin("test-user"),
-            started_at: Timestamp::from_seconds(NOW.0),
-        };
+        let start = flow_start(class, arguments, id);
         tokio::time::timeout(TIMEOUT, self.flows.start(start, None))
             .await
             .expect("the start request gets a response before the timeout")
@@ -299,6 +314,30 @@ impl TestNode {
         };
         Envelope::new(me.clone(), me.clone(), session, sequence, owner, body)
     }
+}
+
+fn flow_start(class: &str, arguments: &str, id: &str) -> FlowStart {
+    FlowStart {
+        class: class.to_owned(),
+        arguments: arguments.to_owned(),
+        client_id: Some(ClientId::new(id).unwrap()),
+        origin: rpc_origin("test-user"),
+        started_at: Timestamp::from_seconds(NOW.0),
+    }
+}
+
+/// Starts a flow on an idle driver, as if the database had no flow with its client id.
+fn start_unchecked(
+    driver: &mut FlowDriver,
+    start: FlowStart,
+) -> oneshot::Receiver<Result<StartedFlow, StartError>> {
+    let (reply, response) = oneshot::channel();
+    driver.start(StartRequest {
+        start,
+        parent: None,
+        reply,
+    });
+    response
 }
 
 /// Arguments that make a `Recorder` flow record nothing.
@@ -424,6 +463,80 @@ async fn concurrent_starts_with_one_client_id_share_flow() {
 }
 
 #[tokio::test]
+async fn loser_of_client_id_race_reattaches_to_winner() {
+    let (node, mut driver) = TestNode::with_idle_driver().await;
+    let before = node.flows.changes().latest();
+    let start = flow_start(Recorder::NAME, NO_TRANSACTIONS, "order 1");
+    let replies = [(); 2].map(|()| start_unchecked(&mut driver, start.clone()));
+    node.tasks.spawn("flows", driver.run());
+    let [first, second] = replies;
+    let [first, second] = [first.await, second.await].map(|reply| reply.unwrap().unwrap());
+    assert_eq!(first.flow, second.flow);
+    assert_ne!(first.reattached, second.reattached);
+    assert_eq!(node.flows.views().await, []);
+    let (_, changes) = node.flows.changes().since(before).unwrap();
+    let changed: Vec<FlowId> = changes.iter().map(|(flow, _)| *flow).collect();
+    assert_eq!(changed, [first.flow]);
+}
+
+#[tokio::test]
+async fn release_waits_for_commits_and_reports_their_results() {
+    let (node, mut driver) = TestNode::with_idle_driver().await;
+    let start = FlowStart {
+        client_id: None,
+        ..flow_start(Recorder::NAME, NO_TRANSACTIONS, "unused")
+    };
+    let mut started = start_unchecked(&mut driver, start);
+    let (done, released) = oneshot::channel();
+    driver.apply(DriverCommand::Release(PartitionSet::ALL, done));
+    assert!(driver.releases.take_idle().is_none());
+    node.tasks.spawn("flows", driver.run());
+    released.await.unwrap();
+    let flow = started.try_recv().unwrap().unwrap().flow;
+    let record = node.flows.changes().recently_finished(flow).unwrap();
+    assert_eq!(record.status, FlowStatus::Completed);
+}
+
+#[tokio::test]
+async fn release_moves_uncommitted_start_to_another_partition() {
+    let (node, mut driver) = TestNode::with_idle_driver().await;
+    let started = start_unchecked(&mut driver, flow_start(Lookup::NAME, "{}", "order 1"));
+    let first = driver.context.machine.views().next().unwrap().flow;
+    let (released, (done, _)) = (Partition::of_flow(first).into(), oneshot::channel());
+    driver.apply(DriverCommand::Release(released, done));
+    node.tasks.spawn("flows", driver.run());
+    let flow = started.await.unwrap().unwrap().flow;
+    assert!(!released.contains_flow(flow));
+    assert_eq!(node.final_status(flow).await, FlowStatus::Completed);
+}
+
+#[tokio::test]
+async fn hanging_flow_is_released_and_resumes_after_adoption() {
+    let node = TestNode::new().await;
+    let (all, flow) = (
+        PartitionSet::ALL,
+        node.perform("hang", "order 1").await.flow,
+    );
+    // A later commit gives the side effect time to start.
+    node.record_nothing("order 2").await;
+    let released = tokio::time::timeout(TIMEOUT, node.flows.release(all));
+    released.await.unwrap();
+    assert_eq!(node.flows.views().await, []);
+    let client_id = ClientId::new("order 1").unwrap();
+    assert_eq!(node.flows.find_by_client_id(&client_id).await, None);
+    assert_eq!(node.perform("hang", "order 1").await.flow, flow);
+    let refused = node.start(Recorder::NAME, NO_TRANSACTIONS, "order 3").await;
+    assert!(matches!(refused, Err(StartError::Stopping)), "{refused:?}");
+
+    node.flows.begin_adoption(all).await;
+    let stored = node.store.unfinished_flows(all, None, 10).await.unwrap();
+    node.flows.restore(stored.flows).await;
+    node.flows.finish_adoption(all).await;
+    assert_eq!(*node.flows.partitions().borrow(), all);
+    assert_eq!(node.final_status(flow).await, FlowStatus::Completed);
+}
+
+#[tokio::test]
 async fn panicking_request_hospitalises_flow() {
     let node = TestNode::new().await;
     let started = node.perform("bang", "order 1").await;
@@ -509,7 +622,7 @@ async fn already_processed_message_is_harmless() {
         peer: node.me.name.clone(),
         sequence: 9,
     };
-    node.flows.deliver(inbox, envelope).await;
+    node.flows.deliver(inbox, envelope, PartitionSet::ALL).await;
     // The discard has completed by the time a later commit completes.
     for id in ["order 1", "order 2"] {
         node.record_nothing(id).await;
@@ -535,7 +648,7 @@ async fn loopback_messages_wait_for_router_to_open() {
         1,
         "the message waits until the inbox is replayed"
     );
-    assert_eq!(node.router.replay_inbox().await.unwrap(), 0);
+    assert_eq!(node.router.adopt(PartitionSet::ALL).await.unwrap(), 0);
 }
 
 /// The byte limit on a flow's request for transactions matters because the returned transactions
@@ -638,7 +751,7 @@ async fn concurrent_flow_reads_are_limited() {
                 Ok(Some(()))
             }
         };
-        driver.spawn_read("test", read, |_, _| DriverCommand::InboxReplayed);
+        driver.spawn_read("test", read, |_, _| DriverCommand::SetDraining(false));
     }
     until("all reads are done", async || {
         (done.load(Ordering::Relaxed) == FLOWS).then_some(())

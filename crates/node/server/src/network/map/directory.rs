@@ -97,6 +97,13 @@ impl NodeInfoDirectory {
         self.files.contains_key(&node_info_file(node))
     }
 
+    /// Returns the names of the empty node info files, with which the operator revokes nodes.
+    pub(super) fn empty_files(&self) -> BTreeSet<String> {
+        let files = self.files.iter();
+        let empty = files.filter(|(_, entry)| entry.fingerprint.is_some_and(|it| it.is_empty()));
+        empty.map(|(name, _)| name.clone()).collect()
+    }
+
     /// Polls the node info directory. Returns whether its files or verified node infos changed.
     ///
     /// With `defer_reports`, an invalid file is logged only when a second poll finds it unchanged.

@@ -266,6 +266,10 @@ pub(crate) struct FileFingerprint {
 }
 
 impl FileFingerprint {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.size == 0
+    }
+
     pub(crate) fn of(path: &Path) -> Option<Self> {
         let metadata = fs::metadata(path).ok()?;
         Some(Self {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use quorate_identity::X500Name;
 use quorate_messaging::{Epoch, Outgoing};
-use quorate_storage::{OutboxPeer, Queued};
+use quorate_storage::{OutboxHead, OutboxPeer, Queued};
 
 /// The maximum number of outgoing messages cached per peer. Older ones are read from the database.
 const MAX_TAIL_MESSAGES: usize = 2_048;
@@ -34,7 +34,7 @@ struct QueueTail {
     bytes: usize,
     /// The sequence number of the newest queued message, even if it is no longer cached. A reader
     /// that has reached it has read the whole queue. `None` if the database may hold newer messages
-    /// that this cache has not seen.
+    /// that this cache has not seen. The messages of other instances raise it a little late.
     newest: Option<u64>,
     depth: QueueDepth,
 }
@@ -76,12 +76,39 @@ impl QueueDepth {
 }
 
 impl TailCache {
-    /// Adds the messages that were queued before this cache existed to the peer's queue length.
+    /// Accounts for the messages that were queued before this instance adopted the queue.
     pub(super) fn count_stored(&mut self, queue: &OutboxPeer) {
-        let depth = &mut self.by_peer.entry(queue.peer.clone()).or_default().depth;
-        depth.queued(queue.last_sequence);
-        let settled = queue.last_sequence.saturating_sub(queue.waiting);
-        depth.settled = depth.settled.max(settled);
+        self.update(queue.peer.clone(), |tail| {
+            let settled = queue.last_sequence.saturating_sub(queue.waiting);
+            tail.depth.settled = tail.depth.settled.max(settled);
+            tail.extend_to(queue.epoch, queue.last_sequence);
+        });
+    }
+
+    /// Records the end of a queue to which other instances also add messages. Returns whether it
+    /// has messages that the cache did not know of.
+    pub(super) fn extend_to(&mut self, head: &OutboxHead) -> bool {
+        self.update(head.peer.clone(), |tail| {
+            tail.extend_to(head.epoch, head.last_sequence)
+        })
+    }
+
+    fn update<T>(&mut self, peer: X500Name, change: impl FnOnce(&mut QueueTail) -> T) -> T {
+        let tail = self.by_peer.entry(peer).or_default();
+        let before = tail.bytes;
+        let result = change(tail);
+        self.bytes = self.bytes - before + tail.bytes;
+        result
+    }
+
+    /// Forgets the queues of the peers that match, and returns those peers.
+    pub(super) fn remove(&mut self, matches: impl Fn(&X500Name) -> bool) -> Vec<X500Name> {
+        let mut peers = Vec::new();
+        for (peer, tail) in self.by_peer.extract_if(.., |peer, _| matches(peer)) {
+            self.bytes -= tail.bytes;
+            peers.push(peer);
+        }
+        peers
     }
 
     /// Returns, for each outbound queue, its peer, its length and the time without an
@@ -104,10 +131,9 @@ impl TailCache {
     }
 
     pub(super) fn push(&mut self, message: Queued) {
-        let tail = self.by_peer.entry(message.peer).or_default();
-        let before = tail.bytes;
-        tail.push(message.epoch, message.sequence, message.envelope);
-        self.bytes = self.bytes - before + tail.bytes;
+        self.update(message.peer, |tail| {
+            tail.push(message.epoch, message.sequence, message.envelope);
+        });
         while self.bytes > MAX_TOTAL_TAIL_BYTES {
             // Evict the largest tail. It most likely belongs to a peer that has been unreachable
             // for a long time.
@@ -139,7 +165,8 @@ impl TailCache {
 }
 
 impl QueueTail {
-    fn push(&mut self, epoch: Epoch, sequence: u64, body: Arc<[u8]>) {
+    /// Records that message `sequence` has been queued. Returns whether it is the newest so far.
+    fn extend_to(&mut self, epoch: Epoch, sequence: u64) -> bool {
         if self.epoch != epoch {
             *self = Self {
                 epoch,
@@ -148,7 +175,13 @@ impl QueueTail {
             };
         }
         self.depth.queued(sequence);
+        let is_newest = self.newest < Some(sequence);
         self.newest = self.newest.max(Some(sequence));
+        is_newest
+    }
+
+    fn push(&mut self, epoch: Epoch, sequence: u64, body: Arc<[u8]>) {
+        self.extend_to(epoch, sequence);
         self.bytes += body.len();
         let queued_at = Instant::now();
         self.messages
@@ -173,6 +206,10 @@ impl QueueTail {
     fn after(&self, after: u64, limit: usize) -> Option<(Epoch, Vec<Outgoing>)> {
         if self.newest == Some(after) {
             return Some((self.epoch, Vec::new()));
+        }
+        // A commit may be reported after the queue's previous owner has sent its messages.
+        if after < self.depth.settled {
+            return None;
         }
         let mut expected = after + 1;
         let found: Vec<Outgoing> = self

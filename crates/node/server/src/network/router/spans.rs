@@ -2,7 +2,8 @@
 //!
 //! A send span lasts from the commit that queues a message until the peer acknowledges it. A
 //! receive span lasts from a message's arrival until it is durable in the inbox. Only messages with
-//! a trace context get spans, and only while tracing is enabled.
+//! a trace context get spans, and only while tracing is enabled. A message that another instance
+//! sends has no send span.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -36,7 +37,7 @@ impl MessageSpans {
     }
 
     /// Starts a trace span for each outgoing message that has been durably queued.
-    pub(crate) fn start_send_spans(&self, queued: &[Queued]) {
+    pub(crate) fn start_send_spans<'a>(&self, queued: impl Iterator<Item = &'a Queued>) {
         if !self.traces.is_enabled() {
             return;
         }

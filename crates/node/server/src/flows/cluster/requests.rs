@@ -1,0 +1,358 @@
+//! Requests that need the memory of the instance that runs a flow.
+//!
+//! A request is addressed to partitions, not to instances. It stays in the database until an owner
+//! has responded for each of them, so it follows a partition that moves. If an owner fails between
+//! acting and responding, the next owner repeats the request, which is harmless.
+
+use std::time::Duration;
+
+use quorate_flow::{Commitments, FlowId, FlowStatus, FlowView, Partition, PartitionSet};
+use quorate_identity::X500Name;
+use quorate_ledger::TxId;
+use quorate_messaging::OutboundState;
+use quorate_rpc::api;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{InstanceRequest, PendingRequest, Topic, UnitOfWork};
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
+
+use super::{ClusterError, ClusterFlows, RETRY_DELAY};
+use crate::flows::driver::OperatorAction;
+
+/// How long a request waits for its responses. It outlasts a failover at the default intervals.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a report waits for details that it can do without.
+const BRIEF_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The maximum number of requests from this instance that await responses.
+pub(super) const MAX_CONCURRENT_REQUESTS: usize = 32;
+
+/// The maximum number of flows that one response to another instance describes.
+const MAX_LISTED_FLOWS: usize = 10_000;
+
+/// How often a request checks for a response from this instance, whose commits are not announced.
+const OWN_RESPONSE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A request to the owners of partitions. Instances of different releases exchange it as JSON, so
+/// a variant must not change.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// Kills a flow unless it has commitments.
+    Kill(FlowId),
+    ForceKill(FlowId),
+    Pause(FlowId),
+    /// Retries a flow that is paused or hospitalised.
+    Retry(FlowId),
+    PauseAll,
+    PauseHospitalised,
+    RetryPaused,
+    RetryPausedHospitalised,
+    Hospital,
+    WaitingFor,
+    /// Selects the transactions that flows are working on.
+    ActiveTransactions(Vec<TxId>),
+    PeerLinks(Vec<X500Name>),
+    ReloadDraining,
+}
+
+impl Request {
+    fn partitions(&self) -> PartitionSet {
+        match self {
+            Self::Kill(flow) | Self::ForceKill(flow) | Self::Pause(flow) | Self::Retry(flow) => {
+                Partition::of_flow(*flow).into()
+            }
+            Self::PeerLinks(peers) => peers.iter().map(Partition::of_peer).collect(),
+            _ => PartitionSet::ALL,
+        }
+    }
+}
+
+/// The response of one owner, or the sum of all. A request fills only the fields that it needs.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Reply {
+    /// The number of flows that were killed, paused or retried.
+    pub(crate) applied: u64,
+    /// The transactions because of which a flow was not killed.
+    pub(crate) commitments: Option<Commitments>,
+    pub(crate) hospital: Vec<api::HospitalRecord>,
+    pub(super) waiting_for: Vec<(FlowId, String)>,
+    pub(super) transactions: Vec<TxId>,
+    pub(crate) links: Vec<PeerLink>,
+}
+
+/// The state of the connection on which the node sends to a peer.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct PeerLink {
+    pub(crate) peer: X500Name,
+    pub(crate) connected: bool,
+    pub(crate) last_error: Option<String>,
+}
+
+impl Reply {
+    fn add(&mut self, other: Self) {
+        self.applied += other.applied;
+        self.commitments = other.commitments.or(self.commitments.take());
+        self.hospital.extend(other.hospital);
+        self.waiting_for.extend(other.waiting_for);
+        self.transactions.extend(other.transactions);
+        self.links.extend(other.links);
+    }
+}
+
+impl ClusterFlows {
+    /// Executes a request on every instance that it concerns, and returns the sum of the responses.
+    pub(crate) async fn ask(&self, request: Request) -> Result<Reply, ClusterError> {
+        let mut reply = Reply::default();
+        self.gather(&request, REQUEST_TIMEOUT, &mut reply).await?;
+        Ok(reply)
+    }
+
+    /// Like [`Self::ask`], but leaves out the instances that do not respond at once.
+    pub(crate) async fn ask_briefly(&self, request: Request) -> Reply {
+        let mut reply = Reply::default();
+        let _ = self.gather(&request, BRIEF_TIMEOUT, &mut reply).await;
+        reply
+    }
+
+    async fn gather(
+        &self,
+        request: &Request,
+        limit: Duration,
+        reply: &mut Reply,
+    ) -> Result<(), ClusterError> {
+        let mut missing = request.partitions();
+        if !self.is_shared() {
+            reply.add(self.execute(request, missing).await?);
+            return Ok(());
+        }
+        if let Some((covered, own)) = self.execute_owned(request, missing).await? {
+            missing = missing.difference(covered);
+            reply.add(own);
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let asked = timeout(limit, self.ask_owners(request, limit, &mut missing, reply)).await;
+        asked.unwrap_or(Err(ClusterError::NoResponse(missing)))
+    }
+
+    /// Adds the responses to `reply` as they arrive, and removes their partitions from `missing`.
+    async fn ask_owners(
+        &self,
+        request: &Request,
+        limit: Duration,
+        missing: &mut PartitionSet,
+        reply: &mut Reply,
+    ) -> Result<(), ClusterError> {
+        let _permit = self.request_permits.acquire().await;
+        let (store, writer) = (&self.context.store, &self.context.writer);
+        let mut foreign = writer.changes(Topic::Requests);
+        let id = self.context.entropy.bytes();
+        self.write(InstanceRequest::Ask {
+            id,
+            partitions: *missing,
+            body: serde_json::to_vec(request)?,
+            timeout: limit,
+        })
+        .await?;
+        while !missing.is_empty() {
+            tokio::select! {
+                Ok(()) = foreign.changed() => {}
+                () = sleep(OWN_RESPONSE_INTERVAL) => {}
+            }
+            for (covered, body) in store.responses(id).await? {
+                if !covered.intersection(*missing).is_empty() {
+                    reply.add(serde_json::from_slice(&body)?);
+                    *missing = missing.difference(covered);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn write(&self, request: InstanceRequest) -> Result<(), ClusterError> {
+        let mut unit = UnitOfWork::new();
+        unit.instance_requests.push(request);
+        self.context.writer.commit(unit).await?;
+        Ok(())
+    }
+
+    /// Responds to the requests for this instance's partitions, for ever.
+    pub(super) async fn serve_requests(&self) {
+        let mut foreign = self.context.writer.changes(Topic::Requests);
+        let mut partitions = self.context.flows.partitions();
+        loop {
+            let pending = self.context.store.pending_requests(self.owned()).await;
+            // The writer and the health check report a database outage.
+            for request in pending.unwrap_or_default() {
+                if let Err(error) = self.respond(request).await {
+                    let error = error_chain(&error);
+                    tracing::warn!(error, "cannot respond to another instance's request");
+                }
+            }
+            // The timer covers failures, and this instance's own request for a partition that it
+            // adopted in the meantime.
+            tokio::select! {
+                Ok(()) = foreign.changed() => {}
+                Ok(()) = partitions.changed() => {}
+                () = sleep(RETRY_DELAY) => {}
+            }
+        }
+    }
+
+    async fn respond(&self, pending: PendingRequest) -> Result<(), ClusterError> {
+        let request = serde_json::from_slice(&pending.body)?;
+        let executed = self.execute_owned(&request, pending.partitions).await?;
+        let Some((partitions, mut reply)) = executed else {
+            return Ok(());
+        };
+        reply.hospital.truncate(MAX_LISTED_FLOWS);
+        reply.waiting_for.truncate(MAX_LISTED_FLOWS);
+        self.write(InstanceRequest::Respond {
+            id: pending.id,
+            partitions,
+            body: serde_json::to_vec(&reply)?,
+        })
+        .await
+    }
+
+    /// Executes a request for those of the `wanted` partitions that this instance owns. Returns the
+    /// partitions that the reply covers, or `None` if there are none.
+    async fn execute_owned(
+        &self,
+        request: &Request,
+        wanted: PartitionSet,
+    ) -> Result<Option<(PartitionSet, Reply)>, ClusterError> {
+        let owned = wanted.intersection(self.owned());
+        if owned.is_empty() {
+            return Ok(None);
+        }
+        let mut reply = self.execute(request, owned).await?;
+        // The driver may have missed the flows of a partition that it has released since, so the
+        // next owner must respond for them.
+        let kept = owned.intersection(self.owned());
+        if kept.is_empty() {
+            let is_done = reply.applied > 0 && wanted.len() == 1;
+            return Ok(is_done.then_some((owned, reply)));
+        }
+        if kept != owned && !reply.hospital.is_empty() {
+            return Ok(None);
+        }
+        reply
+            .waiting_for
+            .retain(|(flow, _)| kept.contains_flow(*flow));
+        Ok(Some((kept, reply)))
+    }
+
+    async fn execute(
+        &self,
+        request: &Request,
+        within: PartitionSet,
+    ) -> Result<Reply, ClusterError> {
+        use FlowStatus::{Hospitalised, Paused};
+        use OperatorAction::{Kill, Pause, Retry};
+        let flows = &self.context.flows;
+        let views = async || {
+            let mut views = flows.views().await;
+            views.retain(|view| within.contains_flow(view.flow));
+            views
+        };
+        let select = async |filter: fn(&FlowView) -> bool| {
+            let views = views().await;
+            Vec::from_iter(views.iter().filter(|it| filter(it)).map(|it| it.flow))
+        };
+        let mut reply = Reply::default();
+        let (action, targets) = match request {
+            Request::ForceKill(flow) => (Kill, vec![*flow]),
+            Request::Pause(flow) => (Pause, vec![*flow]),
+            Request::Retry(flow) => {
+                let view = flows.view(*flow).await;
+                let stopped = view.filter(|view| matches!(view.status, Paused | Hospitalised));
+                (Retry, Vec::from_iter(stopped.map(|view| view.flow)))
+            }
+            Request::PauseAll => (Pause, select(|it| it.status != Paused).await),
+            Request::PauseHospitalised => (Pause, select(|it| it.status == Hospitalised).await),
+            Request::RetryPaused => (Retry, select(|it| it.status == Paused).await),
+            Request::RetryPausedHospitalised => {
+                let filter = |it: &FlowView| it.status == Paused && it.hospital_reason.is_some();
+                (Retry, select(filter).await)
+            }
+            Request::Kill(flow) => {
+                match flows.kill_if_uncommitted(*flow).await {
+                    Ok(killed) => reply.applied = killed.into(),
+                    Err(commitments) => reply.commitments = Some(commitments),
+                }
+                return Ok(reply);
+            }
+            Request::Hospital => {
+                let views = views().await.into_iter();
+                reply.hospital = views.filter_map(hospital_record).collect();
+                return Ok(reply);
+            }
+            Request::WaitingFor => {
+                let views = views().await.into_iter();
+                let waits = views.filter_map(|view| Some((view.flow, view.waiting_for?)));
+                reply.waiting_for = waits.collect();
+                return Ok(reply);
+            }
+            Request::ActiveTransactions(transactions) => {
+                let active = flows.active_transactions().await;
+                reply.transactions.clone_from(transactions);
+                reply.transactions.retain(|tx| active.contains(tx));
+                return Ok(reply);
+            }
+            Request::PeerLinks(peers) => {
+                let peers = peers.iter();
+                let peers = peers.filter(|peer| within.contains(Partition::of_peer(peer)));
+                reply.links = peers.filter_map(|peer| self.peer_link(peer)).collect();
+                return Ok(reply);
+            }
+            Request::ReloadDraining => {
+                self.reload_draining().await?;
+                return Ok(reply);
+            }
+        };
+        for flow in targets {
+            reply.applied += u64::from(flows.apply_action(flow, action).await);
+        }
+        Ok(reply)
+    }
+
+    fn peer_link(&self, peer: &X500Name) -> Option<PeerLink> {
+        let status = self.context.router.peer_status(peer)?;
+        Some(PeerLink {
+            peer: peer.clone(),
+            connected: matches!(status.outbound, OutboundState::Connected(..)),
+            last_error: status.last_error,
+        })
+    }
+}
+
+/// Returns a flow's hospital record, or `None` if the flow is neither hospitalised nor retrying an
+/// operation.
+pub(crate) fn hospital_record(view: FlowView) -> Option<api::HospitalRecord> {
+    let flow_id = api::FlowId::from_bytes(*view.flow.as_bytes());
+    if view.status == FlowStatus::Hospitalised {
+        return Some(api::HospitalRecord {
+            flow_id,
+            class: view.class,
+            admitted_at: view.since,
+            attempts: view.admissions,
+            error: view.hospital_reason.unwrap_or_default(),
+            treatment: "observation".to_owned(),
+            next_attempt_at: None,
+        });
+    }
+    let failure = view.transient_failure?;
+    Some(api::HospitalRecord {
+        flow_id,
+        class: view.class,
+        admitted_at: failure.since,
+        attempts: failure.failures,
+        error: failure.reason,
+        treatment: "retry".to_owned(),
+        next_attempt_at: failure.next_attempt,
+    })
+}

@@ -1,0 +1,96 @@
+//! Fills new application tables and columns from the vault when an instance becomes active.
+//!
+//! During a rolling upgrade of a hot-hot node, older instances keep recording states without those
+//! rows. The tables are then filled twice: at once, and again when the last older instance has left.
+
+use std::time::Duration;
+
+use quorate_runtime::Tasks;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::migrate::{self, Backfill};
+use quorate_storage::{Store, Writer, lease};
+
+use super::compatibility::Compatibility;
+use super::membership::Profile;
+use super::prepared::{LEASE_RESOURCE, PreparedNode};
+use crate::error::NodeError;
+
+/// The interval between checks whether the older instances have left.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Fills the tables, and spawns a task in `tasks` to complete them if older instances are active.
+pub(super) async fn fill_tables(
+    prepared: &PreparedNode,
+    writer: &Writer,
+    tasks: &Tasks,
+) -> Result<(), NodeError> {
+    // A newer release may have completed its tables since the standby's last check.
+    migrate::check_current(&prepared.store).await?;
+    let tables = Tables {
+        store: prepared.store.clone(),
+        writer: writer.clone(),
+        ours: Compatibility::of(prepared),
+    };
+    if !tables.fill().await? {
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn("backfill", async move {
+            shutdown.run(tables.complete()).await;
+        });
+    }
+    Ok(())
+}
+
+struct Tables {
+    store: Store,
+    writer: Writer,
+    ours: Compatibility,
+}
+
+impl Tables {
+    /// Returns whether the tables are complete afterwards.
+    async fn fill(&self) -> Result<bool, NodeError> {
+        let mut backfill = Backfill::new(&self.store).await?;
+        if backfill.is_empty() {
+            return Ok(true);
+        }
+        let mut is_final = !self.has_older_instance().await?;
+        if is_final {
+            self.writer
+                .commit(backfill.exclude_older_releases())
+                .await?;
+            // An older instance that has joined meanwhile either is found now, or finds the above.
+            is_final = !self.has_older_instance().await?;
+        }
+        if !is_final {
+            backfill = backfill.provisional();
+        }
+        while let Some(unit) = backfill.next_unit().await? {
+            self.writer.commit(unit).await?;
+        }
+        Ok(is_final)
+    }
+
+    async fn complete(&self) {
+        loop {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let attempt = async {
+                Ok::<_, NodeError>(!self.has_older_instance().await? && self.fill().await?)
+            };
+            match attempt.await {
+                Ok(true) => return tracing::info!("the new application tables are complete"),
+                Ok(false) => {}
+                Err(error) => {
+                    let error = error_chain(&error);
+                    tracing::warn!(error, "cannot complete the application tables, retrying");
+                }
+            }
+        }
+    }
+
+    async fn has_older_instance(&self) -> Result<bool, NodeError> {
+        let leases = lease::all(&self.store, LEASE_RESOURCE).await?;
+        let active = leases.iter().filter(|lease| !lease.released);
+        let mut profiles = active.filter_map(Profile::of);
+        Ok(profiles.any(|other| self.ours.has_newer_schemas_than(&other.compatibility)))
+    }
+}

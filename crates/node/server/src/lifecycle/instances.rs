@@ -1,0 +1,179 @@
+//! The operator's view of all instances of a node: `quorate node status`, `prefer` and `drain`.
+//!
+//! The commands only set flags in the lease rows. Each instance reads them and acts for itself.
+
+use quorate_flow::PartitionSet;
+use quorate_storage::lease::{self, Candidate, Holder, Member, Policy};
+use quorate_storage::{Error as StoreError, Store};
+use serde::{Deserialize, Serialize};
+
+use super::membership::{Profile, lease_policy, state_of};
+use super::placement::State;
+use super::prepared::{LEASE_RESOURCE, PreparedNode};
+use crate::config::Mode;
+
+/// One instance of a node, as the database shows it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct InstanceStatus {
+    /// The instance's name, in the form `machine:base_directory`.
+    pub instance: String,
+    /// `active`, `starting`, `standby`, or `down` if it has stopped or its lease has expired.
+    pub role: String,
+    /// The release that it runs or ran last. `None` for a recovery command.
+    pub release: Option<String>,
+    /// The generation of its lease, or `None` if the lease is not active.
+    pub generation: Option<u64>,
+    /// The time since it last renewed its lease, in milliseconds.
+    pub renewed_millis_ago: u64,
+    /// The partitions that it owns.
+    pub partitions: PartitionSet,
+    /// Whether an operator has drained it.
+    pub drained: bool,
+    /// Whether an operator has made it the preferred instance.
+    pub preferred: bool,
+}
+
+/// The reason why a command failed. Its text is sent to the operator.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InstancesError {
+    #[error("only hot-warm has a preferred instance, but this node runs {0}")]
+    NoPreference(Mode),
+    #[error("an instance cannot be drained in hot-cold; use `quorate node handover`")]
+    NoDraining,
+    #[error("this instance is read-only; run the command on another instance")]
+    ReadOnly,
+    #[error("this node has no instance '{0}'; `quorate node status` lists its instances")]
+    Unknown(String),
+    #[error("several instances run on '{0}'; name one in the form machine:directory")]
+    Ambiguous(String),
+    #[error("cannot use the database")]
+    Store(#[from] StoreError),
+}
+
+/// The lease rows of a node's instances.
+pub(super) struct Instances {
+    store: Store,
+    holder: Holder,
+    policy: Policy,
+    is_read_only: bool,
+    pub(super) mode: Mode,
+}
+
+impl Instances {
+    pub(super) fn new(prepared: &PreparedNode, holder: Holder) -> Self {
+        let configuration = &prepared.configuration;
+        let mut settings = configuration.mutual_exclusion.clone();
+        // Without mutual exclusion, every lease would count as expired.
+        settings.enabled = true;
+        if !configuration.mutual_exclusion.enabled {
+            (settings.update_interval, settings.wait_interval) =
+                configuration.database.lease_intervals;
+        }
+        Self {
+            store: prepared.store.clone(),
+            holder,
+            policy: lease_policy(&settings),
+            is_read_only: configuration.read_only,
+            mode: configuration.mode(),
+        }
+    }
+
+    pub(super) async fn list(&self) -> Result<Vec<InstanceStatus>, InstancesError> {
+        Ok(self.members().await?.iter().map(status).collect())
+    }
+
+    /// Makes the instance `name`, or this one, the preferred instance.
+    pub(super) async fn prefer(&self, name: Option<&str>) -> Result<String, InstancesError> {
+        self.check_has_preference()?;
+        let instance = self.resolve(name).await?;
+        if !lease::set_preferred(&self.store, LEASE_RESOURCE, Some(&instance)).await? {
+            return Err(InstancesError::Unknown(instance));
+        }
+        Ok(format!(
+            "{instance} is the preferred instance; it takes over once it has been running for \
+             highAvailability.failbackDelay"
+        ))
+    }
+
+    pub(super) async fn prefer_none(&self) -> Result<String, InstancesError> {
+        self.check_has_preference()?;
+        lease::set_preferred(&self.store, LEASE_RESOURCE, None).await?;
+        Ok("no instance is preferred".to_owned())
+    }
+
+    /// Drains the instance `name`, or this one, or ends that.
+    pub(super) async fn set_drained(
+        &self,
+        name: Option<&str>,
+        drained: bool,
+    ) -> Result<String, InstancesError> {
+        if self.is_read_only {
+            return Err(InstancesError::ReadOnly);
+        } else if self.mode == Mode::HotCold {
+            return Err(InstancesError::NoDraining);
+        }
+        let instance = self.resolve(name).await?;
+        if !lease::set_drained(&self.store, LEASE_RESOURCE, &instance, drained).await? {
+            return Err(InstancesError::Unknown(instance));
+        }
+        let can_work = |member: &Member| !member.lease.drained && state_of(member) != State::Gone;
+        Ok(if !drained {
+            format!("{instance} takes work again")
+        } else if self.members().await?.iter().any(can_work) {
+            format!("{instance} is drained; it can be stopped once it is a standby")
+        } else {
+            format!("{instance} is drained, but keeps working until another instance can take over")
+        })
+    }
+
+    fn check_has_preference(&self) -> Result<(), InstancesError> {
+        match self.mode {
+            _ if self.is_read_only => Err(InstancesError::ReadOnly),
+            Mode::HotWarm => Ok(()),
+            mode => Err(InstancesError::NoPreference(mode)),
+        }
+    }
+
+    /// Returns the full name of the instance that an operator has named in full or by its machine.
+    async fn resolve(&self, name: Option<&str>) -> Result<String, InstancesError> {
+        let Some(name) = name else {
+            return Ok(self.holder.instance());
+        };
+        let leases = lease::all(&self.store, LEASE_RESOURCE).await?;
+        let holders = leases.into_iter().map(|lease| lease.holder);
+        let mut found =
+            holders.filter(|holder| holder.machine == name || holder.instance() == name);
+        match (found.next(), found.next()) {
+            (Some(holder), None) => Ok(holder.instance()),
+            (Some(_), Some(_)) => Err(InstancesError::Ambiguous(name.to_owned())),
+            (None, _) => Err(InstancesError::Unknown(name.to_owned())),
+        }
+    }
+
+    async fn members(&self) -> Result<Vec<Member>, StoreError> {
+        let holder = self.holder.clone();
+        let mut observer = Candidate::new(&self.store, LEASE_RESOURCE, holder, self.policy);
+        observer.observe().await
+    }
+}
+
+fn status(member: &Member) -> InstanceStatus {
+    let lease = &member.lease;
+    let role = match state_of(member) {
+        State::Gone => "down",
+        State::Standby => "standby",
+        State::Starting => "starting",
+        State::Active => "active",
+    };
+    InstanceStatus {
+        instance: lease.holder.instance(),
+        role: role.to_owned(),
+        release: Profile::of(lease).map(|profile| profile.compatibility.release),
+        generation: (!lease.released).then_some(lease.generation),
+        renewed_millis_ago: lease.age().as_millis() as u64,
+        partitions: lease.partitions,
+        drained: lease.drained,
+        preferred: lease.preferred,
+    }
+}

@@ -1,0 +1,209 @@
+//! This instance's lease row, and its view of the node's other instances.
+//!
+//! The module translates between lease rows and the inputs of [`placement`], refuses to run beside
+//! an incompatible instance, and revokes lapsed leases in hot-hot.
+
+use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
+use quorate_storage::{Error as StoreError, Fence, Store, migrate};
+use serde::{Deserialize, Serialize};
+
+use super::compatibility::Compatibility;
+use super::placement::{self, Instance, State, Step};
+use super::prepared::{LEASE_RESOURCE, PreparedNode};
+use crate::config::{Mode, MutualExclusion};
+use crate::error::NodeError;
+use crate::metrics::RoleMetrics;
+
+/// What an instance publishes with its lease, as JSON. Other releases read it, so a new field needs
+/// a default.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Profile {
+    pub(super) compatibility: Compatibility,
+    /// Whether an active instance takes partitions. In hot-hot, it first starts its services.
+    pub(super) ready: bool,
+}
+
+impl Profile {
+    /// Returns `None` for the lease of a recovery command, which has no profile.
+    pub(super) fn of(lease: &Lease) -> Option<Self> {
+        serde_json::from_str(&lease.profile).ok()
+    }
+
+    fn encode(&self) -> String {
+        serde_json::to_string(self).expect("a profile has only strings as keys")
+    }
+}
+
+/// Returns the policy with which an instance acquires the node's lease.
+pub(super) fn lease_policy(settings: &MutualExclusion) -> Policy {
+    let (update_interval, wait_interval) = (settings.update_interval, settings.wait_interval);
+    match settings.mode {
+        _ if !settings.enabled => Policy::Always,
+        Mode::HotCold | Mode::HotWarm => Policy::Exclusive {
+            update_interval,
+            wait_interval,
+        },
+        Mode::HotHot => Policy::Shared {
+            update_interval,
+            wait_interval,
+        },
+    }
+}
+
+pub(super) fn state_of(Member { lease, expires_in }: &Member) -> State {
+    match Profile::of(lease) {
+        _ if expires_in.is_zero() => State::Gone,
+        _ if lease.released => State::Standby,
+        Some(profile) if !profile.ready => State::Starting,
+        _ => State::Active,
+    }
+}
+
+/// This instance as a member of its node. It lasts through all role changes.
+pub(super) struct Membership {
+    store: Store,
+    candidate: Candidate,
+    holder: Holder,
+    settings: MutualExclusion,
+    profile: Profile,
+    metrics: RoleMetrics,
+    /// Whether this process may have written its lease row since it last left.
+    has_joined: bool,
+}
+
+impl Membership {
+    pub(super) fn new(prepared: &PreparedNode, holder: Holder) -> Self {
+        let (store, settings) = (&prepared.store, &prepared.configuration.mutual_exclusion);
+        let profile = Profile {
+            compatibility: Compatibility::of(prepared),
+            ready: settings.mode != Mode::HotHot,
+        };
+        let policy = lease_policy(settings);
+        let mut candidate = Candidate::new(store, LEASE_RESOURCE, holder.clone(), policy);
+        candidate.set_profile(profile.encode());
+        Self {
+            store: store.clone(),
+            candidate,
+            holder,
+            settings: settings.clone(),
+            profile,
+            metrics: RoleMetrics::new(&prepared.metrics),
+            has_joined: false,
+        }
+    }
+
+    pub(super) fn holder(&self) -> &Holder {
+        &self.holder
+    }
+
+    pub(super) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
+        self.candidate.observe().await
+    }
+
+    /// Checks that this instance can use the database schema and may run beside the live `members`.
+    pub(super) async fn check_compatible(&self, members: &[Member]) -> Result<(), NodeError> {
+        for Member { lease, expires_in } in members {
+            if !expires_in.is_zero()
+                && !self.is_own(lease)
+                && let Some(other) = Profile::of(lease)
+            {
+                let ours = &self.profile.compatibility;
+                ours.check(&other.compatibility, &lease.holder.instance())?;
+            }
+        }
+        Ok(migrate::check_current(&self.store).await.map(drop)?)
+    }
+
+    /// Sends a standby's heartbeat.
+    pub(super) async fn stand_by(&mut self) -> Result<(), StoreError> {
+        self.has_joined = true;
+        self.candidate.stand_by().await
+    }
+
+    /// Acquires the lease if it is free. With `force`, fences its holder.
+    pub(super) async fn try_acquire(&mut self, force: bool) -> Result<AcquireOutcome, StoreError> {
+        self.has_joined = true;
+        if !force {
+            return self.candidate.try_acquire().await;
+        }
+        let holder = self.holder.clone();
+        let mut forced = Candidate::new(&self.store, LEASE_RESOURCE, holder, Policy::Always);
+        forced.set_profile(self.profile.encode());
+        forced.try_acquire().await
+    }
+
+    /// Stops being a standby, so that no instance waits for this one or hands over to it. The
+    /// fail-back delay starts again with the next heartbeat.
+    pub(super) async fn leave(&mut self) -> Result<(), StoreError> {
+        match std::mem::take(&mut self.has_joined) {
+            true => self.candidate.leave().await,
+            false => Ok(()),
+        }
+    }
+
+    /// Returns the member to which this standby leaves the work, if there is one.
+    pub(super) fn better_instance<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
+        let instances = self.instances(members);
+        let own = members.iter().position(|member| self.is_own(&member.lease));
+        let this = own.map_or_else(Instance::default, |own| instances[own]);
+        placement::better_instance(self.settings.mode, &instances, &this).map(|it| &members[it])
+    }
+
+    /// Returns what this instance does next. It must be active under `fence`, with its services
+    /// running. Cancellation-safe.
+    pub(super) async fn next_step(&mut self, fence: &Fence) -> Result<Step, NodeError> {
+        let mut members = self.observe().await?;
+        if fence.is_shared() && self.revoke_lapsed(&members).await? {
+            members = self.observe().await?;
+        }
+        let is_ours = |lease: &Lease| !lease.released && lease.generation == fence.generation();
+        let Some(own) = members.iter().position(|member| is_ours(&member.lease)) else {
+            // The renewal fails with the reason.
+            return Ok(Step::Stay);
+        };
+        let mut instances = self.instances(&members);
+        if instances[own].state == State::Starting {
+            // Incompatible instances that start together both pass the check before acquisition.
+            self.check_compatible(&members).await?;
+            let mut profile = self.profile.clone();
+            profile.ready = true;
+            lease::set_profile(&self.store, fence, &profile.encode()).await?;
+        }
+        instances[own].state = State::Active;
+        Ok(placement::next_step(self.settings.mode, &instances, own))
+    }
+
+    /// Frees the partitions of lost instances. Returns whether there were any such instances.
+    async fn revoke_lapsed(&mut self, members: &[Member]) -> Result<bool, StoreError> {
+        let mut has_lapsed = false;
+        for Member { lease, expires_in } in members {
+            if expires_in.is_zero() && !lease.released && !self.is_own(lease) {
+                has_lapsed = true;
+                if self.candidate.revoke(lease).await? {
+                    self.metrics.revocations.inc();
+                }
+            }
+        }
+        Ok(has_lapsed)
+    }
+
+    fn instances(&self, members: &[Member]) -> Vec<Instance> {
+        let instance = |member: &Member| {
+            let lease = &member.lease;
+            let present_for = lease.database_now.as_micros() - lease.present_since.as_micros();
+            let present_for = u128::try_from(present_for).unwrap_or(0);
+            Instance {
+                state: state_of(member),
+                partitions: lease.partitions,
+                drained: lease.drained,
+                preferred: lease.preferred,
+                is_stable: present_for >= self.settings.failback_delay.as_micros(),
+            }
+        };
+        members.iter().map(instance).collect()
+    }
+
+    fn is_own(&self, lease: &Lease) -> bool {
+        lease.holder.instance() == self.holder.instance()
+    }
+}

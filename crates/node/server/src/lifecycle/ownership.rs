@@ -1,0 +1,185 @@
+//! Adopts and releases the partitions of an active instance, and runs what depends on them: the RPC
+//! servers and the singleton jobs.
+//!
+//! An exclusive lease comes with all partitions, and a shared one claims them later. Both adopt
+//! them in the same way. `placement` decides which partitions to claim or release.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use quorate_flow::{Partition, PartitionSet};
+use quorate_runtime::Tasks;
+use quorate_storage::{Store, UnitOfWork};
+use tokio::sync::watch;
+
+use super::rpc_servers::{ListenAddresses, start_rpc_servers};
+use super::settings::SharedSettings;
+use super::startup::{STOP_TIMEOUT, Startup};
+use crate::api::operations::ActiveOperations;
+use crate::error::NodeError;
+use crate::flows::driver::DriverHandle;
+use crate::metrics::{PartitionMetrics, reset_singleton_gauges};
+use crate::network::router::MessageRouter;
+
+/// The number of flows read per database query when flows are restored.
+const FLOWS_PAGE_SIZE: u32 = 1_000;
+
+/// The partitions that an active instance serves.
+///
+/// No method is cancellation-safe. After a cancellation or an error, stop the instance's services.
+pub(super) struct Ownership<'a> {
+    startup: Startup<'a>,
+    operations: Arc<ActiveOperations>,
+    settings: Arc<SharedSettings>,
+    router: Arc<MessageRouter>,
+    /// The parent of the RPC servers' task group.
+    api: &'a Tasks,
+    p2p: SocketAddr,
+    owned: PartitionSet,
+    rpc_servers: Option<Tasks>,
+    singleton_jobs: Option<Tasks>,
+    addresses: watch::Sender<Option<ListenAddresses>>,
+    metrics: PartitionMetrics,
+}
+
+impl<'a> Ownership<'a> {
+    /// Starts without partitions.
+    pub(super) fn new(
+        startup: Startup<'a>,
+        operations: Arc<ActiveOperations>,
+        settings: Arc<SharedSettings>,
+        router: Arc<MessageRouter>,
+        api: &'a Tasks,
+        p2p: SocketAddr,
+    ) -> Self {
+        Self {
+            metrics: PartitionMetrics::new(&startup.prepared.metrics),
+            startup,
+            operations,
+            settings,
+            router,
+            api,
+            p2p,
+            owned: PartitionSet::EMPTY,
+            rpc_servers: None,
+            singleton_jobs: None,
+            addresses: watch::Sender::new(None),
+        }
+    }
+
+    /// Returns the addresses on which the instance serves, which are `None` while it has no
+    /// partitions.
+    pub(super) fn addresses(&self) -> watch::Receiver<Option<ListenAddresses>> {
+        self.addresses.subscribe()
+    }
+
+    /// Adopts those of `wanted` that are still free.
+    pub(super) async fn claim(&mut self, wanted: PartitionSet) -> Result<(), NodeError> {
+        let mut unit = UnitOfWork::new();
+        unit.claimed = wanted;
+        let claimed = self.startup.writer.commit(unit).await?.claimed;
+        // The flows may refer to a node that their previous owner has only just learnt of.
+        self.settings.reload().await?;
+        self.adopt(claimed.difference(self.owned)).await
+    }
+
+    /// Resumes the flows and messages of partitions that the database has granted to this instance.
+    pub(super) async fn adopt(&mut self, set: PartitionSet) -> Result<(), NodeError> {
+        if set.is_empty() {
+            return Ok(());
+        }
+        let (prepared, flows) = (self.startup.prepared, &self.operations.flows);
+        let timer = self.metrics.adoption.start_timer();
+        // The flows must exist before their messages arrive, and have them before a timer fires.
+        flows.begin_adoption(set).await;
+        let restored = restore_flows(&prepared.store, flows, set).await?;
+        let messages = self.router.adopt(set).await?;
+        flows.finish_adoption(set).await;
+        timer.observe_duration();
+        self.owned = self.owned.union(set);
+        self.metrics.adopted(set.len(), self.owned.len());
+        tracing::info!(partitions = %set, flows = restored, messages, "adopted partitions");
+
+        if set.contains(Partition::SINGLETONS) {
+            let jobs = self.startup.start_singleton_jobs(&self.operations);
+            self.singleton_jobs = Some(jobs);
+        }
+        if self.rpc_servers.is_none() {
+            let tasks = self.rpc_servers.insert(self.api.child("servers"));
+            let (operations, traces) = (self.operations.clone(), self.startup.traces.clone());
+            let (rpc, web) = start_rpc_servers(prepared, operations, traces, tasks).await?;
+            let p2p = self.p2p;
+            self.addresses
+                .send_replace(Some(ListenAddresses { p2p, rpc, web }));
+        }
+        Ok(())
+    }
+
+    /// Stops all work in `set`, and then frees it for other instances.
+    pub(super) async fn release(&mut self, set: PartitionSet) -> Result<(), NodeError> {
+        let remaining = self.owned.difference(set);
+        if remaining.is_empty() {
+            // Calls in progress still need a partition to start their flows in.
+            self.addresses.send_replace(None);
+            stop(&mut self.rpc_servers).await;
+        }
+        if set.contains(Partition::SINGLETONS) {
+            stop(&mut self.singleton_jobs).await;
+            reset_singleton_gauges(&self.startup.prepared.metrics);
+        }
+        // Messages stop first, so that none reaches a flow that has been forgotten.
+        self.router.release(set).await;
+        self.operations.flows.release(set).await;
+        if let Some(notary) = self.startup.notary.get() {
+            notary.flush().await;
+        }
+        let mut unit = UnitOfWork::new();
+        unit.released = set;
+        self.startup.writer.commit(unit).await?;
+        self.owned = remaining;
+        self.metrics.released(set.len(), remaining.len());
+        tracing::info!(partitions = %set, "released partitions");
+        Ok(())
+    }
+}
+
+/// Stops a task group. It stays in `slot` meanwhile, because its parent awaits it only while it
+/// exists.
+async fn stop(slot: &mut Option<Tasks>) {
+    if let Some(tasks) = slot {
+        let report = tasks.stop(STOP_TIMEOUT).await;
+        if !report.is_clean() {
+            tracing::warn!(%report, "some tasks had not finished when partitions were released");
+        }
+    }
+    *slot = None;
+}
+
+/// Loads the unfinished flows of `set` into the driver, and returns their number. A flow whose
+/// database rows are unreadable waits for an operator.
+async fn restore_flows(
+    store: &Store,
+    flows: &DriverHandle,
+    set: PartitionSet,
+) -> Result<usize, NodeError> {
+    let (mut count, mut after) = (0, None);
+    loop {
+        let page = store.unfinished_flows(set, after, FLOWS_PAGE_SIZE).await?;
+        for checkpoint in &page.flows {
+            if let Some(damage) = &checkpoint.damage {
+                tracing::error!(
+                    flow = %checkpoint.flow,
+                    damage,
+                    "cannot read a flow's database rows; repair the rows and retry the flow, \
+                     or kill it"
+                );
+            }
+        }
+        count += page.flows.len();
+        after = page.next;
+        flows.restore(page.flows).await;
+        if after.is_none() {
+            return Ok(count);
+        }
+    }
+}

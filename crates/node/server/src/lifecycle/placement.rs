@@ -1,0 +1,287 @@
+//! Decides which instance is active and which partitions it owns. It performs no I/O.
+//!
+//! Every instance applies these functions to the same lease rows and acts only for itself, so there
+//! is no coordinator. A decision from outdated rows is harmless, because the database grants a
+//! partition to only one term at a time. Start reading at [`next_step`].
+
+use std::cmp::Reverse;
+
+use quorate_flow::{Partition, PartitionSet};
+
+use crate::config::Mode;
+
+/// The most partitions that move in one step of a rebalancing. Their flows pause until the new
+/// owner has restored them.
+const MAX_MOVING: usize = 4;
+
+/// What placement knows about one instance of the node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Instance {
+    pub(super) state: State,
+    /// An instance that is gone keeps its partitions until its lease is revoked.
+    pub(super) partitions: PartitionSet,
+    /// Whether an operator has drained it. It then works only if no other instance can.
+    pub(super) drained: bool,
+    pub(super) preferred: bool,
+    /// Whether it has been present for the fail-back delay.
+    pub(super) is_stable: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum State {
+    /// It has stopped, or its lease has expired.
+    #[default]
+    Gone,
+    Standby,
+    /// It has an active lease, but its services do not run yet.
+    Starting,
+    Active,
+}
+
+/// What an active instance does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Stay,
+    Claim(PartitionSet),
+    Release(PartitionSet),
+    /// Stop gracefully and become a standby.
+    StandBy,
+}
+
+/// Returns the next step of the active instance `instances[own]`. All instances must list each
+/// other in the same order.
+pub(super) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step {
+    let this = &instances[own];
+    let is_successor = |other: &Instance| {
+        other.state == State::Standby
+            && outranks(mode, other, this)
+            && (other.is_stable || this.drained)
+    };
+    match mode {
+        Mode::HotHot => rebalance(instances, own),
+        Mode::HotCold | Mode::HotWarm if instances.iter().any(is_successor) => Step::StandBy,
+        Mode::HotCold | Mode::HotWarm => Step::Stay,
+    }
+}
+
+/// Returns the index of an instance to which the standby `this` leaves the work, if there is one.
+pub(super) fn better_instance(
+    mode: Mode,
+    instances: &[Instance],
+    this: &Instance,
+) -> Option<usize> {
+    let is_better = |other: &Instance| other.state != State::Gone && outranks(mode, other, this);
+    instances.iter().position(is_better)
+}
+
+fn outranks(mode: Mode, one: &Instance, other: &Instance) -> bool {
+    let rank = |instance: &Instance| match mode {
+        Mode::HotCold => (true, false),
+        Mode::HotWarm => (!instance.drained, instance.preferred && !instance.drained),
+        Mode::HotHot => (!instance.drained, false),
+    };
+    rank(one) > rank(other)
+}
+
+/// Claims free partitions all at once, but releases surplus ones a few at a time.
+fn rebalance(instances: &[Instance], own: usize) -> Step {
+    let Some(targets) = targets(instances) else {
+        return Step::Stay;
+    };
+    let (this, free) = (&instances[own], free_partitions(instances));
+    let claim = targets[own].intersection(free);
+    let surplus = this.partitions.difference(targets[own]);
+    if !claim.is_empty() {
+        Step::Claim(claim)
+    } else if !surplus.is_empty() && free.is_empty() {
+        // Waiting for the previous ones to be claimed limits the harm of a receiver that hangs.
+        Step::Release(surplus.iter().take(MAX_MOVING).collect())
+    } else if this.drained && this.partitions.is_empty() && targets[own].is_empty() {
+        let is_better = |other: &Instance| other.state == State::Active && !other.drained;
+        match instances.iter().any(is_better) {
+            true => Step::StandBy,
+            false => Step::Stay,
+        }
+    } else {
+        Step::Stay
+    }
+}
+
+fn free_partitions(instances: &[Instance]) -> PartitionSet {
+    let owned = instances.iter().map(|instance| instance.partitions);
+    owned.fold(PartitionSet::ALL, PartitionSet::difference)
+}
+
+/// Divides all partitions evenly among the active instances, with as few moves as possible. Returns
+/// `None` if no instance is active.
+fn targets(instances: &[Instance]) -> Option<Vec<PartitionSet>> {
+    let active = (0..instances.len()).filter(|&index| instances[index].state == State::Active);
+    let (drained, others): (Vec<_>, Vec<_>) = active.partition(|&index| instances[index].drained);
+    let mut owners = if others.is_empty() { drained } else { others };
+    let share = Partition::COUNT.checked_div(owners.len())?;
+    // The remainder goes to the instances that own the most already.
+    owners.sort_by_key(|&index| Reverse(instances[index].partitions.len().min(share + 1)));
+    let remainder = Partition::COUNT % owners.len();
+    let quota = |place| share + usize::from(place < remainder);
+
+    let mut targets = vec![PartitionSet::EMPTY; instances.len()];
+    for (place, &index) in owners.iter().enumerate() {
+        // Keeping the lowest numbers leaves the singleton jobs where they are.
+        targets[index] = (instances[index].partitions.iter().take(quota(place))).collect();
+    }
+    let free = free_partitions(instances);
+    let kept = targets.iter().copied();
+    let surplus = kept.fold(PartitionSet::ALL.difference(free), PartitionSet::difference);
+    let mut unassigned = free.iter().chain(surplus.iter());
+    for (place, &index) in owners.iter().enumerate() {
+        let missing = quota(place) - targets[index].len();
+        targets[index] = targets[index].union(unassigned.by_ref().take(missing).collect());
+    }
+    Some(targets)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::{Index, select};
+
+    use super::*;
+
+    const STATES: [State; 4] = [State::Gone, State::Standby, State::Starting, State::Active];
+
+    /// Generates instances in any state. The active ones own arbitrary partitions.
+    fn instances() -> impl Strategy<Value = Vec<Instance>> {
+        let state = prop_oneof![Just(State::Active), select(&STATES[..])];
+        let flags = vec((state, prop::bool::weighted(0.25), any::<bool>()), 1..8);
+        let owners = vec(any::<Index>(), Partition::COUNT);
+        (flags, owners, any::<Index>()).prop_map(|(flags, owners, preferred)| {
+            let instance = |(state, drained, is_stable)| Instance {
+                state,
+                drained,
+                is_stable,
+                ..Instance::default()
+            };
+            let mut instances = Vec::from_iter(flags.into_iter().map(instance));
+            preferred.get_mut(&mut instances).preferred = true;
+            for (partition, owner) in PartitionSet::ALL.iter().zip(owners) {
+                let owner = owner.get_mut(&mut instances);
+                if owner.state == State::Active {
+                    owner.partitions.insert(partition);
+                }
+            }
+            instances
+        })
+    }
+
+    fn in_state(instances: &[Instance], state: State) -> Vec<usize> {
+        Vec::from_iter((0..instances.len()).filter(|&index| instances[index].state == state))
+    }
+
+    /// Performs one step of an active instance. Returns the number of partitions that it released.
+    fn perform(instances: &mut [Instance], own: usize) -> usize {
+        if instances[own].state != State::Active {
+            return 0;
+        }
+        let (step, free) = (
+            next_step(Mode::HotHot, instances, own),
+            free_partitions(instances),
+        );
+        let this = &mut instances[own];
+        match step {
+            Step::Stay => {}
+            Step::Claim(set) => {
+                assert_eq!(set.difference(free), PartitionSet::EMPTY);
+                this.partitions = this.partitions.union(set);
+            }
+            Step::Release(set) => {
+                assert!(set.len() <= MAX_MOVING && free.is_empty());
+                assert_eq!(set.difference(this.partitions), PartitionSet::EMPTY);
+                this.partitions = this.partitions.difference(set);
+                return set.len();
+            }
+            Step::StandBy => {
+                assert!(this.drained && this.partitions.is_empty());
+                this.state = State::Standby;
+            }
+        }
+        0
+    }
+
+    proptest! {
+        #[test]
+        fn rebalancing_ends_evenly_with_fewest_moves(
+            before in instances(),
+            order in vec(any::<Index>(), 0..100),
+        ) {
+            let (mut after, count) = (before.clone(), before.len());
+            let order = order.iter().map(|index| index.index(count));
+            let order = order.chain((0..count).cycle().take(count * Partition::COUNT));
+            let moved: usize = order.map(|own| perform(&mut after, own)).sum();
+
+            let active = in_state(&after, State::Active);
+            prop_assert_eq!(active.is_empty(), in_state(&before, State::Active).is_empty());
+            for &own in &active {
+                prop_assert_eq!(next_step(Mode::HotHot, &after, own), Step::Stay);
+                prop_assert_eq!(after[own].drained, after[active[0]].drained);
+                let share = Partition::COUNT / active.len();
+                prop_assert!((share..=share + 1).contains(&after[own].partitions.len()));
+                prop_assert_eq!(free_partitions(&after), PartitionSet::EMPTY);
+            }
+            if let Some(share) = Partition::COUNT.checked_div(active.len()) {
+                let counts = || active.iter().map(|&own| before[own].partitions.len());
+                let larger = counts().filter(|&count| count > share).count();
+                let kept = counts().map(|count| count.min(share)).sum::<usize>()
+                    + larger.min(Partition::COUNT % active.len());
+                prop_assert_eq!(moved, Partition::COUNT - free_partitions(&before).len() - kept);
+            }
+        }
+
+        #[test]
+        fn free_partitions_are_claimed_in_one_round(mut instances in instances()) {
+            let active = in_state(&instances, State::Active);
+            let steps = active.iter().map(|&own| next_step(Mode::HotHot, &instances, own));
+            let mut unclaimed = free_partitions(&instances);
+            for step in steps {
+                if let Step::Claim(set) = step {
+                    prop_assert_eq!(set.difference(unclaimed), PartitionSet::EMPTY);
+                    unclaimed = unclaimed.difference(set);
+                }
+            }
+            prop_assert!(active.is_empty() || unclaimed.is_empty());
+            for own in in_state(&instances, State::Starting) {
+                instances[own].drained = false;
+                prop_assert_eq!(next_step(Mode::HotHot, &instances, own), Step::Stay);
+            }
+        }
+
+        #[test]
+        fn switch_happens_at_most_once(mut instances in instances()) {
+            for instance in instances.iter_mut().filter(|it| it.state != State::Gone) {
+                instance.state = State::Standby;
+            }
+            instances[0].state = State::Active;
+            prop_assert_eq!(next_step(Mode::HotCold, &instances, 0), Step::Stay);
+            if next_step(Mode::HotWarm, &instances, 0) == Step::StandBy {
+                instances[0].state = State::Standby;
+                let mut successors = in_state(&instances, State::Standby);
+                successors.retain(|&index| {
+                    better_instance(Mode::HotWarm, &instances, &instances[index]).is_none()
+                });
+                prop_assert!(!successors.is_empty() && !successors.contains(&0));
+                instances[successors[0]].state = State::Active;
+                prop_assert_eq!(next_step(Mode::HotWarm, &instances, successors[0]), Step::Stay);
+            }
+        }
+    }
+
+    #[test]
+    fn preferred_standby_waits_for_failback_delay() {
+        let mut instances = [Instance::default(); 2];
+        (instances[0].state, instances[1].state) = (State::Active, State::Standby);
+        instances[1].preferred = true;
+        assert_eq!(next_step(Mode::HotWarm, &instances, 0), Step::Stay);
+        instances[1].is_stable = true;
+        assert_eq!(next_step(Mode::HotWarm, &instances, 0), Step::StandBy);
+    }
+}

@@ -1,0 +1,125 @@
+//! Renews the lease of an active instance, and decides when it may have been lost.
+
+use std::time::Duration;
+
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{Fence, Store, lease};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+
+use crate::config::{DEFAULT_UPDATE_INTERVAL, Mode, MutualExclusion};
+use crate::error::NodeError;
+
+/// How often the active instance checks that it still has the lease. An operator may have promoted
+/// another instance by force, which does not wait for the lease to expire.
+const HOLDER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest delay between two attempts to renew the lease.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The minimum number of attempts before an instance steps down. It exceeds the number of pooled
+/// connections that a restart of the database can have broken.
+const ATTEMPTS: u32 = 3;
+
+/// When an instance renews its lease, and when it gives up.
+struct Timing {
+    update_interval: Duration,
+    /// How long after a renewal was due the instance steps down.
+    grace_period: Duration,
+    attempt_timeout: Duration,
+    /// Whether the instance steps down early if its connections to the database fail.
+    fails_fast: bool,
+}
+
+impl Timing {
+    fn new(settings: &MutualExclusion) -> Self {
+        let (update_interval, wait_interval) = (settings.update_interval, settings.wait_interval);
+        let slack = wait_interval.saturating_sub(update_interval);
+        let fails_fast = settings.mode != Mode::HotCold;
+        let (update_interval, grace_period) = match settings.mode {
+            // Renewal then serves only to detect early that another process has taken over.
+            _ if !settings.enabled => (DEFAULT_UPDATE_INTERVAL, DEFAULT_UPDATE_INTERVAL),
+            Mode::HotCold => (update_interval, slack / 2),
+            // The slack is short, and one slow disk delays all instances. Fencing makes it safe to
+            // use nearly all of it.
+            Mode::HotWarm | Mode::HotHot => (update_interval, slack * 9 / 10),
+        };
+        Self {
+            update_interval,
+            grace_period,
+            // With a long grace period, an attempt that hangs leaves time for retries.
+            attempt_timeout: grace_period / if fails_fast { 1 } else { ATTEMPTS },
+            fails_fast,
+        }
+    }
+}
+
+/// Renews the lease periodically, and returns the reason once the lease may have been lost. That is
+/// before other instances may take over. `last_commit` gives the start of the last commit, which
+/// also renewed the lease.
+pub(super) async fn renew_until_lost(
+    store: &Store,
+    fence: &Fence,
+    settings: &MutualExclusion,
+    last_commit: impl Fn() -> Option<std::time::Instant>,
+) -> NodeError {
+    let timing = Timing::new(settings);
+    let retry_delay = RETRY_DELAY.min(timing.grace_period / ATTEMPTS);
+    // A lower bound on the time of the last renewal.
+    let mut renewed = Instant::now();
+    let (mut last_failure, mut disconnections) = (None, 0);
+    loop {
+        if let Some(committed) = last_commit().map(Instant::from_std)
+            && committed > renewed
+        {
+            (renewed, disconnections) = (committed, 0);
+        }
+        let due = renewed + timing.update_interval;
+        let now = Instant::now();
+        if now < due {
+            sleep_until(due.min(now + HOLDER_POLL_INTERVAL)).await;
+            // If another instance has taken over, renew now: the error names the new holder.
+            if Instant::now() >= due || !has_ended(store, fence, due).await {
+                continue;
+            }
+        }
+        let now = Instant::now();
+        let remaining = (due + timing.grace_period).saturating_duration_since(now);
+        if remaining.is_zero() || (timing.fails_fast && disconnections >= ATTEMPTS) {
+            let elapsed = now - renewed;
+            return match last_failure {
+                Some(reason) => NodeError::LeaseNotRenewed { elapsed, reason },
+                None => NodeError::ProcessStalled(elapsed),
+            };
+        }
+        let attempt = remaining.min(timing.attempt_timeout);
+        let (reason, delay) = match timeout(attempt, lease::renew(store, fence)).await {
+            Ok(Ok(_)) => {
+                (renewed, disconnections) = (now, 0);
+                if last_failure.take().is_some() {
+                    tracing::info!("lease renewal works again");
+                }
+                continue;
+            }
+            Ok(Err(error)) if error.is_transient() => {
+                disconnections += u32::from(error.is_disconnected());
+                (error_chain(&error), retry_delay)
+            }
+            Ok(Err(error)) => return NodeError::Renewal(error),
+            Err(_) => ("the database does not respond".to_owned(), Duration::ZERO),
+        };
+        // Log each reason once, because renewal is retried several times a second.
+        if last_failure.as_ref() != Some(&reason) {
+            tracing::warn!(reason, "the lease could not be renewed, retrying");
+        }
+        last_failure = Some(reason);
+        sleep(delay).await;
+    }
+}
+
+/// Returns whether the database shows that the term of `fence` is over. Returns `false` if the
+/// query fails or does not finish by `deadline`.
+async fn has_ended(store: &Store, fence: &Fence, deadline: Instant) -> bool {
+    let is_ours = |lease: &lease::Lease| !lease.released && lease.generation == fence.generation();
+    let polled = timeout_at(deadline, lease::all(store, fence.resource())).await;
+    matches!(polled, Ok(Ok(leases)) if !leases.iter().any(is_ours))
+}

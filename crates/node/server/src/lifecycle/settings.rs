@@ -1,0 +1,157 @@
+//! Keeps an active instance's network map in step with what all instances of the node share through
+//! the database: revocations, node infos that peers sent, and accepted network parameters.
+//!
+//! The operator revokes a node by emptying its node info file. Each instance has its own files, so
+//! the instance that finds an empty file records the revocation, and withdraws it when that file is
+//! replaced or removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_runtime::Tasks;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{Store, Topic, UnitOfWork, Writer};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+
+use super::prepared::PreparedNode;
+use crate::error::NodeError;
+use crate::flows::node_info_exchange::StoredNodeInfos;
+use crate::network::agreement::AgreementFollower;
+use crate::network::map::NodeInfoImporter;
+
+/// The prefix of the settings that record revocations. The name of the node info file follows it.
+const REVOCATION_PREFIX: &str = "revoked/";
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(Serialize, Deserialize)]
+struct Revocation {
+    file: String,
+    /// The instance that found the file empty.
+    instance: String,
+}
+
+/// Loads the shared settings into the network map.
+pub(super) struct SharedSettings {
+    store: Store,
+    writer: Writer,
+    map: NodeInfoImporter,
+    agreement: AgreementFollower,
+    instance: String,
+    loaded: Mutex<Loaded>,
+}
+
+#[derive(Default)]
+struct Loaded {
+    /// This instance's node info files that were empty at the last reload.
+    empty_files: BTreeSet<String>,
+    revoked: Option<BTreeSet<String>>,
+    node_infos: StoredNodeInfos,
+}
+
+impl SharedSettings {
+    /// Loads the settings, and spawns a task that reloads them whenever they may have changed.
+    pub(super) async fn start(
+        prepared: &PreparedNode,
+        writer: &Writer,
+        tasks: &Tasks,
+    ) -> Result<Arc<Self>, NodeError> {
+        let settings = Arc::new(Self {
+            store: prepared.store.clone(),
+            writer: writer.clone(),
+            map: prepared.introducer.clone(),
+            agreement: prepared.agreement.clone(),
+            instance: prepared.instance_info.instance.clone(),
+            loaded: Mutex::default(),
+        });
+        let mut foreign = writer.changes(Topic::Settings);
+        let mut empty_files = settings.map.empty_files();
+        settings.reload().await?;
+        let (this, shutdown) = (Arc::clone(&settings), tasks.shutdown().clone());
+        let follow = async move {
+            loop {
+                tokio::select! {
+                    Ok(()) = foreign.changed() => {}
+                    Ok(()) = empty_files.changed() => {}
+                    else => return,
+                }
+                while let Err(error) = this.reload().await {
+                    let error = error_chain(&error);
+                    tracing::warn!(error, "cannot reload the node's shared settings, retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        };
+        tasks.spawn("shared settings", async move {
+            shutdown.run(follow).await;
+        });
+        Ok(settings)
+    }
+
+    /// Applies all settings that were committed before this call. Cancellation-safe.
+    pub(super) async fn reload(&self) -> Result<(), NodeError> {
+        let mut loaded = self.loaded.lock().await;
+        let empty_files = self.map.empty_files().borrow().clone();
+        let revoked = self.record_revocations(&loaded.empty_files, &empty_files);
+        let revoked = revoked.await?;
+        loaded.empty_files = empty_files;
+        if loaded.revoked.as_ref() != Some(&revoked) {
+            self.map.set_revoked(revoked.clone()).await;
+            // The map has ignored the stored node infos of nodes that were revoked.
+            loaded.node_infos = StoredNodeInfos::default();
+            loaded.revoked = Some(revoked);
+        }
+        loaded.node_infos.load(&self.store, &self.map).await?;
+        self.agreement.reload().await?;
+        Ok(())
+    }
+
+    /// Records and withdraws revocations according to this instance's empty files, and returns the
+    /// file names of all revoked nodes.
+    async fn record_revocations(
+        &self,
+        were_empty: &BTreeSet<String>,
+        are_empty: &BTreeSet<String>,
+    ) -> Result<BTreeSet<String>, NodeError> {
+        let stored = self.store.settings(REVOCATION_PREFIX).await?;
+        let stored = stored.iter().flat_map(|it| serde_json::from_str(it));
+        let mut revokers: BTreeMap<String, String> = stored
+            .map(|revocation: Revocation| (revocation.file, revocation.instance))
+            .collect();
+        let mut unit = UnitOfWork::new();
+        // The revoker may be gone for good, so any instance withdraws the revocation when its own
+        // empty file is replaced. An instance whose file is still empty then records it again.
+        let is_withdrawn = |file: &String, revoker: &mut String| {
+            !are_empty.contains(file) && (*revoker == self.instance || were_empty.contains(file))
+        };
+        for (file, _) in revokers.extract_if(.., is_withdrawn) {
+            tracing::info!(
+                file,
+                "withdrawing the revocation of a node on all instances"
+            );
+            unit.settings.push((setting_name(&file), None));
+        }
+        for file in are_empty.iter().filter(|it| !revokers.contains_key(*it)) {
+            tracing::info!(
+                file,
+                "a node info is empty; revoking its node on all instances"
+            );
+            let revocation = Revocation {
+                file: file.clone(),
+                instance: self.instance.clone(),
+            };
+            let value = serde_json::to_string(&revocation).expect("strings serialise to JSON");
+            unit.settings.push((setting_name(file), Some(value)));
+        }
+        if !unit.settings.is_empty() {
+            self.writer.commit(unit).await?;
+        }
+        Ok(revokers.into_keys().chain(are_empty.clone()).collect())
+    }
+}
+
+fn setting_name(file: &str) -> String {
+    format!("{REVOCATION_PREFIX}{file}")
+}
