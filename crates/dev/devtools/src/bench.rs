@@ -16,12 +16,13 @@ mod notary;
 mod orderer;
 mod processes;
 mod report;
+mod slow_cash;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_cash::{Currency, Issue, IssueAndPay, Payment};
 use quorate_flow::Flow;
@@ -34,8 +35,9 @@ use self::machine_info::MachineInfo;
 use self::metrics::MetricsSnapshot;
 use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
+pub use self::slow_cash::{SLOW_NODE_COMMAND, slow_cash};
 use crate::holdings;
-use crate::local_network::{Engine, LocalNetwork, NetworkSpec, NodeSpec};
+use crate::local_network::{Engine, LocalNetwork, Mode, NetworkSpec, NodeSpec};
 use crate::process::{self, run_until_signal};
 
 /// How long the nodes stay idle before their idle memory usage is read.
@@ -76,9 +78,18 @@ struct NodeArguments {
     /// Number of concurrent flows
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=4096))]
     clients: u16,
-    /// Number of RPC connections that the concurrent flows share
+    /// Number of RPC connections to each instance, which the concurrent flows share
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
     connections: u16,
+    /// Number of instances of PartyA. Several instances run hot-hot
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=16))]
+    instances: u16,
+    /// Pin the instances of PartyA to these CPUs with `taskset`, one CPU for each instance
+    #[arg(long, value_delimiter = ',', value_name = "CPUS")]
+    pin: Vec<u16>,
+    /// Add 10 ms of CPU time to every verification of a contract
+    #[arg(long)]
+    slow_contract: bool,
     /// Scenarios to measure
     #[arg(long, value_delimiter = ',', default_values = ["issue", "issue-and-pay", "payment"])]
     scenarios: Vec<Scenario>,
@@ -130,24 +141,45 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
             println!("{text}");
         }
     };
+    let instances = usize::from(arguments.instances);
+    ensure!(
+        arguments.pin.is_empty() || arguments.pin.len() == instances,
+        "--pin needs one CPU for each of the {instances} instance(s)"
+    );
+    let party_a = NodeSpec::in_mode("PartyA", Mode::HotHot, instances).with_default_intervals();
     let plan = NetworkSpec {
-        program: process::quorate,
+        program: match arguments.slow_contract {
+            true => slow_cash::program,
+            false => process::quorate,
+        },
         directory: arguments.dir.clone(),
         keep: false,
         engine: arguments.database,
         durable: true,
-        nodes: ["Notary", "PartyA", "PartyB"].map(NodeSpec::single).into(),
+        nodes: vec![
+            NodeSpec::single("Notary"),
+            party_a,
+            NodeSpec::single("PartyB"),
+        ],
     };
     let mut network = LocalNetwork::prepare(&plan)?;
     let machine = MachineInfo::inspect(network.path())?;
     print_line(machine.to_string());
+    let payers = (network.nodes.iter_mut()).filter(|node| node.organisation == "PartyA");
+    for (node, cpu) in payers.zip(&arguments.pin) {
+        node.launcher = vec!["taskset".into(), "--cpu-list".into(), cpu.to_string()];
+    }
     network.start().await?;
+    network.wait_until_balanced("PartyA").await?;
     let settings = Settings {
         release: env!("CARGO_PKG_VERSION"),
         optimised: !cfg!(debug_assertions),
         database: arguments.database.name(),
         in_flight: arguments.clients,
         connections: arguments.connections,
+        instances: arguments.instances,
+        pinned: !arguments.pin.is_empty(),
+        slow_contract: arguments.slow_contract,
         warmup_seconds: arguments.warmup,
         seconds: arguments.seconds,
     };
@@ -166,7 +198,9 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
 
     let mut clients = Vec::new();
     for _ in 0..arguments.connections {
-        clients.push(network.node("PartyA").client().await?);
+        for instance in network.instances("PartyA") {
+            clients.push(instance.client().await?);
+        }
     }
     let recipient = network.node("PartyB").name.clone();
     let currency: Currency = "GBP".parse()?;

@@ -1,12 +1,15 @@
 //! `quorate demo`: runs a local network, kills processes under load and shows that nothing is lost.
 //!
-//! By default, one party runs as an active instance and a standby, which fail over during payments.
-//! `--cash` runs three nodes without a standby. `orderer` kills the leader of an ordering service.
-//! `disaster` promotes lagging database replicas and recovers from the loss.
+//! In `hot-hot` (the default), `hot-warm` and `hot-cold`, one party runs as several instances,
+//! which fail during payments. `--cash` runs three nodes with one instance each. `orderer` kills
+//! the leader of an ordering service. `disaster` promotes lagging database replicas and recovers
+//! from the loss.
 
+mod audit;
 mod cash;
 mod disaster;
 mod failover;
+mod instances;
 mod monitors;
 mod orderer;
 mod timeline;
@@ -16,7 +19,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use quorate_cash::Amount;
 use quorate_flow::Flow;
@@ -26,7 +29,7 @@ use quorate_testkit::poll;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::local_network::{Engine, LocalNetwork, NetworkSpec, NodeSpec, RPC_USER, haproxy};
+use crate::local_network::{Engine, LocalNetwork, Mode, NetworkSpec, NodeSpec, RPC_USER, haproxy};
 use crate::process::{self, run_until_signal};
 
 /// Timeout for one flow. It allows for a node restart.
@@ -34,21 +37,23 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the recipient of a payment to record a transaction that the payer has recorded.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The name under which a node's database stores the leases of its instances.
+const LEASE_RESOURCE: &str = "node";
+
 const PARTY_A: &str = "PartyA";
 const PARTY_B: &str = "PartyB";
 const NOTARY: &str = "Notary";
 
-/// Run a demo in which a node's active instance is killed during payments and its standby takes
-/// over
+/// Run a demo in which a node's instances are killed and frozen during payments
 #[derive(Args)]
 pub struct Arguments {
-    /// Demo to run [default: node failover]
-    #[arg(value_enum)]
-    scenario: Option<Scenario>,
+    /// Demo to run
+    #[arg(value_enum, default_value = "hot-hot")]
+    scenario: Scenario,
     /// Run three nodes without a standby. They issue and pay cash, and are killed and restarted
     #[arg(long, conflicts_with = "haproxy")]
     cash: bool,
-    /// Put HAProxy in front of the two instances
+    /// Put HAProxy in front of the two instances of the hot-cold demo
     #[arg(long)]
     haproxy: bool,
     /// Create the network in this new or empty directory and keep it afterwards
@@ -62,9 +67,14 @@ pub struct Arguments {
     postgres: bool,
 }
 
-/// The demos that are available in addition to the default node demo.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Scenario {
+    /// Three active instances of a node share its work, and adopt that of one that fails
+    HotHot,
+    /// A fully started standby takes over from a node's active instance
+    HotWarm,
+    /// A standby takes over from a node's active instance, shown one payment at a time
+    HotCold,
     /// Three orderers order 10,000 messages while their leader is killed
     Orderer,
     /// A node and the notary lose payments in a database failover, detect it and recover
@@ -77,7 +87,11 @@ enum Scenario {
 /// # Errors
 /// Returns an error if a process or a request fails, or if a signal interrupts the demo.
 pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
-    if let Some(Scenario::Orderer) = arguments.scenario {
+    ensure!(
+        !arguments.haproxy || arguments.scenario == Scenario::HotCold,
+        "--haproxy belongs to the hot-cold demo; run `quorate demo hot-cold --haproxy`"
+    );
+    if arguments.scenario == Scenario::Orderer {
         return run_until_signal(orderer::run(arguments.dir, arguments.keep)).await;
     }
     let engine = if arguments.postgres {
@@ -93,13 +107,17 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
         durable: true,
         nodes: vec![NodeSpec::single(NOTARY), NodeSpec::single(PARTY_A)],
     };
-    if let Some(Scenario::Disaster) = arguments.scenario {
+    if arguments.scenario == Scenario::Disaster {
         run_until_signal(disaster::run(plan)).await
     } else if arguments.cash {
         plan.nodes.push(NodeSpec::single(PARTY_B));
         run_until_signal(cash::run(&plan)).await
-    } else {
+    } else if arguments.scenario == Scenario::HotCold {
         run_until_signal(failover::run(plan, arguments.haproxy, &load)).await
+    } else if arguments.scenario == Scenario::HotWarm {
+        run_until_signal(instances::run(plan, Mode::HotWarm, &load)).await
+    } else {
+        run_until_signal(instances::run(plan, Mode::HotHot, &load)).await
     }
 }
 

@@ -1,5 +1,6 @@
 //! Fetches pages from the operations endpoints of local nodes and orderers.
 
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -14,7 +15,11 @@ const MAX_BODY_BYTES: usize = 64 * 1024 * 1024;
 
 /// Sends a GET request to `port` on 127.0.0.1 and returns the status and body.
 pub async fn get(port: u16, page: &str) -> Result<(u16, String)> {
-    let url = format!("http://127.0.0.1:{port}{page}");
+    get_from(Ipv4Addr::LOCALHOST, port, page).await
+}
+
+pub(crate) async fn get_from(host: Ipv4Addr, port: u16, page: &str) -> Result<(u16, String)> {
+    let url = format!("http://{host}:{port}{page}");
     let request = async {
         let client = Client::builder(TokioExecutor::new()).build_http::<Body>();
         let response = client.get(url.parse()?).await?;

@@ -2,8 +2,8 @@
 //!
 //! Start with [`LocalNetwork::prepare`], which writes the configurations, bootstraps the network
 //! and, if requested, starts a private PostgreSQL server. A [`LocalNode`] controls the process of
-//! one instance. Dropping the network kills all its processes. All ports are bound to 127.0.0.1.
-//! Load and fault injection are left to the caller.
+//! one instance. Dropping the network kills all its processes. By default, ports are bound to
+//! 127.0.0.1. Load and fault injection are left to the caller.
 
 pub mod haproxy;
 mod node;
@@ -11,22 +11,29 @@ mod replica;
 mod spec;
 
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use quorate_flow::Partition;
 use quorate_identity::X500Name;
 use quorate_rpc::{Options, Password};
-use quorate_testkit::directory;
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
+use quorate_testkit::{directory, poll};
 use rustix::process::Signal;
 
 use crate::network_dir::NetworkDir;
 
 pub use node::LocalNode;
-pub use spec::{DatabaseLocation, Engine, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role};
+pub use spec::{
+    DatabaseLocation, Engine, Mode, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role,
+};
+
+/// Timeout for the instances of a hot-hot node to divide its partitions among themselves.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A network of local node processes.
 #[derive(Debug)]
@@ -64,7 +71,11 @@ impl LocalNetwork {
         bootstrap(spec.program, network.path())?;
         // The bootstrapper accepts each legal name only once, so every instance of a node gets a
         // copy of one directory, including the keys.
-        for node in spec.nodes.iter().filter(|node| node.has_standby()) {
+        for node in spec
+            .nodes
+            .iter()
+            .filter(|node| node.has_several_instances())
+        {
             let bootstrapped = network.path().join(node.organisation);
             for instance in network.instances(node.organisation) {
                 directory::copy(&bootstrapped, &instance.directory)
@@ -91,7 +102,7 @@ impl LocalNetwork {
             replica = Some(Arc::new(server.start_replica(mode)?));
             let server = Arc::new(server);
             DatabaseLocation::Postgres { server, database }
-        } else if self.postgres.is_none() && !node.has_standby() {
+        } else if self.postgres.is_none() && !node.has_several_instances() {
             DatabaseLocation::Sqlite(self.path().join(organisation).join("persistence.db"))
         } else {
             self.new_database(organisation)?
@@ -99,7 +110,8 @@ impl LocalNetwork {
         if node.role == Role::NotaryWorker && self.notary_database.is_none() {
             self.notary_database = Some(self.new_database("Shared")?);
         }
-        let ports: Vec<Ports> = node.instances.iter().map(|_| Ports::free()).collect();
+        let host = |index| *node.hosts.get(index).unwrap_or(&Ipv4Addr::LOCALHOST);
+        let ports = Vec::from_iter((0..node.instances.len()).map(host).map(Ports::free_on));
         for index in 0..ports.len() {
             let label = node.label(index);
             let mut text =
@@ -118,6 +130,7 @@ impl LocalNetwork {
                 organisation,
                 label,
                 is_first: index == 0,
+                mode: node.mode,
                 name: name.clone(),
                 ports: ports[index].clone(),
                 directory,
@@ -125,6 +138,7 @@ impl LocalNetwork {
                 database: database.clone(),
                 replica: replica.clone(),
                 clock: None,
+                launcher: Vec::new(),
             });
         }
         Ok(())
@@ -141,7 +155,7 @@ impl LocalNetwork {
     }
 
     /// Starts every instance that is not running. The first instance of each node becomes active
-    /// before its standbys start.
+    /// before the others start.
     pub async fn start(&mut self) -> Result<()> {
         for node in self.nodes.iter_mut().filter(|node| node.is_first) {
             node.spawn()?;
@@ -150,10 +164,26 @@ impl LocalNetwork {
             if node.is_first {
                 node.wait_until_active().await?;
             } else {
-                node.start_standby().await?;
+                node.join().await?;
             }
         }
         Ok(())
+    }
+
+    /// Waits until every instance of a hot-hot node owns an equal share of the partitions.
+    pub async fn wait_until_balanced(&self, organisation: &str) -> Result<()> {
+        let balanced = poll::within(BALANCE_TIMEOUT, "the partitions are balanced", async || {
+            let mut counts = Vec::new();
+            for node in self.instances(organisation) {
+                counts.push(node.partitions().await);
+            }
+            let share = Partition::COUNT / counts.len();
+            let is_even = counts.iter().all(|count| *count >= share);
+            let is_complete = counts.iter().sum::<usize>() == Partition::COUNT;
+            ensure!(is_even && is_complete, "the instances own {counts:?}");
+            Ok(())
+        });
+        Ok(balanced.await?)
     }
 
     /// Sends SIGTERM to every instance, even a suspended one, and waits until all have exited.

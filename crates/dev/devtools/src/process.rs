@@ -18,8 +18,9 @@ const TAIL_LINES: usize = 20;
 
 /// Returns a command that runs a subcommand of the running binary.
 pub(crate) fn quorate(subcommand: &str) -> Command {
-    // This path stays valid even if the file on disk has been replaced.
-    let mut command = Command::new("/proc/self/exe");
+    // This path stays valid even if the file on disk has been replaced. Unlike `/proc/self`, it
+    // also names this binary when another program executes it.
+    let mut command = Command::new(format!("/proc/{}/exe", std::process::id()));
     command.arg0("quorate").arg(subcommand);
     command
 }

@@ -6,8 +6,10 @@
 //! * [`logs`]: showing the log of in-process code; [`own_process`]: running a test in a child
 //!   process.
 //! * [`postgres`]: private PostgreSQL servers; [`softhsm`]: private hardware security modules.
+//! * [`rabbitmq`]: private message brokers.
 //! * [`small_disk`]: a tmpfs that a test can fill.
 //! * [`proxy`]: a TCP proxy that delays, cuts or silences connections.
+//! * [`namespace`]: a network namespace whose link can be cut.
 //! * [`clock`]: running a process with a wrong clock; [`paused`]: tokio's paused clock with real
 //!   sockets.
 //! * [`hostile`]: seeded mutation of valid input; [`log_capture`]: capturing log output.
@@ -24,12 +26,14 @@ pub mod hostile;
 pub mod log_capture;
 pub mod logs;
 pub mod machine;
+pub mod namespace;
 pub mod own_process;
 pub mod paused;
 pub mod poll;
 pub mod ports;
 pub mod postgres;
 pub mod proxy;
+pub mod rabbitmq;
 pub mod small_disk;
 pub mod softhsm;
 pub mod test_dir;

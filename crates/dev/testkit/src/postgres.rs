@@ -389,6 +389,15 @@ impl Postgres {
         check_output("psql", psql.stdin(Stdio::null()).output())
     }
 
+    /// Accepts clients from the addresses in `network`, such as `10.0.0.0/8`, without a password.
+    pub fn trust(&self, network: &str) -> Result<(), PostgresError> {
+        let path = self.data_dir().join("pg_hba.conf");
+        let rules = fs::read_to_string(&path).map_err(file_error(&path))?;
+        let rules = format!("{rules}host all all {network} trust\n");
+        fs::write(&path, rules).map_err(file_error(&path))?;
+        self.psql("postgres", "SELECT pg_reload_conf()").map(drop)
+    }
+
     /// Returns the server's log since its last start.
     pub fn log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()

@@ -31,6 +31,11 @@ pub(super) struct Settings {
     pub(super) database: &'static str,
     pub(super) in_flight: u16,
     pub(super) connections: u16,
+    /// The number of instances of PartyA.
+    pub(super) instances: u16,
+    /// Whether each instance of PartyA is pinned to one CPU.
+    pub(super) pinned: bool,
+    pub(super) slow_contract: bool,
     pub(super) warmup_seconds: u64,
     pub(super) seconds: u64,
 }
@@ -48,7 +53,17 @@ impl fmt::Display for Settings {
             self.connections,
             self.seconds,
             self.warmup_seconds
-        )
+        )?;
+        if self.instances > 1 {
+            write!(f, ", {} hot-hot instances of PartyA", self.instances)?;
+        }
+        if self.pinned {
+            f.write_str(", one CPU per instance")?;
+        }
+        if self.slow_contract {
+            f.write_str(", slow contract")?;
+        }
+        Ok(())
     }
 }
 
@@ -91,6 +106,9 @@ pub(super) struct NodeCommits {
     /// Mean number of units of work (atomic writes) that share one database transaction.
     mean_units: f64,
     mean_millis: f64,
+    /// The share of the time for which this instance held its node's write turn, from 0 to 1. The
+    /// shares of a node's instances cannot add up to more than 1.
+    turn_share: f64,
 }
 
 impl ScenarioReport {
@@ -125,6 +143,7 @@ impl ScenarioReport {
                         per_second: commits.count / seconds,
                         mean_units: commits.units / commits.count.max(1.0),
                         mean_millis: 1000.0 * commits.seconds / commits.count.max(1.0),
+                        turn_share: commits.turn_seconds / seconds,
                     }
                 })
                 .collect(),
@@ -163,8 +182,13 @@ impl fmt::Display for ScenarioReport {
             let name = if index == 0 { "commits/s" } else { "" };
             write!(
                 f,
-                "\n  {name:<10}  {:<8} {:>6.1}, {:>5.1} units each, {:>6.2} ms each",
-                commits.node, commits.per_second, commits.mean_units, commits.mean_millis
+                "\n  {name:<10}  {:<8} {:>6.1}, {:>5.1} units each, {:>6.2} ms each, \
+                 write turn held {:>3.0} %",
+                commits.node,
+                commits.per_second,
+                commits.mean_units,
+                commits.mean_millis,
+                100.0 * commits.turn_share
             )?;
         }
         Ok(())

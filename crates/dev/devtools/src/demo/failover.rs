@@ -1,4 +1,4 @@
-//! The failover demo: PartyB runs as two instances, and nothing is lost when the active instance is
+//! The hot-cold demo: PartyB runs as two instances, and nothing is lost when the active instance is
 //! killed, hangs or hands over.
 //!
 //! The demo observes the nodes only from outside, through RPC clients and the lease in the
@@ -31,8 +31,8 @@ use tokio::time::timeout;
 use super::monitors::{InstanceMonitor, VaultMonitor};
 use super::timeline::Timeline;
 use super::{
-    FLOW_TIMEOUT, HumanDuration, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_nodes, print_verdict,
-    run_flow, shut_down,
+    FLOW_TIMEOUT, HumanDuration, LEASE_RESOURCE, PARTY_A, PARTY_B, SETTLE_TIMEOUT, print_nodes,
+    print_verdict, run_flow, shut_down,
 };
 use crate::holdings;
 use crate::local_network::{
@@ -50,9 +50,6 @@ const WAIT_INTERVAL: Duration = Duration::from_millis(1500);
 
 /// Timeout for PartyB's active instance to start the responder flow of a payment.
 const FLOW_START_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The name under which the database stores the lease that selects PartyB's active instance.
-const LEASE_RESOURCE: &str = "node";
 
 /// The amounts that the failover demo issues and pays, in minor currency units.
 const ISSUED: i64 = 10_000;

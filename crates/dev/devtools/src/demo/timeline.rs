@@ -1,4 +1,4 @@
-//! Formats the output of the failover demo: numbered steps, timestamped events and status lines.
+//! Formats the output of the failover demos: numbered steps, timestamped events and status lines.
 
 use std::time::Instant;
 

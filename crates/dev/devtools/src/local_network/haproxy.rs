@@ -1,7 +1,7 @@
 //! Runs HAProxy in front of a node's two instances, with the configuration in `deploy/haproxy`.
 //!
-//! HAProxy does not read the lease. It routes to the instance whose ports are open, which is the
-//! active one.
+//! HAProxy does not read the lease. It routes to the instances whose ports are open, which are the
+//! active ones.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::path::Path;

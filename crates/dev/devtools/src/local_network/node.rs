@@ -14,7 +14,7 @@ use quorate_testkit::postgres::Postgres;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{DatabaseLocation, Ports, Program, client_options, read_logs, run, write_file};
+use super::{DatabaseLocation, Mode, Ports, Program, client_options, read_logs, run, write_file};
 use crate::http;
 use crate::process::{Process, last_lines};
 
@@ -34,8 +34,10 @@ pub struct LocalNode {
     pub organisation: &'static str,
     /// The organisation, followed by a number if the node has several instances: `PartyB-2`.
     pub label: String,
-    /// Whether this is the first of its node's instances, which starts before the standbys.
+    /// Whether this is the first of its node's instances, which starts before the others.
     pub is_first: bool,
+    /// How the node's instances share its work.
+    pub mode: Mode,
     /// The node's legal name.
     pub name: X500Name,
     /// The ports on which this node instance listens. Peers may reach them through a proxy.
@@ -50,6 +52,9 @@ pub struct LocalNode {
     pub replica: Option<Arc<Postgres>>,
     /// The offset of the instance's clock in libfaketime syntax, such as `+1h` or `-1h`.
     pub clock: Option<&'static str>,
+    /// A program such as `taskset`, with its arguments, through which the instance is started. It
+    /// must replace itself with the command that follows, so that signals reach the instance.
+    pub launcher: Vec<String>,
 }
 
 #[derive(Debug)]
@@ -108,7 +113,19 @@ impl LocalNode {
 
     /// Starts the process unless it is already running.
     pub fn spawn(&mut self) -> Result<()> {
-        self.spawn_command(&mut self.command(&[]))
+        let mut command = self.command(&[]);
+        if let [launcher, arguments @ ..] = &self.launcher[..] {
+            let node = std::mem::replace(&mut command, Command::new(launcher));
+            command.args(arguments).arg(node.get_program());
+            command.args(node.get_args());
+            for (name, value) in node.get_envs() {
+                match value {
+                    Some(value) => command.env(name, value),
+                    None => command.env_remove(name),
+                };
+            }
+        }
+        self.spawn_command(&mut command)
     }
 
     /// Like [`Self::spawn`], with a command of the caller's choice.
@@ -134,6 +151,15 @@ impl LocalNode {
             status == 503 && report["status"] == "standby" && report["holder"].is_string()
         })
         .await
+    }
+
+    /// Starts the instance beside an active one, and waits until it has the role that its mode
+    /// gives it.
+    pub async fn join(&mut self) -> Result<Duration> {
+        match self.mode {
+            Mode::HotCold | Mode::HotWarm => self.start_standby().await,
+            Mode::HotHot => self.start().await,
+        }
     }
 
     /// Returns the process id, or 0 if the process has been stopped.
@@ -242,6 +268,12 @@ impl LocalNode {
         report["status"].as_str().unwrap_or_default().to_owned()
     }
 
+    /// Returns the number of partitions that `/readyz` reports, or 0 if there is no response.
+    pub async fn partitions(&self) -> usize {
+        let (_, report) = self.readiness().await.unwrap_or_default();
+        report["partitions"].as_u64().unwrap_or_default() as usize
+    }
+
     /// Returns the HTTP status and the report of `/readyz`.
     pub async fn readiness(&self) -> Result<(u16, Value)> {
         // A suspended process would accept the connection and never respond.
@@ -252,12 +284,19 @@ impl LocalNode {
 
     /// Fetches a page from the operations endpoint and returns the HTTP status and body.
     pub async fn get(&self, page: &str) -> Result<(u16, String)> {
-        http::get(self.ports.operations, page).await
+        http::get_from(self.ports.host, self.ports.operations, page).await
+    }
+
+    /// Returns the address on which this instance accepts RPC clients.
+    pub fn rpc_address(&self) -> String {
+        format!("{}:{}", self.ports.host, self.ports.rpc)
     }
 
     /// Connects an RPC client to this instance.
     pub async fn client(&self) -> Result<Client> {
-        Client::connect(client_options(&[self.ports.rpc]))
+        let mut options = client_options(&[]);
+        options.addresses.push(self.rpc_address());
+        Client::connect(options)
             .await
             .with_context(|| format!("cannot connect to the RPC port of {}", self.label))
     }

@@ -7,10 +7,25 @@ use anyhow::{Context, Result, bail, ensure};
 use quorate_testkit::poll;
 use quorate_testkit::postgres::{Postgres, ReplicationMode};
 
-use super::{DatabaseLocation, LocalNode, run};
+use super::{DatabaseLocation, LocalNetwork, LocalNode, run};
 
 /// How long a node may take to report a rollback of its database.
 const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl LocalNetwork {
+    /// Like [`LocalNode::fail_over_database`], for a node with several instances.
+    pub fn fail_over_database(&mut self, organisation: &str) -> Result<()> {
+        let first = self.node(organisation);
+        first.fail_over_database()?;
+        let (database, replica) = (first.database.clone(), first.replica.clone());
+        for node in &mut self.nodes {
+            if node.organisation == organisation {
+                (node.database, node.replica) = (database.clone(), replica.clone());
+            }
+        }
+        Ok(())
+    }
+}
 
 impl LocalNode {
     /// Returns the primary and the replica of the node's database.

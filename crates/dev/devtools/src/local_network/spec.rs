@@ -1,5 +1,6 @@
 //! Describes a local network, and renders the `node.conf` of each instance.
 
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
@@ -64,6 +65,28 @@ pub enum Role {
     NotaryWorker,
 }
 
+/// How the instances of a node share its work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// One instance is active, and a standby starts its services when it takes over.
+    HotCold,
+    /// One instance is active, and the standbys are fully started.
+    HotWarm,
+    /// All instances are active.
+    HotHot,
+}
+
+impl Mode {
+    /// Returns the value of `highAvailability.mode`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::HotCold => "hot-cold",
+            Self::HotWarm => "hot-warm",
+            Self::HotHot => "hot-hot",
+        }
+    }
+}
+
 /// Describes one node. Its instances share their keys and one database.
 #[derive(Debug, Clone)]
 pub struct NodeSpec {
@@ -71,9 +94,15 @@ pub struct NodeSpec {
     pub organisation: &'static str,
     /// Whether the node is a notary. By default, only the organisation `Notary` is one.
     pub role: Role,
-    /// Extra `mutualExclusionConfiguration` settings, one entry per instance. A node with a single
-    /// instance does not use mutual exclusion.
+    /// How the instances share the work. It has no effect on a node with a single instance.
+    pub mode: Mode,
+    /// Extra settings, one entry per instance. They go to `mutualExclusionConfiguration` in
+    /// hot-cold, and to `highAvailability` in the other modes.
     pub instances: Vec<&'static str>,
+    /// The address on which each instance listens. If this is empty, all use 127.0.0.1.
+    pub hosts: Vec<Ipv4Addr>,
+    /// Whether to use the mode's own lease intervals instead of the two below.
+    pub default_intervals: bool,
     /// How often the node's active instance renews the database lease that keeps it active.
     pub update_interval: Duration,
     /// The time after which the active instance's lease expires and a standby may take over. The
@@ -81,7 +110,7 @@ pub struct NodeSpec {
     pub wait_interval: Duration,
     /// The P2P ports of a proxy, load balancer or firewall that the node advertises as its address.
     pub advertised: Option<Vec<u16>>,
-    /// Gives a node with one instance a PostgreSQL server of its own, with a replica in this mode.
+    /// Gives the node a PostgreSQL server of its own, with a replica in this mode.
     pub replication: Option<ReplicationMode>,
     /// HOCON text that is appended to the `node.conf` of each of the node's instances.
     pub extra_config: String,
@@ -102,13 +131,30 @@ impl NodeSpec {
                 "Notary" => Role::Notary,
                 _ => Role::Party,
             },
+            mode: Mode::HotCold,
             instances: instances.to_vec(),
+            hosts: Vec::new(),
+            default_intervals: false,
             update_interval: Duration::from_millis(500),
             wait_interval: Duration::from_secs(120),
             advertised: None,
             replication: None,
             extra_config: String::new(),
         }
+    }
+
+    /// Describes a node with `count` identical instances.
+    pub fn in_mode(organisation: &'static str, mode: Mode, count: usize) -> Self {
+        Self {
+            mode,
+            ..Self::hot_cold(organisation, &vec![""; count])
+        }
+    }
+
+    /// Uses the lease intervals that a node in this mode has by default.
+    pub fn with_default_intervals(mut self) -> Self {
+        self.default_intervals = true;
+        self
     }
 
     /// Sets the time after which the active instance's lease expires and a standby may take over.
@@ -135,7 +181,7 @@ impl NodeSpec {
         self
     }
 
-    pub(super) fn has_standby(&self) -> bool {
+    pub(super) fn has_several_instances(&self) -> bool {
         self.instances.len() > 1
     }
 
@@ -149,7 +195,7 @@ impl NodeSpec {
     }
 
     pub(super) fn label(&self, index: usize) -> String {
-        if self.has_standby() {
+        if self.has_several_instances() {
             format!("{}-{}", self.organisation, index + 1)
         } else {
             self.organisation.to_owned()
@@ -164,28 +210,31 @@ impl NodeSpec {
         database: &DatabaseLocation,
         notary_database: Option<&DatabaseLocation>,
     ) -> String {
-        let own_ports = || ports.iter().map(|ports| ports.p2p).collect();
-        let advertised = self.advertised.clone().unwrap_or_else(own_ports);
-        let mut addresses = (advertised.iter()).map(|port| format!("\"127.0.0.1:{port}\""));
+        let advertised: Vec<_> = match &self.advertised {
+            Some(proxies) => (proxies.iter().map(|port| (Ipv4Addr::LOCALHOST, *port))).collect(),
+            None => ports.iter().map(|ports| (ports.host, ports.p2p)).collect(),
+        };
+        let mut addresses = (advertised.iter()).map(|(host, port)| format!("\"{host}:{port}\""));
         let first = addresses.next().unwrap_or_default();
         let additional = addresses.collect::<Vec<_>>().join(", ");
         let (name, ports) = (self.legal_name(), &ports[index]);
+        let host = ports.host;
         let mut text = format!(
             r#"myLegalName = "{name}"
 devMode = true
 p2pAddress = {first}
 additionalP2PAddresses = [ {additional} ]
-messagingServerAddress = "127.0.0.1:{}"
-rpcSettings {{ address = "127.0.0.1:{}" }}
-webAddress = "127.0.0.1:{}"
-operations {{ address = "127.0.0.1:{}" }}
+messagingServerAddress = "{host}:{}"
+rpcSettings {{ address = "{host}:{}" }}
+webAddress = "{host}:{}"
+operations {{ address = "{host}:{}" }}
 rpcUsers = [ {{ user = "{RPC_USER}", password = "{RPC_USER}", permissions = [ "ALL" ] }} ]
 database {{ runMigration = true }}
 "#,
             ports.p2p, ports.rpc, ports.web, ports.operations
         );
         // Otherwise the node uses its default file, so that its directory can be moved.
-        if self.has_standby() || matches!(database, DatabaseLocation::Postgres { .. }) {
+        if self.has_several_instances() || matches!(database, DatabaseLocation::Postgres { .. }) {
             text += &database.configuration();
         }
         match (self.role, notary_database) {
@@ -199,29 +248,41 @@ database {{ runMigration = true }}
             }
             _ => {}
         }
-        if self.has_standby() {
-            text += &format!(
-                r#"enterpriseConfiguration {{ mutualExclusionConfiguration {{
-  on = true
-  machineName = "{}"
-  updateInterval = {}
-  waitInterval = {}
-  {}
-}} }}
-"#,
-                self.label(index),
-                self.update_interval.as_millis(),
-                self.wait_interval.as_millis(),
-                self.instances[index]
-            );
+        if self.has_several_instances() {
+            text += &self.availability(index);
         }
         text + &self.extra_config
     }
+
+    /// Returns the section of `node.conf` that selects the mode of instance `index`.
+    fn availability(&self, index: usize) -> String {
+        let mut settings = format!("  machineName = \"{}\"\n", self.label(index));
+        if !self.default_intervals {
+            settings += &format!(
+                "  updateInterval = {}\n  waitInterval = {}\n",
+                self.update_interval.as_millis(),
+                self.wait_interval.as_millis()
+            );
+        }
+        settings += &format!("  {}\n", self.instances[index]);
+        match self.mode {
+            Mode::HotCold => format!(
+                "enterpriseConfiguration {{ mutualExclusionConfiguration {{\n  on = true\n\
+                 {settings}}} }}\n"
+            ),
+            mode => format!(
+                "highAvailability {{\n  mode = {}\n{settings}}}\n",
+                mode.name()
+            ),
+        }
+    }
 }
 
-/// The ports on which an instance or a load balancer listens, on 127.0.0.1.
+/// The ports on which an instance or a load balancer listens.
 #[derive(Debug, Clone)]
 pub struct Ports {
+    /// The address to which the ports are bound.
+    pub host: Ipv4Addr,
     /// The port on which other nodes connect.
     pub p2p: u16,
     /// The port on which RPC clients connect.
@@ -233,9 +294,14 @@ pub struct Ports {
 }
 
 impl Ports {
-    /// Reserves unused ports.
+    /// Reserves unused ports on 127.0.0.1.
     pub fn free() -> Self {
+        Self::free_on(Ipv4Addr::LOCALHOST)
+    }
+
+    pub(super) fn free_on(host: Ipv4Addr) -> Self {
         Self {
+            host,
             p2p: free_port(),
             rpc: free_port(),
             web: free_port(),

@@ -1,19 +1,22 @@
 //! The final step of the failover demo: cross-checks the lease history, the ledgers and the vaults.
 
 use anyhow::Result;
-use quorate_ledger::TxId;
 use quorate_storage::lease;
 
 use super::{ActiveInstance, FailoverDemo, ISSUED, LEASE_RESOURCE, instance_label, other_instance};
-use crate::demo::{HumanDuration, count_unfinished_flows};
-use crate::holdings;
+use crate::demo::HumanDuration;
+use crate::demo::audit::{check_ledgers, check_vaults};
 
 impl FailoverDemo {
     pub(super) async fn compare(&mut self) -> Result<()> {
         self.timeline.start_step("Final consistency checks");
         self.check_lease_history().await?;
-        self.check_ledgers().await?;
-        self.check_vaults().await
+        let payments = self.completed.iter().map(|payment| payment.tx).collect();
+        let clients = [&self.client_a, &self.client_b];
+        let (timeline, vault) = (&mut self.timeline, &self.vault_tracker);
+        check_ledgers(timeline, clients, payments, self.issued.as_slice(), vault).await?;
+        let expected = [ISSUED - self.expected_b, self.expected_b];
+        check_vaults(timeline, clients, self.currency, expected).await
     }
 
     /// Prints which instance was active in each lease generation. Checks that the RPC observations
@@ -61,56 +64,6 @@ impl FailoverDemo {
             "the lease history seen by the clients or stored in the database differs from \
              the expected one",
         );
-        Ok(())
-    }
-
-    /// Checks that every transaction is final at both parties, and that PartyB's client received
-    /// exactly one vault update for each payment.
-    async fn check_ledgers(&mut self) -> Result<()> {
-        let mut expected: Vec<TxId> = self.completed.iter().map(|payment| payment.tx).collect();
-        let mut is_correct = true;
-        for tx in expected.iter().chain(&self.issued) {
-            for client in [&self.client_a, &self.client_b] {
-                let transaction = client.transaction(*tx).await?;
-                is_correct &= transaction.is_final
-                    && transaction.signed.id() == *tx
-                    && transaction.signed.verify_required_signatures().is_ok();
-            }
-        }
-        let text = format!(
-            "{} transactions, final at both parties; PartyB's client was notified of each \
-             payment once",
-            expected.len() + 1
-        );
-        self.timeline.print_note("ledgers", &text);
-        self.timeline
-            .check(is_correct, "a transaction is not final at both parties");
-        let mut notified = self.vault_tracker.transactions();
-        notified.sort_unstable();
-        expected.sort_unstable();
-        self.timeline.check(
-            notified == expected,
-            "PartyB's client missed a transaction or received a duplicate",
-        );
-        Ok(())
-    }
-
-    async fn check_vaults(&mut self) -> Result<()> {
-        let remaining = count_unfinished_flows([&self.client_a, &self.client_b]).await?;
-        self.check_balances().await?;
-        let holdings_a = holdings::query_cash(&self.client_a, self.currency).await?;
-        let holdings_b = holdings::query_cash(&self.client_b, self.currency).await?;
-        let shared = holdings_a.states.intersection(&holdings_b.states).count();
-        let total = holdings_a.quantity + holdings_b.quantity;
-        let text = format!(
-            "{} of {} issued; {shared} states claimed by both; {remaining} flows unfinished",
-            self.amount(total),
-            self.amount(ISSUED)
-        );
-        self.timeline.print_note("total", &text);
-        let is_correct = shared == 0 && remaining == 0 && total == ISSUED;
-        self.timeline
-            .check(is_correct, "the vaults are inconsistent");
         Ok(())
     }
 }

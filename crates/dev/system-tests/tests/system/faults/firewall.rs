@@ -32,18 +32,22 @@ const KILL_INTERVAL: RangeInclusive<Duration> =
 const DOWNTIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(300);
 
 pub(crate) const PASSWORD: &str = "linkpassword";
-const EXTERNAL_BRIDGE: &str = "enterpriseConfiguration.externalBridge = true";
+pub(super) const EXTERNAL_BRIDGE: &str = "enterpriseConfiguration.externalBridge = true";
 
 /// A firewall process: a float, a bridge, or both.
-struct Firewall {
+pub(super) struct Firewall {
     label: &'static str,
-    directory: PathBuf,
+    pub(super) directory: PathBuf,
     operations: u16,
     process: Process,
 }
 
 impl Firewall {
-    fn configure(network: &Network, label: &'static str, configuration: &str) -> Result<Self> {
+    pub(super) fn configure(
+        network: &Network,
+        label: &'static str,
+        configuration: &str,
+    ) -> Result<Self> {
         let directory = network.path().join("firewalls").join(label);
         fs::create_dir_all(&directory)?;
         let operations = free_port();
@@ -61,14 +65,14 @@ impl Firewall {
         })
     }
 
-    fn spawn(&mut self) -> Result<()> {
+    pub(super) fn spawn(&mut self) -> Result<()> {
         let mut command = crate::quorate("firewall");
         self.process
             .spawn(command.arg("--base-directory").arg(&self.directory))
     }
 
     /// Waits until the firewall reports that it is ready for peers.
-    async fn ready(&self) -> Result<()> {
+    pub(super) async fn ready(&self) -> Result<()> {
         let what = format!("{} is ready", self.label);
         let ready = within(TIMEOUT, &what, async || {
             let (status, body) = http::get(self.operations, "/readyz").await?;

@@ -295,7 +295,7 @@ async fn apply_fault(
         FaultKind::Kill => network.node(&hot).kill()?,
         FaultKind::Crash => {
             let mut database = NodeDatabase::open(&network.node(&hot).database).await?;
-            let move_away = "UPDATE leases SET host = 'another'";
+            let move_away = "UPDATE leases SET host = 'another' WHERE released = 0";
             database.execute(move_away).await?;
             network.node(&hot).kill()?;
         }

@@ -9,6 +9,7 @@
 //! (`NodeSpec::with_wait_interval`). Tight bounds on failover time are checked only by tests that
 //! hold `machine::exclusive`.
 
+mod broker;
 mod chaos;
 mod checkers;
 mod double_spend;
@@ -16,7 +17,9 @@ mod fencing;
 mod firewall;
 mod haproxy;
 mod hot_cold;
+mod instances;
 mod kill;
+mod namespaces;
 mod node_backup;
 mod operators;
 mod patroni;
@@ -24,5 +27,6 @@ mod recovery;
 mod restart;
 mod standby;
 pub(crate) mod support;
+mod upgrade;
 mod waiting;
 mod workers;

@@ -100,17 +100,18 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
     let mut database = NodeDatabase::open(&network.node("PartyB").database).await?;
     for edit in [
-        "UPDATE leases SET generation = generation + 7",
-        "UPDATE leases SET generation = 1",
-        "UPDATE leases SET released = 1",
-        "DELETE FROM leases",
-        "UPDATE leases SET machine = 'nowhere', base_directory = '/', process_id = 1, host = ''",
-        "UPDATE leases SET renewed_at = renewed_at + 3600000000",
-        "UPDATE leases SET renewed_at = 0, acquired_at = 0",
+        "UPDATE leases SET generation = generation + 7 WHERE released = 0",
+        "UPDATE leases SET generation = 1 WHERE released = 0",
+        "UPDATE leases SET released = 1 WHERE released = 0",
+        "DELETE FROM leases WHERE released = 0",
+        "UPDATE leases SET machine = 'nowhere', base_directory = '/', process_id = 1, host = ''
+         WHERE released = 0",
+        "UPDATE leases SET renewed_at = renewed_at + 3600000000 WHERE released = 0",
+        "UPDATE leases SET renewed_at = 0, acquired_at = 0 WHERE released = 0",
     ] {
         let before = database.terms().await?;
         let outcome = async {
-            ensure!(database.execute(edit).await? == 1, "there is one lease");
+            ensure!(database.execute(edit).await? == 1, "one lease is active");
             if edit.contains("machine =") || edit.contains("renewed_at") {
                 // These edits do not fence the holder: it continues, or the standby takes over
                 // normally.
@@ -256,7 +257,7 @@ async fn unprivileged_database_user_is_rejected() -> Result<()> {
     let grant = "GRANT SELECT ON ALL TABLES IN SCHEMA public TO reader";
     server.psql("partyb", grant)?;
     node.configure(&with("reader").replace("runMigration = true", "runMigration = false"))?;
-    expect_startup_failure(node, &["permission denied for table lease"]).await?;
+    expect_startup_failure(node, &["permission denied for table write_turn"]).await?;
     network.finish().await
 }
 

@@ -5,11 +5,12 @@
 //! wrote concurrently.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use quorate_cash::Cash;
-use quorate_devtools::local_network::{DatabaseLocation, Engine};
+use quorate_devtools::local_network::{DatabaseLocation, Engine, Mode};
 use quorate_identity::SecureHash;
 use quorate_ledger::{ContractState, SignedTransaction, StateRef, TransactionBuilder, TxId};
 use quorate_testkit::poll::within;
@@ -142,7 +143,7 @@ impl NodeDatabase {
     }
 
     pub(crate) async fn generation(&mut self) -> Result<i64> {
-        self.query_integer("SELECT generation FROM leases WHERE resource = 'node'")
+        self.query_integer("SELECT MAX(generation) FROM leases WHERE resource = 'node'")
             .await
     }
 
@@ -153,8 +154,8 @@ impl NodeDatabase {
 
     /// When the lease was last renewed, in microseconds since 1970 by the database's clock.
     pub(crate) async fn renewed_at(&mut self) -> Result<i64> {
-        self.query_integer("SELECT renewed_at FROM leases WHERE resource = 'node'")
-            .await
+        let sql = "SELECT renewed_at FROM leases WHERE resource = 'node' ORDER BY generation DESC";
+        self.query_integer(sql).await
     }
 
     /// Returns whether any session has uncommitted writes. On PostgreSQL the session must also be
@@ -172,6 +173,14 @@ impl NodeDatabase {
         }
         self.connection.execute(SET_BUSY_TIMEOUT).await?;
         Ok(busy)
+    }
+
+    /// Returns whether a PostgreSQL session from `client` is idle with uncommitted writes.
+    pub(crate) async fn has_open_write_from(&mut self, client: Ipv4Addr) -> Result<bool> {
+        let sql = "SELECT 1 FROM pg_stat_activity WHERE host(client_addr) = $1
+                   AND backend_xid IS NOT NULL AND state = 'idle in transaction'";
+        let query = sqlx::query(sql).bind(client.to_string());
+        Ok(query.fetch_optional(&mut self.connection).await?.is_some())
     }
 
     /// Returns the row count and the times of the first and last write for each lease generation.
@@ -193,6 +202,12 @@ impl NodeDatabase {
     /// row was written while its generation was current. The timestamps come from the database and
     /// were taken while the lease row was locked.
     pub(crate) async fn check_single_writer(&mut self) -> Result<Vec<Term>> {
+        self.check_writers(Mode::HotCold).await
+    }
+
+    /// Like [`Self::check_single_writer`]. In hot-hot, a generation ends at the latest when the
+    /// same instance acquires another.
+    async fn check_writers(&mut self, mode: Mode) -> Result<Vec<Term>> {
         let terms = self.terms().await?;
         for pair in terms.windows(2) {
             let valid = pair[0].generation < pair[1].generation
@@ -204,7 +219,9 @@ impl NodeDatabase {
             let position =
                 position.with_context(|| format!("no instance held generation {generation}"))?;
             let from = terms[position].acquired_at;
-            let next = terms.get(position + 1);
+            let next = terms[position + 1..]
+                .iter()
+                .find(|next| mode != Mode::HotHot || next.instance == terms[position].instance);
             let to = next.map_or(i64::MAX, |next| next.acquired_at);
             ensure!(
                 from <= first && last <= to,
@@ -323,7 +340,7 @@ pub(crate) async fn audit(network: &Network, payments: &Payments<'_>) -> Result<
 pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Result<()> {
     for node in network.nodes.iter().filter(|node| node.is_first) {
         let mut database = NodeDatabase::open(&node.database).await?;
-        let checked = database.check_single_writer().await;
+        let checked = database.check_writers(node.mode).await;
         checked.with_context(|| format!("the writers of {}", node.organisation))?;
     }
     let ledgers = check_ledgers(network).await?;

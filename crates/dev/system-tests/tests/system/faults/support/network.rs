@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use quorate_devtools::local_network::{
-    Engine, LocalNetwork, NetworkSpec, NodeSpec, client_options,
+    Engine, LocalNetwork, LocalNode, NetworkSpec, NodeSpec, client_options,
 };
 use quorate_rpc::Client;
 use quorate_testkit::proxy::Proxy;
@@ -118,7 +118,9 @@ impl Network {
 
     /// A client with the addresses of all instances of a node.
     pub(crate) fn client(&self, organisation: &str) -> Result<Client> {
-        Ok(Client::new(client_options(&self.rpc_ports(organisation)))?)
+        let mut options = client_options(&[]);
+        (options.addresses).extend(self.instances(organisation).map(LocalNode::rpc_address));
+        Ok(Client::new(options)?)
     }
 
     /// Shuts down every process and discards the test directory. Call it at the end of a successful

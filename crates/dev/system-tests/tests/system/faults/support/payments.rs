@@ -3,8 +3,9 @@
 //! The client retries starting a flow and fetching its result, unaware of the injected faults. A
 //! payment without a result fails the test.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -199,11 +200,20 @@ async fn wait_before_retry(error: ClientError, started_at: Instant) -> Result<()
     Ok(())
 }
 
+/// What a [`Load`] has done so far. Its payments are numbered from 1.
+#[derive(Debug, Default)]
+struct Progress {
+    started: u64,
+    running: BTreeSet<u64>,
+    settled: u64,
+    slowest: Duration,
+}
+
 /// A background task that starts payments at a fixed rate or a fixed concurrency.
 #[derive(Debug)]
 pub(crate) struct Load {
     stop: Arc<AtomicBool>,
-    settled: Arc<AtomicU64>,
+    progress: Arc<Mutex<Progress>>,
     task: JoinHandle<Result<Vec<Settled>>>,
 }
 
@@ -232,10 +242,10 @@ impl Load {
 
     fn new(payer: Payer, in_flight: usize, delay: Duration, total: u64, may_fail: bool) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let count = Arc::new(AtomicU64::new(0));
-        let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
+        let progress = Arc::new(Mutex::new(Progress::default()));
+        let (stopped, reported) = (Arc::clone(&stop), Arc::clone(&progress));
         let task = tokio::spawn(async move {
-            let mut payments: JoinSet<Result<Option<Settled>>> = JoinSet::new();
+            let mut payments: JoinSet<(u64, Result<Option<Settled>>)> = JoinSet::new();
             let mut settled = Vec::new();
             let mut tick = interval(delay);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -247,31 +257,64 @@ impl Load {
                 }
                 tokio::select! {
                     Some(payment) = payments.join_next() => {
-                        let payment = payment?.inspect_err(|error| println!("{error:#}"))?;
-                        settled.extend(payment);
-                        counted.store(settled.len() as u64, Ordering::Relaxed);
+                        let (number, payment) = payment?;
+                        let payment = payment.inspect_err(|error| println!("{error:#}"))?;
+                        let mut progress = reported.lock().unwrap();
+                        progress.running.remove(&number);
+                        if let Some(payment) = payment {
+                            progress.settled += 1;
+                            progress.slowest = progress.slowest.max(payment.elapsed);
+                            settled.push(payment);
+                        }
                     }
                     _ = tick.tick(), if more && payments.len() < in_flight => {
                         number += 1;
+                        let mut progress = reported.lock().unwrap();
+                        progress.started = number;
+                        progress.running.insert(number);
                         let payer = payer.clone();
                         // Vary the amounts, so that a lost and a duplicated payment do not cancel
                         // out, and so that payments produce change.
                         let quantity = 100 + (number % 97) as i64;
-                        payments.spawn(async move { payer.attempt(number, quantity, may_fail).await });
+                        payments.spawn(async move {
+                            (number, payer.attempt(number, quantity, may_fail).await)
+                        });
                     }
                 }
             }
         });
         Self {
             stop,
-            settled: count,
+            progress,
             task,
         }
     }
 
     /// Returns the number of payments settled so far.
     pub(crate) fn count(&self) -> u64 {
-        self.settled.load(Ordering::Relaxed)
+        self.progress.lock().unwrap().settled
+    }
+
+    /// Returns the number of payments started so far.
+    pub(crate) fn started(&self) -> u64 {
+        self.progress.lock().unwrap().started
+    }
+
+    /// Returns the duration of the slowest payment that has settled since the previous call.
+    pub(crate) fn take_slowest(&self) -> Duration {
+        std::mem::take(&mut self.progress.lock().unwrap().slowest)
+    }
+
+    /// Waits until each of the first `count` payments has ended.
+    pub(crate) async fn wait_for_first(&self, count: u64) -> Result<()> {
+        let waited = within(super::TIMEOUT, "payments settle", async || {
+            assert!(!self.is_finished(), "the load has ended early");
+            let progress = self.progress.lock().unwrap();
+            let has_ended = progress.running.iter().all(|number| *number > count);
+            ensure!(progress.started >= count && has_ended, "{progress:?}");
+            Ok(())
+        });
+        Ok(waited.await?)
     }
 
     /// Waits until `more` further payments have settled.
