@@ -171,8 +171,9 @@ async fn rolling_upgrade_with_migration_during_payments() {
     pay(&owner, "15.00", "PartyA").await.unwrap();
     wait_for_balance(&owner, 4_500).await;
 
-    // The old release cannot restart on the newer schema.
-    b.stop().await;
+    // The old release can no longer take over, so it exits. It cannot restart either.
+    let reason = quorate_runtime::tasks::error_chain(&b.exit_error().await);
+    assert_contains(&reason, "newer");
     let directory = world.directory("PartyB");
     let rejected = world.launch("PartyB", &directory, world.apps("PartyB"));
     let rejected = rejected.await.err().expect("the tables are newer");
