@@ -306,7 +306,7 @@ async fn serve(
         let prepared = Node::prepare(NodeOptions {
             configuration: configuration.clone(),
             apps: apps::installed(&configuration, apps.clone()),
-            release: crate::RELEASE.to_owned(),
+            release: instance_release(),
             revision: crate::REVISION.to_owned(),
             clock: Clock::system(),
             entropy: Entropy::system(),
@@ -401,6 +401,13 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
                 "Node for \"{organisation}\" cannot serve and will keep retrying: {cause} {hint}"
             );
         }
+        LifecycleEvent::Drained => {
+            service::notify_ready("standby: it is drained");
+            show!(
+                "Node for \"{organisation}\" is on standby: it is drained until you run \
+                 `quorate node drain --off`"
+            );
+        }
         LifecycleEvent::Standby {
             holder,
             expires_in,
@@ -456,4 +463,10 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
             );
         }
     }
+}
+
+/// Returns the release that other instances see. The upgrade tests simulate later ones.
+fn instance_release() -> String {
+    fail::fail_point!("release", Option::unwrap_or_default);
+    crate::RELEASE.to_owned()
 }

@@ -38,7 +38,7 @@ const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The name under which a node's database stores the leases of its instances.
-const LEASE_RESOURCE: &str = "node";
+const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
 
 const PARTY_A: &str = "PartyA";
 const PARTY_B: &str = "PartyB";

@@ -28,9 +28,8 @@ use rustix::process::Signal;
 use crate::network_dir::NetworkDir;
 
 pub use node::LocalNode;
-pub use spec::{
-    DatabaseLocation, Engine, Mode, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role,
-};
+pub use quorate_node::config::Mode;
+pub use spec::{DatabaseLocation, Engine, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role};
 
 /// Timeout for the instances of a hot-hot node to divide its partitions among themselves.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);

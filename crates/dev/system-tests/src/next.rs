@@ -1,5 +1,6 @@
-//! A second build for the rolling upgrade tests. Its `thief` application has a newer version, whose
-//! migration adds a table with a row for every cash state.
+//! A second build for the rolling upgrade tests. It simulates the next minor release, with a core
+//! migration, or with `TEST_LATER_RELEASES=2` the release after that. Its `thief` application has a
+//! newer version, whose migration adds a table with a row for every cash state.
 
 mod thief;
 
@@ -40,5 +41,12 @@ impl App for NextThief {
 }
 
 fn main() -> std::process::ExitCode {
+    let later = std::env::var("TEST_LATER_RELEASES").unwrap_or_else(|_| "1".to_owned());
+    let number = |text: &str| text.parse::<u64>().expect("a number");
+    let minor = number(env!("CARGO_PKG_VERSION_MINOR")) + number(&later);
+    let release = format!("{}.{minor}.0", env!("CARGO_PKG_VERSION_MAJOR"));
+    for (name, value) in [("later_releases", later), ("release", release)] {
+        fail::cfg(name, &format!("return({value})")).expect("the action is valid");
+    }
     quorate_cli::run(vec![Arc::new(NextThief)])
 }

@@ -47,6 +47,7 @@ use quorate_runtime::config::{
 use quorate_runtime::hocon::{self, Environment, Kind, Value};
 use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FILES, LogSpec};
 use quorate_runtime::traces::Endpoint;
+use quorate_storage::DatabaseUrl;
 
 pub use availability::{
     DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, Mode, MutualExclusion,
@@ -173,7 +174,7 @@ pub struct LoadOptions {
     pub dev_mode: Option<bool>,
     /// How unknown configuration keys are handled (`--on-unknown-config-keys`).
     pub on_unknown_keys: OnUnknownKeys,
-    /// The default value of `machineName`, which identifies this host in a hot-cold pair. If
+    /// The default value of `machineName`, which identifies this host among the instances. If
     /// `None`, the host name is the default.
     pub machine_name: Option<String>,
     /// The key that decrypts obfuscated configuration values, if the operator has supplied the seed
@@ -466,6 +467,17 @@ fn decode(
     let mut notary = notary::decode(root, base, dev_mode, my_legal_name.as_ref());
     let enterprise = root.section("enterpriseConfiguration");
     let mutual_exclusion = availability::decode(root, &enterprise, options, base);
+    if let Some((database, settings)) = database.as_ref().zip(mutual_exclusion.as_ref())
+        && settings.mode != Mode::HotCold
+        && matches!(&database.url, DatabaseUrl::Sqlite { path } if path.parent() == Some(base))
+    {
+        root.report_warning(
+            "highAvailability",
+            "the database is a file in this instance's base directory, so a copy of the directory \
+             would run as a second node with the same keys; set \
+             dataSourceProperties.dataSource.url to a database that all instances share",
+        );
+    }
     let read_only = enterprise.boolean_or("readOnlyMode", false);
     let shared = (notary.as_mut()).and_then(|notary| notary.shared_database.as_mut());
     for database in database.iter_mut().chain(shared) {
@@ -478,7 +490,8 @@ fn decode(
     let events_to_record = maintenance::events_to_record(&enterprise);
     let maintenance = maintenance::decode_mode(&enterprise);
     let crypto_services = crypto_service::decode(root, &enterprise, report, base, options);
-    let pause_all_flows = pause_all_flows(root, &enterprise);
+    let mode = mutual_exclusion.as_ref().map(|settings| settings.mode);
+    let pause_all_flows = pause_all_flows(root, &enterprise, mode);
     enterprise.finish();
     let flow_timeout = flow_timeout(root);
     let flow_monitor = flow_monitor(root);
@@ -597,7 +610,7 @@ fn password(
 
 /// Decodes `smmStartMode`, which Corda configurations set either at the top level or in
 /// `enterpriseConfiguration`.
-fn pause_all_flows(root: &Section<'_>, enterprise: &Section<'_>) -> bool {
+fn pause_all_flows(root: &Section<'_>, enterprise: &Section<'_>, mode: Option<Mode>) -> bool {
     const KEY: &str = "smmStartMode";
     let section = if enterprise.has(KEY) {
         if root.has(KEY) {
@@ -612,6 +625,12 @@ fn pause_all_flows(root: &Section<'_>, enterprise: &Section<'_>) -> bool {
     };
     match section.text_or(KEY, "Normal").to_ascii_lowercase().as_str() {
         "normal" => false,
+        "safe" if mode == Some(Mode::HotHot) => {
+            let reason = "cannot be Safe in hot-hot, because other instances may be running the \
+                 flows; remove it, or stop all instances and start one in hot-cold";
+            section.report_problem(KEY, reason);
+            false
+        }
         "safe" => true,
         _ => {
             section.report_problem(KEY, "must be Normal or Safe");

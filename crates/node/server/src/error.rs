@@ -189,8 +189,7 @@ pub enum NodeError {
     /// A hot-hot instance was started with the option to pause all flows.
     #[error(
         "a hot-hot instance cannot pause all flows at startup, because other instances may be \
-         running them; remove smmStartMode = Safe and --pause-all-flows, or stop all instances and \
-         start one in hot-cold"
+         running them; remove --pause-all-flows, or stop all instances and start one in hot-cold"
     )]
     PauseInHotHot,
     /// The database has flows or messages of a release that had no partitions.

@@ -4,13 +4,15 @@
 //! the tables itself, whereas a manually run SQL script can only mark them as needing a backfill.
 //! The next instance to become active runs [`Backfill`](crate::migrate::Backfill) under its fence
 //! before any other work, so states that an older release recorded after the migration also get
-//! their rows.
+//! their rows. A process that acquires the node's lease without an application marks that
+//! application's tables again.
 
 use quorate_ledger::TransactionState;
 use quorate_ledger::schema::SchemaError;
 use tracing::warn;
 
 use crate::error::Error;
+use crate::lease::NODE_RESOURCE;
 use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
 
@@ -29,6 +31,9 @@ pub(crate) struct BackfillPage {
     rows: Vec<Value>,
     /// Whether this is the last page of vault states from which the application table is filled.
     pub(crate) is_last: bool,
+    /// The table stays incomplete if a later lease generation than this exists. Its holder may lack
+    /// the application, and may have recorded states that the scan has missed.
+    pub(crate) last_generation: i64,
 }
 
 impl BackfillPage {
@@ -49,10 +54,12 @@ impl BackfillPage {
         if self.is_last {
             let operation = "marking an application table as backfilled";
             let sql = "UPDATE quorate_migrations SET applied_at = -applied_at
-                       WHERE component = $1 AND version <= $2 AND applied_at < 0";
+                       WHERE component = $1 AND version <= $2 AND applied_at < 0 AND NOT EXISTS
+                           (SELECT 1 FROM lease_history WHERE resource = $3 AND generation > $4)";
             // A newer release may have added columns that this one cannot fill.
             let version = mapped.schema.versions.len() as i64;
-            let parameters = values![component_name(&mapped.schema), version];
+            let component = component_name(&mapped.schema);
+            let parameters = values![component, version, NODE_RESOURCE, self.last_generation];
             connection.execute(operation, sql, parameters).await?;
         }
         Ok(removed)
@@ -94,6 +101,7 @@ impl TableScan {
             state_keys: Vec::new(),
             rows: Vec::new(),
             is_last: found.len() < PAGE_SIZE as usize,
+            last_generation: i64::MAX,
         };
         for row in &found {
             self.after = (row.bytes(0)?, row.int(1)?);
@@ -127,8 +135,16 @@ impl TableScan {
     }
 }
 
+/// Returns the latest generation of the node's lease, or 0 if there is none.
+pub(crate) async fn last_generation(connection: &mut Connection) -> Result<i64, Error> {
+    let sql = "SELECT generation FROM lease_history WHERE resource = $1
+               ORDER BY generation DESC LIMIT 1";
+    let row = connection.fetch_one(OPERATION, sql, values![NODE_RESOURCE]);
+    row.await?.map_or(Ok(0), |row| row.int(0))
+}
+
 /// Fills the table of the application schema at index `schema` from the existing vault states,
-/// within the open database transaction.
+/// within the open database transaction, which must prevent lease acquisitions.
 pub(crate) async fn backfill_table(
     schemas: &Schemas,
     connection: &mut Connection,

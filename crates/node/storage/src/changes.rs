@@ -1,13 +1,14 @@
 //! Notifies an instance of what other instances have committed.
 //!
-//! Every write transaction records its turn in the `write_turn` column of each [`Topic`] that it
-//! may change. An instance with a shared lease polls that row. `LISTEN` is not used, because SQLite
-//! has no equivalent and a notification can be lost in a failover.
+//! A write transaction under a shared lease records its turn in the `write_turn` column of each
+//! [`Topic`] that it may change. Every instance with such a lease polls that row. `LISTEN` is not
+//! used, because SQLite has no equivalent and a notification can be lost in a failover.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use quorate_runtime::tasks::lock;
 use tokio::sync::watch;
 use tracing::warn;
 
@@ -18,10 +19,10 @@ use crate::lease::Fence;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, values};
 
-/// The poll interval while other instances are writing.
+/// The shortest poll interval, while other instances change topics that have subscribers.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// The poll interval after about 200 ms without a commit of another instance.
+/// The poll interval after about 200 ms without such a change.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The shortest time between two warnings that the poll has failed.
@@ -55,8 +56,7 @@ impl Topic {
         Self::Settings,
     ];
 
-    /// Returns one SQL parameter for each topic: whether `units` may change it. Deciding this
-    /// before the units are written saves a second update of `write_turn`.
+    /// Returns one SQL parameter for each topic: whether `units` may change it.
     pub(crate) fn parameters(units: &[Arc<PreparedUnit>]) -> Vec<Value> {
         let is_changed = |topic: Self| units.iter().any(|unit| topic.is_changed_by(unit));
         Self::ALL.map(|topic| is_changed(topic).into()).into()
@@ -78,8 +78,10 @@ impl Topic {
 #[derive(Default)]
 pub(crate) struct Changes {
     topics: [watch::Sender<u64>; Topic::ALL.len()],
-    /// The last turn of another instance that the writer's own turn has followed.
+    /// The last turn of another instance that came directly before a turn of the writer.
     last_foreign_turn: AtomicU64,
+    /// How long the writer's last transaction took, including its wait for the turn.
+    transaction_time: Mutex<Duration>,
 }
 
 impl Changes {
@@ -88,11 +90,23 @@ impl Changes {
     }
 
     /// Notes that the writer has taken `turn`, and that its last commit had the turn `previous`.
-    /// Call it before the commit, which hides from the poll who wrote before.
+    /// Call it before the commit. The row names only the last writer, so after the commit the poll
+    /// could not see that another instance had written.
     pub(crate) fn note_own_turn(&self, turn: u64, previous: u64) {
         if turn > previous + 1 {
             self.last_foreign_turn.store(turn - 1, Ordering::SeqCst);
         }
+    }
+
+    /// Notes how long a transaction of the writer took, including its wait for the turn.
+    pub(crate) fn note_transaction_time(&self, elapsed: Duration) {
+        *lock(&self.transaction_time) = elapsed;
+    }
+
+    /// Returns the poll interval after a change. Acting on a change takes a transaction, so when
+    /// those are slow, frequent polls would gain little and take CPU time from a busy database.
+    fn shortest_interval(&self) -> Duration {
+        (*lock(&self.transaction_time)).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
     }
 
     /// Polls the database and notifies the subscribers. Never returns.
@@ -129,19 +143,19 @@ impl Changes {
             interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
             let row = connection.fetch_one(operation, sql, values![&fence.term]);
             if let Some(row) = row.await? {
-                let followed = self.last_foreign_turn.load(Ordering::SeqCst);
-                // The writer may have followed a turn that this row does not show yet.
-                let has_foreign_turn = seen < Some(row.count(7)?.max(followed));
+                let known = self.last_foreign_turn.load(Ordering::SeqCst);
+                // The writer may know of a foreign turn that this row does not show yet.
+                let has_foreign_turn = seen < Some(row.count(7)?.max(known));
                 for (column, topic) in self.topics.iter().enumerate() {
                     let turn = row.count(column)?;
-                    topic.send_if_modified(|last| {
+                    let is_changed = topic.send_if_modified(|last| {
                         std::mem::replace(last, turn) != turn && has_foreign_turn
                     });
+                    if is_changed && topic.receiver_count() > 0 {
+                        interval = self.shortest_interval();
+                    }
                 }
                 seen = Some(row.count(6)?);
-                if has_foreign_turn {
-                    interval = MIN_POLL_INTERVAL;
-                }
             }
             tokio::time::sleep(interval).await;
         }

@@ -227,8 +227,8 @@ impl Database {
         self.connection(ConnectionPurpose::Control, true).await
     }
 
-    /// Runs `work`, which takes SQLite's write lock, after the connections that have waited longer
-    /// for that lock. PostgreSQL orders its waiters itself.
+    /// Runs `work`, which takes SQLite's write lock, once no other connection has waited longer for
+    /// that lock. PostgreSQL orders its waiters itself.
     pub(crate) async fn queued<T>(&self, work: impl Future<Output = T>) -> T {
         match &self.pools {
             Pools::Postgres { .. } => work.await,

@@ -12,7 +12,7 @@ use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
 use crate::error::Error;
 use crate::reads::{FlowRecord, MAX_ROWS, flow_record};
-use crate::sql::{Row, batch, int, values};
+use crate::sql::{Row, batch, int, mask, values};
 use crate::unit::{Cleanup, Outdated, RequestId};
 
 /// The maximum number of database transactions whose flow changes one page contains.
@@ -122,7 +122,7 @@ impl Store {
     ) -> Result<Vec<PendingRequest>, Error> {
         let sql = "SELECT request_id, pending, body FROM instance_requests
                    WHERE (pending & $1) <> 0 AND expires_at > {now} ORDER BY expires_at LIMIT $2";
-        let parameters = values![partitions.bits().cast_signed(), MAX_PENDING_REQUESTS];
+        let parameters = values![mask(partitions), MAX_PENDING_REQUESTS];
         let decode = |row: &Row| {
             Ok(PendingRequest {
                 id: row.array(0, "request id")?,

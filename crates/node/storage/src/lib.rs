@@ -64,7 +64,7 @@ pub use lease::Fence;
 pub use options::{
     DatabaseUrl, Engine, GroupCommit, Options, ServerAddress, ServerType, Tls, UrlError,
 };
-pub use position::{Position, Rollback};
+pub use position::Position;
 pub use queue_reads::{InboxHead, InboxPage, OutboxHead};
 pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,

@@ -26,9 +26,10 @@ const SLOT_BYTES: usize = 4_096;
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 enum Slot {
-    /// Only read. Of two such slots, the one with the later term and commit is newer.
+    /// No longer written. Of two such slots, the one with the later term and commit is newer.
     V1(Option<Position>) = 1,
-    /// Has the number of updates of the file, because a restore can move the position back.
+    /// Adds the number of updates of the file, which identifies the newer slot. The position
+    /// cannot, because a restore moves it back.
     V2(Option<Position>, u64) = 2,
 }
 
@@ -270,7 +271,7 @@ mod tests {
         );
     }
 
-    /// In version 1, a later term has lower numbers. After a restore, a later turn has.
+    /// Commit numbers restart with each term in version 1, and go back after a restore.
     #[tokio::test]
     async fn newest_slot_need_not_have_the_highest_number() {
         let directory = tempfile::tempdir().unwrap();

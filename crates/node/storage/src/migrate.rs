@@ -144,7 +144,7 @@ pub enum MigrationState {
     Applied(Timestamp),
     /// The migration was applied at this time, but the application's table still lacks rows for the
     /// existing vault states. This happens if the migration ran as a script or while an instance
-    /// was active.
+    /// was active, or if the node has since run without the application.
     BackfillPending(Timestamp),
     /// The migration has not been applied yet.
     Pending,
@@ -241,10 +241,30 @@ fn known(store: &Store) -> Vec<KnownMigration> {
             backfill_schema: None,
         })
         .collect();
+    all.extend(simulated_migrations());
     for (index, mapped) in store.schemas().mapped.iter().enumerate() {
         all.extend(application_migrations(engine, &mapped.schema, index));
     }
     all
+}
+
+/// Returns nothing in a shipped build. The upgrade tests simulate a number of later releases, each
+/// with a core migration that is compatible only with the release before it.
+fn simulated_migrations() -> Vec<KnownMigration> {
+    fail::fail_point!("later_releases", |count: Option<String>| {
+        let count: u64 = count.and_then(|count| count.parse().ok()).unwrap_or(0);
+        let migration = |version| KnownMigration {
+            component: CORE.into(),
+            version,
+            description: "simulated".into(),
+            checksum: "simulated".into(),
+            sql: format!("ALTER TABLE flows ADD COLUMN added_{version} BIGINT;"),
+            oldest_compatible: Some(version - 1),
+            backfill_schema: None,
+        };
+        Vec::from_iter((CORE_VERSION + 1..=CORE_VERSION + count).map(migration))
+    });
+    Vec::new()
 }
 
 /// Generates the migrations of the application schema at `index`.
@@ -422,8 +442,8 @@ fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<
     all
 }
 
-/// Returns what [`compare`] does, but without the migrations of newer releases that this binary can
-/// run beside. Fails if the database has any other such migration, or a modified one.
+/// Like [`compare`], but omits the migrations of newer releases that are compatible with this
+/// binary. Fails if the database has an incompatible or modified migration.
 async fn read_usable(
     known: &[KnownMigration],
     connection: &mut Connection,
@@ -446,7 +466,8 @@ fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
                     .filter(|m| !matches!(m.state, MigrationState::Unknown(_)))
                     .map(|m| m.version)
                     .max();
-                // The tables of an application that is no longer installed are left unchanged.
+                // The tables of an application that is not installed are kept. Acquiring the lease
+                // marks them as incomplete.
                 if let Some(known) = known.or((component == CORE).then_some(0)) {
                     return Err(SchemaError::Newer {
                         component,
@@ -536,10 +557,12 @@ fn schemas_to_backfill(versions: &[&KnownMigration]) -> Vec<usize> {
 
 /// Fills newly migrated application tables with rows for the existing vault states, page by page.
 /// It can be interrupted at any point, and the next run then starts again from the first state.
+/// The tables also stay marked as incomplete if an instance acquires the lease meanwhile.
 #[derive(Debug)]
 pub struct Backfill {
     store: Store,
     remaining: Vec<TableScan>,
+    last_generation: i64,
     is_final: bool,
 }
 
@@ -552,13 +575,14 @@ impl Backfill {
         for schema in &schemas {
             info!(
                 table = store.schemas().mapped[*schema].table.name,
-                "backfilling an application table from the vault, because its migration ran \
-                 by hand or while an instance was active"
+                "backfilling an application table from the vault, because it may lack rows"
             );
         }
+        let mut control = store.database().control().await?;
         Ok(Self {
             store: store.clone(),
             remaining: schemas.into_iter().map(TableScan::new).collect(),
+            last_generation: backfill::last_generation(&mut control).await?,
             is_final: true,
         })
     }
@@ -594,6 +618,7 @@ impl Backfill {
             self.remaining.pop();
         }
         page.is_last &= self.is_final;
+        page.last_generation = self.last_generation;
         Ok(Some(UnitOfWork::cleanup(Cleanup(Outdated::Mapped(page)))))
     }
 }
@@ -655,9 +680,14 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
         let script = known_migration.script(store.engine());
         connection.script(&script).await.context(operation)?;
     }
-    let active = has_active_instance(connection).await?;
+    let incomplete = select(&known, &migrations, MigrationState::is_incomplete);
+    let mut active = has_active_instance(connection).await?;
+    if !active && !incomplete.is_empty() {
+        // No instance may become active and record states during the backfill.
+        compatibility::take_turn(connection).await?;
+        active = has_active_instance(connection).await?;
+    }
     if !active {
-        let incomplete = select(&known, &migrations, MigrationState::is_incomplete);
         for schema in schemas_to_backfill(&incomplete) {
             backfill::backfill_table(store.schemas(), connection, schema).await?;
         }

@@ -24,8 +24,8 @@ pub struct Position {
 }
 
 impl Position {
-    /// Returns whether this commit is better evidence than `other`. The database must contain both,
-    /// except that a position is void if its term started before `valid_from`.
+    /// Returns whether this position should replace `other` as the high-water mark. The database
+    /// must contain both, except that a position is void if its term started before `valid_from`.
     ///
     /// A restore moves the turn back, so a void position is replaced whatever its number.
     pub(crate) fn supersedes(&self, other: &Self, valid_from: Timestamp) -> bool {
@@ -38,7 +38,7 @@ impl Position {
 
 /// The way in which a database lacks the commit that a [`Position`] names.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Rollback {
+pub(crate) enum Rollback {
     /// The database is not the one that made the commit.
     #[error("the database was emptied or replaced by another")]
     Replaced,

@@ -14,7 +14,7 @@ use crate::lease::{self, Fence};
 use crate::mark::Durability;
 use crate::position::Position;
 use crate::rollback::{self, MARK};
-use crate::sql::{Connection, Value, values};
+use crate::sql::{Connection, values};
 use crate::turn::{self, Turn};
 
 /// The commits of one writer.
@@ -99,14 +99,13 @@ impl Progress {
         &self,
         connection: &mut Connection,
         in_transaction: bool,
-        topics: Vec<Value>,
     ) -> Result<FenceCheck, Error> {
         let (store, fence) = (&self.store, &self.fence);
         // This commit will replace the mark, which may be the only evidence of another instance's
         // lost commit.
         let mark = store.mark_position().filter(|_| !self.is_recovery);
         let mark = mark.as_ref();
-        let taken = turn::take(store, connection, in_transaction, fence, topics, mark).await?;
+        let taken = turn::take(store, connection, in_transaction, fence, mark).await?;
         if let Some(turn) = taken {
             if let Some(reason) = turn.quarantine.clone().filter(|_| !self.is_recovery) {
                 return Ok(FenceCheck::Failed(Error::Quarantined { reason }));

@@ -1,4 +1,4 @@
-//! Reads with which an instance follows the messages that other instances store.
+//! Queries for the inbox and outbox messages that other instances have stored.
 //!
 //! Every write to a peer's inbox or outbox records its turn. Turns commit in order, so a reader
 //! that has seen one turn has seen all earlier ones.
@@ -19,7 +19,7 @@ use crate::unit::Epoch;
 const INBOX_PAGE_ROWS: u32 = 256;
 
 /// The size in bytes above which a message is read by a query of its own. This limits the size of
-/// a page without a round trip to weigh it.
+/// a page without an extra query for the sizes.
 const MAX_INLINE_BYTES: u32 = 64 * 1024;
 
 /// The end of the inbox of one peer's messages.

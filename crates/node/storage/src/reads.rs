@@ -17,7 +17,7 @@ use crate::apply::unpack;
 use crate::columns::id_rows;
 use crate::database::retry_if_disconnected;
 use crate::error::{Error, ErrorContext};
-use crate::sql::{Connection, Row, Value, batch, int, values};
+use crate::sql::{Connection, Row, Value, batch, int, mask, values};
 use crate::unit::Epoch;
 
 /// Maximum number of rows in one page of results.
@@ -286,7 +286,7 @@ impl Store {
         let mut parameters = values![after, limit];
         let mut in_partitions = "";
         if partitions != PartitionSet::ALL {
-            parameters.push(partitions.bits().cast_signed().into());
+            parameters.push(mask(partitions).into());
             in_partitions = "AND (($3 >> CAST(partition_id AS INTEGER)) & 1) = 1";
         }
         let page = self.database().snapshot(async move |connection| {
@@ -473,9 +473,9 @@ impl Store {
     ) -> Result<OutboxPage, Error> {
         let after = i64::try_from(after).unwrap_or(i64::MAX);
         retry_if_disconnected(|| async {
-            let page =
-                read_outbox(&mut self.database().reader().await?, peer, after, limit).await?;
-            self.cover_reads().await?;
+            let mut reader = self.database().reader().await?;
+            let page = read_outbox(&mut reader, peer, after, limit).await?;
+            self.cover_reads_on(reader).await?;
             Ok(page)
         })
         .await
@@ -617,41 +617,55 @@ async fn read_outbox(
     limit: u32,
 ) -> Result<OutboxPage, Error> {
     let operation = "reading an outbox";
-    let sql = "SELECT COALESCE(
-        (SELECT o.epoch FROM outbox o WHERE o.peer = p.peer ORDER BY o.sequence LIMIT 1), p.epoch)
-        FROM outbox_peers p WHERE p.peer = $1";
-    let Some(row) = reader.fetch_one(operation, sql, values![peer]).await? else {
+    // The result has one row without a message if none follows `after`.
+    let sql = "SELECT m.sequence, m.size, COALESCE(m.epoch, p.epoch), m.envelope, COALESCE(
+                   (SELECT o.epoch FROM outbox o WHERE o.peer = $1 ORDER BY o.sequence LIMIT 1),
+                   p.epoch)
+               FROM outbox_peers p LEFT JOIN (
+                   SELECT sequence, CAST(LENGTH(envelope) AS BIGINT) AS size, epoch,
+                       CASE WHEN LENGTH(envelope) <= $4 THEN envelope END AS envelope
+                   FROM outbox WHERE peer = $1 AND sequence > $2 ORDER BY sequence LIMIT $3
+               ) AS m ON true
+               WHERE p.peer = $1 ORDER BY m.sequence";
+    // Messages up to this size come with the first query, because a page of them is small enough.
+    let max_inline_bytes = int(MAX_PAGE_BYTES)? / page_limit(limit).max(1);
+    let parameters = values![peer, after, page_limit(limit), max_inline_bytes];
+    let mut rows = reader.fetch(operation, sql, parameters).await?;
+    let Some(first) = rows.first() else {
         return Ok(OutboxPage::default());
     };
-    let epoch = row.epoch(0)?;
-    let sql = "SELECT o.sequence, CAST(LENGTH(o.envelope) AS BIGINT), COALESCE(o.epoch, p.epoch)
-               FROM outbox o JOIN outbox_peers p ON p.peer = o.peer
-               WHERE o.peer = $1 AND o.sequence > $2 ORDER BY o.sequence LIMIT $3";
-    let parameters = values![peer, after, page_limit(limit)];
-    let size_rows = reader.fetch(operation, sql, parameters).await?;
-    let mut sizes = Vec::with_capacity(size_rows.len());
-    for row in &size_rows {
+    let epoch = first.epoch(4)?;
+    if first.opt_int(0)?.is_none() {
+        rows.clear();
+    }
+    let mut sizes = Vec::with_capacity(rows.len());
+    for row in &rows {
         if row.bytes(2)? != epoch {
             break;
         }
         sizes.push(row.count(1)?);
     }
-    let page_len = count_within_page(sizes);
-    // Select by sequence range instead of by count, because the first messages may have been
-    // deleted since their sizes were read.
-    let last = size_rows[..page_len].last();
-    let last = last.map_or(Ok(after), |row| row.int(0))?;
-    let sql = "SELECT sequence, envelope FROM outbox
-               WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
-    let parameters = values![peer, after, last];
-    let mut messages = Vec::new();
-    for row in reader.fetch(operation, sql, parameters).await? {
-        messages.push((row.count(0)?, row.bytes(1)?.into()));
+    let page = &rows[..count_within_page(sizes)];
+    let mut messages = Vec::with_capacity(page.len());
+    for row in page {
+        let sequence = row.count(0)?;
+        messages.extend(row.opt_bytes(3)?.map(|bytes| (sequence, bytes.into())));
+    }
+    if let Some(last) = page.last().filter(|_| messages.len() < page.len()) {
+        // Select by sequence range instead of by count, because the first messages may have been
+        // deleted since their sizes were read.
+        let sql = "SELECT sequence, envelope FROM outbox
+                   WHERE peer = $1 AND sequence > $2 AND sequence <= $3 ORDER BY sequence";
+        let parameters = values![peer, after, last.int(0)?];
+        messages.clear();
+        for row in reader.fetch(operation, sql, parameters).await? {
+            messages.push((row.count(0)?, row.bytes(1)?.into()));
+        }
     }
     Ok(OutboxPage {
         epoch: Some(epoch),
         messages,
-        truncated: page_len < size_rows.len(),
+        truncated: page.len() < rows.len(),
     })
 }
 

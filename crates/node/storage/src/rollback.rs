@@ -5,8 +5,9 @@
 //! the database stops every instance until a recovery command lifts it. Recording a restore voids
 //! the evidence of all earlier lease terms.
 //!
-//! Evidence is checked per term, so that a fork cannot catch up, and ordered by the write turn. A
-//! position replaces the mark only after the mark's own commit was found in the same database.
+//! Evidence is checked per term, so that later commits of other instances cannot hide a lost one.
+//! It is ordered by the write turn. A position replaces the mark only after the mark's own commit
+//! was found in the same database.
 //!
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
@@ -181,27 +182,27 @@ impl Store {
         inspection.map(drop)
     }
 
-    /// Returns the rollback that `position` proves. Returns `None` if the database contains the
-    /// commit, or if a restore was recorded after the commit's term started. Writes nothing.
-    pub async fn check_position(&self, position: &Position) -> Result<Option<Rollback>, Error> {
-        let mut connection = self.database().control().await?;
-        let inspection = self.inspect(&mut connection, Some(position)).await?;
-        Ok(inspection.map_or(Some(Rollback::Replaced), |found| found.rollback))
-    }
-
     /// Returns once the high-water mark covers every commit that finished reads can have seen. A
     /// commit is visible to readers shortly before the writer raises the mark, so call this before
     /// data that was read from the database leaves the process. Under an exclusive lease, it runs
     /// no query while the writer is idle.
     pub async fn cover_reads(&self) -> Result<(), Error> {
+        if self.guard().and_then(Guard::needed_for_reads).is_none() {
+            return Ok(());
+        }
+        // Use a reader, so that heavy query load cannot delay a lease renewal.
+        self.cover_reads_on(self.database().reader().await?).await
+    }
+
+    /// Like [`cover_reads`](Self::cover_reads), for the reads that were made on `connection`.
+    /// Another connection could lead to a new primary that lacks what they have seen.
+    pub(crate) async fn cover_reads_on(&self, mut connection: Connection) -> Result<(), Error> {
         let Some(guard) = &self.guard else {
             return Ok(());
         };
         let Some(durability) = guard.needed_for_reads() else {
             return Ok(());
         };
-        // Use a reader, so that heavy query load cannot delay a lease renewal.
-        let mut connection = self.database().reader().await?;
         let mark = guard.mark.position();
         let inspection = self.inspect(&mut connection, mark.as_ref()).await?;
         drop(connection);

@@ -8,7 +8,7 @@ use quorate_ledger::vault::QueryError;
 
 use crate::error::{Error, SchemaError};
 use crate::options::Engine;
-use crate::sql::{BatchStatement, Kind, Value};
+use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 
 /// Table names that are reserved for the node and that applications cannot use.
 const CORE_TABLES: [&str; 31] = [
@@ -98,6 +98,28 @@ impl Schemas {
             engine,
             mapped: tables,
         })
+    }
+
+    /// Marks the tables of applications that are not installed as needing a backfill, because this
+    /// process is about to record states without their rows. The caller holds the write turn.
+    pub(crate) async fn mark_others_incomplete(
+        &self,
+        connection: &mut Connection,
+    ) -> Result<(), Error> {
+        let operation = "marking the tables of absent applications as incomplete";
+        let sql = "SELECT DISTINCT component FROM quorate_migrations WHERE component LIKE 'app:%'";
+        for row in connection.fetch(operation, sql, values![]).await? {
+            let component = row.text(0)?;
+            if !(self.mapped.iter()).any(|mapped| component_name(&mapped.schema) == component) {
+                // The descriptions of application migrations never change.
+                let sql = "UPDATE quorate_migrations SET applied_at = -applied_at
+                           WHERE component = $1 AND applied_at > 0
+                               AND description NOT LIKE 'index %'";
+                let marked = connection.execute(operation, sql, values![component]);
+                marked.await?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the index of the named application schema, and its column of the given name.

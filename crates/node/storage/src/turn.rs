@@ -21,26 +21,12 @@ use crate::error::{Error, ErrorContext};
 use crate::lease::{self, Fence};
 use crate::options::Engine;
 use crate::position::Position;
-use crate::sql::{Connection, Row, Value, int, values};
+use crate::sql::{Connection, Row, int, values};
 
 /// How long a writer waits for the turn before, and between, its checks for a stalled holder.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
 const TAKING: &str = "taking the write turn";
-
-/// The statement that takes the turn. `$1` to `$6` are the topics, and `$7` is the term.
-macro_rules! take_turn {
-    () => {
-        "UPDATE write_turn SET number = number + 1, term = $7,
-             inbox = CASE WHEN $1 = 1 THEN number + 1 ELSE inbox END,
-             outbox = CASE WHEN $2 = 1 THEN number + 1 ELSE outbox END,
-             vault = CASE WHEN $3 = 1 THEN number + 1 ELSE vault END,
-             flow_changes = CASE WHEN $4 = 1 THEN number + 1 ELSE flow_changes END,
-             requests = CASE WHEN $5 = 1 THEN number + 1 ELSE requests END,
-             settings = CASE WHEN $6 = 1 THEN number + 1 ELSE settings END
-         WHERE singleton = 1 RETURNING number"
-    };
-}
 
 /// A turn that an open transaction holds, and what the database reported when it was taken.
 pub(crate) struct Turn {
@@ -58,14 +44,11 @@ pub(crate) struct Turn {
 
 /// Starts a transaction unless `in_transaction`, takes the turn, and renews the lease. Evicts a
 /// stalled holder of the turn while it waits. Returns `None` if the lease is lost.
-///
-/// `topics` comes from [`Topic::parameters`](crate::Topic::parameters).
 pub(crate) async fn take(
     store: &Store,
     connection: &mut Connection,
     in_transaction: bool,
     fence: &Fence,
-    topics: Vec<Value>,
     evidence: Option<&Position>,
 ) -> Result<Option<Turn>, Error> {
     let started = Instant::now();
@@ -76,8 +59,8 @@ pub(crate) async fn take(
             begun.context("starting a database transaction")?;
         }
         match connection.engine() {
-            Engine::Postgres => lock_postgres(connection, fence, topics, evidence).await,
-            Engine::Sqlite => lock_sqlite(connection, fence, topics, evidence).await,
+            Engine::Postgres => lock_postgres(connection, fence, evidence).await,
+            Engine::Sqlite => lock_sqlite(connection, fence, evidence).await,
         }
     };
     let row = tokio::select! {
@@ -119,27 +102,25 @@ async fn evict_stalled_holders(store: &Store) -> Infallible {
 async fn lock_postgres(
     connection: &mut Connection,
     fence: &Fence,
-    mut parameters: Vec<Value>,
     evidence: Option<Vec<u8>>,
 ) -> Result<Option<Row>, Error> {
-    let sql = concat!(
-        "WITH turn AS (",
-        take_turn!(),
-        "), lease AS (
+    let sql = "WITH turn AS (
+             UPDATE write_turn SET number = number + 1, term = $1 WHERE singleton = 1
+             RETURNING number
+         ), lease AS (
              UPDATE leases SET renewed_at = {now}, renewals = renewals + 1 FROM turn
-             WHERE resource = $8 AND generation = $9 AND term = $7 AND released = 0
+             WHERE resource = $2 AND generation = $3 AND term = $1 AND released = 0
              RETURNING turn.number, renewed_at
          ), previous AS (
              SELECT lease.number, h.last_batch, lease.renewed_at FROM lease, lease_history h
-             WHERE h.term = $7 FOR UPDATE OF h
+             WHERE h.term = $1 FOR UPDATE OF h
          )
          UPDATE lease_history SET last_batch = p.number FROM previous p, database_state s
-         WHERE term = $7 AND s.singleton = 1
+         WHERE term = $1 AND s.singleton = 1
          RETURNING p.number, p.last_batch, p.renewed_at, s.quarantine, s.valid_from,
-             (SELECT e.last_batch FROM lease_history e WHERE e.term = $10)"
-    );
+             (SELECT e.last_batch FROM lease_history e WHERE e.term = $4)";
     let generation = int(fence.generation())?;
-    parameters.extend(values![&fence.term, fence.resource(), generation, evidence]);
+    let parameters = values![&fence.term, fence.resource(), generation, evidence];
     connection.fetch_one(TAKING, sql, parameters).await
 }
 
@@ -147,7 +128,6 @@ async fn lock_postgres(
 async fn lock_sqlite(
     connection: &mut Connection,
     fence: &Fence,
-    mut topics: Vec<Value>,
     evidence: Option<Vec<u8>>,
 ) -> Result<Option<Row>, Error> {
     let sql = "UPDATE leases SET renewed_at = {now}, renewals = renewals + 1
@@ -163,8 +143,10 @@ async fn lock_sqlite(
     let Some(row) = connection.fetch_one(TAKING, sql, key).await? else {
         return Ok(None);
     };
-    topics.extend(values![&fence.term]);
-    connection.execute(TAKING, take_turn!(), topics).await?;
+    let sql = "UPDATE write_turn SET number = number + 1, term = $1 WHERE singleton = 1";
+    connection
+        .execute(TAKING, sql, values![&fence.term])
+        .await?;
     let sql = "UPDATE lease_history SET last_batch = $1 WHERE term = $2";
     let parameters = values![row.int(0)?, &fence.term];
     connection.execute(TAKING, sql, parameters).await?;

@@ -262,7 +262,7 @@ pub enum InstanceRequest {
         /// The id of the request.
         id: RequestId,
         /// The partitions whose owners must respond.
-        partitions: quorate_flow::PartitionSet,
+        partitions: PartitionSet,
         /// The encoded request.
         body: Vec<u8>,
         /// The time after which the request expires.
@@ -274,7 +274,7 @@ pub enum InstanceRequest {
         /// The id of the request.
         id: RequestId,
         /// The partitions that the response covers.
-        partitions: quorate_flow::PartitionSet,
+        partitions: PartitionSet,
         /// The encoded response.
         body: Vec<u8>,
     },

@@ -11,7 +11,7 @@ use crate::Store;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::schemas::Schemas;
-use crate::sql::{Row, int, values};
+use crate::sql::{Row, values};
 
 /// Maximum number of vault updates that one call returns.
 pub const MAX_UPDATES: u32 = 1_000;
@@ -78,7 +78,7 @@ impl Store {
         limit: u32,
     ) -> Result<Vec<VaultUpdate>, Error> {
         let operation = "reading vault updates";
-        let after = int(cursor.0)?;
+        let after = i64::try_from(cursor.0).unwrap_or(i64::MAX);
         let limit = i64::from(limit.min(MAX_UPDATES));
         self.database()
             .snapshot(async move |connection| {

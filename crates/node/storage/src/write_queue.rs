@@ -3,7 +3,7 @@
 //! SQLite's waiters poll for the lock, and a busy writer takes it again within microseconds of each
 //! commit. It could therefore starve another instance's commits and lease renewals. To prevent
 //! that, the connection that has waited longest keeps a ticket in a file next to the database, and
-//! later connections hold back while the ticket is fresh.
+//! later connections do not try to lock while the ticket is fresh.
 //!
 //! The ticket is only a hint, so errors and races are ignored. A file lock is not used, because a
 //! suspended process would keep it.
@@ -21,7 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// A ticket that has not been refreshed for this long belongs to a dead or suspended process.
 const TICKET_LIFETIME: Duration = Duration::from_millis(100);
 
-/// The longest time for which a connection holds back, so that SQLite's own timeout still applies.
+/// The longest time for which a connection yields to others, so that SQLite's own timeout still
+/// applies.
 const MAX_HOLD_BACK: Duration = Duration::from_secs(2);
 
 /// Times are in nanoseconds since 1970. The default ticket is stale.
@@ -45,7 +46,7 @@ impl WriteQueue {
         Self { file: file.into() }
     }
 
-    /// Runs `work`, which takes the write lock, after the connections that have waited longer.
+    /// Runs `work`, which takes the write lock, once no other connection has waited longer.
     pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let (since, started) = (now(), Instant::now());
         let mut work = std::pin::pin!(work);

@@ -8,6 +8,9 @@
 //! commit succeeded. [`Progress`] implements this, and raises the high-water mark before any result
 //! is returned.
 //!
+//! Units that arrive while the transaction waits for the turn join it. Otherwise they would wait
+//! for all other instances twice.
+//!
 //! A lease renewal has to wait for the open transaction. [`BatchSizer`] therefore limits a batch to
 //! what the database can write quickly, however many units are queued.
 //!
@@ -222,6 +225,8 @@ pub struct WriterService {
     /// The writer's previous PostgreSQL session, which may still hold the write turn.
     abandoned_backend: Option<Backend>,
     batch_sizer: BatchSizer,
+    /// Whether the next attempt may add queued jobs to its group once it has the turn.
+    accepts_late_jobs: bool,
     metrics: Option<WriterMetrics>,
 }
 
@@ -345,6 +350,7 @@ impl Store {
             session: None,
             abandoned_backend: None,
             batch_sizer: BatchSizer::new(limits.max_units),
+            accepts_late_jobs: false,
             metrics: None,
         };
         (writer, service)
@@ -398,15 +404,9 @@ impl WriterService {
 
     /// Commits queued units of work until every [`Writer`] is dropped or the lease is lost.
     pub async fn run(mut self) -> WriterExit {
-        let max_bytes = self.store.database().options().group_commit.max_bytes;
         while let Some(first) = self.jobs.recv().await {
-            let mut size = first.size();
             let mut jobs = vec![first];
-            while jobs.len() < self.batch_sizer.units && size < max_bytes {
-                let Ok(job) = self.jobs.try_recv() else { break };
-                size += job.size();
-                jobs.push(job);
-            }
+            self.fill(&mut jobs);
             self.health.set_writing_since(Some(Instant::now()));
             let written = self.write(jobs).await;
             self.health.set_writing_since(None);
@@ -418,6 +418,17 @@ impl WriterService {
             session.connection.close().await;
         }
         WriterExit::Closed
+    }
+
+    /// Adds queued jobs to `group`, up to the limits of a batch.
+    fn fill(&mut self, group: &mut Vec<Job>) {
+        let max_bytes = self.store.database().options().group_commit.max_bytes;
+        let mut size: usize = group.iter().map(Job::size).sum();
+        while group.len() < self.batch_sizer.units && size < max_bytes {
+            let Ok(job) = self.jobs.try_recv() else { break };
+            size += job.size();
+            group.push(job);
+        }
     }
 
     fn reject_all(&mut self, error: Arc<Error>) -> WriterExit {
@@ -435,11 +446,13 @@ impl WriterService {
     /// lease is lost, after failing the remaining jobs.
     async fn write(&mut self, jobs: Vec<Job>) -> Result<(), Arc<Error>> {
         let mut groups = vec![jobs];
+        // Only the first attempt takes more jobs, so that bisecting ends and keeps the jobs' order.
+        self.accepts_late_jobs = true;
         while let Some(mut group) = groups.pop() {
             if group.is_empty() {
                 continue;
             }
-            match self.persist(&group).await {
+            match self.persist(&mut group).await {
                 Ok(results) => match self.progress.finish_commit().await {
                     Ok(()) => send_results(group, results),
                     Err(error) => {
@@ -496,7 +509,7 @@ impl WriterService {
 
     /// Commits a group of write requests. Retries with backoff while the database is unavailable,
     /// until the retry timeout expires.
-    async fn persist(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
+    async fn persist(&mut self, group: &mut Vec<Job>) -> Result<BatchResults, AttemptError> {
         let started = Instant::now();
         let mut retries = 0;
         loop {
@@ -546,10 +559,12 @@ impl WriterService {
     }
 
     /// Writes and commits a group of queued write requests in one database transaction.
-    async fn attempt(&mut self, group: &[Job]) -> Result<BatchResults, AttemptError> {
+    async fn attempt(&mut self, group: &mut Vec<Job>) -> Result<BatchResults, AttemptError> {
+        let may_grow = std::mem::take(&mut self.accepts_late_jobs);
         self.connect().await.map_err(AttemptError::NotCommitted)?;
         let (requested, mut taken) = (Instant::now(), None);
-        let outcome = self.transact(group, &mut taken).await;
+        let outcome = self.transact(group, may_grow, &mut taken).await;
+        self.changes.note_transaction_time(requested.elapsed());
         if let Some(metrics) = &self.metrics {
             metrics.turn.record(requested, taken);
         }
@@ -557,19 +572,15 @@ impl WriterService {
     }
 
     /// Runs the database transaction of [`attempt`](Self::attempt) on the open session. Sets
-    /// `taken` to the time at which it got the write turn.
+    /// `taken` to the time at which it got the write turn. If `may_grow`, the jobs that are queued
+    /// by then are added to `group`.
     async fn transact(
         &mut self,
-        group: &[Job],
+        group: &mut Vec<Job>,
+        may_grow: bool,
         taken: &mut Option<Instant>,
     ) -> Result<BatchResults, AttemptError> {
         let (mut units, mut locks) = (Vec::new(), Vec::new());
-        for job in group {
-            match job {
-                Job::Unit(unit, _) => units.push(unit.clone()),
-                Job::Lock(lock, _) => locks.push(lock.clone()),
-            }
-        }
         let response_timeout = self.store.database().response_timeout();
         // Move the session into this future, so that dropping the future also drops the connection
         // and its open transaction.
@@ -578,13 +589,21 @@ impl WriterService {
         let in_transaction = std::mem::take(&mut session.in_transaction);
         let connection = &mut session.connection;
         let work = async {
-            let topics = Topic::parameters(&units);
-            let checked = (self.progress).check_fence(connection, in_transaction, topics);
+            let checked = self.progress.check_fence(connection, in_transaction);
             let (turn, owned) = match checked.await.map_err(AttemptError::NotCommitted)? {
                 FenceCheck::Passed(turn, owned) => (turn, owned),
                 FenceCheck::Failed(error) => return Err(AttemptError::Fenced(error)),
             };
             *taken = Some(Instant::now());
+            if may_grow {
+                self.fill(group);
+            }
+            for job in group.iter() {
+                match job {
+                    Job::Unit(unit, _) => units.push(unit.clone()),
+                    Job::Lock(lock, _) => locks.push(lock.clone()),
+                }
+            }
             let (schemas, fence) = (self.store.schemas(), &self.fence);
             let mut batch = Batch::new(connection, schemas, fence, turn.now, turn.number, owned);
             let results = apply::apply(&mut batch, &units, &locks).await;

@@ -6,6 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node::config::Mode;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, ReplicationMode};
 
@@ -63,28 +64,6 @@ pub enum Role {
     Notary,
     /// One of several workers of a notary, which share a database of spent states.
     NotaryWorker,
-}
-
-/// How the instances of a node share its work.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    /// One instance is active, and a standby starts its services when it takes over.
-    HotCold,
-    /// One instance is active, and the standbys are fully started.
-    HotWarm,
-    /// All instances are active.
-    HotHot,
-}
-
-impl Mode {
-    /// Returns the value of `highAvailability.mode`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::HotCold => "hot-cold",
-            Self::HotWarm => "hot-warm",
-            Self::HotHot => "hot-hot",
-        }
-    }
 }
 
 /// Describes one node. Its instances share their keys and one database.

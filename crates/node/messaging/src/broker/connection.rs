@@ -235,7 +235,7 @@ impl Transport {
     }
 
     async fn sender(mut self) -> Result<Link<Sender>, ConnectionError> {
-        // The broker's acknowledgement would prove nothing, so none is requested.
+        // Only the peer's acknowledgement counts, so none is requested from the broker.
         let link = Sender::builder()
             .name("sender")
             .target(Target::default())

@@ -15,7 +15,8 @@ pub(super) type Id = [u8; 16];
 
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum Message {
-    /// Broadcast by each process that sends no queries, to test the control address.
+    /// An instance's periodic broadcast, which tests the control address. A bridge's queries do the
+    /// same.
     Probe,
     /// A bridge's broadcast, to which every active instance responds.
     QueueQuery {

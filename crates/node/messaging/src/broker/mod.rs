@@ -5,12 +5,12 @@
 //! holds nothing that must survive. A lost, repeated or reordered message resets its stream, and
 //! the sending node then resends from its database.
 //!
-//! A process connects to every configured broker and uses them all at once, so instances and
-//! bridges meet even if the brokers are not clustered. On each broker it has a temporary queue, its
+//! A process connects to every configured broker and uses them all at once, so bridges find every
+//! instance even if the brokers are not clustered. On each broker it has a temporary queue, its
 //! *inbox*, and a subscription to the *control address*, on which bridges discover instances.
 //!
-//! Start reading at [`Broker`]. `connection` speaks AMQP, `session` implements the bridge control
-//! protocol and dispatches stream segments, and `stream` drives one byte stream.
+//! Start reading at [`Broker`]. `connection` is the AMQP client, `session` implements the bridge
+//! control protocol and dispatches stream segments, and `stream` drives one byte stream.
 
 mod config;
 mod connection;
@@ -38,7 +38,7 @@ use session::{Role, SessionHandle};
 
 pub use config::{BrokerConfig, BrokerConnector, BrokerTlsError};
 
-/// How long a process may be without a broker before it counts as cut off. One reconnect fits in.
+/// How long no broker may be usable before [`Broker::check`] fails. It allows for one reconnect.
 const RECONNECT_GRACE: Duration = Duration::from_secs(1);
 /// The time after which a bridge forgets an instance that no longer responds to its queries.
 const ROUTE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -183,7 +183,7 @@ impl fmt::Debug for Broker {
     }
 }
 
-/// A bridge's way to one active instance through one broker. The instance's name is only a claim,
+/// A bridge's route to one active instance through one broker. The instance's name is only a claim,
 /// so the streams must be authenticated.
 pub(crate) struct Route {
     instance: Instance,

@@ -1,4 +1,5 @@
-//! The protocol on one broker, from connecting to losing it. This module does not speak AMQP.
+//! Discovery and streams on one broker, for as long as the connection to it lasts. AMQP is left to
+//! `connection`.
 //!
 //! The bridge control protocol keeps no state in the broker. A bridge broadcasts a `QueueQuery`
 //! every second, and each active instance responds with a `QueueSnapshot`. An instance that becomes
@@ -94,7 +95,8 @@ pub(super) struct Session {
     entropy: Entropy,
     /// Whether an echo has returned in the current query interval.
     has_echo: bool,
-    /// The total length of the query intervals in which an echo has returned.
+    /// The time for which the broker has delivered messages: the sum of the query intervals in
+    /// which an echo has returned.
     uptime: watch::Sender<Duration>,
     incoming: mpsc::Receiver<Message>,
     requests: mpsc::Receiver<(Instance, DuplexStream)>,

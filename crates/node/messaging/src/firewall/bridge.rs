@@ -155,8 +155,8 @@ impl Bridge {
         Some(node.control.clone())
     }
 
-    /// Chooses the instance with `key` that gets the next inbound peer, except for those in
-    /// `tried`, and adds it to them. A silent instance is the last resort.
+    /// Chooses the instance with `key` for the next inbound peer by round robin, and adds it to
+    /// `tried`. Skips the instances in `tried`. Chooses a silent instance only if no other is left.
     fn assign_instance(
         &self,
         key: SecureHash,

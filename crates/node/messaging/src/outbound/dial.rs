@@ -155,7 +155,7 @@ async fn connect_tls_hedged(
     let hedge = async {
         sleep(DIAL_STAGGER).await;
         loop {
-            // Attempts become rarer, in case the peer is only overloaded.
+            // Back off, in case the peer is only overloaded.
             let deadline = Instant::now() + DIAL_STAGGER.max(started.elapsed() / 4);
             let attempt = Box::pin(connect_tls(context, peer, address));
             if let Ok(Ok(stream)) = timeout_at(deadline, attempt).await {

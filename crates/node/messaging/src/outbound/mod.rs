@@ -50,7 +50,7 @@ pub(crate) struct PeerSender {
     /// The connection that was opened while the previous one was silent.
     replacement: Option<(Box<Link>, HostAndPort)>,
     /// The number of consecutive connections that were replaced before they delivered anything.
-    fruitless_connections: u32,
+    silent_connections: u32,
     /// The sequence number of the last rejected message that was logged as an error.
     logged_rejection: Option<u64>,
 }
@@ -66,7 +66,7 @@ impl PeerSender {
             accepted_up_to: 0,
             reported_up_to: 0,
             replacement: None,
-            fruitless_connections: 0,
+            silent_connections: 0,
             logged_rejection: None,
         }
     }
@@ -138,8 +138,8 @@ impl PeerSender {
         let (started, accepted_before) = (Instant::now(), self.accepted_up_to);
         let queue = self.context.queue.clone();
         let (peer, idle) = (self.peer.clone(), link.monitor.idle_clock());
-        let (mut dialer, fruitless) = (self.dialer.clone(), self.fruitless_connections);
-        let replacing = silence::find_replacement(&mut dialer, &peer, idle, fruitless);
+        let (mut dialer, doublings) = (self.dialer.clone(), self.silent_connections);
+        let replacing = silence::find_replacement(&mut dialer, &peer, idle, doublings);
         // Dropping the link aborts its connection. Unreported acceptances are reported below.
         let (reason, replacement) = tokio::select! {
             biased;
@@ -156,7 +156,7 @@ impl PeerSender {
         // that closes right after opening keeps the backoff, to avoid a tight loop.
         let made_progress = self.accepted_up_to != accepted_before;
         if made_progress {
-            self.fruitless_connections = 0;
+            self.silent_connections = 0;
         }
         if made_progress
             || (!matches!(reason, CloseReason::Rejected(_))
@@ -171,7 +171,7 @@ impl PeerSender {
             }
             CloseReason::Stopped => None,
             CloseReason::Silent => {
-                self.fruitless_connections += u32::from(!made_progress);
+                self.silent_connections += u32::from(!made_progress);
                 None
             }
             CloseReason::Lost(_) | CloseReason::TimedOut => {

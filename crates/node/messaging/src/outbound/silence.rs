@@ -26,18 +26,18 @@ const MAX_DOUBLINGS: u32 = 8;
 /// Returns a new connection if `peer` accepts one while the current connection is silent and has
 /// unacknowledged messages. Cancellation-safe.
 ///
-/// `fruitless` counts the preceding connections that were replaced before they had delivered
-/// anything. Each doubles the limit until a message is accepted, so that a receiver that sends
-/// heartbeats rarely gets the time to accept a large message.
+/// `doublings` counts the preceding connections that were replaced before they had delivered
+/// anything. Each doubles the silence limit until a message is accepted. A receiver with infrequent
+/// heartbeats thus gets enough time to accept a large message.
 pub(super) async fn find_replacement(
     dialer: &mut Dialer,
     peer: &Peer,
     idle: IdleClock,
-    fruitless: u32,
+    doublings: u32,
 ) -> (Box<Link>, HostAndPort) {
     let accepted_before = peer.accepted.load(Ordering::Relaxed);
     let limit = || match peer.accepted.load(Ordering::Relaxed) == accepted_before {
-        true => SILENCE_LIMIT * (1 << fruitless.min(MAX_DOUBLINGS)),
+        true => SILENCE_LIMIT * (1 << doublings.min(MAX_DOUBLINGS)),
         false => SILENCE_LIMIT,
     };
     let is_silent = || idle.idle_time() >= limit() && peer.state().unsettled > 0;

@@ -158,7 +158,7 @@ impl Reconnector {
         let (mut retries, mut last_logged) = (0_u32, None);
         loop {
             let session: SessionId = self.entropy.bytes();
-            let polls = match to.open(Purpose::Control { session }).await {
+            let retries_quickly = match to.open(Purpose::Control { session }).await {
                 Ok(stream) => {
                     (retries, last_logged) = (0, None);
                     let opened = Instant::now();
@@ -182,7 +182,7 @@ impl Reconnector {
                 }
             };
             let mut delay = self.backoff.delay(retries);
-            if polls {
+            if retries_quickly {
                 (retries, delay) = (0, delay.min(CLOSED_PORT_POLL_INTERVAL));
             } else {
                 retries = retries.saturating_add(1);

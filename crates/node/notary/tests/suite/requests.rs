@@ -165,6 +165,7 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
 
 /// A request that is modified in transit is never signed.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: sends a request for each byte"]
 async fn a_request_with_one_byte_changed_is_never_signed() {
     let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;

@@ -6,7 +6,7 @@
 //! address. Cancelling the task closes the connection, and calls in flight lose their responses.
 //!
 //! Silence may be a frozen instance or a short stall. A silent connection therefore stays open
-//! while the task looks for a replacement, and the search ends as soon as anything arrives.
+//! while the task dials a replacement, and the attempt ends as soon as anything arrives.
 
 use std::collections::hash_map::RandomState;
 use std::hash::{BuildHasher, Hasher};
@@ -417,8 +417,9 @@ impl Reconnector {
         }
     }
 
-    /// Connects to one address, and waits for the server's first bytes. The kernel of a frozen
-    /// instance still accepts connections, so only they show that the instance is running.
+    /// Connects to one address, and waits for the server's first bytes. An open connection alone
+    /// does not show that the instance is running, because the kernel of a frozen instance still
+    /// accepts connections.
     async fn open_transport(&self, target: &Target) -> Result<Transport, ConnectError> {
         let deadline = Instant::now() + self.options.connect_timeout;
         let opening = timeout_at(deadline, self.open(target)).await;

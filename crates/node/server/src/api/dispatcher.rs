@@ -108,6 +108,11 @@ impl RpcDispatcher {
         self.node.ready()
     }
 
+    /// Returns whether a call is being executed. Long polls and streams do not count.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.call_permits.available_permits() < MAX_CONCURRENT_CALLS
+    }
+
     /// Authenticates a call. A failure is written to the audit log. A success appears in the call's
     /// own audit line.
     pub(super) fn authenticate(

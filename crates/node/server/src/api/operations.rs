@@ -1,4 +1,4 @@
-//! Implements the RPC methods that need the active instance: those that change state or query
+//! Implements the RPC methods that need an active instance: those that change state or query
 //! running flows. All other methods are delegated to [`Queries`].
 
 use std::sync::Arc;
@@ -133,10 +133,12 @@ impl ActiveOperations {
         loop {
             let finished = self.cluster.possible_finish(flow);
             let found = self.cluster.find(flow).await.map_err(store_error)?;
+            let is_local = matches!(found, Some(FoundFlow::Local(_)));
             let status = self.status(found.ok_or_else(|| flow_not_found(&key))?);
             if status.state.is_finished() || Instant::now() >= deadline {
                 return Ok(status);
             }
+            let _updates = (!is_local).then(|| self.cluster.follow_promptly());
             let _ = timeout_at(deadline, finished).await;
         }
     }
@@ -174,7 +176,8 @@ impl ActiveOperations {
         let (mut draining, mut logged) = (self.cluster.draining(), None);
         let mut is_cancelled = false;
         loop {
-            // Count before cancelling: another instance that has drained clears draining mode.
+            // Count the flows before acting on a cancellation. Another instance that waits for the
+            // same flows turns draining mode off when they have finished.
             let remaining = self.remaining_flows().await;
             if remaining == Some(0) {
                 break;
@@ -269,6 +272,14 @@ fn commit_error(error: CommitError) -> RpcError {
 
 #[async_trait]
 impl NodeOperations for ActiveOperations {
+    fn ready(&self) -> RpcResult<()> {
+        // A slow client's connection can outlive the flow driver.
+        match self.flows.tasks().shutdown().is_requested() {
+            true => Err(stopping_error()),
+            false => Ok(()),
+        }
+    }
+
     fn incarnation(&self) -> u64 {
         self.restored_ids.incarnation()
     }
@@ -365,6 +376,7 @@ impl Operations<Caller> for ActiveOperations {
     ) -> RpcResult<api::FlowUpdates> {
         let deadline = Instant::now() + wait.duration();
         let changes = self.cluster.changes().await.map_err(store_error)?;
+        let _updates = self.cluster.follow_promptly();
         loop {
             let Some((cursor, changed)) = changes.since(after) else {
                 // The cursor is too old or from another log, so return all flows.
@@ -443,6 +455,7 @@ impl Operations<Caller> for ActiveOperations {
     ) -> RpcResult<api::VaultUpdates> {
         let deadline = Instant::now() + wait.duration();
         let after = self.queries.cursor_or_latest(cursor).await?;
+        self.queries.check_issued(after).await?;
         let mut live_updates = self.host.updates();
         let mut foreign_updates = self.writer.changes(Topic::Vault);
         loop {

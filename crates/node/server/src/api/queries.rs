@@ -170,6 +170,19 @@ impl Queries {
         Ok(api::VaultCursor::new(incarnation, latest.0))
     }
 
+    /// Rejects a cursor that is ahead of the vault, because its client would miss updates. Not for
+    /// a read-only node, whose replica may lag behind the node that issued the cursor.
+    pub(crate) async fn check_issued(&self, cursor: api::VaultCursor) -> RpcResult<()> {
+        let latest = self.store.vault_cursor().await.map_err(store_error)?;
+        if cursor.position <= latest.0 {
+            return Ok(());
+        }
+        check_cursor(cursor, self.incarnation().await?)?;
+        let message = format!("cursor {cursor} is after this node's latest vault update");
+        let error = RpcError::new(ErrorCode::StaleCursor, message);
+        Err(error.with_remedy("use a cursor that this node has returned, or track from cursor 0"))
+    }
+
     async fn incarnation(&self) -> RpcResult<u64> {
         self.store.incarnation().await.map_err(store_error)
     }
@@ -205,8 +218,13 @@ impl Queries {
     /// status of peer connections.
     pub(crate) async fn stored_diagnostics(&self, role: api::Role) -> RpcResult<api::Diagnostics> {
         let id = &self.instance_info;
-        let lease = quorate_storage::lease::current(&self.store, &id.resource);
-        let lease = lease.await.map_err(store_error)?;
+        let leases = quorate_storage::lease::all(&self.store, &id.resource);
+        let leases = leases.await.map_err(store_error)?.into_iter();
+        // In hot-hot, the newest lease may belong to another instance, even one that has stopped.
+        let lease = leases.filter(|it| it.generation > 0).max_by_key(|it| {
+            let is_own = !it.released && it.holder.instance() == id.instance;
+            (is_own, !it.released, it.generation)
+        });
         let queues = self.store.outbox_peers().await.map_err(store_error)?;
         let queues = queues.into_iter().map(|queue| api::PeerQueue {
             queued: queue.waiting,

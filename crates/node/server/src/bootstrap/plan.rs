@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use quorate_identity::X500Name;
@@ -168,27 +169,22 @@ impl NetworkPlan {
     /// Checks that no two nodes listen on the same port of one host, or advertise the same address.
     ///
     /// The host in a node's `p2pAddress` identifies where the node runs. Wildcard and loopback
-    /// addresses are taken to be on that host.
+    /// addresses are taken to be on that host. Different loopback addresses do not conflict.
     fn check_ports(&self) -> Result<(), BootstrapError> {
-        let mut taken: BTreeMap<(String, u16), (&X500Name, &'static str)> = BTreeMap::new();
+        let mut taken: Vec<(&X500Name, Port)> = Vec::new();
         for node in &self.nodes {
-            for (option, host, port) in ports(&node.configuration) {
-                let address = format!("{host}:{port}");
-                match taken.get(&(host.clone(), port)) {
-                    Some((other, _)) if *other == node.name() => {}
-                    Some((other, other_option)) => {
-                        return Err(BootstrapError::PortConflict {
-                            address,
-                            first: (*other).clone(),
-                            first_option: other_option,
-                            second: node.name().clone(),
-                            second_option: option,
-                        });
-                    }
-                    None => {
-                        taken.insert((host, port), (node.name(), option));
-                    }
+            for port in ports(&node.configuration) {
+                let mut others = taken.iter().filter(|(name, _)| *name != node.name());
+                if let Some((name, other)) = others.find(|(_, other)| other.conflicts_with(&port)) {
+                    return Err(BootstrapError::PortConflict {
+                        address: format!("{}:{}", port.host, port.number),
+                        first: (*name).clone(),
+                        first_option: other.option,
+                        second: node.name().clone(),
+                        second_option: port.option,
+                    });
                 }
+                taken.push((node.name(), port));
             }
         }
         Ok(())
@@ -261,11 +257,24 @@ fn insert(
     Ok(())
 }
 
-/// Returns the configuration key, host and port of every address that a node advertises or listens
-/// on.
-fn ports(
-    configuration: &NodeConfiguration,
-) -> impl Iterator<Item = (&'static str, String, u16)> + '_ {
+/// An address that a node advertises or listens on.
+struct Port {
+    /// The configuration key.
+    option: &'static str,
+    host: String,
+    /// The one loopback address of the host that is used. `None` may include all of them.
+    loopback: Option<IpAddr>,
+    number: u16,
+}
+
+impl Port {
+    fn conflicts_with(&self, other: &Self) -> bool {
+        let are_apart = (self.loopback.zip(other.loopback)).is_some_and(|(one, two)| one != two);
+        self.host == other.host && self.number == other.number && !are_apart
+    }
+}
+
+fn ports(configuration: &NodeConfiguration) -> impl Iterator<Item = Port> + '_ {
     let p2p_host = configuration
         .advertised_addresses
         .first()
@@ -276,8 +285,11 @@ fn ports(
         _ => ("additionalP2PAddresses", address),
     });
     let operations = configuration.operations_address.as_ref();
+    let bridge = configuration.external_bridge.as_ref();
+    let has_broker = bridge.is_some_and(|bridge| bridge.broker.is_some());
+    let p2p = (!has_broker).then_some(&configuration.p2p_listen);
     let listening = [
-        ("messagingServerAddress", Some(&configuration.p2p_listen)),
+        ("messagingServerAddress", p2p),
         ("rpcSettings.address", Some(&configuration.rpc.address)),
         ("webAddress", configuration.web_address.as_ref()),
         ("operations.address", operations),
@@ -292,7 +304,13 @@ fn ports(
                 local if local == LOCALHOST => p2p_host.clone(),
                 named => named,
             };
-            (option, host, address.port())
+            let ip = address.host().parse::<IpAddr>().ok();
+            Port {
+                option,
+                host,
+                loopback: ip.filter(IpAddr::is_loopback),
+                number: address.port(),
+            }
         })
 }
 
@@ -300,7 +318,7 @@ const LOCALHOST: &str = "localhost";
 
 /// Normalises a host name. All loopback and wildcard addresses become `localhost`.
 fn canonical_host(host: &str) -> String {
-    match host.parse::<std::net::IpAddr>() {
+    match host.parse::<IpAddr>() {
         Ok(address) if address.is_loopback() || address.is_unspecified() => LOCALHOST.to_owned(),
         Ok(address) => address.to_string(),
         Err(_) => host.to_ascii_lowercase(),

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use quorate_runtime::config::Section;
 use quorate_runtime::host::host_name;
-use serde::{Deserialize, Serialize};
 
 use super::LoadOptions;
 
@@ -23,15 +22,18 @@ pub const DEFAULT_WAIT_INTERVAL: Duration = Duration::from_secs(40);
 const FAST_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 const FAST_WAIT_INTERVAL: Duration = Duration::from_millis(2_500);
 
+/// The least time that hot-warm and hot-hot must leave for a renewal. With less, an instance would
+/// step down whenever a renewal is due.
+const MIN_RENEWAL_TIME: Duration = Duration::from_millis(100);
+
 const DEFAULT_FAILBACK_DELAY: Duration = Duration::from_secs(30);
 const MAX_INTERVAL: Duration = Duration::from_secs(86_400);
 
-/// The maximum length of `machineName`, the host's name in a hot-cold pair, in bytes.
+/// The maximum length of `machineName`, in bytes.
 const MAX_MACHINE_NAME_BYTES: usize = 255;
 
 /// How the instances of a node share its work. A node with a single instance counts as hot-cold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
     /// One instance is active until it stops or fails, with Corda's timings.
     HotCold,
@@ -39,6 +41,17 @@ pub enum Mode {
     HotWarm,
     /// All instances are active, and each owns a share of the partitions.
     HotHot,
+}
+
+impl Mode {
+    /// Returns the value of `highAvailability.mode` that selects this mode.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::HotCold => "hot-cold",
+            Self::HotWarm => "hot-warm",
+            Self::HotHot => "hot-hot",
+        }
+    }
 }
 
 impl FromStr for Mode {
@@ -56,11 +69,7 @@ impl FromStr for Mode {
 
 impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::HotCold => "hot-cold",
-            Self::HotWarm => "hot-warm",
-            Self::HotHot => "hot-hot",
-        })
+        f.pad(self.name())
     }
 }
 
@@ -253,7 +262,18 @@ fn mutual_exclusion(
     let update_interval = interval(section, "updateInterval", default_update);
     let section = section_of("waitInterval");
     let wait_interval = interval(section, "waitInterval", default_wait);
-    if wait_interval <= update_interval {
+    if mode != Mode::HotCold && wait_interval < update_interval + MIN_RENEWAL_TIME {
+        section.report_problem(
+            "waitInterval",
+            format!(
+                "{wait_interval:?} must exceed updateInterval, which is {update_interval:?}, by at \
+                 least {MIN_RENEWAL_TIME:?}, or an instance has no time to renew its lease; the \
+                 defaults in {mode} are updateInterval = {} and waitInterval = {}",
+                default_update.as_millis(),
+                default_wait.as_millis()
+            ),
+        );
+    } else if wait_interval <= update_interval {
         section.report_problem(
             "waitInterval",
             format!(

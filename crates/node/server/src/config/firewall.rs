@@ -39,8 +39,7 @@ pub(super) fn decode(
         for key in [LINK, LINK_HSM] {
             enterprise.note_unneeded(
                 key,
-                "messages are stored in the node's database, so there is no broker to \
-                 connect to",
+                "externalBridge is not set, so there is no bridge to connect to",
             );
         }
         return None;

@@ -540,6 +540,16 @@ fn invalid_values_are_rejected_with_remedy() {
             "smmStartMode",
             "keep one",
         ),
+        (
+            "smmStartMode = Safe, highAvailability.mode = hot-hot",
+            "smmStartMode",
+            "cannot be Safe in hot-hot",
+        ),
+        (
+            "highAvailability { mode = hot-warm, waitInterval = 500 }",
+            "highAvailability.waitInterval",
+            "updateInterval = 1000 and waitInterval = 2500",
+        ),
     ] {
         assert_rejected(extra, key, expected_text);
     }
@@ -749,6 +759,7 @@ fn mode_selects_default_timings() {
             "",
             "must be one of hot-cold, hot-warm, hot-hot",
         ),
+        ("mode = hot-hot, updateInterval = 2499", "", "by at least"),
         ("mode = hot-hot", "on = true", "applies to hot-cold"),
         (
             "mode = hot-warm",
@@ -764,6 +775,17 @@ fn mode_selects_default_timings() {
         let text = format!("highAvailability {{ {own} }}\n{CORDA} {{ {corda} }}");
         assert_any_contains(&problems(&minimal_with(&text)), expected);
     }
+}
+
+#[test]
+fn instances_with_private_databases_produce_a_warning() {
+    let warnings = |extra: &str| {
+        let text = minimal_with(&format!("highAvailability.mode = hot-hot\n{extra}"));
+        to_strings(&parse_valid(&text).findings.warnings)
+    };
+    assert_any_contains(&warnings(""), "a database that all instances share");
+    let shared = "dataSourceProperties.dataSource.url = \"jdbc:sqlite:/opt/quorate/shared.db\"";
+    assert_eq!(warnings(shared), [""; 0]);
 }
 
 #[test]

@@ -161,8 +161,8 @@ impl FlowChangeLog {
         }
     }
 
-    /// Continues the log after `number` if that is ahead. Readers then learn that they have missed
-    /// the changes in between.
+    /// Empties the log and continues after `number`, if that is ahead of the log. Earlier cursors
+    /// become invalid, because their readers have missed changes.
     pub(crate) fn skip_to(&self, number: u64) {
         let mut log = lock(&self.log);
         if number > log.latest {

@@ -26,7 +26,7 @@ use tokio::time::sleep;
 pub(crate) use self::requests::Request;
 #[cfg(test)]
 pub(crate) use self::requests::hospital_record;
-use self::shared_log::SharedLog;
+use self::shared_log::{PromptUpdates, SharedLog};
 use super::change_log::{FlowChange, FlowChangeLog};
 use super::driver::DriverHandle;
 use crate::network::router::MessageRouter;
@@ -138,16 +138,15 @@ impl ClusterFlows {
         let ClusterContext { flows, writer, .. } = &self.context;
         let follow_log = async {
             if let Some(log) = &self.shared_log {
-                let foreign = writer.changes(Topic::FlowChanges);
-                log.follow(flows.changes(), foreign).await;
+                log.follow(flows.changes(), writer).await;
             }
         };
-        let follow_peers = async {
+        let follow_instances = async {
             if self.is_shared() {
                 tokio::join!(self.serve_requests(), self.follow_draining());
             }
         };
-        tokio::join!(follow_log, follow_peers, self.delete_outdated_changes());
+        tokio::join!(follow_log, follow_instances, self.delete_outdated_changes());
     }
 
     /// Returns this instance's flow driver.
@@ -197,6 +196,11 @@ impl ClusterFlows {
         }
     }
 
+    /// Reads the flow changes of other instances without delay, until the result is dropped.
+    pub(crate) fn follow_promptly(&self) -> Option<PromptUpdates> {
+        self.shared_log.as_ref().map(SharedLog::follow_promptly)
+    }
+
     /// Returns all unfinished flows.
     pub(crate) async fn list(&self) -> Result<Vec<FoundFlow>, ClusterError> {
         if !self.is_shared() {
@@ -216,8 +220,8 @@ impl ClusterFlows {
         Ok(flows)
     }
 
-    /// Returns all unfinished flows, and a position in [`Self::changes`] after which the log has
-    /// the end of each of them.
+    /// Returns all unfinished flows, and a position in [`Self::changes`]. When one of these flows
+    /// finishes, the log records that after this position.
     pub(crate) async fn snapshot(&self) -> Result<(u64, Vec<FoundFlow>), ClusterError> {
         if self.shared_log.is_none() {
             return self.local_snapshot().await;
@@ -232,8 +236,8 @@ impl ClusterFlows {
         Ok((position, views.into_iter().map(FoundFlow::Local).collect()))
     }
 
-    /// Lists the unfinished flows in the database. The driver only adds detail, because it learns
-    /// of a commit later than the shared log may.
+    /// Lists the unfinished flows in the database. The driver only adds detail, because it may
+    /// still list a flow that the shared log already shows as finished.
     async fn stored_list(&self) -> Result<Vec<FoundFlow>, StoreError> {
         let (mut flows, mut after) = (Vec::new(), None);
         loop {

@@ -156,6 +156,12 @@ impl FlowDriver {
                 () = self.run_once() => {}
             }
         }
+        // A slow side effect must not delay another instance, which repeats the request anyway.
+        if self.context.shares_changes {
+            for (_, cancel) in self.request_cancellers.drain() {
+                let _ = cancel.send(());
+            }
+        }
         while let Some(completed) = self.commits.next().await {
             // Notify waiting callers and the router, but do not advance the state machine.
             if let (Some(flow), Ok(committed)) = (completed.flow, completed.result) {
@@ -214,7 +220,8 @@ impl FlowDriver {
         self.context.machine.begin_release(partitions);
         let adopted = &self.channel.partitions;
         adopted.send_modify(|adopted| *adopted = adopted.difference(partitions));
-        // A side effect or an HSM may hang. The next owner repeats the request.
+        // Cancel requests instead of awaiting them, because a side effect or an HSM may hang. The
+        // next owner repeats them.
         let cancellers = &mut self.request_cancellers;
         for (_, cancel) in cancellers.extract_if(|flow, _| partitions.contains_flow(*flow)) {
             let _ = cancel.send(());
@@ -675,7 +682,7 @@ impl FlowDriver {
         let writer = self.context.writer.clone();
         let partitions = match flow {
             Some(flow) => Partition::of_flow(flow).into(),
-            // The consumed message may belong to any of them.
+            // The commit consumes a message, which may belong to any owned partition.
             None => self.context.machine.partitions(),
         };
         self.releases.work_started(partitions);
@@ -719,7 +726,8 @@ impl FlowDriver {
             (Some(flow), Err(CommitError::Rejected(reason)))
                 if matches!(*reason, RejectionError::ClientIdTaken(_)) =>
             {
-                // Another instance was faster. The repeated requests find its flow.
+                // Another instance has committed a flow with this client id first. Handle the start
+                // requests again, so that they return that flow.
                 let reason = error_chain(reason.as_ref());
                 self.handle_event(Event::CommitFailed { flow, reason });
                 for request in self.starts.abandon(flow) {

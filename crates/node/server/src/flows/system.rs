@@ -1,4 +1,4 @@
-//! The flows that the active instance starts by itself: notary health checks.
+//! The flows that a node starts by itself: notary health checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

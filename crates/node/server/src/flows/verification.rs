@@ -17,10 +17,10 @@ use quorate_ledger::{
 use quorate_runtime::tasks::{blocking, error_chain, lock, panic_text};
 use tokio::sync::Semaphore;
 
-/// Contracts that take longer than this on average are worth a switch to another thread.
+/// The average verification time above which contracts run on blocking threads.
 const SLOW_VERIFICATION: Duration = Duration::from_millis(1);
-/// The weight of the history in the moving average of verification times. With it, one fast
-/// contract whose thread was preempted does not count as slow.
+/// The weight of the previous average against one new verification time. It is high, so that a
+/// briefly preempted thread does not make fast contracts count as slow.
 const HISTORY_WEIGHT: u32 = 15;
 
 /// The states and attachments that a transaction refers to.
@@ -138,7 +138,8 @@ impl ContractVerifier {
         }
     }
 
-    /// This is cancellation-safe, but a contract that has started runs to its end.
+    /// Like [`verify_contracts`]. It is cancellation-safe, but a contract that has started runs to
+    /// its end.
     pub(crate) async fn verify(
         &self,
         transaction: &SignedTransaction,
@@ -195,5 +196,73 @@ fn check_notaries(
     match notaries.find(|party| !is_trusted(party)) {
         Some(party) => Err(InvalidTransaction::UntrustedNotary(Box::new(party.clone()))),
         None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread::{self, ThreadId};
+
+    use quorate_identity::{KeyPair, SecureHash, X500Name};
+    use quorate_ledger::{Command, Contract, ContractRef, ContractViolation, TransactionBuilder};
+
+    use super::*;
+
+    /// Records the thread of each verification, and rejects the transaction.
+    #[derive(Default)]
+    struct SlowContract(Mutex<Vec<ThreadId>>);
+
+    impl Contract for SlowContract {
+        fn name(&self) -> &str {
+            "slow.Contract"
+        }
+
+        fn code(&self) -> SecureHash {
+            SecureHash::ZERO
+        }
+
+        fn verify(&self, _: &LedgerTransaction) -> Result<(), ContractViolation> {
+            lock(&self.0).push(thread::current().id());
+            // One verification of this length raises the average above the limit.
+            thread::sleep(SLOW_VERIFICATION * 2 * HISTORY_WEIGHT);
+            Err(ContractViolation::new("rejected"))
+        }
+    }
+
+    fn transaction(contract: &dyn Contract) -> SignedTransaction {
+        let key = KeyPair::ed25519_from_seed(&[1; 32]).public().clone();
+        let name = X500Name::new("Notary", "London", "GB").unwrap();
+        let wire = TransactionBuilder::without_notary()
+            .add_output(TransactionState {
+                contract: ContractRef {
+                    name: contract.name().to_owned(),
+                    code: contract.code(),
+                },
+                state_type: "slow.State".to_owned(),
+                data: vec![1],
+                participants: vec![key.clone()],
+                notary: Party::new(name, key.clone()),
+            })
+            .add_command(Command::new("slow.Do", [key]));
+        SignedTransaction::unsigned(wire.build([1; 32]).unwrap())
+    }
+
+    #[tokio::test]
+    async fn slow_contract_moves_to_a_blocking_thread_with_the_same_result() {
+        let contract = Arc::new(SlowContract::default());
+        let mut contracts = ContractRegistry::new();
+        contracts.register(contract.clone()).unwrap();
+        let verifier = ContractVerifier::new(Arc::new(contracts));
+        let transaction = transaction(contract.as_ref());
+        let resolved = ResolvedReferences {
+            states: HashMap::new(),
+            attachments: HashMap::new(),
+        };
+        let first = verifier.verify(&transaction, &resolved).await.unwrap_err();
+        let second = verifier.verify(&transaction, &resolved).await.unwrap_err();
+        assert_eq!(first, second);
+        let (threads, executor) = (lock(&contract.0), thread::current().id());
+        let is_inline = Vec::from_iter(threads.iter().map(|thread| *thread == executor));
+        assert_eq!(is_inline, [true, false]);
     }
 }

@@ -15,6 +15,7 @@ use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
 use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::watch;
+use tokio::time::sleep;
 
 use super::key_health::KeyHealth;
 use super::ownership::Ownership;
@@ -34,6 +35,9 @@ use crate::network::router::MessageRouter;
 /// How long all services together may take to stop after this node instance fails or loses its
 /// lease. This is enough to close connections cleanly.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// How often a stopping instance checks whether its RPC calls have finished.
+const CALL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The task groups of an active node.
 ///
@@ -65,6 +69,12 @@ impl ServiceTasks {
     /// Returns when the last successful database commit began. Every commit also renews the lease.
     pub(crate) fn last_commit_at(&self) -> Option<Instant> {
         *self.last_commit.get()?.borrow()
+    }
+
+    /// Waits for the connections that [`ActiveNode::stop`] has left open. Their calls fail with
+    /// `NOT_READY`, which tells the client that they had no effect.
+    pub(crate) async fn wait_for_clients(&self) {
+        self.api.stop(STOP_TIMEOUT).await;
     }
 
     /// Stops all services immediately. Every port is closed, and nothing more is sent or written.
@@ -177,7 +187,8 @@ impl<'a> ActiveNode<'a> {
             shares_changes: prepared.shares_flow_changes(),
             draining,
         };
-        // Every instance runs it, because only one of them may have the file of a later proposal.
+        // This is not a singleton job, because the file with a later proposal may exist on only one
+        // instance, and that proposal withdraws the acceptance.
         let agreement = prepared.agreement.clone();
         let acceptor = Arc::new(ParametersAcceptor::new(agreement, writer.clone()));
         let activation = Arc::clone(&acceptor).run(services.core.shutdown().clone());
@@ -223,14 +234,33 @@ impl<'a> ActiveNode<'a> {
     ///
     /// Commits in progress are completed. The database writer exits last, once nothing can write
     /// any more.
-    pub(crate) async fn stop(self) -> Vec<StopReport> {
+    ///
+    /// No instance serves meanwhile, so a slow or frozen client or peer gets only `grace`, if that
+    /// is set. Call [`ServiceTasks::wait_for_clients`] after releasing the lease.
+    pub(crate) async fn stop(self, grace: Option<Duration>) -> Vec<StopReport> {
         let services = self.status.services.clone();
-        let api = services.api.stop(STOP_TIMEOUT).await;
-        let peers = self.messaging.shutdown(STOP_TIMEOUT).await;
+        let only_connections_remain = async {
+            match grace {
+                Some(grace) => sleep(grace).await,
+                None => std::future::pending().await,
+            }
+            while self.ownership.is_executing_calls() {
+                sleep(CALL_POLL_INTERVAL).await;
+            }
+        };
+        let api = tokio::select! {
+            report = services.api.stop(STOP_TIMEOUT) => Some(report),
+            () = only_connections_remain => None,
+        };
+        let peers = self.messaging.shutdown(grace.unwrap_or(STOP_TIMEOUT)).await;
         let core = services.core.stop(STOP_TIMEOUT).await;
-        // The writer exits only after all handles to it have been dropped.
+        // The writer exits only after all handles to it have been dropped. An open connection has
+        // one.
         self.router.close();
         drop(self);
+        let Some(api) = api else {
+            return vec![peers, core];
+        };
         let writers = services.writers.stop(STOP_TIMEOUT).await;
         vec![api, peers, core, writers]
     }

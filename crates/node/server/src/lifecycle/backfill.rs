@@ -2,6 +2,7 @@
 //!
 //! During a rolling upgrade of a hot-hot node, older instances keep recording states without those
 //! rows. The tables are then filled twice: at once, and again when the last older instance has left.
+//! An instance without an application can also join later, which makes its tables incomplete again.
 
 use std::time::Duration;
 
@@ -15,10 +16,10 @@ use super::membership::Profile;
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use crate::error::NodeError;
 
-/// The interval between checks whether the older instances have left.
+/// The interval between checks whether a table is incomplete and can be completed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Fills the tables, and spawns a task in `tasks` to complete them if older instances are active.
+/// Fills the tables. In hot-hot, also spawns a task in `tasks` that keeps them complete.
 pub(super) async fn fill_tables(
     prepared: &PreparedNode,
     writer: &Writer,
@@ -31,10 +32,11 @@ pub(super) async fn fill_tables(
         writer: writer.clone(),
         ours: Compatibility::of(prepared),
     };
-    if !tables.fill().await? {
+    tables.fill().await?;
+    if writer.fence().is_shared() {
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("backfill", async move {
-            shutdown.run(tables.complete()).await;
+            shutdown.run(tables.keep_complete()).await;
         });
     }
     Ok(())
@@ -47,18 +49,18 @@ struct Tables {
 }
 
 impl Tables {
-    /// Returns whether the tables are complete afterwards.
-    async fn fill(&self) -> Result<bool, NodeError> {
+    async fn fill(&self) -> Result<(), NodeError> {
         let mut backfill = Backfill::new(&self.store).await?;
         if backfill.is_empty() {
-            return Ok(true);
+            return Ok(());
         }
         let mut is_final = !self.has_older_instance().await?;
         if is_final {
             self.writer
                 .commit(backfill.exclude_older_releases())
                 .await?;
-            // An older instance that has joined meanwhile either is found now, or finds the above.
+            // An older instance may have joined meanwhile. Either this second check finds it, or
+            // its own schema check finds the exclusion and fails.
             is_final = !self.has_older_instance().await?;
         }
         if !is_final {
@@ -67,22 +69,21 @@ impl Tables {
         while let Some(unit) = backfill.next_unit().await? {
             self.writer.commit(unit).await?;
         }
-        Ok(is_final)
+        Ok(())
     }
 
-    async fn complete(&self) {
+    async fn keep_complete(&self) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let attempt = async {
-                Ok::<_, NodeError>(!self.has_older_instance().await? && self.fill().await?)
-            };
-            match attempt.await {
-                Ok(true) => return tracing::info!("the new application tables are complete"),
-                Ok(false) => {}
-                Err(error) => {
-                    let error = error_chain(&error);
-                    tracing::warn!(error, "cannot complete the application tables, retrying");
+                match self.has_older_instance().await? {
+                    true => Ok(()),
+                    false => self.fill().await,
                 }
+            };
+            if let Err(error) = attempt.await {
+                let error = error_chain(&error);
+                tracing::warn!(error, "cannot complete the application tables, retrying");
             }
         }
     }

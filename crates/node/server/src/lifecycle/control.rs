@@ -68,6 +68,12 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a request about the node's instances waits for the database.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a request to drain or prefer an instance waits for this instance to start.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The `/readyz` field that names this instance. It is absent until the instance has a role.
+pub(super) const INSTANCE_KEY: &str = "instance";
+
 /// The `/readyz` field that gives the reason why this instance cannot serve or take over now.
 pub(crate) const FAILURE_KEY: &str = "failure";
 
@@ -114,7 +120,7 @@ pub enum ControlRequest {
     },
     /// Clears the preference for an instance.
     PreferNone,
-    /// Makes an instance leave its work to the others, or ends that.
+    /// Drains an instance, which moves its work to the others, or lets it take work again.
     Drain {
         /// A machine name, or `machine:base_directory`. `None` means this instance.
         instance: Option<String>,
@@ -123,7 +129,7 @@ pub enum ControlRequest {
     },
     /// Runs the node instance's health self-check.
     Check,
-    /// Checks that peers respond, or that notaries sign. Only the active instance can do this.
+    /// Checks that peers respond, or that notaries sign. Only an active instance can do this.
     Ping {
         /// The legal name or organisation of the peer or notary, or `None` for all of them.
         name: Option<String>,
@@ -208,7 +214,12 @@ enum RequestError {
     StillActive,
     #[error("this instance is {0}")]
     InTransition(String),
-    #[error("cannot ping: this instance is {0}; run the command on the active instance")]
+    #[error(
+        "this instance has not finished starting after {STARTUP_TIMEOUT:?}; see `quorate node \
+         status` and its log, and repeat the command once it has started"
+    )]
+    StillStarting,
+    #[error("cannot ping: this instance is {0}; run the command on an active instance")]
     CannotPing(String),
     #[error("the network map has no such {0}; see `run networkMapSnapshot` in the shell")]
     NoTarget(&'static str),
@@ -308,35 +319,30 @@ impl NodeControl {
 
     /// Returns the reason why this standby could not take over now, if one is known.
     pub(crate) fn standby_failure(&self) -> Option<String> {
-        self.failure(false)
+        reported_failure(&self.inner.report.borrow(), false)
     }
 
     /// Returns the error that this instance reports while its database is quarantined.
     pub(crate) fn quarantine(&self) -> Option<String> {
-        self.failure(true)
-    }
-
-    fn failure(&self, is_quarantined: bool) -> Option<String> {
-        let report = self.inner.report.borrow();
-        let failure = report.detail.get(FAILURE_KEY)?.as_str()?;
-        ((report.status == QUARANTINED) == is_quarantined).then(|| failure.to_owned())
+        reported_failure(&self.inner.report.borrow(), true)
     }
 
     /// Registers the health check that fails while the database is quarantined.
     pub(crate) fn register_quarantine_check(&self, health: &Health) {
-        let control = self.clone();
-        health.register("quarantine", move || {
-            let quarantine = control.quarantine();
-            async move { quarantine.map_or(Ok(()), |reason| Err(reason.into())) }
-        });
+        self.register_failure_check(health, "quarantine", true);
     }
 
     /// Registers the health check that fails while the readiness report names another failure.
     pub(crate) fn register_check(&self, health: &Health) {
-        let control = self.clone();
-        health.register("lease", move || {
-            let last_failure = control.standby_failure();
-            async move { last_failure.map_or(Ok(()), |reason| Err(reason.into())) }
+        self.register_failure_check(health, "lease", false);
+    }
+
+    fn register_failure_check(&self, health: &Health, component: &str, is_quarantined: bool) {
+        // The control holds `health`, so a check that held the control would form a cycle.
+        let report = self.inner.report.subscribe();
+        health.register(component, move || {
+            let failure = reported_failure(&report.borrow(), is_quarantined);
+            async move { failure.map_or(Ok(()), |reason| Err(reason.into())) }
         });
     }
 
@@ -356,12 +362,12 @@ impl NodeControl {
                 listed.map(|all| instances = all).map(|()| String::new())
             }
             ControlRequest::Prefer { instance } => {
-                self.with_instances(|all| all.prefer(instance.as_deref()))
+                self.change_instances(|all| all.prefer(instance.as_deref()))
                     .await
             }
-            ControlRequest::PreferNone => self.with_instances(Instances::prefer_none).await,
+            ControlRequest::PreferNone => self.change_instances(Instances::prefer_none).await,
             ControlRequest::Drain { instance, drained } => {
-                self.with_instances(|all| all.set_drained(instance.as_deref(), drained))
+                self.change_instances(|all| all.set_drained(instance.as_deref(), drained))
                     .await
             }
             ControlRequest::Check => self.check(clock).await,
@@ -391,6 +397,21 @@ impl NodeControl {
             pings,
             diagnostics,
             instances,
+        }
+    }
+
+    /// Like [`Self::with_instances`], but first waits for this instance to start. Before its first
+    /// role, it may have no lease row to change.
+    async fn change_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
+        &'a self,
+        request: impl FnOnce(&'a Instances) -> F,
+    ) -> Result<T, RequestError> {
+        let mut report = self.inner.report.subscribe();
+        let started = report.wait_for(|report| report.detail.contains_key(INSTANCE_KEY));
+        let has_started = tokio::time::timeout(STARTUP_TIMEOUT, started).await.is_ok();
+        match has_started {
+            true => self.with_instances(request).await,
+            false => Err(RequestError::StillStarting),
         }
     }
 
@@ -598,6 +619,12 @@ impl NodeControl {
     }
 }
 
+/// Returns the failure in `report`, if whether it is a quarantine matches `is_quarantined`.
+fn reported_failure(report: &ReadinessReport, is_quarantined: bool) -> Option<String> {
+    let failure = report.detail.get(FAILURE_KEY)?.as_str()?;
+    ((report.status == QUARANTINED) == is_quarantined).then(|| failure.to_owned())
+}
+
 /// Checks that no other node process is running in `base_directory`.
 ///
 /// Call this before writing to the directory, so that the other process's log is not disturbed.
@@ -668,4 +695,20 @@ pub async fn send_request(
     response
         .await
         .map_err(|source| UnreachableError { socket, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn health_checks_do_not_keep_the_control_alive() {
+        let (control, health) = (NodeControl::new(true), Health::new());
+        control.set_monitoring(&health, &Metrics::new());
+        control.register_check(&health);
+        control.register_quarantine_check(&health);
+        let inner = Arc::downgrade(&control.inner);
+        drop(control);
+        assert_eq!(inner.strong_count(), 0);
+    }
 }

@@ -18,7 +18,8 @@ use crate::config::Mode;
 pub struct InstanceStatus {
     /// The instance's name, in the form `machine:base_directory`.
     pub instance: String,
-    /// `active`, `starting`, `standby`, or `down` if it has stopped or its lease has expired.
+    /// `active`, `starting`, `standby`, or `down` if it has stopped or its lease has expired. The
+    /// responding instance is `waiting` instead of `down`.
     pub role: String,
     /// The release that it runs or ran last. `None` for a recovery command.
     pub release: Option<String>,
@@ -39,7 +40,10 @@ pub struct InstanceStatus {
 pub(super) enum InstancesError {
     #[error("only hot-warm has a preferred instance, but this node runs {0}")]
     NoPreference(Mode),
-    #[error("an instance cannot be drained in hot-cold; use `quorate node handover`")]
+    #[error(
+        "an instance can be drained only in hot-warm and hot-hot; in hot-cold, use `quorate node \
+         handover`"
+    )]
     NoDraining,
     #[error("this instance is read-only; run the command on another instance")]
     ReadOnly,
@@ -80,6 +84,8 @@ impl Instances {
     }
 
     pub(super) async fn list(&self) -> Result<Vec<InstanceStatus>, InstancesError> {
+        let own = (!self.is_read_only).then(|| self.holder.instance());
+        let status = |member: &Member| status(member, own == Some(member.lease.holder.instance()));
         Ok(self.members().await?.iter().map(status).collect())
     }
 
@@ -102,7 +108,7 @@ impl Instances {
         Ok("no instance is preferred".to_owned())
     }
 
-    /// Drains the instance `name`, or this one, or ends that.
+    /// Sets or clears the drained flag of the instance `name`, or of this one.
     pub(super) async fn set_drained(
         &self,
         name: Option<&str>,
@@ -158,9 +164,10 @@ impl Instances {
     }
 }
 
-fn status(member: &Member) -> InstanceStatus {
+fn status(member: &Member, is_this_process: bool) -> InstanceStatus {
     let lease = &member.lease;
     let role = match state_of(member) {
+        State::Gone if is_this_process => "waiting",
         State::Gone => "down",
         State::Standby => "standby",
         State::Starting => "starting",

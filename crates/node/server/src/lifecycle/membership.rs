@@ -3,12 +3,14 @@
 //! The module translates between lease rows and the inputs of [`placement`], refuses to run beside
 //! an incompatible instance, and revokes lapsed leases in hot-hot.
 
+use std::time::Instant;
+
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
 
 use super::compatibility::Compatibility;
-use super::placement::{self, Instance, State, Step};
+use super::placement::{self, Instance, State, Step, SwitchBackoff};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use crate::config::{Mode, MutualExclusion};
 use crate::error::NodeError;
@@ -19,7 +21,7 @@ use crate::metrics::RoleMetrics;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Profile {
     pub(super) compatibility: Compatibility,
-    /// Whether an active instance takes partitions. In hot-hot, it first starts its services.
+    /// Whether the instance can own partitions. In hot-hot, this is false until its services run.
     pub(super) ready: bool,
 }
 
@@ -67,6 +69,7 @@ pub(super) struct Membership {
     settings: MutualExclusion,
     profile: Profile,
     metrics: RoleMetrics,
+    switch_backoff: SwitchBackoff,
     /// Whether this process may have written its lease row since it last left.
     has_joined: bool,
 }
@@ -88,6 +91,7 @@ impl Membership {
             settings: settings.clone(),
             profile,
             metrics: RoleMetrics::new(&prepared.metrics),
+            switch_backoff: SwitchBackoff::default(),
             has_joined: false,
         }
     }
@@ -97,13 +101,24 @@ impl Membership {
     }
 
     pub(super) async fn observe(&mut self) -> Result<Vec<Member>, StoreError> {
-        self.candidate.observe().await
+        let members = self.candidate.observe().await?;
+        if self.settings.mode == Mode::HotWarm {
+            let instances = self.instances(&members);
+            let this = self.own_instance(&members, &instances);
+            // Work that returns because the operator has changed the flags is no failed switch.
+            if !placement::is_outranked(Mode::HotWarm, &instances, &this) {
+                self.switch_backoff = SwitchBackoff::default();
+            }
+        }
+        Ok(members)
     }
 
     /// Checks that this instance can use the database schema and may run beside the live `members`.
     pub(super) async fn check_compatible(&self, members: &[Member]) -> Result<(), NodeError> {
         for Member { lease, expires_in } in members {
-            if !expires_in.is_zero()
+            // An instance in another mode may renew less often than this one's lease lasts.
+            let is_live = !expires_in.is_zero() || lease.is_valid_for_holder();
+            if is_live
                 && !self.is_own(lease)
                 && let Some(other) = Profile::of(lease)
             {
@@ -112,6 +127,14 @@ impl Membership {
             }
         }
         Ok(migrate::check_current(&self.store).await.map(drop)?)
+    }
+
+    /// Repeats [`Self::check_compatible`] after the acquisition of `fence`, because incompatible
+    /// instances that start together both pass it beforehand. The one that acquired first stays.
+    pub(super) async fn check_admitted(&mut self, fence: &Fence) -> Result<(), NodeError> {
+        let mut members = self.observe().await?;
+        members.retain(|member| member.lease.generation < fence.generation());
+        self.check_compatible(&members).await
     }
 
     /// Sends a standby's heartbeat.
@@ -141,11 +164,10 @@ impl Membership {
         }
     }
 
-    /// Returns the member to which this standby leaves the work, if there is one.
+    /// Returns a live instance that has priority over this standby, if there is one.
     pub(super) fn better_instance<'a>(&self, members: &'a [Member]) -> Option<&'a Member> {
         let instances = self.instances(members);
-        let own = members.iter().position(|member| self.is_own(&member.lease));
-        let this = own.map_or_else(Instance::default, |own| instances[own]);
+        let this = self.own_instance(members, &instances);
         placement::better_instance(self.settings.mode, &instances, &this).map(|it| &members[it])
     }
 
@@ -158,19 +180,23 @@ impl Membership {
         }
         let is_ours = |lease: &Lease| !lease.released && lease.generation == fence.generation();
         let Some(own) = members.iter().position(|member| is_ours(&member.lease)) else {
-            // The renewal fails with the reason.
+            // The lease is lost. Its next renewal fails and reports the reason.
             return Ok(Step::Stay);
         };
         let mut instances = self.instances(&members);
         if instances[own].state == State::Starting {
-            // Incompatible instances that start together both pass the check before acquisition.
-            self.check_compatible(&members).await?;
+            // An incompatible instance whose lease had lapsed may have renewed it since.
+            self.check_admitted(fence).await?;
             let mut profile = self.profile.clone();
             profile.ready = true;
             lease::set_profile(&self.store, fence, &profile.encode()).await?;
         }
         instances[own].state = State::Active;
-        Ok(placement::next_step(self.settings.mode, &instances, own))
+        let step = placement::next_step(self.settings.mode, &instances, own);
+        Ok(match self.settings.mode {
+            Mode::HotWarm => self.switch_backoff.limit(step, Instant::now()),
+            Mode::HotCold | Mode::HotHot => step,
+        })
     }
 
     /// Frees the partitions of lost instances. Returns whether there were any such instances.
@@ -201,6 +227,11 @@ impl Membership {
             }
         };
         members.iter().map(instance).collect()
+    }
+
+    fn own_instance(&self, members: &[Member], instances: &[Instance]) -> Instance {
+        let own = members.iter().position(|member| self.is_own(&member.lease));
+        own.map_or_else(Instance::default, |own| instances[own])
     }
 
     fn is_own(&self, lease: &Lease) -> bool {

@@ -5,7 +5,7 @@
 //! them in the same way. `placement` decides which partitions to claim or release.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use quorate_flow::{Partition, PartitionSet};
 use quorate_runtime::Tasks;
@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use super::rpc_servers::{ListenAddresses, start_rpc_servers};
 use super::settings::SharedSettings;
 use super::startup::{STOP_TIMEOUT, Startup};
+use crate::api::RpcDispatcher;
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
 use crate::flows::driver::DriverHandle;
@@ -37,6 +38,7 @@ pub(super) struct Ownership<'a> {
     p2p: SocketAddr,
     owned: PartitionSet,
     rpc_servers: Option<Tasks>,
+    dispatcher: Weak<RpcDispatcher>,
     singleton_jobs: Option<Tasks>,
     addresses: watch::Sender<Option<ListenAddresses>>,
     metrics: PartitionMetrics,
@@ -62,6 +64,7 @@ impl<'a> Ownership<'a> {
             p2p,
             owned: PartitionSet::EMPTY,
             rpc_servers: None,
+            dispatcher: Weak::new(),
             singleton_jobs: None,
             addresses: watch::Sender::new(None),
         }
@@ -73,12 +76,17 @@ impl<'a> Ownership<'a> {
         self.addresses.subscribe()
     }
 
+    /// Returns whether the RPC servers are executing a call.
+    pub(super) fn is_executing_calls(&self) -> bool {
+        self.dispatcher.upgrade().is_some_and(|it| it.is_busy())
+    }
+
     /// Adopts those of `wanted` that are still free.
     pub(super) async fn claim(&mut self, wanted: PartitionSet) -> Result<(), NodeError> {
         let mut unit = UnitOfWork::new();
         unit.claimed = wanted;
         let claimed = self.startup.writer.commit(unit).await?.claimed;
-        // The flows may refer to a node that their previous owner has only just learnt of.
+        // The flows may refer to a peer whose node info their previous owner has just stored.
         self.settings.reload().await?;
         self.adopt(claimed.difference(self.owned)).await
     }
@@ -90,7 +98,7 @@ impl<'a> Ownership<'a> {
         }
         let (prepared, flows) = (self.startup.prepared, &self.operations.flows);
         let timer = self.metrics.adoption.start_timer();
-        // The flows must exist before their messages arrive, and have them before a timer fires.
+        // Restore the flows, then deliver their messages, and only then let their timers fire.
         flows.begin_adoption(set).await;
         let restored = restore_flows(&prepared.store, flows, set).await?;
         let messages = self.router.adopt(set).await?;
@@ -107,7 +115,9 @@ impl<'a> Ownership<'a> {
         if self.rpc_servers.is_none() {
             let tasks = self.rpc_servers.insert(self.api.child("servers"));
             let (operations, traces) = (self.operations.clone(), self.startup.traces.clone());
-            let (rpc, web) = start_rpc_servers(prepared, operations, traces, tasks).await?;
+            let (rpc, web, dispatcher) =
+                start_rpc_servers(prepared, operations, traces, tasks).await?;
+            self.dispatcher = Arc::downgrade(&dispatcher);
             let p2p = self.p2p;
             self.addresses
                 .send_replace(Some(ListenAddresses { p2p, rpc, web }));
@@ -119,7 +129,7 @@ impl<'a> Ownership<'a> {
     pub(super) async fn release(&mut self, set: PartitionSet) -> Result<(), NodeError> {
         let remaining = self.owned.difference(set);
         if remaining.is_empty() {
-            // Calls in progress still need a partition to start their flows in.
+            // Stop RPC first, because calls in progress need a partition to start their flows in.
             self.addresses.send_replace(None);
             stop(&mut self.rpc_servers).await;
         }

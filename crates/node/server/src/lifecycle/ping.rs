@@ -1,4 +1,4 @@
-//! Checks from the active instance that peers respond and that notaries sign.
+//! Checks from an active instance that peers respond and that notaries sign.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,14 +5,22 @@
 //! partition to only one term at a time. Start reading at [`next_step`].
 
 use std::cmp::Reverse;
+use std::time::{Duration, Instant};
 
 use quorate_flow::{Partition, PartitionSet};
+use quorate_runtime::Backoff;
 
 use crate::config::Mode;
 
 /// The most partitions that move in one step of a rebalancing. Their flows pause until the new
 /// owner has restored them.
 const MAX_MOVING: usize = 4;
+
+/// A hot-warm switch has failed if the work returns within this time.
+const SWITCH_PROBATION: Duration = Duration::from_secs(300);
+
+/// The delay after a failed switch. Each attempt interrupts the service.
+const SWITCH_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), SWITCH_PROBATION);
 
 /// What placement knows about one instance of the node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -23,7 +31,7 @@ pub(super) struct Instance {
     /// Whether an operator has drained it. It then works only if no other instance can.
     pub(super) drained: bool,
     pub(super) preferred: bool,
-    /// Whether it has been present for the fail-back delay.
+    /// Whether it has renewed its lease without a lapse for the fail-back delay.
     pub(super) is_stable: bool,
 }
 
@@ -64,7 +72,7 @@ pub(super) fn next_step(mode: Mode, instances: &[Instance], own: usize) -> Step 
     }
 }
 
-/// Returns the index of an instance to which the standby `this` leaves the work, if there is one.
+/// Returns the index of a live instance that has priority over the standby `this`, if there is one.
 pub(super) fn better_instance(
     mode: Mode,
     instances: &[Instance],
@@ -74,6 +82,11 @@ pub(super) fn better_instance(
     instances.iter().position(is_better)
 }
 
+/// Returns whether the operator wants the work of `this` on another instance, in any state.
+pub(super) fn is_outranked(mode: Mode, instances: &[Instance], this: &Instance) -> bool {
+    instances.iter().any(|other| outranks(mode, other, this))
+}
+
 fn outranks(mode: Mode, one: &Instance, other: &Instance) -> bool {
     let rank = |instance: &Instance| match mode {
         Mode::HotCold => (true, false),
@@ -81,6 +94,44 @@ fn outranks(mode: Mode, one: &Instance, other: &Instance) -> bool {
         Mode::HotHot => (!instance.drained, false),
     };
     rank(one) > rank(other)
+}
+
+/// Limits how often a hot-warm instance steps down for a standby that cannot become active.
+///
+/// The instance that steps down keeps this state, because the standby may exit and restart after
+/// each failure.
+#[derive(Debug, Default)]
+pub(super) struct SwitchBackoff {
+    stepped_down_at: Option<Instant>,
+    failures: u32,
+    next_attempt: Option<Instant>,
+}
+
+impl SwitchBackoff {
+    /// Returns the active instance's `step`, or [`Step::Stay`] if it is too early to step down.
+    pub(super) fn limit(&mut self, step: Step, now: Instant) -> Step {
+        match self.stepped_down_at.take() {
+            Some(at) if now - at < SWITCH_PROBATION => {
+                let delay = SWITCH_BACKOFF.delay(self.failures);
+                self.failures = self.failures.saturating_add(1);
+                self.next_attempt = Some(now + delay);
+                tracing::warn!(
+                    "the standby for which this instance stepped down is not active; check its \
+                     log; the next switch waits at least {delay:?}, unless you run `quorate node \
+                     handover`"
+                );
+            }
+            Some(_) => self.failures = 0,
+            None => {}
+        }
+        if step == Step::StandBy {
+            if self.next_attempt.is_some_and(|at| now < at) {
+                return Step::Stay;
+            }
+            self.stepped_down_at = Some(now);
+        }
+        step
+    }
 }
 
 /// Claims free partitions all at once, but releases surplus ones a few at a time.
@@ -94,7 +145,8 @@ fn rebalance(instances: &[Instance], own: usize) -> Step {
     if !claim.is_empty() {
         Step::Claim(claim)
     } else if !surplus.is_empty() && free.is_empty() {
-        // Waiting for the previous ones to be claimed limits the harm of a receiver that hangs.
+        // Release more only when no partition is free, so that a receiver that hangs leaves at most
+        // a few partitions without an owner.
         Step::Release(surplus.iter().take(MAX_MOVING).collect())
     } else if this.drained && this.partitions.is_empty() && targets[own].is_empty() {
         let is_better = |other: &Instance| other.state == State::Active && !other.drained;
@@ -273,6 +325,23 @@ mod tests {
                 prop_assert_eq!(next_step(Mode::HotWarm, &instances, successors[0]), Step::Stay);
             }
         }
+    }
+
+    #[test]
+    fn delay_grows_until_a_switch_lasts() {
+        let (mut backoff, mut now) = (SwitchBackoff::default(), Instant::now());
+        let mut seconds_until_next_switch = |standby_for: Duration| {
+            now += standby_for;
+            let returned = now;
+            while backoff.limit(Step::StandBy, now) == Step::Stay {
+                now += Duration::from_secs(1);
+            }
+            (now - returned).as_secs()
+        };
+        let delays = [Duration::from_secs(6); 11].map(&mut seconds_until_next_switch);
+        assert_eq!(delays, [0, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
+        assert_eq!(seconds_until_next_switch(SWITCH_PROBATION), 0);
+        assert_eq!(seconds_until_next_switch(Duration::ZERO), 2);
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::keys::describe_identity;
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{NetworkSnapshot, NodeInfoImporter};
 
-/// The name under which the database stores the lease that selects a node's active instance.
+/// The name under which the database stores the leases of a node's instances.
 pub(crate) const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
 
 /// The parts of a node that are set up before it tries to take the lease and become active.
@@ -101,8 +101,8 @@ impl PreparedNode {
         }
     }
 
-    /// Returns the external broker without which this instance must leave the work to others. A
-    /// single instance has no others, so it keeps serving RPC.
+    /// Returns the external broker that this instance needs in order to be active. Returns `None`
+    /// for a single instance, which keeps serving RPC because no other could take over.
     pub(super) fn required_broker(&self) -> Option<&quorate_messaging::Broker> {
         let has_others = self.configuration.mutual_exclusion.enabled;
         self.broker.as_ref().filter(|_| has_others)

@@ -39,8 +39,8 @@ impl Timing {
             // Renewal then serves only to detect early that another process has taken over.
             _ if !settings.enabled => (DEFAULT_UPDATE_INTERVAL, DEFAULT_UPDATE_INTERVAL),
             Mode::HotCold => (update_interval, slack / 2),
-            // The slack is short, and one slow disk delays all instances. Fencing makes it safe to
-            // use nearly all of it.
+            // The slack is short, and a slow database would make all instances step down. Fencing
+            // makes it safe to wait for nearly the whole slack.
             Mode::HotWarm | Mode::HotHot => (update_interval, slack * 9 / 10),
         };
         Self {
@@ -53,9 +53,9 @@ impl Timing {
     }
 }
 
-/// Renews the lease periodically, and returns the reason once the lease may have been lost. That is
-/// before other instances may take over. `last_commit` gives the start of the last commit, which
-/// also renewed the lease.
+/// Renews the lease periodically, and returns the reason once the lease may have been lost. It
+/// returns before other instances may take over. `last_commit` gives the start of the last commit,
+/// which also renewed the lease.
 pub(super) async fn renew_until_lost(
     store: &Store,
     fence: &Fence,

@@ -9,7 +9,7 @@ use quorate_storage::Store;
 use tokio::time::{Instant, timeout};
 
 use super::active::{ServiceStatus, ServiceTasks};
-use super::control::{FAILURE_KEY, NodeControl, QUARANTINED};
+use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, QUARANTINED};
 use super::instance::Node;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
@@ -36,7 +36,9 @@ pub enum LifecycleEvent {
     /// A database failure, a quarantine or an unreachable external broker prevents this instance
     /// from acting as active or standby. The instance keeps retrying.
     DatabaseUnavailable(NodeError),
-    /// Another instance holds the lease, or this one is drained, so this instance is a standby.
+    /// This hot-hot instance is a standby, because it is drained and another instance can work.
+    Drained,
+    /// Another instance holds the lease, so this instance is a standby.
     Standby {
         /// The name of the node instance that holds the lease and is therefore active.
         holder: String,
@@ -92,7 +94,7 @@ impl Reporter {
     pub(super) fn report(&self, ready: bool, role: &str) -> ReadinessReport {
         ReadinessReport::new(ready, role)
             .with_detail("node", self.info.legal_name.to_string())
-            .with_detail("instance", self.info.instance.clone())
+            .with_detail(INSTANCE_KEY, self.info.instance.clone())
             .with_detail("mode", self.mode.to_string())
             .with_detail(PARTITIONS_KEY, 0)
     }

@@ -28,9 +28,10 @@ use super::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use super::renewal::renew_until_lost;
 use super::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
 use super::rpc_servers::{ListenAddresses, start_rpc_servers};
-use super::standby::{FAST_POLL_INTERVAL, POLL_TIMEOUT, ReleasedLease, Standby};
+use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, poll_interval};
+use super::startup::STOP_TIMEOUT;
 use crate::api::read_only::ReadOnlyOperations;
-use crate::config::Mode;
+use crate::config::{Mode, MutualExclusion};
 use crate::error::NodeError;
 use crate::metrics::{RoleMetrics, reset_active_gauges};
 
@@ -45,6 +46,10 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long a node instance waits to retake the lease after an operator made it hand over.
 const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
+
+/// A planned switch waits for slow clients and peers for `waitInterval` divided by this, which is
+/// 100 ms by default.
+const WAIT_INTERVAL_PER_GRACE: u32 = 25;
 
 /// The reason why an active instance stops serving.
 enum StopReason {
@@ -125,7 +130,7 @@ async fn serve_read_only(
         queries: prepared.queries(),
         shutdown: shutdown.root(),
     });
-    let (rpc, web) = start_rpc_servers(prepared, operations, Traces::disabled(), tasks).await?;
+    let (rpc, web, _) = start_rpc_servers(prepared, operations, Traces::disabled(), tasks).await?;
     reporter.register_ping("database", &prepared.store);
     reporter.publish(reporter.report(true, READ_ONLY));
     on_event(LifecycleEvent::ReadOnly { rpc, web });
@@ -144,7 +149,7 @@ async fn serve_read_only(
     Ok(())
 }
 
-/// What all roles of an instance that may write have in common.
+/// The context that the standby and active roles share.
 struct Roles<'a> {
     prepared: &'a PreparedNode,
     reporter: &'a Reporter,
@@ -176,6 +181,7 @@ impl Roles<'_> {
             };
             let reason = match self.be_active(&fence, membership, on_event).await? {
                 StopReason::Shutdown => return Ok(()),
+                StopReason::Placement if fence.is_shared() => "it is drained".into(),
                 StopReason::Placement => "it is drained, or another instance is preferred".into(),
                 StopReason::HandOver => {
                     released = Some(backoff(HANDOVER_BACKOFF, None));
@@ -218,6 +224,9 @@ impl Roles<'_> {
             }
         });
         let start = async {
+            if fence.is_shared() {
+                membership.check_admitted(fence).await?;
+            }
             // The database may have changed since the last check. This also makes the high-water
             // marks cover the previous holder's last commits, before their messages are sent.
             prepared.verify_databases().await?;
@@ -232,6 +241,7 @@ impl Roles<'_> {
             started = reporter.report_if_hanging("starting", Some(&services), start) => Ok(started),
         };
         let has_started = matches!(started, Ok(Ok(_)));
+        let mut is_graceful = false;
         let stop_reason = match started {
             Ok(Ok(mut active)) => {
                 let on_serving = |addresses| {
@@ -244,7 +254,7 @@ impl Roles<'_> {
                 let lost = lease_lost.as_mut();
                 let serving = self.serve(&mut active, fence, membership, lost, on_serving);
                 let stop_reason = Box::pin(serving).await;
-                self.stop(active, &stop_reason, lease_lost.as_mut()).await;
+                is_graceful = self.stop(active, &stop_reason, lease_lost.as_mut()).await;
                 stop_reason
             }
             Ok(Err(error)) => activation_failure(error),
@@ -259,13 +269,19 @@ impl Roles<'_> {
             tracing::error!(reason, "this instance failed to become active");
             reporter.publish_failure("stopping", failure);
         }
-        // Abort any service that has not stopped yet.
-        services.abort().await;
+        if !is_graceful {
+            // Abort any service that has not stopped yet.
+            services.abort().await;
+        }
         reset_active_gauges(&prepared.metrics);
         // If the database or this process failed, the lease may still be held. Release it, so that
         // the next instance need not wait for it to expire.
         if self.release_lease(fence).await && !matches!(stop_reason, Ok(StopReason::Placement)) {
             let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
+        }
+        if is_graceful {
+            services.wait_for_clients().await;
+            services.abort().await;
         }
         match stop_reason? {
             StopReason::Failed(failure) => Ok(StopReason::Failed(prepared.diagnose(failure).await)),
@@ -287,9 +303,8 @@ impl Roles<'_> {
             (active.ownership.addresses(), status.flows.partitions());
         let mut draining = status.draining.clone();
         let mut stop_when_drained = status.flows.stop_when_drained().subscribe();
-        let mode = prepared.configuration.mode();
         let mut placing = pin!(follow_placement(
-            mode,
+            &prepared.configuration.mutual_exclusion,
             fence,
             membership,
             &mut active.ownership
@@ -301,7 +316,8 @@ impl Roles<'_> {
             let was_serving = std::mem::replace(&mut is_serving, current.is_some());
             match current {
                 Some(addresses) if !was_serving => {
-                    // This precedes the active role, which lets operators request a handover.
+                    // Attach before publishing the active role. Attaching discards handover
+                    // requests, which operators can make once the role is published.
                     reporter.attach(prepared, status);
                     metrics.active(fence.generation());
                     reporter.publish_active(fence.generation(), prepared, status);
@@ -332,13 +348,14 @@ impl Roles<'_> {
         }
     }
 
-    /// Stops the services, gracefully unless the instance has failed.
+    /// Stops the services, gracefully unless the instance has failed. Returns whether the graceful
+    /// stop was completed.
     async fn stop(
         &self,
         active: ActiveNode<'_>,
         stop_reason: &Result<StopReason, NodeError>,
         lease_lost: Pin<&mut impl Future<Output = NodeError>>,
-    ) {
+    ) -> bool {
         let failure = match stop_reason {
             Ok(StopReason::Failed(failure)) => Some(failure.as_ref()),
             Ok(_) => None,
@@ -353,17 +370,20 @@ impl Roles<'_> {
         }
         self.reporter.detach();
         RoleMetrics::new(&self.prepared.metrics).set_inactive();
-        let reports = match failure {
-            Some(_) => active.abort().await,
+        let settings = &self.prepared.configuration.mutual_exclusion;
+        let grace = STOP_TIMEOUT.min(settings.wait_interval / WAIT_INTERVAL_PER_GRACE);
+        let grace = (settings.mode != Mode::HotCold).then_some(grace);
+        let (reports, is_graceful) = match failure {
+            Some(_) => (active.abort().await, false),
             // Keep renewing the lease during the graceful stop. Without the lease, no work can be
             // completed.
             None => tokio::select! {
-                reports = active.stop() => reports,
+                reports = active.stop(grace) => (reports, true),
                 failure = lease_lost => {
                     let reason = error_chain(&failure);
                     tracing::error!(reason,
                         "this instance lost the lease before it could finish the work in progress");
-                    Vec::new()
+                    (Vec::new(), false)
                 }
             },
         };
@@ -371,6 +391,7 @@ impl Roles<'_> {
             tracing::warn!(%report,
                 "some tasks had not finished when the instance stopped serving");
         }
+        is_graceful
     }
 
     /// Returns whether the lease was released.
@@ -388,12 +409,12 @@ impl Roles<'_> {
 
 /// Takes the steps that `placement` gives this instance. Returns when it should step down.
 async fn follow_placement(
-    mode: Mode,
+    settings: &MutualExclusion,
     fence: &Fence,
     membership: &mut Membership,
     ownership: &mut Ownership<'_>,
 ) -> Result<(), NodeError> {
-    if mode == Mode::HotCold {
+    if settings.mode == Mode::HotCold {
         // Its placement never changes, so the database need not be polled.
         return std::future::pending().await;
     }
@@ -407,7 +428,7 @@ async fn follow_placement(
             // The lease renewal decides when an outage has lasted too long.
             Ok(Err(_)) | Err(_) => {}
         }
-        sleep(FAST_POLL_INTERVAL).await;
+        sleep(poll_interval(settings)).await;
     }
 }
 

@@ -7,7 +7,8 @@ use quorate_runtime::{Tasks, Traces, in_use};
 
 use super::prepared::PreparedNode;
 use crate::api::{
-    ListenOptions, NodeOperations, RpcOptions, RpcServer, Users, WebServer, new_dispatcher,
+    ListenOptions, NodeOperations, RpcDispatcher, RpcOptions, RpcServer, Users, WebServer,
+    new_dispatcher,
 };
 use crate::error::NodeError;
 
@@ -22,13 +23,14 @@ pub struct ListenAddresses {
     pub web: Option<SocketAddr>,
 }
 
-/// Starts the gRPC server and, if configured, the HTTP server. Returns their listen addresses.
+/// Starts the gRPC server and, if configured, the HTTP server. Returns their listen addresses and
+/// their dispatcher.
 pub(super) async fn start_rpc_servers(
     prepared: &PreparedNode,
     operations: Arc<dyn NodeOperations>,
     traces: Traces,
     tasks: &Tasks,
-) -> Result<(SocketAddr, Option<SocketAddr>), NodeError> {
+) -> Result<(SocketAddr, Option<SocketAddr>, Arc<RpcDispatcher>), NodeError> {
     let configuration = &prepared.configuration;
     let options = RpcOptions {
         users: Users::new(configuration.rpc_users.iter().cloned())?,
@@ -51,6 +53,6 @@ pub(super) async fn start_rpc_servers(
         web = Some(server.address());
         server.serve(tasks, Arc::clone(&dispatcher));
     }
-    rpc.serve(tasks, dispatcher);
-    Ok((address, web))
+    rpc.serve(tasks, Arc::clone(&dispatcher));
+    Ok((address, web, dispatcher))
 }

@@ -1,5 +1,5 @@
-//! Keeps an active instance's network map in step with what all instances of the node share through
-//! the database: revocations, node infos that peers sent, and accepted network parameters.
+//! Updates an active instance's network map from the settings that all instances of the node share
+//! in the database: revocations, node infos that peers sent, and accepted network parameters.
 //!
 //! The operator revokes a node by emptying its node info file. Each instance has its own files, so
 //! the instance that finds an empty file records the revocation, and withdraws it when that file is
@@ -99,7 +99,8 @@ impl SharedSettings {
         loaded.empty_files = empty_files;
         if loaded.revoked.as_ref() != Some(&revoked) {
             self.map.set_revoked(revoked.clone()).await;
-            // The map has ignored the stored node infos of nodes that were revoked.
+            // Import all stored node infos again, because the map ignored those of nodes that were
+            // revoked until now.
             loaded.node_infos = StoredNodeInfos::default();
             loaded.revoked = Some(revoked);
         }
@@ -121,8 +122,9 @@ impl SharedSettings {
             .map(|revocation: Revocation| (revocation.file, revocation.instance))
             .collect();
         let mut unit = UnitOfWork::new();
-        // The revoker may be gone for good, so any instance withdraws the revocation when its own
-        // empty file is replaced. An instance whose file is still empty then records it again.
+        // The instance that recorded a revocation may no longer exist, so any instance withdraws
+        // the revocation when its own empty file is replaced. An instance whose file is still empty
+        // then records it again.
         let is_withdrawn = |file: &String, revoker: &mut String| {
             !are_empty.contains(file) && (*revoker == self.instance || were_empty.contains(file))
         };

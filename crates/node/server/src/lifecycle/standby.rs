@@ -21,9 +21,9 @@ use super::reporting::{LifecycleEvent, Reporter};
 use crate::config::{Mode, MutualExclusion, WhenHeld};
 use crate::error::NodeError;
 
-/// The interval at which an instance reads the leases in hot-warm and hot-hot. It is a part of
-/// every planned switch and of every move of partitions.
-pub(super) const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The interval at which an instance reads the leases in hot-warm and hot-hot. It adds to the
+/// duration of every planned switch and every move of partitions.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The timeout for polling or acquiring the lease. A silently dropped connection must not block an
 /// instance.
@@ -35,8 +35,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a lease poll in progress may continue after shutdown is requested.
 const POLL_GRACE: Duration = Duration::from_secs(1);
 
-/// How long a standby leaves a free lease to a better standby, which may have failed unnoticed.
+/// How long a standby leaves a free lease to a standby with higher priority. The time is limited,
+/// because that standby may have failed.
 const PRECEDENCE: Duration = Duration::from_secs(1);
+
+/// Returns the interval at which an instance reads the leases. Short leases are read more often.
+pub(super) fn poll_interval(settings: &MutualExclusion) -> Duration {
+    match settings.mode {
+        Mode::HotCold => POLL_INTERVAL.min(settings.update_interval),
+        Mode::HotWarm | Mode::HotHot => FAST_POLL_INTERVAL.min(settings.update_interval / 4),
+    }
+}
 
 /// A lease that this instance has released and will not retake for a while, so that another can.
 pub(super) struct ReleasedLease {
@@ -120,10 +129,7 @@ impl<'a> Standby<'a> {
         if let Some(failure) = self.released.as_ref().and_then(|it| it.failure.as_ref()) {
             reporter.publish_failure("standby", failure);
         }
-        let interval = match self.settings.mode {
-            Mode::HotCold => POLL_INTERVAL.min(self.settings.update_interval),
-            Mode::HotWarm | Mode::HotHot => FAST_POLL_INTERVAL,
-        };
+        let interval = poll_interval(self.settings);
         let mut last_failure: Option<String> = None;
         while !shutdown.is_requested() {
             let poll = reporter.report_if_hanging("standby", None, self.poll());
@@ -138,7 +144,7 @@ impl<'a> Standby<'a> {
             if polled.is_err() {
                 self.checked_at = None;
             } else if last_failure.take().is_some() {
-                tracing::info!("the standby can use its database again");
+                tracing::info!("the standby's failure has cleared");
                 // Report the lease holder again after the failure. No holder has generation 0.
                 self.reported_generation = self.reported_generation.map(|_| 0);
             }
@@ -209,7 +215,8 @@ impl<'a> Standby<'a> {
         if is_checked {
             self.check_databases().await?;
         }
-        // In hot-hot, the control socket can accept a promotion only before it knows the mode.
+        // Hot-hot has no promotion, but the control socket accepts one during startup, before the
+        // mode is set.
         let promotion = self.reporter.control.promotion();
         let promotion = promotion.filter(|_| self.settings.mode != Mode::HotHot);
         if promotion.is_none() && self.is_backing_off().await? {
@@ -358,6 +365,12 @@ impl<'a> Standby<'a> {
         }
         if self.settings.when_held == WhenHeld::Exit {
             return Err(NodeError::LeaseHeld { holder });
+        }
+        // Only a drained instance waits for another instance's shared lease.
+        if self.settings.mode == Mode::HotHot && lease.shared && !self.is_own(lease) {
+            tracing::info!("standing by: this instance is drained");
+            on_event(LifecycleEvent::Drained);
+            return Ok(());
         }
         tracing::info!(
             holder,

@@ -1,4 +1,4 @@
-//! Maintenance mode: database cleanup in scheduled windows, on the active instance only.
+//! Maintenance mode: database cleanup in scheduled windows, on one active instance only.
 //!
 //! A window runs every task once, to completion. The configured duration only triggers a warning. A
 //! window that falls due while an earlier one is still running is skipped, not postponed. Tasks

@@ -135,6 +135,10 @@ impl MessageRouter {
     pub(crate) fn open(&self, messaging: Handle) {
         self.outboxes.open(messaging);
         self.opened.send_replace(true);
+        // The task that closes the router at shutdown may have ended already.
+        if self.shutdown.is_requested() {
+            self.close();
+        }
     }
 
     /// Starts dispatching and sending the messages of `partitions`, whose claim must have been

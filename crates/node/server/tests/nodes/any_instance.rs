@@ -93,6 +93,7 @@ async fn flows_are_controlled_from_another_instance(spec: NodeSpec) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the same steps as the test on PostgreSQL"]
 async fn flows_are_controlled_from_another_instance_on_sqlite() {
     flows_are_controlled_from_another_instance(hot_hot()).await;
 }
@@ -232,9 +233,12 @@ async fn resolver_leaves_transactions_to_flows_on_any_instance() {
     let clients = [one.client().await, two.client().await];
     let propose = async |client: &Client| {
         let flow = start_flow(client, "test.Propose", json!({})).await;
+        let tx = until("the flow reports its transaction", async || {
+            flow.status().await.unwrap().progress?.parse::<TxId>().ok()
+        })
+        .await;
         wait_for_state(client, flow.id(), FlowState::Suspended).await;
-        let progress = flow.status().await.unwrap().progress.unwrap();
-        (flow.id().clone(), progress.parse::<TxId>().unwrap())
+        (flow.id().clone(), tx)
     };
     let held = [propose(&clients[0]).await, propose(&clients[1]).await];
     let (killed, abandoned) = propose(&clients[0]).await;

@@ -90,6 +90,9 @@ impl SideEffect for NotifyEffect {
         let external = Arc::clone(&self.0);
         Box::pin(async move {
             external.performed.lock().unwrap().push(identity.clone());
+            if arguments == "hang" {
+                std::future::pending::<()>().await;
+            }
             Ok(serde_json::json!({ "identity": identity, "received": arguments }))
         })
     }
@@ -110,7 +113,7 @@ impl SideEffect for HealthCheckEffect {
     }
 }
 
-/// Sends a text to the external system as a side effect.
+/// Sends a text to the external system as a side effect. The text `hang` gets no response.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Notify {

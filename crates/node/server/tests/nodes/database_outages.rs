@@ -64,6 +64,7 @@ pub(crate) async fn wait_for_status(node: &ActiveNode, status: u16, timeout: Dur
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for a short lease to expire"]
 async fn outage_longer_than_lease_ends_process_only_if_lease_is_taken() {
     let server = start_server(&["PartyA"]);
     let proxy = Proxy::start(server.port()).unwrap();
@@ -93,6 +94,7 @@ async fn outage_longer_than_lease_ends_process_only_if_lease_is_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: limits the time until the probes fail"]
 async fn idle_node_reports_full_disk() {
     let world = TestNetwork::new(vec![node_spec("Idle").on_postgres()]).await;
     let node = world.start("Idle").await;
@@ -109,6 +111,29 @@ async fn idle_node_reports_full_disk() {
     world.sql("Idle", "DROP FUNCTION no_room CASCADE").await;
     wait_for_status(&node, 200, TIMEOUT).await;
     node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_worker_retries_its_lease_on_the_shared_database() {
+    let server = start_server(&["spent"]);
+    let section = format!(
+        r#"notary {{ validating = false, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "{}" }}"#,
+        name("Service"),
+        server.url("spent")
+    );
+    let world = TestNetwork::new(vec![node_spec("Worker").with(&section)]).await;
+    world.start("Worker").await.stop().await;
+    // The failed transaction does not roll the sequence back.
+    let fail_once = "CREATE SEQUENCE attempts;
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RAISE disk_full; END';
+        CREATE TRIGGER refuse BEFORE INSERT ON lease_history FOR EACH ROW
+        WHEN (nextval('attempts') = 1) EXECUTE FUNCTION refuse()";
+    server.psql("spent", fail_once).unwrap();
+    world.start("Worker").await.stop().await;
+    let attempts = server.psql("spent", "SELECT last_value FROM attempts");
+    assert_eq!(attempts.unwrap().trim(), "2");
 }
 
 /// Fills the `disk` that holds the database of an idle node, and later enlarges it.

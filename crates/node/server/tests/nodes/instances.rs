@@ -99,6 +99,20 @@ impl TestNetwork {
             writeln!(text, "\ndataSourceProperties.dataSource.url = \"{url}\"").unwrap();
             std::fs::write(file, text).unwrap();
         }
+        let instance = self.start_without_proxy(organisation, number).await;
+        Instance {
+            database,
+            ..instance
+        }
+    }
+
+    /// Like [`Self::start_instance`], but with direct connections to the database.
+    pub(crate) async fn start_without_proxy(
+        &self,
+        organisation: &'static str,
+        number: usize,
+    ) -> Instance {
+        let directory = self.instance_directory(organisation, number);
         let configuration = load_configuration(&directory);
         let local = |address: &NetworkHostAndPort| ([127, 0, 0, 1], address.port()).into();
         let node = self.launch(organisation, &directory, self.apps(organisation));
@@ -107,10 +121,19 @@ impl TestNetwork {
             machine: configuration.mutual_exclusion.machine_name,
             p2p: local(&configuration.p2p_listen),
             rpc: local(&configuration.rpc.address),
-            database,
+            database: None,
         };
         until("the instance has started", async || {
             matches!(instance.node.role().await.as_str(), "active" | "standby")
+        })
+        .await;
+        // A standby skips its heartbeat while a SQLite file is busy. Until it has sent one, it
+        // cannot be preferred or drained, and the other instances do not count on it.
+        let prefix = format!("{}:", instance.machine);
+        until("the instance is in the database", async || {
+            let listed = instance.node.send_control(ControlRequest::Instances).await;
+            let mut listed = listed.instances.iter();
+            listed.any(|it| it.instance.starts_with(&prefix) && it.role != "waiting")
         })
         .await;
         instance

@@ -64,8 +64,10 @@ async fn fenced_instance_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs the CPUs to itself"]
 async fn failed_renewal_closes_ports_before_lease_expires() {
     const WAIT: Duration = Duration::from_secs(6);
+    let _machine = quorate_testkit::machine::exclusive();
     let exclusion = lease_config(500, WAIT.as_millis() as u64);
     let world = TestNetwork::new(vec![node_spec("PartyA").on_postgres().with(&exclusion)]).await;
     let a = world.start("PartyA").await;
@@ -115,6 +117,8 @@ async fn handover_without_standby_is_reported() {
         assert_contains(&response.message, "NO INSTANCE IS ACTIVE");
         assert_eq!(response.report["handedOver"], true);
     }
+    let listed = a.control.handle(ControlRequest::Instances, &clock).await;
+    assert_ne!(listed.instances[0].role, "down");
     let promote = ControlRequest::Promote { force: false };
     assert!(a.control.handle(promote, &clock).await.ok);
     within(TIMEOUT, "the instance is active again", async || {
@@ -215,6 +219,7 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
 
 /// The database disk fills up after an instance acquires the lease and before it becomes active.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits while the write is retried"]
 async fn write_failure_on_activation_returns_to_standby() {
     let exclusion = lease_config(120_000, 240_000);
     let exclusion = exclusion.replace("on = true", "on = true, whenLost = STANDBY");

@@ -184,6 +184,7 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
 
 /// The payer's distribution records have come back too, so the payee can recover from it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs several recoveries"]
 async fn payer_and_payee_recover_empty_databases_in_turn() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
@@ -224,6 +225,7 @@ async fn payer_and_payee_recover_empty_databases_in_turn() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs several recoveries"]
 async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_down() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
@@ -304,6 +306,7 @@ async fn in_flight_transaction_is_settled_with_the_notary() {
 
 /// The initiator reads PartyB's acceptance only after PartyB has lost it and has recovered.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a slow variant of the other recoveries"]
 async fn transaction_is_recovered_while_its_initiator_waits_for_another_peer() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("Slow"));

@@ -63,6 +63,7 @@ async fn start_and_stop_repeatedly() {
 
 /// A failed start reports the cause, releases the lease and closes its resources.
 #[test]
+#[ignore = "full tier: starts a node many times, and waits for occupied ports"]
 fn failed_start_leaks_no_resources() {
     in_own_process(start_with_unusable_addresses());
 }

@@ -23,6 +23,7 @@ mod leases;
 mod ledger_recovery;
 mod lifecycle;
 mod metrics;
+mod mismatches;
 mod modes;
 mod notaries;
 mod notary_recovery;

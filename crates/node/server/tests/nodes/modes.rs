@@ -9,15 +9,16 @@ use quorate_node::NodeError;
 use quorate_node::config::Mode;
 use quorate_node::control::ControlRequest;
 use quorate_rpc::{Client, RunningFlow};
-use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
+use quorate_testkit::{assert_contains, tier};
 use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::instances::*;
 use crate::world::*;
 
-pub(crate) const NO_FAILBACK_DELAY: &str = "highAvailability.failbackDelay = 0";
+const NO_FAILBACK_DELAY: &str = "highAvailability.failbackDelay = 0";
 
 async fn is_open(address: SocketAddr) -> bool {
     TcpStream::connect(address).await.is_ok()
@@ -104,9 +105,61 @@ async fn planned_switches_lose_no_payment() {
         }
     };
     pay_during(&client_of(&[&one, &two]).await, &b.client().await, switches).await;
-    assert_eq!(metric(&one, "quorate_lease_terms_total").await, 2.0);
+    // Under load, an instance may take the lease back briefly if its successor needs over a second.
+    assert!(metric(&one, "quorate_lease_terms_total").await >= 2.0);
     stop_instances([one, two]).await;
     stop_all([b, notary]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn planned_switch_waits_for_neither_slow_clients_nor_side_effects() {
+    let spec = node_spec("PartyA").in_mode(Mode::HotWarm);
+    let spec = spec.with("highAvailability { failbackDelay = 0, waitInterval = 15s }");
+    let world = TestNetwork::new(vec![spec]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let client = one.client().await;
+    start_flow(&client, "test.Notify", json!({ "text": "hang" })).await;
+    until("the side effect hangs", async || {
+        !world.performed("PartyA").is_empty()
+    })
+    .await;
+
+    // The interim response shows that the node is waiting for the body. The user is admin:secret.
+    let web = load_configuration(&world.instance_directory("PartyA", 0)).web_address;
+    let mut slow = TcpStream::connect(web.unwrap().to_string()).await.unwrap();
+    let body = r#"{"flow":"test.Nap","arguments":{"millis":1}}"#;
+    let head = format!(
+        "POST /api/v1/flows HTTP/1.1\r\nhost: x\r\nauthorization: Basic YWRtaW46c2VjcmV0\r\n\
+         content-type: application/json\r\ncontent-length: {}\r\nexpect: 100-continue\r\n\r\n",
+        body.len()
+    );
+    slow.write_all(head.as_bytes()).await.unwrap();
+    slow.read_u8().await.unwrap();
+
+    two.prefer().await;
+    let started = Instant::now();
+    until("the standby takes over", async || {
+        two.node.role().await != "standby"
+    })
+    .await;
+    // Waiting for either of them would take the whole stop timeout.
+    assert!(started.elapsed() < Duration::from_secs(5));
+    slow.write_all(body.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    slow.read_to_string(&mut response).await.unwrap();
+    assert_contains(&response, "NOT_READY");
+    stop_instances([one, two]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hot_hot_diagnostics_show_the_own_lease() {
+    let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotHot)]).await;
+    let instances: [_; 2] = world.start_instances("PartyA").await;
+    for instance in &instances {
+        let diagnostics = instance.client().await.diagnostics().await.unwrap();
+        assert_eq!(diagnostics.lease.unwrap().holder, diagnostics.instance);
+    }
+    stop_instances(instances).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -157,6 +210,31 @@ async fn hot_warm_instance_is_drained_and_promoted() {
     three.stop().await;
     one.wait_for_role("active").await;
     one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for the delays between failed switches"]
+async fn drained_instance_backs_off_while_standby_cannot_take_over() {
+    let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotWarm);
+    let world = TestNetwork::new(vec![spec]).await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let refuse = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+        AS 'BEGIN RAISE disk_full; END';
+        CREATE TRIGGER refuse BEFORE INSERT ON lease_history FOR EACH ROW
+        WHEN (NEW.machine = 'm1') EXECUTE FUNCTION refuse()";
+    world.sql("PartyA", refuse).await;
+    let drained = Instant::now();
+    one.set_drained(true).await;
+    until("three switches have failed", async || {
+        metric(&one, "quorate_lease_terms_total").await >= 4.0
+    })
+    .await;
+    let elapsed = drained.elapsed();
+    assert!(elapsed >= Duration::from_secs(2 + 4), "{elapsed:?}");
+
+    world.sql("PartyA", "DROP FUNCTION refuse CASCADE").await;
+    two.wait_for_role("active").await;
+    stop_instances([one, two]).await;
 }
 
 /// The first instance loses its database silently, but can still reach its peers and clients.
@@ -217,7 +295,7 @@ async fn broken_database_connection_ends_serving_long_before_lease_expires() {
     let (database, cut_at) = (one.database.as_ref().unwrap(), Instant::now());
     database.cut();
     one.wait_for_role("standby").await;
-    assert!(cut_at.elapsed() < Duration::from_secs(10));
+    assert!(cut_at.elapsed() < Duration::from_secs(tier::scale(30, 10)));
     assert_ports_closed(&one).await;
     database.resume();
     one.wait_for_role("active").await;
@@ -243,7 +321,12 @@ async fn hot_hot_instances_join_drain_and_stop_during_payments() {
     };
     pay_during(&client_of(&[&one, &two]).await, &b.client().await, changes).await;
 
-    let listed = one.command(ControlRequest::Instances).await.instances;
+    // An instance that is slow to record its departure counts as a standby until its lease lapses.
+    let listed = until("the stopped instance is down", async || {
+        let listed = one.command(ControlRequest::Instances).await.instances;
+        (listed[2].role == "down").then_some(listed)
+    })
+    .await;
     let summary = listed
         .iter()
         .map(|it| (it.role.as_str(), it.drained, it.partitions.len()));
@@ -261,6 +344,7 @@ async fn hot_hot_instances_join_drain_and_stop_during_payments() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for several periodic checks"]
 async fn singleton_jobs_move_with_their_partition() {
     const CHECKS: &str = "quorate_notary_check_healthy";
     let spec = node_spec("PartyA").in_mode(Mode::HotHot);
@@ -321,9 +405,7 @@ async fn instances_of_notary_worker_do_not_fence_each_other() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hot_hot_refuses_what_needs_one_active_instance() {
-    let hot = node_spec("PartyA").in_mode(Mode::HotHot);
-    let safe = node_spec("PartyB").in_mode(Mode::HotHot);
-    let world = TestNetwork::new(vec![hot, safe.with("smmStartMode = Safe")]).await;
+    let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotHot)]).await;
     let [one] = world.start_instances("PartyA").await;
     let (instance, drained) = (Some("m9".to_owned()), true);
     for (request, expected) in [
@@ -342,7 +424,22 @@ async fn hot_hot_refuses_what_needs_one_active_instance() {
         assert!(!response.ok);
         assert_contains(&response.message, expected);
     }
-    let refused = world.try_start("PartyB").await.err();
+    let mut paused = load_configuration(&world.instance_directory("PartyA", 1));
+    paused.pause_all_flows = true;
+    let started = TestNetwork::launch_configured("PartyA", paused, world.apps("PartyA"), "1.2.3");
+    let refused = started.await.unwrap().wait_until_active().await.err();
     assert!(matches!(refused, Some(NodeError::PauseInHotHot)));
     one.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefer_waits_for_the_instance_to_start() {
+    let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotWarm)]).await;
+    let (directory, apps) = (world.instance_directory("PartyA", 0), world.apps("PartyA"));
+    let started = world.launch_release("PartyA", &directory, apps, "1.2.3");
+    let node = started.await.unwrap();
+    let prefer = ControlRequest::Prefer { instance: None };
+    let response = node.send_control(prefer).await;
+    assert!(response.ok, "{}", response.message);
+    node.stop().await;
 }

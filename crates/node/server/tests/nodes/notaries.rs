@@ -148,6 +148,7 @@ async fn states_change_their_notary() {
 
 /// A notary with a tiny queue rejects requests as overloaded, but no payment fails.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: makes many payments"]
 async fn clients_retry_overloaded_notary() {
     const PAYMENTS: usize = 24;
     let small = "notary { validating = false, jpa { maxQueueSize = 1, maxBatchSize = 1 } }";

@@ -13,8 +13,6 @@ use quorate_ledger::{
 use quorate_node::network::peer_queries::{PeerQuery, QueryError, QueryRouter};
 use quorate_node::notary::{self, Acceptance, NotaryCommandError, RecoveryReport};
 use quorate_node::{NodeOptions, OfflineNode};
-use quorate_runtime::operations::{Health, Readiness};
-use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
 use quorate_storage::{NotaryRepair, Relevance, SignedSpends, Store, UnitOfWork};
 use quorate_testkit::poll::until;
@@ -30,19 +28,8 @@ async fn command<T>(
     organisation: &str,
     run: impl AsyncFnOnce(NodeOptions) -> T,
 ) -> T {
-    let tasks = Tasks::new("");
-    let options = NodeOptions {
-        configuration: load_configuration(&world.directory(organisation)),
-        apps: world.apps(organisation),
-        release: "1.2.3".to_owned(),
-        revision: "abc".to_owned(),
-        clock: Clock::system(),
-        entropy: Entropy::system(),
-        metrics: Metrics::new(),
-        health: Health::new(),
-        readiness: Readiness::new(),
-        tasks: tasks.clone(),
-    };
+    let options = world.node_options(organisation);
+    let tasks = options.tasks.clone();
     let result = Box::pin(run(options)).await;
     tasks.stop(TIMEOUT).await;
     result
@@ -156,6 +143,7 @@ async fn emptied_notary_recovers_and_refuses_the_double_spend() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs several recoveries"]
 async fn backup_made_during_a_recovery_does_not_skip_members() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let a = world.start("PartyA").await;
@@ -202,6 +190,7 @@ async fn commit(store: &Store, unit: UnitOfWork) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a slow variant of a single notary's recovery"]
 async fn workers_recover_their_shared_database() {
     let shared = tempfile::tempdir().unwrap();
     let section = format!(
@@ -434,6 +423,7 @@ async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs several recoveries"]
 async fn copy_from_an_earlier_recovery_is_recovered_again() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;

@@ -135,6 +135,7 @@ async fn vault_tracking_survives_node_restart() {
 /// Every payment completes exactly once, even when any of the nodes restarts while payments are in
 /// flight.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: slow; `faults::kill` in the system tests covers restarts"]
 async fn payments_survive_restarts_of_all_nodes() {
     const RESTARTS: [usize; 5] = [0, 1, 2, 0, 1];
     let batch = tier::scale(2, 8);

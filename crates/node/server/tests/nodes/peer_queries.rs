@@ -2,10 +2,8 @@
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
+use quorate_node::OfflineNode;
 use quorate_node::network::peer_queries::{PeerQuery, Ping, QueryError, QueryFailure, QueryRouter};
-use quorate_node::{NodeOptions, OfflineNode};
-use quorate_runtime::operations::{Health, Readiness};
-use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
@@ -38,18 +36,7 @@ async fn respond(peer: X500Name, query: Text) -> Result<(X500Name, String), Quer
 }
 
 async fn open(world: &TestNetwork, organisation: &str) -> OfflineNode {
-    let options = NodeOptions {
-        configuration: load_configuration(&world.directory(organisation)),
-        apps: world.apps(organisation),
-        release: "1.2.3".to_owned(),
-        revision: "abc".to_owned(),
-        clock: Clock::system(),
-        entropy: Entropy::system(),
-        metrics: Metrics::new(),
-        health: Health::new(),
-        readiness: Readiness::new(),
-        tasks: Tasks::new(""),
-    };
+    let options = world.node_options(organisation);
     let node = OfflineNode::open(options).await.unwrap();
     let mut router = QueryRouter::new();
     router.register(respond);

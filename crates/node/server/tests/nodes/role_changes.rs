@@ -2,21 +2,35 @@
 //!
 //! The tests measure their whole process, so they rely on nextest, which runs each test in its own.
 
+use std::alloc::System;
 use std::time::{Duration, Instant};
 
 use quorate_node::config::Mode;
-use quorate_rpc::Client;
+use quorate_node::control::ControlRequest;
+use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::poll::within;
 use quorate_testkit::{machine, tier};
 use serde_json::json;
+use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 use crate::instances::*;
-use crate::modes::NO_FAILBACK_DELAY;
 use crate::world::*;
+
+/// Counts the live heap bytes. The resident size varies by megabytes, which would hide a leak.
+#[global_allocator]
+static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+
+/// A short update interval shortens the lease polls, for which each role change waits. A small pool
+/// is full after the warm-up.
+const SETTINGS: &str = "highAvailability.updateInterval = 60
+    dataSourceProperties.maximumPoolSize = 1";
+
+/// The number of role changes that fill the pools and caches.
+const WARM_UP: usize = 40;
 
 #[derive(Debug)]
 struct Usage {
-    memory_kib: usize,
+    heap_kib: usize,
     tasks: usize,
     file_descriptors: usize,
     connections: usize,
@@ -26,17 +40,15 @@ impl Usage {
     async fn measure(world: &TestNetwork) -> Self {
         let sql = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()";
         let connections = world.spawn_sql("PartyA", sql).await.unwrap().unwrap();
-        let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        let memory = status
-            .lines()
-            .find_map(|line| line.strip_prefix("RssAnon:"));
+        // The minimum leaves out the memory of polls in progress.
+        let mut heap_bytes = usize::MAX;
+        for _ in 0..100 {
+            let freed = ALLOCATOR.stats().bytes_deallocated;
+            heap_bytes = heap_bytes.min(ALLOCATOR.stats().bytes_allocated - freed);
+            tokio::time::sleep(Duration::from_millis(3)).await;
+        }
         Self {
-            memory_kib: memory
-                .unwrap()
-                .trim_end_matches("kB")
-                .trim()
-                .parse()
-                .unwrap(),
+            heap_kib: heap_bytes / 1024,
             tasks: tokio::runtime::Handle::current()
                 .metrics()
                 .num_alive_tasks(),
@@ -45,79 +57,124 @@ impl Usage {
         }
     }
 
-    /// The margins allow for connection pools and the allocator. They do not depend on the number
-    /// of role changes.
+    /// The margins allow for pooled connections and cached statements. They do not depend on the
+    /// number of role changes.
     fn is_near(&self, before: &Self) -> bool {
-        self.memory_kib <= before.memory_kib + 8 * 1024
-            && self.tasks <= before.tasks + 10
-            && self.file_descriptors <= before.file_descriptors + 30
-            && self.connections <= before.connections + 6
+        self.heap_kib <= before.heap_kib + 128
+            && self.tasks <= before.tasks + 4
+            && self.file_descriptors <= before.file_descriptors + 6
+            && self.connections <= before.connections + 4
     }
 }
 
-/// Moves all work to `to`, which changes the roles of both instances. Returns the time until `to`
-/// served.
-async fn switch(from: &Instance, to: &Instance, client: &Client) -> Duration {
-    // This flow moves with its session, its timer and its client.
-    let arguments = json!({ "peer": name("PartyB"), "millis": 20 });
-    let flow = start_flow(client, "test.Ask", arguments).await;
+/// Moves all work to `to`. Returns the time until `to` served.
+async fn switch(from: &Instance, to: &Instance) -> Duration {
     let started = Instant::now();
     to.set_drained(false).await;
     from.set_drained(true).await;
     to.wait_for_role("active").await;
     let elapsed = started.elapsed();
     from.wait_for_role("standby").await;
-    flow.result(TIMEOUT).await.unwrap();
     elapsed
 }
 
-/// Returns the median duration of a switch.
-async fn assert_no_leak(mode: Mode, role_changes: usize) -> Duration {
-    let spec = node_spec("PartyA").on_postgres().in_mode(mode);
-    let world = TestNetwork::new(vec![spec.with(NO_FAILBACK_DELAY), node_spec("PartyB")]).await;
-    let b = world.start("PartyB").await;
-    let [one, two] = world.start_instances("PartyA").await;
-    let client = client_of(&[&one, &two]).await;
-    let switch_back_and_forth = async |role_changes: usize| {
-        let mut durations = Vec::new();
-        for _ in 0..role_changes / 4 {
-            durations.push(switch(&one, &two, &client).await);
-            durations.push(switch(&two, &one, &client).await);
+/// Makes `to` fence `from`, which then aborts its services instead of stopping them gracefully.
+async fn take_over(from: &Instance, to: &Instance) {
+    to.set_drained(false).await;
+    to.command(ControlRequest::Promote { force: true }).await;
+    to.wait_for_role("active").await;
+    from.wait_for_role("standby").await;
+}
+
+/// Runs `change` while a flow with a session, a timer and a client is in progress on `from`.
+async fn with_flow<T>(from: &Instance, to: &Instance, change: impl Future<Output = T>) -> T {
+    let arguments = json!({ "peer": name("PartyB"), "millis": 20 });
+    let flow = start_flow(&from.client().await, "test.Ask", arguments).await;
+    let result = change.await;
+    // A new client does not wait for a reconnection delay.
+    let (client, key) = (to.client().await, FlowKey::Flow(flow.id().clone()));
+    let status = client.flow_status(key, TIMEOUT).await.unwrap();
+    assert_eq!(status.state, FlowState::Completed);
+    result
+}
+
+/// Performs `count` role changes, and then frees the logs of recent flows. Those are bounded, but
+/// would take longer to fill than the test runs.
+async fn change_roles(world: &TestNetwork, mode: Mode, pair: &mut [Instance; 2], count: usize) {
+    let peer = world.start("PartyB").await;
+    // Each round has one activation and one deactivation.
+    for round in 0..count / 2 {
+        let [active, standby] = &*pair;
+        if mode == Mode::HotHot && round % 25 != 0 {
+            // Moving all partitions takes 16 steps, so the standby mostly leaves after its first.
+            standby.set_drained(false).await;
+            standby.wait_for_role("active").await;
+            with_flow(standby, active, switch(standby, active)).await;
+            continue;
         }
-        durations.sort();
-        durations[durations.len() / 2]
-    };
-    // Let the pools and caches fill first.
-    switch_back_and_forth(role_changes / 5).await;
+        if round % 7 == 6 && mode == Mode::HotWarm {
+            with_flow(active, standby, take_over(active, standby)).await;
+        } else {
+            with_flow(active, standby, switch(active, standby)).await;
+        }
+        pair.reverse();
+    }
+    peer.stop().await;
+    world.sql("PartyA", "DELETE FROM flow_changes").await;
+    switch(&pair[0], &pair[1]).await;
+    pair.reverse();
+}
+
+#[allow(clippy::print_stdout, reason = "the figures are the test's result")]
+async fn assert_no_leak(mode: Mode) {
+    let spec = node_spec("PartyA").on_postgres().in_mode(mode);
+    let world = TestNetwork::new(vec![spec.with(SETTINGS), node_spec("PartyB")]).await;
+    // The buffers and sockets of a proxy would count as the node's.
+    let mut pair = [
+        world.start_without_proxy("PartyA", 0).await,
+        world.start_without_proxy("PartyA", 1).await,
+    ];
+    change_roles(&world, mode, &mut pair, WARM_UP).await;
     let before = Usage::measure(&world).await;
-    let median = switch_back_and_forth(role_changes).await;
+    let (count, started) = (tier::scale(100, 1_000), Instant::now());
+    change_roles(&world, mode, &mut pair, count).await;
+    let elapsed = started.elapsed();
     let settled = within(TIMEOUT, "the usage is as before", async || {
         Usage::measure(&world).await.is_near(&before)
     });
     let (settled, after) = (settled.await, Usage::measure(&world).await);
-    tracing::info!(role_changes, ?median, ?before, ?after, "resource usage");
+    println!("{mode}, {count} role changes in {elapsed:.1?}: from {before:?} to {after:?}");
     assert!(settled.is_ok(), "{before:?} grew to {after:?}");
-    stop_instances([one, two]).await;
-    b.stop().await;
-    median
+    stop_instances(pair).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: 1,000 role changes take minutes"]
 async fn hot_warm_role_changes_leak_nothing() {
-    assert_no_leak(Mode::HotWarm, tier::scale(60, 1_000)).await;
+    assert_no_leak(Mode::HotWarm).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: 1,000 role changes take minutes"]
+async fn hot_hot_role_changes_leak_nothing() {
+    assert_no_leak(Mode::HotHot).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: needs the CPUs to itself"]
 async fn planned_switch_takes_less_than_half_a_second() {
     let _machine = machine::exclusive();
-    let median = assert_no_leak(Mode::HotWarm, 40).await;
-    assert!(median < Duration::from_millis(500), "{median:?}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: each role change moves all partitions gradually"]
-async fn hot_hot_role_changes_leak_nothing() {
-    assert_no_leak(Mode::HotHot, tier::scale(20, 100)).await;
+    let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotWarm);
+    let world = TestNetwork::new(vec![spec, node_spec("PartyB")]).await;
+    let peer = world.start("PartyB").await;
+    let [one, two] = world.start_instances("PartyA").await;
+    let mut durations = Vec::new();
+    for (from, to) in [(&one, &two), (&two, &one)].repeat(6) {
+        durations.push(with_flow(from, to, switch(from, to)).await);
+    }
+    durations.sort();
+    let median = durations[durations.len() / 2];
+    assert!(median < Duration::from_millis(500), "{durations:?}");
+    stop_instances([one, two]).await;
+    peer.stop().await;
 }

@@ -245,6 +245,7 @@ async fn witness_protects_the_shared_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for the next attempt"]
 async fn member_that_was_down_is_asked_again() {
     lose_commits_of_the_shared_database(true).await;
 }

@@ -296,6 +296,28 @@ database {{ runMigration = true }}
         directory: &Path,
         apps: Vec<Arc<dyn App>>,
     ) -> Result<StartedNode, NodeError> {
+        self.launch_release(organisation, directory, apps, "1.2.3")
+            .await
+    }
+
+    /// Like [`Self::launch`], for an instance that reports `release`.
+    pub(crate) async fn launch_release(
+        &self,
+        organisation: &'static str,
+        directory: &Path,
+        apps: Vec<Arc<dyn App>>,
+        release: &str,
+    ) -> Result<StartedNode, NodeError> {
+        Self::launch_configured(organisation, load_configuration(directory), apps, release).await
+    }
+
+    /// Like [`Self::launch_release`], with a configuration that the caller may have changed.
+    pub(crate) async fn launch_configured(
+        organisation: &'static str,
+        configuration: NodeConfiguration,
+        apps: Vec<Arc<dyn App>>,
+        release: &str,
+    ) -> Result<StartedNode, NodeError> {
         let tasks = Tasks::new("");
         let (metrics, health, readiness) = (Metrics::new(), Health::new(), Readiness::new());
         let endpoint = Operations {
@@ -304,16 +326,16 @@ database {{ runMigration = true }}
             metrics: metrics.clone(),
             logs: LogControl::detached(),
             version: Version {
-                version: "1.2.3".to_owned(),
+                version: release.to_owned(),
                 commit: "abc".to_owned(),
             },
             clock: Clock::system(),
         };
         let operations = endpoint.start(&tasks, "127.0.0.1:0").await.unwrap();
         let node = Node::prepare(NodeOptions {
-            configuration: load_configuration(directory),
+            configuration,
             apps,
-            release: "1.2.3".to_owned(),
+            release: release.to_owned(),
             revision: "abc".to_owned(),
             clock: Clock::system(),
             entropy: Entropy::system(),

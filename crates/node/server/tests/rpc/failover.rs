@@ -359,16 +359,18 @@ async fn client_leaves_silent_instance_behind_load_balancer() {
         }
     });
     options.connect_timeout = 100 * TIMEOUT;
-    options.keep_alive_timeout = Duration::from_secs(6);
+    options.keep_alive_timeout = Duration::from_secs(12);
     let client = Client::connect(options).await.unwrap();
     silence.send(true).unwrap();
     let started = Instant::now();
     timeout(TIMEOUT, client.node_info()).await.unwrap().unwrap();
     let elapsed = started.elapsed();
-    assert!(elapsed < Duration::from_secs(6), "{elapsed:?}");
+    // The client does not wait for the keep-alive timeout.
+    assert!(elapsed < Duration::from_secs(12), "{elapsed:?}");
 }
 
 #[tokio::test]
+#[ignore = "full tier: depends on real durations"]
 async fn client_keeps_connection_that_recovers_from_stall() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);

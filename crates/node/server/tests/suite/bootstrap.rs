@@ -248,6 +248,7 @@ fn directories_are_named_after_the_files() {
 }
 
 #[test]
+#[ignore = "full tier: runs the bootstrapper many times"]
 fn adding_node_keeps_existing_identities() {
     let mut fixture = NetworkDir::with_three_nodes();
     let first = fixture.run().unwrap();
@@ -355,6 +356,7 @@ fn proposed_parameters_apply_only_where_accepted() {
 }
 
 #[test]
+#[ignore = "full tier: runs the bootstrapper many times"]
 fn proposal_lasts_until_deadline_or_next_change() {
     let mut fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();
@@ -514,6 +516,24 @@ fn corrupt_or_divergent_parameters_are_repaired() {
     for node in ["PartyA", "PartyB", "Notary"] {
         assert_eq!(fixture.parameters_hash(node), report.parameters_hash);
     }
+}
+
+#[test]
+fn nodes_share_a_port_only_if_they_listen_on_different_loopback_addresses() {
+    let fixture = NetworkDir::new();
+    let put_nodes = |keys: &[&str]| {
+        for (name, port, host) in [("One", 10000, "127.77.1.1"), ("Two", 10010, "127.77.3.1")] {
+            let lines = keys.iter().map(|key| format!("{key} = \"{host}:10002\"\n"));
+            let more = DEVELOPMENT.to_owned() + &String::from_iter(lines);
+            let text = configuration(name, port, &more);
+            fixture.put(&format!("{name}_node.conf"), &text);
+        }
+    };
+    // By default, a node listens on all addresses.
+    put_nodes(&["p2pAddress"]);
+    fixture.assert_rejected(&["messagingServerAddress", "10002"]);
+    put_nodes(&["p2pAddress", "messagingServerAddress"]);
+    fixture.run().unwrap();
 }
 
 #[test]

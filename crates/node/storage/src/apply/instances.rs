@@ -1,11 +1,12 @@
-//! Writes the log of flow changes, and the requests and responses between a node's instances.
+//! Writes what a node's instances exchange: changed topics, flow changes, requests and responses.
 
 use std::sync::Arc;
 
 use super::{Batch, BatchError};
+use crate::changes::Topic;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, int, values};
+use crate::sql::{batch, int, mask, values};
 use crate::unit::InstanceRequest;
 
 batch!(APPEND_CHANGES, 1, [counter: Text, added: Int, content: Bytes],
@@ -13,6 +14,15 @@ batch!(APPEND_CHANGES, 1, [counter: Text, added: Int, content: Bytes],
      SELECT c.value + d.added, $1, d.content FROM {rows} JOIN counters c ON c.name = d.counter");
 batch!(COUNT_CHANGES, 0, [counter: Text, added: Int],
     "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = d.counter");
+
+batch!(RECORD_TOPICS, 6, [key: Int],
+    "UPDATE write_turn SET inbox = CASE WHEN $1 = 1 THEN number ELSE inbox END,
+         outbox = CASE WHEN $2 = 1 THEN number ELSE outbox END,
+         vault = CASE WHEN $3 = 1 THEN number ELSE vault END,
+         flow_changes = CASE WHEN $4 = 1 THEN number ELSE flow_changes END,
+         requests = CASE WHEN $5 = 1 THEN number ELSE requests END,
+         settings = CASE WHEN $6 = 1 THEN number ELSE settings END
+     FROM {rows} WHERE singleton = d.key");
 
 const COUNTER: &str = "flow_changes";
 
@@ -24,6 +34,9 @@ pub(super) async fn apply(
         forget_after_restore(batch).await?;
     }
     append_changes(batch, units)?;
+    if batch.fence.is_shared() {
+        batch.defer_write(&RECORD_TOPICS, &Topic::parameters(units), values![1_i64]);
+    }
     // Requests are rare, so they are written one at a time.
     for request in units.iter().flat_map(|unit| &unit.instance_requests) {
         write_request(batch, request).await?;
@@ -40,7 +53,7 @@ fn append_changes(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<
     }
     let count = int(changes.len() as u64)?;
     let packed = borsh::to_vec(&changes).map_err(|error| Error::corrupt("flow changes", error))?;
-    // The first statement reads the counter's old value, whether the two are combined or not.
+    // `APPEND_CHANGES` reads the counter's old value, even if both run as one SQL statement.
     let rows = values![COUNTER, count, packed];
     batch.defer_write(&APPEND_CHANGES, &[batch.now()], rows);
     batch.defer_write(&COUNT_CHANGES, &[], values![COUNTER, count]);
@@ -57,7 +70,7 @@ async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Resu
         } => {
             let timeout = i64::try_from(timeout.as_micros()).unwrap_or(i64::MAX);
             let expires_at = batch.now.as_micros().saturating_add(timeout);
-            let pending = partitions.bits().cast_signed();
+            let pending = mask(*partitions);
             [
                 (
                     "DELETE FROM instance_requests WHERE expires_at < $1",
@@ -75,7 +88,7 @@ async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Resu
             partitions,
             body,
         } => {
-            let answered = partitions.bits().cast_signed();
+            let answered = mask(*partitions);
             [
                 (
                     "INSERT INTO instance_requests (request_id, answered, pending, expires_at, body)
@@ -98,12 +111,14 @@ async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Resu
     Ok(())
 }
 
-/// Empties both tables, and skips the numbers that the lost flow changes may have had.
+/// Deletes all flow changes and requests, and advances the change counter past any number that was
+/// issued before the restore, so that old cursors become invalid.
 async fn forget_after_restore(batch: &mut Batch<'_>) -> Result<(), Error> {
     for sql in [
         "DELETE FROM flow_changes",
         "DELETE FROM instance_requests",
-        // Both are times in microseconds, and the counter rises more slowly than a clock.
+        // The counter starts at a time in microseconds, and rises by less than one per microsecond.
+        // It is therefore below `valid_from`, the time of the restore.
         "UPDATE counters SET value = (SELECT valid_from FROM database_state)
          WHERE name = 'flow_changes'",
     ] {
@@ -116,5 +131,5 @@ async fn forget_after_restore(batch: &mut Batch<'_>) -> Result<(), Error> {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&APPEND_CHANGES, &COUNT_CHANGES]
+    vec![&APPEND_CHANGES, &COUNT_CHANGES, &RECORD_TOPICS]
 }

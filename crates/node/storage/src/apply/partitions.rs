@@ -1,8 +1,8 @@
 //! Claims and releases partitions for the writer's lease term.
 //!
-//! A partition is free unless an active lease has the term that owns it. The batch holds the write
-//! turn, so no other transaction claims or writes meanwhile. A lease that has ended never becomes
-//! active again with the same term, so the previous owner's next fence check fails.
+//! A partition is free unless the term that owns it belongs to an active lease. The batch holds the
+//! write turn, so no other transaction claims or writes meanwhile. A lease that has ended never
+//! becomes active again with the same term, so the previous owner's next fence check fails.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{Batch, BatchError};
 use crate::error::Error;
 use crate::lease::NODE_RESOURCE;
 use crate::prepare::PreparedUnit;
-use crate::sql::values;
+use crate::sql::{mask, values};
 use crate::unit::Committed;
 
 pub(super) async fn apply(
@@ -37,7 +37,7 @@ pub(super) async fn apply(
 async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> {
     let sql = "UPDATE partitions SET term = NULL
                WHERE term = $1 AND (($2 >> CAST(id AS INTEGER)) & 1) = 1";
-    let parameters = values![&batch.fence.term, set.bits() as i64];
+    let parameters = values![&batch.fence.term, mask(set)];
     let released = (batch.connection).execute("releasing partitions", sql, parameters);
     released.await.map(drop)
 }
@@ -50,7 +50,7 @@ async fn claim(batch: &mut Batch<'_>, set: PartitionSet) -> Result<PartitionSet,
                    SELECT 1 FROM leases l WHERE l.resource = $3 AND l.released = 0
                        AND l.term = partitions.term AND l.term <> $1)
                RETURNING id";
-    let parameters = values![&batch.fence.term, set.bits() as i64, NODE_RESOURCE];
+    let parameters = values![&batch.fence.term, mask(set), NODE_RESOURCE];
     let rows = (batch.connection).fetch("claiming partitions", sql, parameters);
     let mut granted = PartitionSet::EMPTY;
     for row in rows.await? {

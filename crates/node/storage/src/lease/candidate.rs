@@ -1,4 +1,5 @@
-//! One instance's view of a resource: standing by, observing the others, and acquiring its lease.
+//! The lease operations that need no fencing token: standby heartbeats, reading and revoking the
+//! leases of other instances, and acquisition.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -301,17 +302,21 @@ impl Candidate {
                        AND drained = 0 AND preferred = 0";
         let parameters = values![&*self.resource, micros(RETENTION)];
         connection.execute(ACQUIRING, sql, parameters).await?;
-        if !fence.shared && *self.resource == *NODE_RESOURCE {
+        if *self.resource != *NODE_RESOURCE {
+            return Ok(());
+        }
+        if !fence.shared {
             let sql = "UPDATE partitions SET term = $1, epoch = epoch + 1";
             let granted = connection.execute(ACQUIRING, sql, values![&fence.term]);
             granted.await?;
         }
-        Ok(())
+        let schemas = self.store.schemas();
+        schemas.mark_others_incomplete(connection).await
     }
 
     /// Creates or renews this instance's lease row, unless it is active.
     async fn write_released_row(&self, connection: &mut Connection) -> Result<(), Error> {
-        // The first condition avoids waiting for the lock on an active row.
+        // `NOT EXISTS` avoids waiting for the lock on an active row.
         let sql = "INSERT INTO leases (resource, machine, base_directory, process_id,
                        process_started, host, wait_interval, shared, profile, acquired_at,
                        renewed_at, present_since, released, generation, renewals, drained,
@@ -350,7 +355,7 @@ impl Candidate {
     }
 }
 
-/// Returns the outcome of an attempt that has to wait for one of `conflicts`, if it does.
+/// Returns [`AcquireOutcome::Held`] if one of `conflicts` has not lapsed yet.
 fn held(conflicts: &[Member]) -> Option<AcquireOutcome> {
     let last = conflicts.iter().max_by_key(|member| member.expires_in)?;
     let Member { lease, expires_in } = last.clone();

@@ -1,4 +1,4 @@
-//! Removes an instance that has stalled inside a transaction and so blocks the others.
+//! Evicts an instance that has stalled inside a transaction, to free the locks that it holds.
 //!
 //! On PostgreSQL, its session is terminated. That is harmless if the instance is only slow, because
 //! its writer retries. On SQLite, only killing the process frees the lock, so the conditions are
@@ -21,7 +21,7 @@ use crate::sql::{Connection, values};
 
 /// How long a lease takeover waits for the old holder's database transaction before it terminates
 /// that session or process. A healthy transaction takes milliseconds.
-pub const TAKEOVER_GRACE: Duration = Duration::from_millis(300);
+const TAKEOVER_GRACE: Duration = Duration::from_millis(300);
 
 /// How long a takeover waits before it first checks for a stalled writer.
 const FIRST_EVICTION_DELAY: Duration = Duration::from_millis(30);
@@ -60,7 +60,7 @@ pub(super) async fn evicting<T>(
         } else {
             // A holder whose lease has lapsed has usually stalled long ago, and needs no grace.
             tokio::time::sleep(FIRST_EVICTION_DELAY).await;
-            // The loop reports a failure.
+            // The loop below tries again and logs a failure.
             let _ = Box::pin(evict_stalled_writer(store)).await;
         }
         loop {
@@ -90,6 +90,7 @@ async fn evict(store: &Store, ending: &[Lease]) -> Result<bool, Error> {
     evicted
 }
 
+/// Terminates a stalled holder of the write turn, and the sessions that lock the rows of `ending`.
 /// A row's `xmax` is the transaction that is updating it. Unlike `pg_blocking_pids`, it does not
 /// name the healthy sessions that are waiting for the same row.
 async fn terminate_sessions(connection: &mut Connection, ending: &[Lease]) -> Result<bool, Error> {
@@ -148,7 +149,8 @@ async fn kill_process(
         false => STALL_TIMEOUT,
     };
     tokio::time::sleep(timeout).await;
-    // Every commit of an instance is a heartbeat, so an unchanged one shows the same transaction.
+    // Every commit renews the lease, so an unchanged heartbeat means that the process is still in
+    // the same transaction.
     let later = lease_of(connection, &process).await?;
     if later.as_ref().map(Lease::heartbeat) != lease.as_ref().map(Lease::heartbeat)
         || lock_holder(database, ending) != Some(id)

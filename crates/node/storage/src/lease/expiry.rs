@@ -20,9 +20,8 @@ pub enum Policy {
         /// `update_interval`, so that the lease does not expire between heartbeats.
         wait_interval: Duration,
     },
-    /// The lease is acquired beside other shared leases, without partitions. It waits like
-    /// [`Exclusive`](Self::Exclusive) for an exclusive lease, and for another process with the same
-    /// instance name.
+    /// The lease is acquired beside other shared leases, without partitions. An acquisition waits
+    /// only for an exclusive lease, or for another process with the same instance name, to end.
     Shared {
         /// The interval between the heartbeats with which the holder renews the lease.
         update_interval: Duration,
@@ -76,7 +75,8 @@ pub(super) struct Expiry {
 /// probably unable to write too, so they get time to renew afterwards.
 #[derive(Debug)]
 struct Interruption {
-    /// Leases that were last renewed before this time were already late when it began.
+    /// A lease that was last renewed before this time was already overdue when the interruption
+    /// began, and gets no extra time.
     healthy_since: Timestamp,
     grace_ends: Instant,
 }

@@ -1,4 +1,4 @@
-//! The fencing token, and what the holder of an active lease does with it.
+//! The fencing token, and the operations on an active lease: renewal, profile changes and release.
 
 use std::sync::Arc;
 

@@ -11,7 +11,7 @@ use crate::options::Engine;
 use crate::sql::{Connection, Row, Value, values};
 
 /// How long a lease takeover waits in total for the SQLite write lock before it fails.
-pub const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Poll interval while waiting for the SQLite write lock.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(2);

@@ -28,13 +28,12 @@ mod locking;
 mod rows;
 
 pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
-pub use eviction::{TAKEOVER_GRACE, evict_stalled_writer};
+pub use eviction::evict_stalled_writer;
 pub use expiry::Policy;
 pub(crate) use fence::fenced_error;
 pub use fence::{Fence, release, renew, set_profile};
 pub use flags::{set_drained, set_preferred};
 pub use holder::{Holder, ProcessIdentity};
-pub use locking::TAKEOVER_TIMEOUT;
 pub(crate) use rows::active_holders;
 pub use rows::{Lease, LeaseTerm, all, current, history};
 

@@ -35,7 +35,8 @@ pub struct Lease {
     pub drained: bool,
     /// Whether an operator has made this the [preferred](super::set_preferred) instance.
     pub preferred: bool,
-    /// Since when the holder's process has renewed the lease without a lapse, in any role.
+    /// The time since which the holder's process has renewed the lease without a lapse, in any
+    /// role.
     pub present_since: Timestamp,
     /// The wait interval of the holder's policy. Zero if the policy has none, if the holder has
     /// left, or if the lease was revoked.
@@ -52,6 +53,12 @@ impl Lease {
     /// Returns the time since the holder last renewed the lease with a heartbeat.
     pub fn age(&self) -> Duration {
         elapsed(self.renewed_at, self.database_now)
+    }
+
+    /// Returns whether the holder's own wait interval has yet to run out, and its process may still
+    /// run. An exclusive candidate with a shorter interval already considers such a lease lapsed.
+    pub fn is_valid_for_holder(&self) -> bool {
+        self.age() < self.wait_interval && self.holder.process.is_alive() != Some(false)
     }
 
     /// Returns a value that changes with every renewal and every acquisition.

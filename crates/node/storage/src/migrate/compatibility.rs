@@ -4,23 +4,26 @@
 //! earlier one, the declaration is stored as a setting, because the earlier release cannot know it.
 //!
 //! An application's migration only adds a table, a nullable column or an index, so an older release
-//! can still write. It does not fill the additions, however. It is therefore tolerated only until
-//! the final backfill starts.
+//! can still write. However, it does not fill the new tables and columns. The older release may
+//! therefore run only until the final backfill starts. A release that lacks the whole schema may
+//! always run, because the application may have been removed. Its lease acquisition marks the
+//! application's tables as incomplete.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use super::{AppliedMigration, CORE, KnownMigration};
 use crate::error::{Error, SchemaError};
-use crate::lease::ProcessIdentity;
+use crate::lease;
 use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, values};
 use crate::unit::UnitOfWork;
 
 const OPERATION: &str = "checking which releases can use the database";
 
-/// An instance counts as running for this many microseconds after it has renewed its lease. That is
-/// longer than the default lease of every mode.
-const RUNNING_MICROS: i64 = 60_000_000;
+/// An instance counts as running for this long after it has renewed its lease. That is longer than
+/// the default lease of every mode.
+const RUNNING_TIME: Duration = Duration::from_secs(60);
 
 /// The core migration that created `write_turn`.
 const WRITE_TURN_VERSION: u64 = 6;
@@ -40,7 +43,7 @@ pub(super) fn declaration(version: u64, oldest_compatible: Option<u64>) -> Strin
     format!("INSERT INTO settings (name, value) VALUES ('{name}', '{oldest}');\n")
 }
 
-/// Returns the unit of work that ends the tolerance for older application schemas.
+/// Returns the unit of work after which releases with older application schemas cannot start.
 pub(super) fn exclude_older_schemas(schemas: &Schemas) -> UnitOfWork {
     let mut unit = UnitOfWork::new();
     for mapped in &schemas.mapped {
@@ -102,8 +105,7 @@ pub(super) async fn coordinate_with_instances(
         false => super::CORE_VERSION,
     };
     if applied >= WRITE_TURN_VERSION {
-        let sql = "UPDATE write_turn SET number = number";
-        connection.execute(OPERATION, sql, values![]).await?;
+        take_turn(connection).await?;
     }
     let breaks = |known: &&&KnownMigration| known.oldest_compatible > Some(applied);
     if let Some(breaking) = pending.iter().find(breaks).filter(|_| applied > 0)
@@ -115,33 +117,28 @@ pub(super) async fn coordinate_with_instances(
     Ok(())
 }
 
+/// Blocks writes and lease acquisitions until the open transaction ends.
+pub(super) async fn take_turn(connection: &mut Connection) -> Result<(), Error> {
+    let sql = "UPDATE write_turn SET number = number";
+    let taken = connection.execute(OPERATION, sql, values![]);
+    taken.await.map(drop)
+}
+
 /// Returns the name of an active instance. The query works on every version of the schema.
 async fn running_instance(connection: &mut Connection) -> Result<Option<String>, Error> {
-    let sql = "SELECT machine, base_directory, process_id, process_started, host FROM leases
-               WHERE released = 0 AND renewed_at > {now} - $1";
-    let rows = connection.fetch(OPERATION, sql, values![RUNNING_MICROS]);
-    for row in rows.await? {
-        let process = ProcessIdentity {
-            id: row.int(2)?.try_into().unwrap_or(0),
-            started: row.int(3)?.try_into().unwrap_or(0),
-            host: row.text(4)?,
-        };
-        if process.is_alive() != Some(false) {
-            return Ok(Some(format!("{}:{}", row.text(0)?, row.text(1)?)));
-        }
-    }
-    Ok(None)
+    let mut holders = lease::active_holders(connection).await?.into_iter();
+    let running = holders
+        .find(|(holder, age)| *age < RUNNING_TIME && holder.process.is_alive() != Some(false));
+    Ok(running.map(|(holder, _)| holder.instance()))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::super::{CORE_VERSION, check_current, execute, known};
     use super::*;
     use crate::Store;
     use crate::database::ConnectionPurpose;
-    use crate::lease::{self, Candidate, Holder, Policy};
+    use crate::lease::{Candidate, Holder, Policy};
 
     /// Applies a core migration of a later release, as that release would.
     async fn apply(store: &Store, version: u64, oldest_compatible: u64) -> Result<(), Error> {

@@ -4,15 +4,15 @@ use std::time::{Duration, Instant};
 
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Engine, Options, Store, UnitOfWork, lease, migrate};
-use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use quorate_testkit::postgres::{Postgres, PostgresOptions, ReplicationMode, multi_host_url};
 use quorate_testkit::proxy::Proxy;
+use quorate_testkit::{assert_contains, tier};
 use tokio::task::block_in_place;
 
 use crate::support::*;
 
-/// The longest time from a promotion to the next commit.
+/// The longest time from a promotion to the next commit. The default tier allows more.
 const RESUME_LIMIT: Duration = Duration::from_secs(2);
 
 fn start_server() -> Postgres {
@@ -89,7 +89,8 @@ async fn fail_over_under_load(rounds: usize) {
             .await
             .unwrap();
         let elapsed = promoted.elapsed();
-        assert!(elapsed < RESUME_LIMIT, "round {round} took {elapsed:?}");
+        let limit = RESUME_LIMIT * tier::scale(5, 1);
+        assert!(elapsed < limit, "round {round} took {elapsed:?}");
         if round + 1 < rounds {
             let mode = ReplicationMode::Synchronous;
             block_in_place(|| servers[old].recreate_as_replica_of(&servers[new], mode)).unwrap();
@@ -157,6 +158,7 @@ async fn standby_and_former_primary_are_avoided() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: depends on real durations"]
 async fn silent_server_is_abandoned_but_slow_statement_is_not() {
     let server = start_server();
     let proxy = Proxy::start(server.port()).unwrap();

@@ -419,8 +419,10 @@ async fn suspended_holder_does_not_block_revocation(#[values(Sqlite, Postgres)] 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs the CPUs to itself"]
 async fn busy_process_does_not_starve_others_on_sqlite() {
     const ROUNDS: u64 = 5;
+    let _machine = quorate_testkit::machine::exclusive();
     let db = database(Sqlite).await;
     let store = db.store().await;
     let node = join(&store, "b").await;

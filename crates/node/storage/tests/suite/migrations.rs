@@ -296,6 +296,36 @@ async fn manual_migration_defers_backfill(
     assert!(backfill.next_unit().await.unwrap().is_none());
 }
 
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn table_is_refilled_after_running_without_its_application(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let db = database(engine).await;
+    let schemas = vec![coins(), next_release().remove(1)];
+    let store = db.store_with(schemas).await;
+    migrate::execute(&store).await.unwrap();
+    let without = node(&db).await;
+    without.issue("USD", &[5, 6]).await;
+    migrate::check_backfilled(&without.store).await.unwrap();
+    let unfilled = schema_error(migrate::check_backfilled(&store).await.unwrap_err());
+    let expected = not_current(&["app:late 1 (its table needs a backfill)"]);
+    assert_eq!(unfilled, expected);
+
+    // A backfill does not count if an instance became active after it began.
+    let overtaken = Backfill::new(&store).await.unwrap();
+    let next = start_writer(store.clone(), "b").await;
+    let repeated = Backfill::new(&store).await.unwrap();
+    for (mut backfill, is_complete) in [(overtaken, false), (repeated, true)] {
+        while let Some(unit) = backfill.next_unit().await.unwrap() {
+            next.commit(unit).await;
+        }
+        assert_eq!(migrate::check_backfilled(&store).await.is_ok(), is_complete);
+    }
+    let query = VaultQuery::new(Criteria::column("late", "quantity", Cmp::Greater, 0i64));
+    assert_eq!(store.vault_query(&query).await.unwrap().total, 2);
+}
+
 #[tokio::test]
 async fn conflicting_schemas_are_rejected() {
     let options: quorate_storage::Options = "sqlite:/nonexistent/x.db".parse().unwrap();

@@ -6,8 +6,7 @@ use std::sync::Arc;
 use quorate_storage::Engine::{self, Postgres, Sqlite};
 use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{
-    CommitError, Error, NotaryCommit, Position, Protection, Relevance, Rollback, Store, UnitOfWork,
-    migrate,
+    CommitError, Error, NotaryCommit, Position, Protection, Relevance, Store, UnitOfWork, migrate,
 };
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -124,17 +123,20 @@ async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: En
     for _ in 0..5 {
         fork.set("name", "forked").await;
     }
-    let check = async |node| fork.store.check_position(&position(node)).await.unwrap();
-    let (generation, found, expected) = (1, 2, 3);
-    let lost = Rollback::BatchesLost {
-        generation,
-        found,
-        expected,
-    };
-    assert_eq!(check(&first).await, Some(lost));
-    let lost = Rollback::TermLost { generation: 2 };
-    assert_eq!(check(&second).await, Some(lost));
-    assert_eq!(check(&fork).await, None);
+    fork.store
+        .verify_position(&position(&fork), "a peer")
+        .await
+        .unwrap();
+    for (node, loss) in [
+        (&first, "1 ends at commit 2 but had reached commit 3"),
+        (&second, "lost all commits of lease generation 2"),
+    ] {
+        let verified = fork.store.verify_position(&position(node), "a peer").await;
+        assert_contains(&quarantine_reason(verified), loss);
+        // The flag keeps its first reason, and would stop the writers below.
+        let lift = "UPDATE database_state SET quarantine = NULL";
+        db.run_sql(lift).await;
+    }
     // The token of the lost term is worthless, although its generation is current.
     let fence = second.writer.fence();
     assert!(lease::renew(&second.store, fence).await.is_err());
@@ -269,7 +271,8 @@ async fn deleted_lease_row_neither_is_nor_hides_a_rollback(
     store.verify().await.unwrap();
     assert!(is_fenced(&old.commit_error(UnitOfWork::new()).await));
     let new = start_writer(store.clone(), "a").await;
-    assert_eq!(store.check_position(&position(&old)).await.unwrap(), None);
+    let verified = store.verify_position(&position(&old), "a peer").await;
+    verified.unwrap();
     back_up(&db).await;
     new.set("name", "lost").await;
     restore(&db).await;

@@ -61,6 +61,17 @@ async fn leases(store: &Store) -> Vec<Lease> {
     lease::all(store, "node").await.unwrap()
 }
 
+/// Repeats a standby's heartbeat until it is stored, because a slow one is skipped on SQLite.
+async fn send_heartbeat(store: &Store, standby: &mut Candidate) {
+    let renewals = async || Vec::from_iter(leases(store).await.iter().map(|it| it.renewed_at));
+    let before = renewals().await;
+    until("the heartbeat is stored", async || {
+        standby.stand_by().await.unwrap();
+        renewals().await != before
+    })
+    .await;
+}
+
 /// Moves the last heartbeat of the leases that match `condition` back.
 async fn age(db: &Db, condition: &str, by: Duration) {
     let micros = by.as_micros();
@@ -83,7 +94,7 @@ async fn standby_is_visible_but_takes_no_generation(#[values(Sqlite, Postgres)] 
     let store = db.store().await;
     let mut standby = candidate(&store, "b", EXCLUSIVE);
     standby.set_profile("waiting".into());
-    standby.stand_by().await.unwrap();
+    send_heartbeat(&store, &mut standby).await;
     assert_eq!(lease::current(&store, "node").await.unwrap(), None);
     let mut active = candidate(&store, "a", EXCLUSIVE);
     let fence = acquired(active.try_acquire().await);
@@ -104,13 +115,13 @@ async fn standby_is_visible_but_takes_no_generation(#[values(Sqlite, Postgres)] 
     );
 
     clock_tick(&store).await;
-    standby.stand_by().await.unwrap();
+    send_heartbeat(&store, &mut standby).await;
     let renewed = member(&mut active, "b").await;
     assert!(renewed.lease.renewed_at > first[1].renewed_at && !renewed.expires_in.is_zero());
     assert_eq!(renewed.lease.present_since, first[1].present_since);
     age(&db, "machine = 'b'", HOUR).await;
     assert!(member(&mut active, "b").await.expires_in.is_zero());
-    standby.stand_by().await.unwrap();
+    send_heartbeat(&store, &mut standby).await;
     assert!(member(&mut active, "b").await.lease.present_since > first[1].present_since);
     standby.leave().await.unwrap();
     assert!(member(&mut active, "b").await.expires_in.is_zero());

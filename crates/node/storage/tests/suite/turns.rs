@@ -49,8 +49,8 @@ fn claiming(index: u8) -> UnitOfWork {
     }
 }
 
-/// Opens a session that holds the turn and sends nothing more. Only one whose application name is
-/// `quorate` looks like a frozen writer.
+/// Opens a session that holds the turn and sends nothing more. Its application name decides whether
+/// it looks like a frozen instance.
 async fn hold_turn(db: &Db, application: &str) -> PgConnection {
     let url = db.server.as_ref().unwrap().url(&db.name);
     let mut session = PgConnection::connect(&url).await.unwrap();
@@ -60,6 +60,18 @@ async fn hold_turn(db: &Db, application: &str) -> PgConnection {
     let sql = sqlx::raw_sql(sqlx::AssertSqlSafe(sql));
     session.execute(sql).await.unwrap();
     session
+}
+
+/// Returns once a writer has waited for the turn long enough to check for a stalled holder.
+async fn until_writer_waits(db: &Db) {
+    let waiting = "SELECT COUNT(*) FROM pg_stat_activity
+                   WHERE datname = current_database() AND wait_event_type = 'Lock'
+                       AND query_start < clock_timestamp() - INTERVAL '300 ms'";
+    let server = db.server.as_ref().unwrap();
+    until("the writer waits", async || {
+        server.psql(&db.name, waiting).unwrap() == "1"
+    })
+    .await;
 }
 
 #[rstest]
@@ -219,14 +231,7 @@ async fn waiting_writer_renews_lease_and_sees_quarantine() {
     let node = join(db.store().await, "a").await;
     let holder = hold_turn(&db, "another program").await;
     let meanwhile = async {
-        let waiting = "SELECT COUNT(*) FROM pg_stat_activity
-                       WHERE datname = current_database() AND wait_event_type = 'Lock'
-                           AND query_start < clock_timestamp() - INTERVAL '300 ms'";
-        let server = db.server.as_ref().unwrap();
-        until("the writer waits", async || {
-            server.psql(&db.name, waiting).unwrap() == "1"
-        })
-        .await;
+        until_writer_waits(&db).await;
         let renewed = lease::renew(&node.store, node.writer.fence()).await;
         renewed.unwrap();
         node.store.quarantine("a test").await.unwrap();
@@ -234,6 +239,32 @@ async fn waiting_writer_renews_lease_and_sees_quarantine() {
     };
     let (error, ()) = tokio::join!(node.commit_error(UnitOfWork::new()), meanwhile);
     assert!(is_fenced(&error), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unit_joins_transaction_that_waits_for_turn() {
+    let db = database(Postgres).await;
+    let node = join(db.store().await, "a").await;
+    let turn = || node.writer.position().borrow().as_ref().unwrap().batch;
+    let (before, holder) = (turn(), hold_turn(&db, "another program").await);
+    let late = async {
+        until_writer_waits(&db).await;
+        tokio::join!(node.set("late", "1"), holder.close())
+            .1
+            .unwrap();
+    };
+    tokio::join!(node.set("early", "1"), late);
+    assert_eq!(turn(), before + 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_candidate_is_evicted() {
+    let db = database(Postgres).await;
+    let node = join(db.store().await, "a").await;
+    let mut frozen = hold_turn(&db, "candidate for a quorate lease").await;
+    let commit = tokio::time::timeout(Duration::from_secs(30), node.commit(UnitOfWork::new()));
+    commit.await.expect("the writer gets the turn");
+    assert!(frozen.ping().await.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]

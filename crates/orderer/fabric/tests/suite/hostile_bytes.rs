@@ -281,6 +281,7 @@ fn certificates() {
 }
 
 #[test]
+#[ignore = "full tier: each input is slow to process"]
 fn operator_files() {
     let configtx = vec![read("configtx.yaml")];
     let files = DiskFiles(fixtures());

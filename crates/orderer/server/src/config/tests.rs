@@ -584,6 +584,7 @@ fn yaml_bombs_are_rejected() {
 }
 
 #[test]
+#[ignore = "full tier: each input is slow to parse"]
 fn fuzzed_config_does_not_panic() {
     let sample = [FULL_CONFIG.as_bytes().to_vec()];
     fuzz("orderer.yaml", InputFormat::Text, &sample, 250, |bytes| {

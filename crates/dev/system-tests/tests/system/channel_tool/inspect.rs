@@ -1,9 +1,12 @@
 //! Tests of `quorate channel inspect`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+use quorate_testkit::tier;
 
 use crate::channel_tool::{fixture, quorate, text};
 
@@ -75,8 +78,10 @@ fn file_type_is_detected() {
         assert!(line.starts_with(first), "{path}: {line}{}", shown.err);
     }
     // Every recorded request, however malformed, is either shown or rejected with a reason.
-    for entry in fs::read_dir(fixture("statuses/requests")).unwrap() {
-        let outcome = inspect(&entry.unwrap().path(), &["--json"]);
+    let requests = fs::read_dir(fixture("statuses/requests")).unwrap();
+    let requests = BTreeSet::from_iter(requests.map(|entry| entry.unwrap().path()));
+    for request in requests.iter().step_by(tier::scale(8, 1)) {
+        let outcome = inspect(request, &["--json"]);
         match outcome.code {
             0 => drop(serde_json::from_str::<serde_json::Value>(&outcome.text()).unwrap()),
             _ => outcome.assert_failure(&[

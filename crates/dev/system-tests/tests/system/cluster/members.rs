@@ -179,6 +179,7 @@ async fn removed_leader_follows_and_can_be_re_added() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `removed_leader_follows_*` covers removal and return"]
 async fn orderer_leaves_and_rejoins() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let leader = network.leader(&ALL).await;
@@ -258,6 +259,7 @@ async fn re_added_consenter_learns_its_new_id() {
 /// removed after the restart. Orderers that start in between must not confuse the two, because a
 /// message for the old consenter would halt the orderer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `procedures::certificates` covers rotation"]
 async fn certificate_rotates_by_add_then_remove() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let load = Load::start(&network, &ALL, 4, 12);

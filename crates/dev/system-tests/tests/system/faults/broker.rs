@@ -1,5 +1,6 @@
 //! Two parties pay each other through two RabbitMQ brokers that are killed and wiped. Both parties
-//! share the brokers and two bridges. PartyB runs hot-hot. Only the nodes use TLS to the brokers.
+//! share the brokers and two bridges. PartyB runs hot-hot, and its instances are frozen in turn.
+//! Only the nodes use TLS to the brokers.
 
 use std::fs;
 use std::net::TcpStream;
@@ -12,15 +13,17 @@ use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::proxy::Proxy;
 use quorate_testkit::rabbitmq::{self, RabbitMq};
+use rustix::process::Signal;
 use tokio::time::Instant;
 
 use crate::faults::firewall::{Firewall, PASSWORD, generate_keys, key_store_config};
+use crate::faults::instances::{recover, settle};
 use crate::faults::support::consistency::audit;
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer};
 use crate::faults::support::{TIMEOUT, ensure_contains, millis};
 
-const IN_FLIGHT: usize = 4;
+const IN_FLIGHT: usize = 2;
 
 /// Waits until each party has completed payments that it started after this call.
 async fn wait_for_progress(loads: &[Load], after: &str) -> Result<()> {
@@ -70,20 +73,22 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     let login = format!("userName = {user}, password = \"{secret}\"");
 
     let floats = [free_port(), free_port()];
+    let party_b = NodeSpec::in_mode("PartyB", Mode::HotHot, 2).with_default_intervals();
     let nodes = [
         NodeSpec::single("Notary"),
         NodeSpec::single("PartyA").behind(&floats[..1]),
-        NodeSpec::in_mode("PartyB", Mode::HotHot, 2).behind(&floats[1..]),
+        party_b.behind(&floats[1..]),
     ];
     let mut network = Network::new(Engine::Sqlite, &nodes)?;
     let proxies = [
         Proxy::start(brokers[0].tls_port)?,
         Proxy::start(brokers[1].tls_port)?,
     ];
+    let shared_proxy = Proxy::start(brokers[0].tls_port)?;
     for label in ["PartyA", "PartyB-1", "PartyB-2"] {
         let [first, second] = match label {
             "PartyB-1" => proxies.each_ref().map(Proxy::port),
-            _ => brokers.each_ref().map(|broker| broker.tls_port),
+            _ => [shared_proxy.port(), brokers[1].tls_port],
         };
         let node = network.node(label);
         node.configure(&format!(
@@ -121,7 +126,17 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     let loads = [&a, &b].map(|payer| Load::at_rate(payer.clone(), IN_FLIGHT, pause));
     wait_for_progress(&loads, "the start").await?;
 
-    wait_for_partitions(network.node("PartyB-1"), 32).await?;
+    for label in ["PartyB-1", "PartyB-2"] {
+        recover(&mut network, "PartyB").await?;
+        settle(&loads).await?;
+        let usual = millis(settle(&loads).await?);
+        network.node(label).signal(Signal::STOP)?;
+        let slowest = millis(settle(&loads).await?);
+        println!("freeze of {label}: the slowest payment took {slowest} instead of {usual}");
+        network.node(label).signal(Signal::CONT)?;
+    }
+    recover(&mut network, "PartyB").await?;
+
     proxies.iter().for_each(Proxy::silence);
     wait_until_cut_off(network.node("PartyB-1")).await?;
     wait_for_partitions(network.node("PartyB-2"), 64).await?;
@@ -131,13 +146,16 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
 
     brokers[0].kill_and_wipe()?;
     wait_for_progress(&loads, "killing the first broker").await?;
+    // RabbitMQ can take longer to start than a payment may take. It therefore restarts before the
+    // outage of both brokers, and stays unreachable for the nodes until that outage ends.
+    let paths_to_first = [&proxies[0], &shared_proxy];
+    paths_to_first.into_iter().for_each(Proxy::cut);
+    brokers[0].spawn()?;
+    brokers[0].wait_until_ready()?;
     brokers[1].kill();
     wait_until_cut_off(network.node("PartyA")).await?;
-    brokers.iter_mut().try_for_each(RabbitMq::spawn)?;
-    brokers.iter().try_for_each(RabbitMq::wait_until_ready)?;
-    wait_for_progress(&loads, "restarting both brokers").await?;
-    brokers[1].kill();
-    wait_for_progress(&loads, "failing over to the wiped broker").await?;
+    paths_to_first.into_iter().for_each(Proxy::resume);
+    wait_for_progress(&loads, "resuming on the wiped broker").await?;
 
     let [load_a, load_b] = loads;
     let (settled_a, settled_b) = (load_a.stop().await?, load_b.stop().await?);

@@ -65,6 +65,7 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts a network only to test the checker"]
 async fn checker_detects_corrupt_databases() -> Result<()> {
     let _machine = machine::shared();
     let nodes = ["Notary", "PartyA", "PartyB"];

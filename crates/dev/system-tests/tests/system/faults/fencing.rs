@@ -25,8 +25,6 @@ use crate::faults::support::network::{Network, SHORT_WAIT_INTERVAL, TAKEOVER_LIM
 use crate::faults::support::payments::{Load, Payer};
 use crate::faults::support::{TIMEOUT, millis};
 
-/// Each of the two instances is suspended once inside a transaction and once between transactions.
-const ROUNDS: usize = 4;
 /// How long payments run before the instance is suspended, in the full tier.
 const LOAD_DURATION: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_millis(500);
@@ -34,6 +32,7 @@ const LOAD_DURATION: RangeInclusive<Duration> =
 const ATTEMPTS: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the same faults as the test on PostgreSQL"]
 async fn suspended_holder_is_fenced_on_sqlite() -> Result<()> {
     check_fencing(Engine::Sqlite).await
 }
@@ -57,14 +56,16 @@ async fn check_fencing(engine: Engine) -> Result<()> {
     let load = Load::closed(payer.clone(), in_flight, u64::MAX);
 
     let mut takeovers = Vec::new();
-    for round in 0..ROUNDS {
-        let in_transaction = round < 2;
+    // The two instances take turns. The full tier suspends each of them at both points.
+    let rounds = tier::scale(2, 4);
+    for round in 0..rounds {
+        let in_transaction = round < rounds / 2;
         takeovers.push(suspend_and_resume(&mut network, &load, &mut rng, in_transaction).await?);
     }
     takeovers.sort_unstable();
     let settled = load.stop().await?;
     println!(
-        "{ROUNDS} takeovers from stopped nodes on {engine:?}: {} to {}; {} payments meanwhile",
+        "{rounds} takeovers from stopped nodes on {engine:?}: {} to {}; {} payments meanwhile",
         millis(takeovers[0]),
         millis(takeovers[takeovers.len() - 1]),
         settled.len()

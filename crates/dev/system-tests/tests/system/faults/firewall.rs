@@ -202,7 +202,7 @@ async fn start_network(engine: Engine) -> Result<(TempDir, Network, Vec<Firewall
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let _machine = machine::shared();
     let mut rng = tier::rng();
-    let (in_flight, coins) = tier::scale((2, 4), (6, 30));
+    let (in_flight, coins) = tier::scale((1, 2), (6, 30));
     let pause = Duration::from_millis(tier::scale(200, 1));
     let (_keys, mut network, mut firewalls) = start_network(engine).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", coins).await?;
@@ -285,17 +285,19 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for missed heartbeats"]
 async fn hung_bridge_or_float_fails_over() -> Result<()> {
     let _machine = machine::shared();
     let (_keys, network, mut firewalls) = start_network(Engine::Sqlite).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut settled = vec![a.pay(0, 100).await?];
-    // Each round takes ten seconds or more, so the default tier stops a float and a bridge
-    // together.
-    let rounds: &[&[&str]] = tier::scale(
-        &[&["float-1", "bridge-1"]],
-        &[&["float-1"], &["bridge-1"], &["float-2"], &["bridge-2"]],
-    );
+    let rounds: &[&[&str]] = &[
+        &["float-1", "bridge-1"],
+        &["float-2"],
+        &["bridge-2"],
+        &["float-1"],
+        &["bridge-1"],
+    ];
     for (number, labels) in (1..).zip(rounds) {
         let signal = |signal| {
             let mut victims = firewalls

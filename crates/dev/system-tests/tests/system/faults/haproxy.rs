@@ -22,13 +22,9 @@ use crate::faults::support::{TIMEOUT, millis};
 const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs the CPUs to itself"]
 async fn haproxy_routes_to_active_instance() -> Result<()> {
     let _machine = machine::exclusive();
-    // The test is exclusive, so the default tier keeps it short.
-    let signals: &[Signal] = tier::scale(
-        &[Signal::KILL, Signal::TERM],
-        &[Signal::KILL, Signal::TERM, Signal::KILL],
-    );
     let front = Ports::free();
     let plan = with_peers(party_b_pair().behind(&[front.p2p]));
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
@@ -44,7 +40,7 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
 
     let mut number = 0;
     let (mut hot, mut cold) = ("PartyB-1", "PartyB-2");
-    for &signal in signals {
+    for signal in [Signal::KILL, Signal::TERM, Signal::KILL] {
         number += 1;
         check_frontends(&mut network, &front, &b.client, hot).await?;
         a.pay(number, 100).await?;

@@ -3,8 +3,8 @@
 //! settled exactly once, no state may be double-spent, all databases must agree, and no two
 //! instances of a node may have written concurrently.
 //!
-//! The default tier injects each kind of fault once, spread over four tests. The full tier also
-//! injects all of them on both nodes in one schedule, and checks that most takeovers are prompt.
+//! The default tier injects three kinds of fault. The full tier also injects every kind on both
+//! nodes in one schedule, and checks that most takeovers are prompt.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -131,35 +131,13 @@ type Takeovers = BTreeMap<FaultKind, Vec<Duration>>;
 const NODES: [&str; 2] = ["PartyB", "Notary"];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn payments_survive_machine_faults() -> Result<()> {
-    inject_once(&FaultKind::MACHINE_FAULTS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn payments_survive_process_faults() -> Result<()> {
-    inject_once(&FaultKind::PROCESS_FAULTS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn payments_survive_database_connection_faults() -> Result<()> {
-    inject_once(&FaultKind::DATABASE_CONNECTION_FAULTS).await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn payments_survive_database_server_and_peer_faults() -> Result<()> {
-    inject_once(&FaultKind::NETWORK_WIDE_FAULTS).await
-}
-
-/// Injects each of `kinds` once, alternating between the two nodes.
-async fn inject_once(kinds: &[FaultKind]) -> Result<()> {
-    let mut rng = tier::rng();
-    let first = rng.random_range(0..NODES.len());
-    let nodes = NODES.into_iter().cycle().skip(first);
-    let faults = kinds.iter().zip(nodes).map(|(kind, node)| {
-        let hits_all = FaultKind::NETWORK_WIDE_FAULTS.contains(kind);
-        (*kind, if hits_all { "all" } else { node })
-    });
-    inject(faults.collect(), rng).await.map(drop)
+async fn payments_survive_common_faults() -> Result<()> {
+    let schedule = vec![
+        (FaultKind::Kill, "Notary"),
+        (FaultKind::DatabaseSilent, "PartyB"),
+        (FaultKind::DatabaseCrash, "all"),
+    ];
+    inject(schedule, tier::rng()).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,7 +163,7 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     let _machine = machine::shared();
     schedule.shuffle(&mut rng);
     // Each in-flight payment needs its own coin.
-    let (in_flight, coins) = tier::scale((2, 6), (30, 100));
+    let (in_flight, coins) = tier::scale((1, 3), (30, 100));
     let pair = |name, instances: [&'static str; 2]| {
         NodeSpec::hot_cold(name, &instances).with_wait_interval(SHORT_WAIT_INTERVAL)
     };

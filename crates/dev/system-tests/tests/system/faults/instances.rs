@@ -65,16 +65,9 @@ impl Traffic {
         Ok(Self { payers, loads })
     }
 
-    /// Waits until every payment that has started is settled, and a later one too. Returns the
-    /// duration of the slowest payment since the previous call.
+    /// Applies [`settle`] to the payments in both directions.
     pub(super) async fn settle(&self) -> Result<Duration> {
-        let started = self.loads.each_ref().map(Load::started);
-        let mut slowest = Duration::ZERO;
-        for (load, started) in self.loads.iter().zip(started) {
-            load.wait_for_first(started + 1).await?;
-            slowest = slowest.max(load.take_slowest());
-        }
-        Ok(slowest)
+        settle(&self.loads).await
     }
 
     /// Returns the label of the instance to which PartyB's client is connected.
@@ -94,6 +87,18 @@ impl Traffic {
         audit(network, &[(&self.payers[0], &a), (&self.payers[1], &b)]).await?;
         Ok(a.len() + b.len())
     }
+}
+
+/// Waits until every payment that has started is settled, and a later one too. Returns the duration
+/// of the slowest payment since the previous call.
+pub(super) async fn settle(loads: &[Load; 2]) -> Result<Duration> {
+    let started = loads.each_ref().map(Load::started);
+    let mut slowest = Duration::ZERO;
+    for (load, started) in loads.iter().zip(started) {
+        load.wait_for_first(started + 1).await?;
+        slowest = slowest.max(load.take_slowest());
+    }
+    Ok(slowest)
 }
 
 /// Waits until all instances of a node have their normal roles and partitions again.
@@ -290,13 +295,13 @@ async fn instance_without_database_steps_down() -> Result<()> {
     Ok(())
 }
 
-/// Makes each instance of a hot-hot node fail in turn, and checks that payments continue without
-/// it. The full tier also freezes each instance.
+/// Kills the first instance of a hot-hot node, and checks that payments continue without it. The
+/// full tier kills and freezes each instance in turn.
 async fn fail_each_instance(network: &mut Network, node: &str, traffic: Traffic) -> Result<()> {
     let labels = Vec::from_iter(network.instances(node).map(|node| node.label.clone()));
     let signals: &[Signal] = tier::scale(&[Signal::KILL], &[Signal::KILL, Signal::STOP]);
     for &signal in signals {
-        for label in &labels {
+        for label in &labels[..tier::scale(1, labels.len())] {
             network.node(label).signal(signal)?;
             let slowest = millis(traffic.settle().await?);
             let fault = if signal == Signal::KILL {
@@ -313,6 +318,21 @@ async fn fail_each_instance(network: &mut Network, node: &str, traffic: Traffic)
         }
     }
     traffic.audit(network).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hot_warm_standby_takes_over_after_kill() -> Result<()> {
+    let _machine = machine::shared();
+    let plan = with_peers(NodeSpec::in_mode("PartyB", Mode::HotWarm, 2));
+    let mut network = Network::launch(Engine::Sqlite, &plan).await?;
+    let traffic = Traffic::start(&network).await?;
+    traffic.settle().await?;
+    network.node("PartyB-1").kill()?;
+    traffic.settle().await?;
+    assert_eq!(traffic.serving_instance(&network).await?, "PartyB-2");
+    recover(&mut network, "PartyB").await?;
+    traffic.audit(&network).await?;
+    network.finish().await
 }
 
 fn hot_hot_pair(organisation: &'static str) -> NodeSpec {

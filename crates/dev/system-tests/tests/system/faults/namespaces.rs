@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
 use quorate_testkit::clock::JumpingClock;
 use quorate_testkit::namespace::{self, Namespace};
+use quorate_testkit::poll::within;
 use quorate_testkit::postgres::ReplicationMode::Synchronous;
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
@@ -18,6 +19,7 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
 use crate::faults::instances::{RESUME_LIMIT, Traffic, check_limit, party_b, recover};
+use crate::faults::support::TIMEOUT;
 use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::{Network, with_peers};
 
@@ -27,8 +29,10 @@ const FAULTS: usize = 500;
 const FAULTS_PER_ROUND: usize = 10;
 /// The lease of the chaos test. About half of the faults last longer.
 const WAIT_INTERVAL: Duration = Duration::from_millis(1_500);
-const FAULT_DURATION: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(3);
-const FAULT_INTERVAL: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(1);
+const FAULT_DURATION: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(2_500);
+const FAULT_INTERVAL: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(700);
+/// The other instances detect a killed process at once, so a longer absence would add nothing.
+const MAX_KILL_DURATION: Duration = Duration::from_millis(500);
 /// The clock offsets, in seconds. They are far longer than a lease. They stay below the timeout of
 /// a payment, because a flow's timers follow the wall clock.
 const CLOCK_OFFSET: RangeInclusive<i32> = -10..=10;
@@ -47,14 +51,24 @@ const RECORD_WRITERS: &str = "
         INSERT INTO test.writers
         SELECT p.id, p.epoch, COALESCE(l.machine, 'nobody'), host(inet_client_addr())
         FROM partitions p LEFT JOIN leases l ON l.term = p.term AND l.released = 0
-        WHERE p.id = get_byte(NEW.flow_id, 0) % 64
+        WHERE p.id = get_byte(COALESCE(NEW.flow_id, OLD.flow_id), 0) % 64
         ON CONFLICT DO NOTHING;
         RETURN NULL;
     END $$;
     CREATE TRIGGER writers AFTER INSERT OR UPDATE ON flows
         FOR EACH ROW EXECUTE FUNCTION test.record_writer();
+    CREATE TRIGGER finishers AFTER DELETE ON flows
+        FOR EACH ROW WHEN (OLD.finished_at IS NULL) EXECUTE FUNCTION test.record_writer();
     CREATE TRIGGER writers AFTER INSERT ON journal
         FOR EACH ROW EXECUTE FUNCTION test.record_writer()";
+
+/// Revokes the lease of the instance that runs the newest flow, and returns the instance's label.
+const REVOKE_BUSY_LEASE: &str = "
+    UPDATE leases SET released = 1, wait_interval = 0, renewals = renewals + 1
+    WHERE released = 0 AND term = (
+        SELECT p.term FROM flows f JOIN partitions p ON p.id = f.partition_id
+        WHERE f.finished_at IS NULL ORDER BY f.started_at DESC LIMIT 1)
+    RETURNING machine";
 
 /// What surrounds one instance of PartyB.
 struct Host {
@@ -121,9 +135,11 @@ enum Fault {
     CutOffFromPeers,
     ClockJump,
     DatabaseFailover,
+    /// A healthy instance loses its lease, as after a forward jump of the database's clock.
+    Revocation,
 }
 
-/// The faults to choose from. The more important ones appear several times.
+/// The faults to choose from at random. The more important ones appear several times.
 const MIX: [Fault; 14] = [
     Fault::Kill,
     Fault::Kill,
@@ -158,12 +174,17 @@ async fn hot_hot_survives_chaos() -> Result<()> {
     let traffic = Traffic::start(&chaos.network).await?;
     let mut counts = BTreeMap::<Fault, usize>::new();
     for number in 1..=faults {
-        let fault = chaos.inject().await;
+        let fault = match number % FAULTS_PER_ROUND {
+            1 => chaos.revoke().await,
+            _ => chaos.inject().await,
+        };
         *counts
             .entry(fault.with_context(|| format!("fault {number}"))?)
             .or_default() += 1;
         if number % FAULTS_PER_ROUND == 0 || number == faults {
             chaos.repair_until_impaired(0).await?;
+            // A second writer can make payments hang, so this check comes first.
+            chaos.check_writers()?;
             traffic.settle().await?;
         }
     }
@@ -189,12 +210,26 @@ impl Chaos {
         Ok(block_in_place(|| primary.psql("partyb", sql))?)
     }
 
+    /// Revokes the lease of an instance that is about to write, so that only the fence check can
+    /// stop it. After the other faults, its own timer nearly always makes it step down first.
+    async fn revoke(&mut self) -> Result<Fault> {
+        let revoked = within(TIMEOUT, "an instance runs a flow", async || {
+            let label = self.sql(REVOKE_BUSY_LEASE)?;
+            ensure!(!label.is_empty(), "no flow is running");
+            Ok(label)
+        });
+        let label = revoked.await?;
+        let now = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
+        println!("{now:.3}: Revocation of {label}");
+        Ok(Fault::Revocation)
+    }
+
     /// Injects a random fault after a random delay. Up to two instances are impaired at a time.
     async fn inject(&mut self) -> Result<Fault> {
         sleep(self.rng.random_range(FAULT_INTERVAL)).await;
         self.repair_until_impaired(1).await?;
         let mut fault = MIX[self.rng.random_range(0..MIX.len())];
-        let duration = self.rng.random_range(FAULT_DURATION);
+        let mut duration = self.rng.random_range(FAULT_DURATION);
         let offset = self.rng.random_range(CLOCK_OFFSET);
         let mut labels = self.hosts.keys().cycle().skip(self.rng.random_range(0..3));
         let label = labels.find(|label| !self.impaired.contains_key(*label));
@@ -204,7 +239,10 @@ impl Chaos {
         ensure!(node.is_running()?, "{label} has exited: {}", node.tail());
         let (primary, replica) = node.servers()?;
         match fault {
-            Fault::Kill => node.kill()?,
+            Fault::Kill => {
+                node.kill()?;
+                duration = duration.min(MAX_KILL_DURATION);
+            }
             Fault::HostCrash => {
                 host.namespace.isolate()?;
                 self.sql(&format!(
@@ -224,6 +262,7 @@ impl Chaos {
                 self.network.fail_over_database("PartyB")?;
                 self.network.node("PartyB").rebuild_replica(Synchronous)
             })?,
+            Fault::Revocation => unreachable!("it is not in the mix"),
         }
         let now = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
         println!("{now:.3}: {fault:?} of {label} for {duration:.1?}");

@@ -94,6 +94,7 @@ async fn second_process_in_same_directory_is_rejected() -> Result<()> {
 /// After a manual edit of the lease there is still only one writer, and no generation is issued
 /// twice.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for several takeovers"]
 async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
     let _machine = machine::shared();
     let plan = [NodeSpec::hot_cold("PartyB", &["whenLost = STANDBY"; 2])];
@@ -165,6 +166,7 @@ async fn instance_with_different_keys_is_rejected() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs many commands; the storage tests cover migrations"]
 async fn incompatible_schema_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyB")])?;
@@ -274,6 +276,7 @@ fn run_shell(network: &mut Network, tls: &[&str], command: &str) -> Result<Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: slow; `in_doubt` in the node tests covers killed payments"]
 async fn forced_kill_names_the_transaction_in_doubt() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &with_peers(NodeSpec::single("PartyB")))?;
@@ -295,6 +298,7 @@ async fn forced_kill_names_the_transaction_in_doubt() -> Result<()> {
 
 /// Enabling RPC TLS and renewing P2P certificates each take one command and a restart.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs many commands and restarts"]
 async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     const PASSWORD: &str = "of the RPC key store";
     // A payment needs the notary's signature, so it exercises P2P TLS.

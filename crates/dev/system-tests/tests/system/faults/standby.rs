@@ -231,6 +231,7 @@ async fn take_over_from_stopped(network: &mut Network, from: &str, to: &str) -> 
 
 /// If the holder hangs, the standby takes over promptly after the wait interval.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs the CPUs to itself"]
 async fn standby_takes_over_when_lease_expires() -> Result<()> {
     let _machine = machine::exclusive();
     let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
@@ -247,6 +248,7 @@ async fn fast_clock_does_not_affect_lease() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for leases to expire, like the test with a fast clock"]
 async fn slow_clock_does_not_affect_lease() -> Result<()> {
     check_clock_skew("-1h", -3_600).await
 }
@@ -391,6 +393,7 @@ async fn standby_takes_over_with_default_intervals() -> Result<()> {
 /// Peers reach the new active instance even if the node's first address hangs, as it does when a
 /// host loses power.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs the CPUs to itself"]
 async fn peers_skip_unresponsive_address() -> Result<()> {
     let _machine = machine::exclusive();
     let plan = with_peers(party_b_pair());

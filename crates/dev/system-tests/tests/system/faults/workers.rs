@@ -88,6 +88,7 @@ async fn payments_continue_with_remaining_worker() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: restarts workers under load"]
 async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
     let _machine = machine::shared();
     let mut rng = tier::rng();

@@ -81,6 +81,7 @@ async fn new_orderer_catches_up() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
 async fn leader_kill_loses_no_acknowledged_message() {
     let report = bench(&["orderer", "--kill-leader", "--committed", "--seconds=3"]).await;
     assert_eq!(report["lost"], 0);
@@ -106,6 +107,7 @@ const MAX_LOADED_BYTES: u64 = 250_000_000;
 
 /// The benchmark fails if the balances do not add up.
 #[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
 async fn nodes_issue_and_pay_and_the_money_is_counted() {
     let report = bench(&["node", "--seconds=1", "--warmup=0", "--clients=4"]).await;
     assert_eq!(report["scenarios"].as_array().unwrap().len(), 3);

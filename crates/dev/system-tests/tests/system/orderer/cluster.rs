@@ -251,6 +251,7 @@ impl Updates {
 }
 
 #[tokio::test]
+#[ignore = "full tier: slow; the tests of `quorate-fabric` cover configuration updates"]
 async fn config_updates_match_recording() {
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("config-updates/updates.json");

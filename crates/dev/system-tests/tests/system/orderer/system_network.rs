@@ -643,6 +643,7 @@ async fn catch_up_and_system_channel_removal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: makes several membership changes"]
 async fn orderer_catches_up_with_membership_changes() {
     // The fourth is a consenter from the beginning, and has never run.
     let mut network = Network::start_some(5, 4, 3).await;

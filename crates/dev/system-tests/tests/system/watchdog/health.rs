@@ -72,6 +72,7 @@ fn each_state_has_its_exit_code() {
 }
 
 #[test]
+#[ignore = "full tier: waits for the timeout of the health check"]
 fn unresponsive_node_is_critical() {
     let base = BaseDirectory::without_keys("");
     let (code, line) = base.health();

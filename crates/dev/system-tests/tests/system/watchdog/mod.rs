@@ -1,8 +1,8 @@
 //! Supervision of node processes: `quorate watchdog`, `quorate node health`, systemd and operator
 //! commands.
 //!
-//! All tests are in the default tier. They wait for conditions and can run concurrently with other
-//! tests. The output of every process that they start with `Process` is saved as a log.
+//! The tests wait for conditions and can run concurrently with other tests. The output of every
+//! process that they start with `Process` is saved as a log.
 
 mod commands;
 mod health;

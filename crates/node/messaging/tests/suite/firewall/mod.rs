@@ -271,7 +271,7 @@ async fn bridge_spreads_peers_over_instances_and_skips_silent_one() {
     let _bridge = dmz.bridge_as("bridge", &addresses, &floats, backoff).await;
     let float_address = float.listening().await;
     second.restart();
-    let linked = async || second.handle.bridges() == Some(1);
+    let linked = async || [&first, &second].map(|it| it.handle.bridges()) == [Some(1); 2];
     let linked = within(support::TIMEOUT, "the bridge is linked", linked);
     linked.await.unwrap();
 
@@ -293,7 +293,8 @@ async fn bridge_spreads_peers_over_instances_and_skips_silent_one() {
         deliver(format!("Late {number}")).await;
     }
     assert_eq!(second.inbox.count(), by_second + 4);
-    // The link to the silent instance lasts for ten seconds.
+    // The link to the silent instance lasts for ten seconds. Only the full tier relies on speed.
     let elapsed = started.elapsed();
-    assert!(elapsed < Duration::from_secs(8), "{elapsed:?}");
+    let limit = Duration::from_secs(tier::scale(30, 8));
+    assert!(elapsed < limit, "{elapsed:?}");
 }

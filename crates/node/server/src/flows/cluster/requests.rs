@@ -1,4 +1,4 @@
-//! Requests that need the memory of the instance that runs a flow.
+//! Requests that only the instance that runs a flow can serve, such as killing the flow.
 //!
 //! A request is addressed to partitions, not to instances. It stays in the database until an owner
 //! has responded for each of them, so it follows a partition that moves. If an owner fails between
@@ -22,7 +22,7 @@ use crate::flows::driver::OperatorAction;
 /// How long a request waits for its responses. It outlasts a failover at the default intervals.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a report waits for details that it can do without.
+/// How long a request for optional details, such as what flows wait for, waits for its responses.
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of requests from this instance that await responses.
@@ -123,16 +123,16 @@ impl ClusterFlows {
         reply: &mut Reply,
     ) -> Result<(), ClusterError> {
         let mut missing = request.partitions();
-        if !self.is_shared() {
-            reply.add(self.execute(request, missing).await?);
-            return Ok(());
-        }
         if let Some((covered, own)) = self.execute_owned(request, missing).await? {
             missing = missing.difference(covered);
             reply.add(own);
         }
         if missing.is_empty() {
             return Ok(());
+        }
+        if !self.is_shared() {
+            // The driver has stopped, so the client must ask the next active instance.
+            return Err(ClusterError::Stopping);
         }
         let asked = timeout(limit, self.ask_owners(request, limit, &mut missing, reply)).await;
         asked.unwrap_or(Err(ClusterError::NoResponse(missing)))

@@ -5,8 +5,8 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_storage::{Error as StoreError, Store};
-use tokio::sync::{Mutex, watch};
+use quorate_storage::{Error as StoreError, Store, Topic, Writer};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::sleep;
 
 use super::RETRY_DELAY;
@@ -15,6 +15,14 @@ use crate::flows::change_log::{FlowChangeLog, decode_change};
 /// The shortest interval between background reads. It limits their cost on a busy node.
 const MIN_READ_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The interval between background reads while no client waits for the flows of other instances.
+const IDLE_READ_INTERVAL: Duration = Duration::from_millis(100);
+
+/// While this value exists, the flow changes of other instances are read without delay.
+pub(crate) struct PromptUpdates {
+    _waiter: watch::Receiver<()>,
+}
+
 pub(super) struct SharedLog {
     store: Store,
     log: FlowChangeLog,
@@ -22,6 +30,9 @@ pub(super) struct SharedLog {
     started: AtomicU64,
     /// The number of the last read that reached the end of the log. Held during a read.
     completed: Mutex<u64>,
+    /// Has one receiver for each [`PromptUpdates`].
+    waiters: watch::Sender<()>,
+    new_waiter: Notify,
 }
 
 impl SharedLog {
@@ -31,6 +42,8 @@ impl SharedLog {
             log: FlowChangeLog::starting_after(0),
             started: AtomicU64::new(0),
             completed: Mutex::new(0),
+            waiters: watch::Sender::new(()),
+            new_waiter: Notify::new(),
         }
     }
 
@@ -61,19 +74,34 @@ impl SharedLog {
         Ok(())
     }
 
-    /// Catches up after each change in the driver's `own` log and each `foreign` commit, for ever.
-    pub(super) async fn follow(&self, own: &FlowChangeLog, mut foreign: watch::Receiver<u64>) {
+    /// Makes [`Self::follow`] read every change promptly, until the result is dropped.
+    pub(super) fn follow_promptly(&self) -> PromptUpdates {
+        let _waiter = self.waiters.subscribe();
+        self.new_waiter.notify_one();
+        PromptUpdates { _waiter }
+    }
+
+    /// Catches up for ever. While a client is waiting, it does so after each change in the driver's
+    /// `own` log and each commit of another instance.
+    pub(super) async fn follow(&self, own: &FlowChangeLog, writer: &Writer) {
         loop {
-            let seen = own.latest();
+            let (seen, has_waiters) = (own.latest(), self.waiters.receiver_count() > 0);
+            let foreign = has_waiters.then(|| writer.changes(Topic::FlowChanges));
             // The writer and the health check report a database outage.
             if self.catch_up().await.is_err() {
                 sleep(RETRY_DELAY).await;
                 continue;
             }
             sleep(MIN_READ_INTERVAL).await;
-            tokio::select! {
-                () = own.wait_for_change(seen) => {}
-                Ok(()) = foreign.changed() => {}
+            match foreign {
+                Some(mut foreign) => tokio::select! {
+                    () = own.wait_for_change(seen) => {}
+                    Ok(()) = foreign.changed() => {}
+                },
+                None => tokio::select! {
+                    () = self.new_waiter.notified() => {}
+                    () = sleep(IDLE_READ_INTERVAL) => {}
+                },
             }
         }
     }

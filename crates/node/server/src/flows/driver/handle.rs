@@ -135,7 +135,7 @@ impl DriverHandle {
         self.request(command).await.ok_or(StartError::Stopping)?
     }
 
-    /// Starts to accept the flows and messages of `partitions`, but holds back their timers. An
+    /// Starts to accept the flows and messages of `partitions`, but suspends their timers. An
     /// earlier [`release`](Self::release) of them must have returned.
     pub(crate) async fn begin_adoption(&self, partitions: PartitionSet) {
         self.send(DriverCommand::BeginAdoption(partitions)).await;

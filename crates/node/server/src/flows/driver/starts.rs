@@ -118,7 +118,8 @@ impl StartRegistry {
     /// Stops tracking a finished flow. From now on, its client id is looked up in the database.
     pub(super) fn remove(&mut self, flow: FlowId) {
         let tracked = self.flows.remove(&flow);
-        // A flow that has lost its client id must not remove the entry of the adopted winner.
+        // If two instances started flows with one client id, this instance may have adopted the
+        // flow that was committed. Keep its entry when the rejected flow is removed.
         if let Some(client_id) = tracked.and_then(|tracked| tracked.start.client_id)
             && self.by_client.get(&client_id) == Some(&flow)
         {

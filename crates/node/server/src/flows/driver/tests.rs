@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::flows::applications::Applications;
-use crate::flows::cluster::hospital_record;
+use crate::flows::cluster::{ClusterContext, ClusterError, ClusterFlows, Request, hospital_record};
 use crate::flows::dispatch::InboxDispatcher;
 use crate::network::map::{LocalNodeInfo, NetworkMap};
 use crate::network::router::RouterContext;
@@ -161,6 +161,11 @@ impl TestNode {
 
     /// Creates the node and returns its driver without running it.
     async fn with_idle_driver() -> (Self, FlowDriver) {
+        Self::with_lease(Policy::Always).await
+    }
+
+    /// Like [`Self::with_idle_driver`]. The node owns all partitions under any `policy`.
+    async fn with_lease(policy: Policy) -> (Self, FlowDriver) {
         quorate_testkit::logs::init();
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
@@ -195,7 +200,7 @@ impl TestNode {
             .unwrap();
         migrate::execute(&store).await.unwrap();
         let holder = Holder::this_process("test", "/");
-        let mut candidate = Candidate::new(&store, "node", holder, Policy::Always);
+        let mut candidate = Candidate::new(&store, "node", holder, policy);
         let fence = candidate.acquire().await.unwrap();
         let owner = Owner {
             instance: "test:/".to_owned(),
@@ -207,6 +212,11 @@ impl TestNode {
         tasks.spawn("writer", async move {
             assert!(matches!(service.run().await, WriterExit::Closed));
         });
+        if writer.fence().is_shared() {
+            let mut claim = UnitOfWork::new();
+            claim.claimed = PartitionSet::ALL;
+            writer.commit(claim).await.unwrap();
+        }
         let view = network
             .borrow()
             .network_view(BTreeMap::new(), FlowTimeout::default());
@@ -294,6 +304,27 @@ impl TestNode {
     async fn record_nothing(&self, id: &str) -> StartedFlow {
         let started = self.start(Recorder::NAME, NO_TRANSACTIONS, id);
         started.await.unwrap()
+    }
+
+    async fn adopt_all(&self) {
+        let all = PartitionSet::ALL;
+        self.flows.begin_adoption(all).await;
+        let stored = self.store.unfinished_flows(all, None, 10).await.unwrap();
+        self.flows.restore(stored.flows).await;
+        self.flows.finish_adoption(all).await;
+    }
+
+    fn start_cluster(&self) -> Arc<ClusterFlows> {
+        let context = ClusterContext {
+            flows: self.flows.clone(),
+            store: self.store.clone(),
+            writer: self.writer.clone(),
+            router: self.router.clone(),
+            entropy: Entropy::system(),
+            shares_changes: true,
+            draining: tokio::sync::watch::Sender::new(false),
+        };
+        ClusterFlows::start(context, &self.tasks)
     }
 
     async fn final_status(&self, flow: FlowId) -> FlowStatus {
@@ -528,12 +559,42 @@ async fn hanging_flow_is_released_and_resumes_after_adoption() {
     let refused = node.start(Recorder::NAME, NO_TRANSACTIONS, "order 3").await;
     assert!(matches!(refused, Err(StartError::Stopping)), "{refused:?}");
 
-    node.flows.begin_adoption(all).await;
-    let stored = node.store.unfinished_flows(all, None, 10).await.unwrap();
-    node.flows.restore(stored.flows).await;
-    node.flows.finish_adoption(all).await;
+    node.adopt_all().await;
     assert_eq!(*node.flows.partitions().borrow(), all);
     assert_eq!(node.final_status(flow).await, FlowStatus::Completed);
+}
+
+#[tokio::test]
+async fn kill_during_release_reaches_the_next_owner() {
+    let policy = Policy::Shared {
+        update_interval: TIMEOUT,
+        wait_interval: 2 * TIMEOUT,
+    };
+    let (node, driver) = TestNode::with_lease(policy).await;
+    node.tasks.spawn("flows", driver.run());
+    let cluster = node.start_cluster();
+    let flow = node.perform("away", "order 1").await.flow;
+    let move_partitions = async {
+        node.flows.release(PartitionSet::ALL).await;
+        node.adopt_all().await;
+    };
+    // The runtime has one thread, so the kill is queued behind the release while the partition
+    // still counts as owned.
+    let ((), reply) = tokio::join!(move_partitions, cluster.ask(Request::Kill(flow)));
+    assert_eq!(reply.unwrap().applied, 1);
+    assert_eq!(node.final_status(flow).await, FlowStatus::Killed);
+}
+
+#[tokio::test]
+async fn stopped_driver_does_not_report_a_flow_as_missing() {
+    let node = TestNode::new().await;
+    let cluster = node.start_cluster();
+    let flow = node.perform("away", "order 1").await.flow;
+    node.tasks.shutdown().request("the lease is lost");
+    for request in [Request::Kill(flow), Request::Pause(flow)] {
+        let reply = cluster.ask(request).await;
+        assert!(matches!(reply, Err(ClusterError::Stopping)), "{reply:?}");
+    }
 }
 
 #[tokio::test]

@@ -69,6 +69,7 @@ async fn restored_orderer_needs_no_join() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a slower variant of `single_orderer_recovers_from_wal_loss`"]
 async fn channel_restarts_from_longest_ledger_after_losing_all_wals() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let load = Load::start(&network, &ALL, 4, 54);
@@ -211,6 +212,7 @@ async fn forked_backup_is_rejected() {
 /// All orderers lose their WALs. Two also lose their ledgers and restart the channel without the
 /// third orderer's blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `forked_backup_is_rejected` covers a fork"]
 async fn forked_orderer_reports_fork_and_rejoins() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let (all, others, forked) = ([0, 1, 2], [0, 1], 2);

@@ -73,6 +73,7 @@ async fn corrupt_old_block_is_restored_from_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `corrupt_old_block_*` covers a corrupt block"]
 async fn corrupt_newest_block_fails_channel_until_rejoin() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let leader = network.leader(&ALL).await;

@@ -68,6 +68,7 @@ async fn wiped_orderer_recovers_by_rejoining() {
 /// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
 /// orderer that it has lost entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `rolled_back_orderer_without_wal_*` covers a rolled-back disk"]
 async fn leader_repairs_rolled_back_disk() {
     // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
     // acknowledged.
@@ -127,6 +128,7 @@ async fn rolled_back_orderer_without_wal_does_not_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `schedule` covers a lost WAL"]
 async fn lost_snapshots_and_wal_lose_no_data() {
     let (mut network, load, _) = start_loaded(&SETTINGS, 23, 100).await;
     // Delete the snapshots of each orderer in turn, then of all at once.
@@ -206,6 +208,7 @@ async fn lagging_consenter_fetches_missing_blocks() {
 
 /// A joining orderer reports its progress and is killed repeatedly before it has all blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: kills a joining orderer repeatedly"]
 async fn replication_resumes_after_kill() {
     let (blocks, kills) = tier::scale((60, 3), (300, 12));
     let mut network = Network::start(2, 1, &SETTINGS).await;

@@ -85,6 +85,7 @@ async fn certificates_rotate_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `certificates_rotate_under_load`"]
 async fn rotated_consenter_votes_before_restart() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let rotated = network.leader(&ALL).await;
@@ -116,6 +117,7 @@ async fn rotated_consenter_votes_before_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `certificates_rotate_under_load`"]
 async fn single_orderer_rotates_certificate() {
     let mut network = Network::start(1, 1, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
@@ -203,6 +205,7 @@ async fn early_certificate_swap_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `certificates_rotate_under_load`"]
 async fn rotation_covers_all_channels_and_is_reversible() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let operator = Operator::new(&network, 0).for_channel("books,next");

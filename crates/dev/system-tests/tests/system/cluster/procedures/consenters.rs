@@ -293,6 +293,7 @@ async fn separate_listeners_on_one_host_are_distinguished() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a slower variant of `consenter_with_separate_listener_*`"]
 async fn new_orderer_follows_until_update_is_signed() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
@@ -472,6 +473,7 @@ async fn consenter_removed_while_down_can_be_re_added() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: makes several membership changes"]
 async fn evicted_orderer_learns_of_removal_from_former_consenter() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let leader = network.leader(&[0, 1, 2]).await;
@@ -518,6 +520,7 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: makes several membership changes"]
 async fn reconfiguration_does_not_affect_other_channels() {
     const OTHER: &str = "other";
     let network = Network::start(3, 3, &STABLE_LEADER).await;

@@ -194,6 +194,7 @@ async fn cluster_recovers_from_expired_tls_certificates() {
 
 /// A separate cluster listener has its own time shift setting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `single_orderer_recovers_from_expired_certificates`"]
 async fn separate_listeners_recover_from_expired_certificates() {
     const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
     // Disable WAL compaction: the channel does not list the client ports, so blocks cannot be
@@ -239,19 +240,16 @@ async fn separate_listeners_recover_from_expired_certificates() {
     restart_at(&mut network, 2, AFTER).await;
     network.wait_for_sync(&ALL).await;
 
-    // In the default tier, the test of an expired TLS CA covers renewal.
-    if tier::is_full() {
-        // Renew the certificates with the same keys, then disable the time shift.
-        renew_tls(&network.path().join("crypto"), 0..3, 2 * VALIDITY_DAYS);
-        for round in ["renewed certificates", "time shift removed"] {
-            for number in ALL {
-                restart_at(&mut network, number, AFTER).await;
-                network.wait_for_sync(&ALL).await;
-                load.wait_for_progress(20).await;
-                network.orderers[number].unset(SHIFT);
-            }
-            println!("{round}");
+    // Renew the certificates with the same keys, then disable the time shift.
+    renew_tls(&network.path().join("crypto"), 0..3, 2 * VALIDITY_DAYS);
+    for round in ["renewed certificates", "time shift removed"] {
+        for number in ALL {
+            restart_at(&mut network, number, AFTER).await;
+            network.wait_for_sync(&ALL).await;
+            load.wait_for_progress(20).await;
+            network.orderers[number].unset(SHIFT);
         }
+        println!("{round}");
     }
     check_load(&network, &ALL, load).await;
 }
@@ -285,6 +283,7 @@ fn replace(dir: &Path, previous: &[u8], next: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `single_orderer_recovers_from_expired_certificates`"]
 async fn cluster_recovers_from_expired_tls_ca() {
     let count = tier::scale(1, 3);
     let all: Vec<usize> = (0..count).collect();

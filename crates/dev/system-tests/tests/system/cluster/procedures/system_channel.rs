@@ -78,6 +78,7 @@ async fn admin(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: slow; `system_network` in the orderer tests covers the system channel"]
 async fn system_channel_consenter_joins_channels_automatically() {
     let mut network = old_network(4, true).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 62);
@@ -166,6 +167,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a slower variant of `early_certificate_swap_is_reported`"]
 async fn restart_with_old_certificate_is_reported() {
     let mut network = old_network(3, true).await;
     let operator = Operator::new(&network, 0).for_channel(&format!("{SYSTEM},{CHANNEL}"));

@@ -55,6 +55,7 @@ async fn unread_deliver_calls_use_little_memory() {
 
 /// Regression test: such clients once held every connection slot of the operations endpoint.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: waits for timeouts"]
 async fn unread_metrics_do_not_block_health_checks() {
     let victim = Victim::start().await;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, victim.orderer.ports.operations));
@@ -76,6 +77,7 @@ async fn unread_metrics_do_not_block_health_checks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: waits for timeouts"]
 async fn slow_senders_do_not_block_clients() {
     let victim = Victim::start().await;
     let mut out = hello();

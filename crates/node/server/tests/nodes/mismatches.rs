@@ -1,0 +1,186 @@
+//! Tests instances of one node that differ in their mode, keys, applications or release.
+
+use std::sync::Arc;
+
+use quorate_flow::{App, FlowRegistry};
+use quorate_ledger::Contract;
+use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
+use quorate_node::NodeError;
+use quorate_node::config::Mode;
+use quorate_storage::{Store, lease, migrate};
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+
+use crate::world::*;
+
+/// An application that has only a table, with a row for every cash state.
+struct Coins;
+
+impl App for Coins {
+    fn name(&self) -> &str {
+        "coins"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        Vec::new()
+    }
+
+    fn schemas(&self) -> Vec<MappedSchema> {
+        vec![MappedSchema {
+            name: "coins",
+            table: "coins",
+            ..quorate_cash::cash::schema()
+        }]
+    }
+
+    fn register_flows(&self, _: &mut FlowRegistry) {}
+}
+
+/// Starts an instance of PartyA, and waits until it is active or has been refused.
+async fn start(
+    world: &TestNetwork,
+    number: usize,
+    apps: &[Arc<dyn App>],
+    release: &str,
+) -> Result<ActiveNode, NodeError> {
+    let directory = world.instance_directory("PartyA", number);
+    let started = world.launch_release("PartyA", &directory, apps.to_vec(), release);
+    started.await?.wait_until_active().await
+}
+
+async fn hot_hot_network() -> TestNetwork {
+    let spec = node_spec("PartyA").in_mode(Mode::HotHot);
+    TestNetwork::new(vec![spec, node_spec("Notary").notary()]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mismatched_instances_are_refused_without_disturbing_the_node() {
+    let world = hot_hot_network().await;
+    let apps = world.apps("PartyA");
+    let running = start(&world, 0, &apps, "1.2.3").await.unwrap();
+    let client = running.client().await;
+    let assert_refused = async |number, apps: &[Arc<dyn App>], release: &str, parts: [&str; 2]| {
+        let started = start(&world, number, apps, release).await;
+        let error = started.err().expect("the instance is refused");
+        assert!(error.reason().permanent, "{error}");
+        parts.iter().for_each(|part| assert_contains(&error, part));
+        issue(&client, "1").await;
+    };
+
+    let releases = ["runs the release 1.4.0", "runs the release 1.2.3"];
+    assert_refused(1, &apps, "1.4.0", releases).await;
+    let missing = ["lacks the application 'test'", "has version 1 of"];
+    assert_refused(1, &apps[..1], "1.2.3", missing).await;
+
+    let file = world.instance_directory("PartyA", 1).join("node.conf");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, text + "highAvailability.mode = hot-warm\n").unwrap();
+    assert_refused(1, &apps, "1.2.3", ["mode hot-warm", "mode hot-hot"]).await;
+
+    // In development mode, the instance generates new keys.
+    let certificates = world.instance_directory("PartyA", 2).join("certificates");
+    std::fs::remove_dir_all(certificates).unwrap();
+    let store = connect_store(&world.instance_directory("PartyA", 0)).await;
+    let identity = store.setting("identity").await.unwrap().unwrap();
+    assert_refused(2, &apps, "1.2.3", [&identity, "the keys in this instance"]).await;
+
+    let leases = lease::all(&store, lease::NODE_RESOURCE).await.unwrap();
+    let terms = leases.iter().map(|it| (it.generation, it.released));
+    assert_eq!(Vec::from_iter(terms), [(1, false)]);
+    assert_eq!(balance(&client).await, 400);
+    store.close().await;
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hot_warm_instance_does_not_take_over_from_idle_hot_cold_instance() {
+    let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotCold);
+    let spec = spec.with("highAvailability { updateInterval = 300s, waitInterval = 600s }");
+    let world = TestNetwork::new(vec![spec]).await;
+    let apps = world.apps("PartyA");
+    let running = start(&world, 0, &apps, "1.2.3").await.unwrap();
+    let file = world.instance_directory("PartyA", 1).join("node.conf");
+    let text = std::fs::read_to_string(&file).unwrap();
+    let hot_warm = "highAvailability { mode = hot-warm, updateInterval = 1s, waitInterval = 60s }";
+    std::fs::write(file, text + hot_warm).unwrap();
+
+    // The last renewal is older than the hot-warm lease, but not than the hot-cold lease.
+    let age = "UPDATE leases SET renewed_at = renewed_at - 100000000";
+    world.sql("PartyA", age).await;
+    let started = start(&world, 1, &apps, "1.2.3").await;
+    let error = started.err().expect("the instance is refused");
+    assert_contains(&error, "mode hot-cold");
+    running.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
+    let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotHot);
+    let world = TestNetwork::new(vec![spec]).await;
+    let apps = world.apps("PartyA");
+    start(&world, 0, &apps, "1.2.3").await.unwrap().stop().await;
+    let sessions = "FROM pg_stat_activity WHERE datname = current_database()";
+    let wait_for_sessions = async |count: usize, condition: &str| {
+        let sql = format!("SELECT pid {sessions} AND {condition}");
+        until(condition, async || {
+            let found = world.spawn_sql("PartyA", &sql).await.unwrap().unwrap();
+            found.lines().count() >= count
+        })
+        .await;
+    };
+
+    // Both instances pass their first check, and then wait for the write turn.
+    let hold_turn = "BEGIN; UPDATE write_turn SET number = number; SELECT pg_sleep(60)";
+    let holder = world.spawn_sql("PartyA", hold_turn);
+    let is_holder = "wait_event = 'PgSleep'";
+    wait_for_sessions(1, is_holder).await;
+    let free_turn = async {
+        let is_waiting = "wait_event_type = 'Lock' AND application_name LIKE 'candidate%'";
+        wait_for_sessions(2, is_waiting).await;
+        let sql = format!("SELECT pg_terminate_backend(pid) {sessions} AND {is_holder}");
+        world.sql("PartyA", &sql).await;
+        holder.await.unwrap().unwrap_err();
+    };
+    let (one, two, ()) = tokio::join!(
+        start(&world, 0, &apps, "1.2.3"),
+        start(&world, 1, &apps, "2.0.0"),
+        free_turn
+    );
+    let (active, refused) = match (one, two) {
+        (Ok(active), Err(refused)) | (Err(refused), Ok(active)) => (active, refused),
+        (one, two) => panic!("the errors are {:?} and {:?}", one.err(), two.err()),
+    };
+    assert_contains(&refused, "runs the release 2.0.0");
+    active.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn running_instance_refills_table_after_instance_without_it_has_left() {
+    let world = hot_hot_network().await;
+    let old_apps = world.apps("PartyA");
+    let mut new_apps = old_apps.clone();
+    new_apps.push(Arc::new(Coins));
+    let new = start(&world, 0, &new_apps, "1.3.0").await.unwrap();
+    let database = load_configuration(&world.instance_directory("PartyA", 0)).database;
+    let store = Store::connect(database.store_options(), Coins.schemas());
+    let store = store.await.unwrap();
+    migrate::check_backfilled(&store).await.unwrap();
+
+    let old = start(&world, 1, &old_apps, "1.2.3").await.unwrap();
+    issue(&old.client().await, "1").await;
+    assert!(migrate::check_backfilled(&store).await.is_err());
+    old.stop().await;
+    until("the table is complete", async || {
+        migrate::check_backfilled(&store).await
+    })
+    .await;
+    let query = VaultQuery::new(Criteria::column("coins", "amount", Cmp::Greater, 0i64));
+    assert_eq!(store.vault_query(&query).await.unwrap().total, 1);
+    store.close().await;
+    new.stop().await;
+}
