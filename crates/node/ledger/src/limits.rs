@@ -93,6 +93,17 @@ pub const MAX_CRITERIA_DEPTH: usize = 16;
 pub const MAX_CRITERION_VALUES: usize = 1_000;
 /// Maximum number of sort keys in a vault query.
 pub const MAX_SORT_KEYS: usize = 8;
+/// Maximum length of a page cursor, in bytes. JSON escapes and base64 enlarge the value of a sort
+/// key at most eightfold.
+pub const MAX_CURSOR_BYTES: usize = (MAX_SORT_KEYS + 1) * MAX_COLUMN_VALUE_BYTES * 8;
+/// Maximum number of aggregates in a vault query.
+pub const MAX_AGGREGATES: usize = 8;
+/// Maximum number of fields that an aggregate query groups by.
+pub const MAX_GROUP_FIELDS: usize = 4;
+/// Maximum number of groups in the result of an aggregate query.
+pub const MAX_GROUPS: usize = 1_000;
+/// Maximum length of a value in the result of an aggregate query: characters of text, or bytes.
+pub const MAX_AGGREGATE_VALUE_LENGTH: usize = 1_024;
 
 /// Maximum length of an identifier in an application schema, in bytes. It leaves space for
 /// `<table>_<index>` within PostgreSQL's limit of 63 bytes.

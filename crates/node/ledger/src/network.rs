@@ -461,7 +461,7 @@ pub struct NotaryInfo {
 pub struct NetworkParameters {
     /// The oldest platform version that a node in the network may run.
     pub minimum_platform_version: u32,
-    /// The current notaries of the network.
+    /// The current notaries of the network, oldest first. The first is the default for new states.
     pub notaries: Vec<NotaryInfo>,
     /// The maximum message size in bytes, from 131,072 to 10,485,760.
     pub max_message_size: u64,

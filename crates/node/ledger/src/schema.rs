@@ -161,6 +161,23 @@ pub enum SchemaChange {
         /// The indexed columns, most significant first.
         columns: Vec<&'static str>,
     },
+    /// Indexes the unconsumed states for coin selection. It replaces an earlier selection index.
+    SetSelectionIndex(SelectionIndex),
+}
+
+/// An index of unconsumed fungible states by amount.
+///
+/// A selection uses it if it sums the column `amount`, and its criteria name the notary and a value
+/// for each column of `pool`. Its cost then does not depend on the states of other pools or on
+/// consumed states. Only one of the schemas that map a state type may have a selection index.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SelectionIndex {
+    /// The `BigInt` column that selections sum.
+    pub amount: &'static str,
+    /// The columns that every selection restricts, such as the owner and the currency.
+    pub pool: Vec<&'static str>,
+    /// A column that only some selections restrict, such as the issuer.
+    pub subpool: Option<&'static str>,
 }
 
 /// Defines how an application's states are mapped to a dedicated table.
@@ -198,6 +215,8 @@ pub struct TableDescription {
     pub columns: Vec<Column>,
     /// The indexes on the table.
     pub indexes: Vec<Index>,
+    /// The index for coin selection, if any.
+    pub selection: Option<SelectionIndex>,
 }
 
 impl TableDescription {
@@ -277,6 +296,7 @@ impl MappedSchema {
             name: self.table,
             columns: Vec::new(),
             indexes: Vec::new(),
+            selection: None,
         };
         for (index, change) in self.versions.iter().enumerate() {
             self.apply(&mut table, index + 1, change)?;
@@ -386,6 +406,23 @@ impl MappedSchema {
                 column.name
             ))),
             SchemaChange::AddColumn(column) => self.add_column(table, version, column),
+            SchemaChange::SetSelectionIndex(index) => {
+                let amount = table.column(index.amount).map(|column| column.kind);
+                if amount != Some(ColumnKind::BigInt) {
+                    return Err(error(&format!(
+                        "the selection index sums {}, which is not a BigInt column of the table",
+                        index.amount
+                    )));
+                }
+                let mut columns = index.pool.iter().chain(&index.subpool);
+                if let Some(unknown) = columns.find(|column| table.column(column).is_none()) {
+                    return Err(error(&format!(
+                        "the selection index names column {unknown}, which the table does not have"
+                    )));
+                }
+                table.selection = Some(index.clone());
+                Ok(())
+            }
             SchemaChange::AddIndex { name, columns } => {
                 self.check_identifier(name)?;
                 // PostgreSQL truncates longer names, which could make two index names collide.

@@ -25,7 +25,7 @@ const CYCLE_SECONDS: i64 = 146_097 * 86_400;
 
 const INPUT_FORMAT: &[BorrowedFormatItem<'_>] = format_description!(
     version = 2,
-    "[year]-[month]-[day]T[hour]:[minute]:[second][optional [.[subsecond]]]Z"
+    "[year]-[month]-[day]T[hour]:[minute]:[second][optional [.[subsecond]]]"
 );
 const OUTPUT_AFTER_YEAR: &[BorrowedFormatItem<'_>] =
     format_description!("-[month]-[day]T[hour]:[minute]:[second]");
@@ -33,7 +33,7 @@ const OUTPUT_AFTER_YEAR: &[BorrowedFormatItem<'_>] =
 /// A point in time, in microseconds since 1970-01-01T00:00:00Z, ignoring leap seconds.
 ///
 /// The text and JSON form is RFC 3339 in UTC with six decimal places, e.g.
-/// `2026-01-31T09:30:00.000000Z`.
+/// `2026-01-31T09:30:00.000000Z`. Input may have any UTC offset, as in `2026-01-31T10:30:00+01:00`.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, JsonSchema,
 )]
@@ -114,11 +114,11 @@ impl fmt::Debug for Timestamp {
     }
 }
 
-/// The error returned when a string is not a valid UTC timestamp.
+/// The error returned when a string is not a valid timestamp.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "invalid time {text:?}; expected UTC as in 2026-01-31T09:30:00Z, with at most six \
-     decimal places"
+    "invalid time {text:?}; expected RFC 3339 as in 2026-01-31T09:30:00Z or \
+     2026-01-31T10:30:00+01:00, with at most six decimal places"
 )]
 pub struct TimestampError {
     text: String,
@@ -135,11 +135,12 @@ impl FromStr for Timestamp {
 }
 
 fn parse(text: &str) -> Option<Timestamp> {
+    let (text, offset_seconds) = split_offset(text)?;
     let sign = usize::from(text.starts_with(['+', '-']));
     let year_digits = text[sign..].find('-')?;
     let (year, rest) = text.split_at(sign + year_digits);
     // The length limit rejects more than six decimal places, which would be lost.
-    if !(4..=6).contains(&year_digits) || rest.len() > "-01-31T09:30:00.000000Z".len() {
+    if !(4..=6).contains(&year_digits) || rest.len() > "-01-31T09:30:00.000000".len() {
         return None;
     }
     let year: i64 = year.parse().ok()?;
@@ -147,9 +148,27 @@ fn parse(text: &str) -> Option<Timestamp> {
     let shifted = format!("{:04}{rest}", year.rem_euclid(CYCLE_YEARS));
     let shifted = UtcDateTime::parse(&shifted, INPUT_FORMAT).ok()?;
     let seconds = shifted.unix_timestamp() + year.div_euclid(CYCLE_YEARS) * CYCLE_SECONDS;
+    let seconds = seconds - offset_seconds;
     let micros =
         i128::from(seconds) * i128::from(MICROS_PER_SECOND) + i128::from(shifted.microsecond());
     Some(Timestamp(i64::try_from(micros).ok()?))
+}
+
+/// Splits a timestamp into the local time and its offset from UTC, in seconds.
+fn split_offset(text: &str) -> Option<(&str, i64)> {
+    if let Some(local) = text.strip_suffix(['Z', 'z']) {
+        return Some((local, 0));
+    }
+    let (local, offset) = text.split_at_checked(text.len().checked_sub("+01:00".len())?)?;
+    let (sign, offset) = match offset.split_at_checked(1)? {
+        // An unescaped plus sign in the query string of a URL is decoded as a space.
+        ("+" | " ", offset) => (1, offset),
+        ("-", offset) => (-1, offset),
+        _ => return None,
+    };
+    let offset = ::time::Time::parse(offset, format_description!("[hour]:[minute]")).ok()?;
+    let minutes = i64::from(offset.hour()) * 60 + i64::from(offset.minute());
+    Some((local, sign * minutes * 60))
 }
 
 serde_as_text!(Timestamp);
@@ -303,6 +322,13 @@ mod tests {
             (500_000, "1970-01-01T00:00:00.5Z"),
             (0, "1970-01-01t00:00:00z"),
             (0, "+1970-01-01 00:00:00Z"),
+            (0, "1970-01-01T00:00:00+00:00"),
+            (0, "1970-01-01T00:00:00-00:00"),
+            (0, "1970-01-01T05:45:00+05:45"),
+            (0, "1970-01-01T01:00:00 01:00"),
+            (0, "1970-01-01T23:59:00+23:59"),
+            (1, "1969-12-31T23:30:00.000001-00:30"),
+            (i64::MAX, "+294247-01-10T05:00:54.775807+01:00"),
         ] {
             assert_eq!(text.parse(), Ok(Timestamp::from_micros(micros)));
         }
@@ -313,7 +339,14 @@ mod tests {
             "2026-13-01T00:00:00Z",
             "2026-01-01T24:00:00Z",
             "2026-01-01T00:00:00",
-            "2026-01-01T00:00:00+00:00",
+            "2026-01-01T00:00:00+24:00",
+            "2026-01-01T00:00:00+00:60",
+            "2026-01-01T00:00:00+0100",
+            "2026-01-01T00:00:00Z+01:00",
+            "2026-01-01T00:00:00+01:00Z",
+            "2026-01-01T00:00:00.1234567+01:00",
+            "2026-01-01 10:00",
+            "+294247-01-10T04:00:54.775807-00:01",
             "2026-01-01T00:00:00.Z",
             "2026-01-01T00:00:00.1234567Z",
             "2016-12-31T23:59:60Z",

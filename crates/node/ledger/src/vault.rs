@@ -1,17 +1,22 @@
-//! Vault query types: criteria, sorting, paging and the update stream.
+//! Vault query types: criteria, sorting, paging, aggregates and the update stream.
 //!
 //! This module only defines the types. Flows, RPC and the shell build queries, and the storage
 //! layer translates them into SQL. [`VaultQuery::validate`] limits the size and depth of a query.
 //! It does not check that columns exist, because that requires the application schemas.
 
-use quorate_identity::{PublicKey, X500Name};
+mod aggregate;
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use quorate_identity::{PublicKey, SecureHash, X500Name};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+pub use self::aggregate::{Aggregate, AggregateQuery, AggregateValue, Field, Group};
 use crate::{
     limits::{
-        DEFAULT_PAGE_SIZE, MAX_CRITERIA, MAX_CRITERIA_DEPTH, MAX_CRITERION_VALUES, MAX_PAGE_SIZE,
-        MAX_SORT_KEYS,
+        DEFAULT_PAGE_SIZE, MAX_AGGREGATE_VALUE_LENGTH, MAX_AGGREGATES, MAX_CRITERIA,
+        MAX_CRITERIA_DEPTH, MAX_CRITERION_VALUES, MAX_CURSOR_BYTES, MAX_GROUP_FIELDS, MAX_GROUPS,
+        MAX_PAGE_SIZE, MAX_SORT_KEYS,
     },
     reference::{StateRef, TxId, UniqueId},
     schema::{ColumnValue, is_identifier},
@@ -67,6 +72,11 @@ pub enum Cmp {
 }
 
 /// A filter that selects vault states.
+///
+/// A query returns consumed states only where its criteria ask for them, with `all`, the status
+/// `consumed` or `all`, or `not` directly around the status `unconsumed`. Such a criterion applies
+/// to the `and` lists that contain it, but not to the other alternatives of an `or`. Inside any
+/// other `not`, it only excludes states.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum Criteria {
@@ -159,6 +169,36 @@ impl Criteria {
                 Self::Or(any)
             }
             single => Self::Or(vec![single, other]),
+        }
+    }
+
+    /// Returns the criteria that a query evaluates: these, with every alternative that does not ask
+    /// for consumed states restricted to unconsumed states.
+    #[must_use]
+    pub fn with_default_status(&self) -> Self {
+        let restrict_if_asking = |part: &Self| match part.asks_for_consumed(false) {
+            true => part.with_default_status(),
+            false => part.clone(),
+        };
+        match self {
+            _ if !self.asks_for_consumed(false) => Self::unconsumed().and(self.clone()),
+            _ if self.asks_for_consumed(true) => self.clone(),
+            Self::And(parts) => Self::And(parts.iter().map(restrict_if_asking).collect()),
+            Self::Or(parts) => Self::Or(parts.iter().map(Self::with_default_status).collect()),
+            _ => self.clone(),
+        }
+    }
+
+    /// Returns whether any alternative of the criteria asks for consumed states or, with `always`,
+    /// whether all of them do.
+    fn asks_for_consumed(&self, always: bool) -> bool {
+        let asks = |part: &Self| part.asks_for_consumed(always);
+        match self {
+            Self::All | Self::Status(StateStatus::Consumed | StateStatus::All) => true,
+            Self::Not(part) => **part == Self::unconsumed(),
+            Self::Or(parts) if always => !parts.is_empty() && parts.iter().all(asks),
+            Self::And(parts) | Self::Or(parts) => parts.iter().any(asks),
+            _ => false,
         }
     }
 
@@ -258,14 +298,46 @@ pub struct Sort {
     pub descending: bool,
 }
 
+/// The format of a page cursor. Its checksum covers this number, so that other formats are rejected.
+const CURSOR_VERSION: u8 = 1;
+const CURSOR_CHECKSUM_BYTES: usize = 8;
+
+/// An opaque position in the result of a vault query. It is valid only with the same criteria and
+/// sort keys. It does not expire, and any instance of the node accepts it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(transparent)]
+pub struct PageCursor(pub String);
+
 /// Selects one page of a vault query's result.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+///
+/// To read all pages, repeat the query with `after` set to the previous page's `next` cursor, until
+/// a page has none.
+// A flow's journal holds a hash of the JSON form, so a new field must be omitted at its default.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct PageRequest {
-    /// The page number, starting at 1.
+    /// The page number, starting at 1, as in Corda. Prefer `after`: the database reads all earlier
+    /// pages, and states move between pages while the vault changes.
     pub number: u32,
     /// The number of states per page, from 1 to 1000.
     pub size: u32,
+    /// Returns the states that follow this cursor, without counting the total.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub after: Option<PageCursor>,
+    /// True to leave out the total of a page that has no cursor. Counting reads every match.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub skip_total: bool,
+}
+
+impl PageRequest {
+    /// Requests the first `size` states, without the total.
+    pub fn first(size: u32) -> Self {
+        Self {
+            size,
+            skip_total: true,
+            ..Self::default()
+        }
+    }
 }
 
 impl Default for PageRequest {
@@ -273,16 +345,18 @@ impl Default for PageRequest {
         Self {
             number: 1,
             size: DEFAULT_PAGE_SIZE,
+            after: None,
+            skip_total: false,
         }
     }
 }
 
 /// A vault query. States that tie in the sort order are returned in the order in which they were
-/// recorded.
+/// recorded, or in its reverse if `Recorded` is a descending sort key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct VaultQuery {
-    /// The filter that selects the states.
+    /// The filter that selects the states. Consumed states are left out unless it asks for them.
     pub criteria: Criteria,
     /// The sort keys. If empty, states are returned in the order in which they were recorded.
     pub sort: Vec<Sort>,
@@ -309,15 +383,58 @@ impl VaultQuery {
         }
     }
 
+    /// Returns the cursor for the states that follow `position`, which is a state's values in the
+    /// columns that the store sorts by.
+    pub fn cursor_after(&self, position: &[ColumnValue]) -> PageCursor {
+        let position = serde_json::to_vec(position).expect("column values can be serialised");
+        let bytes = [&self.cursor_checksum(&position)[..], &position].concat();
+        PageCursor(URL_SAFE_NO_PAD.encode(bytes))
+    }
+
+    /// Returns the position in this query's cursor, if it has one. A client can forge a cursor, so
+    /// the caller must check the number and the types of the values.
+    ///
+    /// # Errors
+    /// Returns an error if the cursor is damaged or belongs to another query.
+    pub fn position(&self) -> Result<Option<Vec<ColumnValue>>, QueryError> {
+        let decode = |cursor: &PageCursor| {
+            if cursor.0.len() > MAX_CURSOR_BYTES {
+                return None;
+            }
+            let bytes = URL_SAFE_NO_PAD.decode(&cursor.0).ok()?;
+            let (checksum, position) = bytes.split_at_checked(CURSOR_CHECKSUM_BYTES)?;
+            if checksum != self.cursor_checksum(position) {
+                return None;
+            }
+            let values: Vec<ColumnValue> = serde_json::from_slice(position).ok()?;
+            let is_valid = values.iter().all(|value| value.check().is_ok());
+            is_valid.then_some(values)
+        };
+        let cursor = self.page.after.as_ref();
+        cursor
+            .map(|cursor| decode(cursor).ok_or(QueryError::PageCursor))
+            .transpose()
+    }
+
+    fn cursor_checksum(&self, position: &[u8]) -> Vec<u8> {
+        let covered = (CURSOR_VERSION, &self.criteria, &self.sort);
+        let query = serde_json::to_vec(&covered).expect("a query can be serialised");
+        let hash = SecureHash::sha256(&[&query[..], position].concat());
+        hash.as_bytes()[..CURSOR_CHECKSUM_BYTES].to_vec()
+    }
+
     /// Validates the paging, sort keys and criteria. It does not check that the named columns
     /// exist.
     ///
     /// # Errors
     /// Returns the first violation found.
     pub fn validate(&self) -> Result<(), QueryError> {
-        let PageRequest { number, size } = self.page;
+        let PageRequest { number, size, .. } = self.page;
         if number == 0 {
             return Err(QueryError::PageNumber);
+        }
+        if number > 1 && self.page.after.is_some() {
+            return Err(QueryError::PageNumberWithCursor);
         }
         if !(1..=MAX_PAGE_SIZE).contains(&size) {
             return Err(QueryError::PageSize { size });
@@ -341,6 +458,15 @@ pub enum QueryError {
     /// The vault query requests page 0, but page numbers start at 1.
     #[error("vault query page numbers start at 1")]
     PageNumber,
+    /// The vault query has both a page number and a cursor.
+    #[error("a vault query cannot have both a page number and a cursor; remove the page number")]
+    PageNumberWithCursor,
+    /// The page cursor is damaged, or was returned for other criteria or sort keys.
+    #[error(
+        "the page cursor is damaged or belongs to another query; pass the `next` value of the \
+         previous page with the same criteria and sort keys, or start again without a cursor"
+    )]
+    PageCursor,
     /// The page size is zero or exceeds the limit.
     #[error("invalid page size {size}; request 1 to {MAX_PAGE_SIZE} states")]
     PageSize {
@@ -396,6 +522,44 @@ pub enum QueryError {
         /// The column that the vault query names but no installed application declares.
         column: String,
     },
+    /// An aggregate query names a field that does not exist.
+    #[error("{name:?} is not a field; use stateType, notary, status, softLock or SCHEMA.COLUMN")]
+    UnknownField {
+        /// The invalid name, truncated to 40 characters.
+        name: String,
+    },
+    /// An aggregate query has no aggregates or too many.
+    #[error("the query has {count} aggregates; request 1 to {MAX_AGGREGATES}")]
+    AggregateCount {
+        /// The number of aggregates in the query.
+        count: usize,
+    },
+    /// An aggregate query groups by too many fields.
+    #[error("the query groups by more than {MAX_GROUP_FIELDS} fields")]
+    TooManyGroupFields,
+    /// An aggregate does not apply to the type of its field.
+    #[error(
+        "cannot aggregate {field}: sum and avg need an integer column, and min and max need \
+         integers or text"
+    )]
+    AggregateType {
+        /// The field of the aggregate.
+        field: Field,
+    },
+    /// The result of an aggregate query has too many groups.
+    #[error(
+        "the result has more than {MAX_GROUPS} groups; narrow the criteria or group by fewer fields"
+    )]
+    TooManyGroups,
+    /// The result of an aggregate query contains a value that is too long.
+    #[error(
+        "a value of {field} is longer than {MAX_AGGREGATE_VALUE_LENGTH}, the limit in the result \
+         of an aggregate query; exclude its state with the criteria"
+    )]
+    AggregateValueTooLong {
+        /// The field that has the value.
+        field: Field,
+    },
 }
 
 /// A state in the vault, with its vault metadata.
@@ -426,12 +590,17 @@ pub struct VaultState {
 pub struct Page {
     /// The vault states on this page of the query's result.
     pub states: Vec<VaultState>,
-    /// The total number of matching states across all pages.
-    pub total: u64,
-    /// The number of this page, starting at 1.
+    /// The total number of matching states across all pages. It is absent if the request had a
+    /// cursor or `skip_total`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total: Option<u64>,
+    /// The page number of the request.
     pub number: u32,
     /// The number of states per page that the vault query requested.
     pub size: u32,
+    /// The cursor for the next page, or `None` if this page is the last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<PageCursor>,
 }
 
 /// A position in the stream of vault updates. A subscriber resumes with the updates that follow its
@@ -523,6 +692,40 @@ mod tests {
     }
 
     #[test]
+    fn cursor_is_bound_to_its_query() {
+        let position = vec![ColumnValue::Null, "é".into(), vec![0, 1].into(), 7.into()];
+        let mut query = VaultQuery::default();
+        let cursor = query.cursor_after(&position);
+        query.page = PageRequest {
+            after: Some(cursor.clone()),
+            ..PageRequest::first(1)
+        };
+        assert_eq!(query.position(), Ok(Some(position)));
+
+        let mut other_criteria = query.clone();
+        other_criteria.criteria = Criteria::All;
+        let mut other_order = query.clone();
+        other_order.sort.push(Sort {
+            by: SortKey::Recorded,
+            descending: true,
+        });
+        for other in [other_criteria, other_order] {
+            assert_eq!(other.position(), Err(QueryError::PageCursor));
+        }
+        let truncated = (0..cursor.0.len()).map(|end| PageCursor(cursor.0[..end].into()));
+        let forged = [
+            query.cursor_after(&["a\0b".into()]),
+            query.cursor_after(&vec![ColumnValue::Null; MAX_CURSOR_BYTES / 8]),
+        ];
+        for cursor in truncated.chain(forged) {
+            query.page.after = Some(cursor);
+            assert_eq!(query.position(), Err(QueryError::PageCursor));
+        }
+        query.page.number = 2;
+        assert_eq!(query.validate(), Err(QueryError::PageNumberWithCursor));
+    }
+
+    #[test]
     fn query_depth_and_size_are_limited() {
         // A hundred thousand nesting levels must not overflow the stack of the decoder.
         assert!(serde_json::from_str::<Criteria>(&r#"{"not":"#.repeat(100_000)).is_err());
@@ -536,7 +739,10 @@ mod tests {
         );
         let page = |number, size| {
             VaultQuery {
-                page: PageRequest { number, size },
+                page: PageRequest {
+                    number,
+                    ..PageRequest::first(size)
+                },
                 ..Default::default()
             }
             .validate()
