@@ -1,13 +1,16 @@
 //! The changes that a flow makes between two checkpoints (one step), as plain data for the store.
 
+use std::collections::BTreeMap;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, SignedTransaction, Timestamp, TxId};
+use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
 use crate::doubt::UnknownOutcome;
 use crate::ids::{ClientId, ClientTag, FlowId};
 use crate::message::Envelope;
+use crate::transfer::StagedWrites;
 
 /// The lifecycle status of a flow. The names are shown to operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -225,10 +228,15 @@ pub struct StepCommit {
     pub outgoing: Vec<Envelope>,
     /// The ledger transactions that the flow recorded in this step.
     pub recordings: Vec<Recording>,
+    /// The outputs of `recordings` that the flow has soft-locked, each with the number of the
+    /// operation that locked it. No other flow may see them unlocked, unless this is the last step.
+    pub locked: BTreeMap<StateRef, u32>,
     /// The exchanges of transactions with peers that the flow completed in this step.
     pub distributions: Vec<Distribution>,
     /// The attachments that peers have sent and that the recorded transactions reference.
     pub attachments: Vec<Attachment>,
+    /// The data that the flow staged for a backchain transfer in this step.
+    pub staged: Option<StagedWrites>,
     /// The flow's outcome. Present only in the last commit, which also deletes the flow's journal
     /// and releases its soft locks.
     pub outcome: Option<FlowOutcome>,

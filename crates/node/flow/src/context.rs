@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
-use quorate_ledger::vault::{Criteria, Page, VaultQuery};
+use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
     Attachment, AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest,
     NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
@@ -22,6 +22,7 @@ use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{FailoverWait, HostRequest, LockTarget, Reply, Request, SignaturePolicy};
+use crate::journal::{Selection, SelectionRequest};
 use crate::state::SharedState;
 
 /// Extracts the value of a flow operation's reply, or fails naming the `expected` type.
@@ -33,6 +34,8 @@ macro_rules! expect_reply {
         }
     };
 }
+
+mod transfers;
 
 /// A flow that a client or another flow can start. The fields of the implementing type are the
 /// flow's arguments.
@@ -105,6 +108,14 @@ impl Context {
         self.state.lock().sessions().header().me.clone()
     }
 
+    /// Returns the [`API_VERSION`](crate::API_VERSION) of the release that started this flow.
+    ///
+    /// A replay must request the operations that the journal records. Code whose operations have
+    /// changed in a later version therefore keeps the old ones for flows with an earlier version.
+    pub fn api_version(&self) -> u32 {
+        self.state.lock().sessions().header().api_version
+    }
+
     /// Opens a session with `peer`, which runs the responder registered for the current flow.
     /// Nothing is sent until the first send or receive.
     pub async fn session(&self, peer: &X500Name) -> Result<Session, FlowError> {
@@ -165,7 +176,8 @@ impl Context {
         expect_reply!(reply, Reply::Party, "a party")
     }
 
-    /// Returns the notaries of the network.
+    /// Returns the notaries of the network, oldest first. The first is the default for new states,
+    /// and adding a notary does not change it.
     pub async fn notaries(&self) -> Result<Vec<NotaryInfo>, FlowError> {
         let reply = self.operation(Request::Notaries).await?;
         expect_reply!(reply, Reply::Notaries, "notaries")
@@ -194,6 +206,16 @@ impl Context {
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {
         let reply = self.operation(Request::Contract(name.to_owned())).await?;
         expect_reply!(reply, Reply::Contract, "a contract")
+    }
+
+    /// Returns the section `apps.<app>` of the node's configuration, or an empty object if there is
+    /// none, decoded as `T`. The flow's journal stores the section, so a replay returns the same
+    /// settings even if the configuration has changed.
+    pub async fn settings<T: DeserializeOwned>(&self, app: &str) -> Result<T, FlowError> {
+        let reply = self.operation(Request::Settings(app.to_owned())).await?;
+        let json = expect_reply!(reply, Reply::Json, "settings")?;
+        serde_json::from_str(&json)
+            .map_err(|e| FlowError::internal(format!("apps.{app} in node.conf is invalid: {e}")))
     }
 
     /// Records transactions, along with the attachments that were received for them. They are
@@ -323,16 +345,24 @@ impl Context {
         dependencies: Vec<SignedTransaction>,
         signatures: SignaturePolicy,
     ) -> Result<(), FlowError> {
-        let attachments = dependencies
-            .iter()
-            .chain([transaction])
-            .flat_map(|transaction| transaction.wire().attachments())
-            .filter_map(|id| self.state.lock().received_attachments().get(id).cloned())
-            .collect();
+        self.verify_after(Vec::new(), transaction, dependencies, signatures)
+            .await
+    }
+
+    /// Like [`Self::verify_with`], given parents that are `verified` but not in the store.
+    pub(crate) async fn verify_after(
+        &self,
+        verified: Vec<SignedTransaction>,
+        transaction: &SignedTransaction,
+        dependencies: Vec<SignedTransaction>,
+        signatures: SignaturePolicy,
+    ) -> Result<(), FlowError> {
+        let attachments = self.held_attachments(dependencies.iter().chain([transaction]));
         let request = HostRequest::Verify {
             transaction: transaction.clone(),
             dependencies,
             attachments,
+            recorded: verified,
             signatures,
         };
         self.perform(Request::Host(request)).await
@@ -390,13 +420,21 @@ impl Context {
         expect_reply!(reply, Reply::States, "states")
     }
 
-    /// Queries the vault and returns one page of states.
+    /// Queries the vault and returns one page of states. They are unconsumed unless the
+    /// [`Criteria`] ask for consumed states.
     pub async fn query(&self, query: VaultQuery) -> Result<Page, FlowError> {
         let reply = self.host_request(HostRequest::Query(query)).await?;
         expect_reply!(reply, Reply::Page, "a page of states")
     }
 
-    /// Selects unconsumed, unlocked vault states and soft-locks them until this flow finishes.
+    /// Computes counts, sums, minima, maxima and averages of vault states in the database.
+    pub async fn aggregate(&self, query: AggregateQuery) -> Result<Vec<Group>, FlowError> {
+        let reply = self.host_request(HostRequest::Aggregate(query)).await?;
+        expect_reply!(reply, Reply::Groups, "groups of states")
+    }
+
+    /// Selects unconsumed, unlocked vault states and soft-locks them until this flow finishes. It
+    /// never waits for locked states, unlike [`select_states`](Self::select_states).
     pub async fn lock_states(
         &self,
         criteria: Criteria,
@@ -412,7 +450,18 @@ impl Context {
         expect_reply!(reply, Reply::States, "states")
     }
 
-    /// Makes [`lock_states`](Self::lock_states) in all flows select these states only if no others
+    /// Selects unconsumed, unlocked vault states that cover an amount, and soft-locks them until
+    /// this flow finishes. It finds them whenever any `max_states` states of one alternative do.
+    ///
+    /// Waiting flows are served in order of arrival. Declare a
+    /// [`SelectionIndex`](quorate_ledger::schema::SelectionIndex), so that the cost does not grow
+    /// with the vault.
+    pub async fn select_states(&self, request: SelectionRequest) -> Result<Selection, FlowError> {
+        let reply = self.host_request(HostRequest::Select(request)).await?;
+        expect_reply!(reply, Reply::Selection, "a selection")
+    }
+
+    /// Makes the soft lock requests of all flows select these states only if no others
     /// suffice. This is a hint: the node keeps a limited number of them, until it restarts.
     pub async fn avoid_states(&self, refs: Vec<StateRef>) -> Result<(), FlowError> {
         self.perform(Request::Host(HostRequest::AvoidStates { refs }))

@@ -115,7 +115,7 @@ pub enum FlowError {
     Insufficient {
         /// The amount that the flow asked to soft-lock.
         wanted: i64,
-        /// The total amount in the unlocked vault states that were examined.
+        /// The total amount in the matching unlocked vault states.
         available: i64,
     },
     /// This node does not know a party, contract, transaction or state.

@@ -13,6 +13,14 @@ use crate::ids::{ClientTag, SessionId};
 use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
 use crate::trace::FlowTrace;
 
+/// The API version with which this release starts flows. See
+/// [`Context::api_version`](crate::Context::api_version).
+pub const API_VERSION: u32 = 2;
+
+fn first_api_version() -> u32 {
+    1
+}
+
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct FlowHeader {
     version: u32,
@@ -36,6 +44,9 @@ pub(crate) struct FlowHeader {
     /// was started by a release without partitions.
     #[serde(default)]
     pub(crate) partitioned: bool,
+    /// The [`API_VERSION`] of the release that started the flow.
+    #[serde(default = "first_api_version")]
+    pub(crate) api_version: u32,
 }
 
 impl FlowHeader {
@@ -51,6 +62,7 @@ impl FlowHeader {
             transactions: BTreeMap::new(),
             client_tag: None,
             partitioned: true,
+            api_version: API_VERSION,
         }
     }
 
@@ -64,6 +76,18 @@ impl FlowHeader {
 
     pub(crate) fn commitments(&self) -> Commitments {
         Commitments::from_stages(&self.transactions)
+    }
+
+    /// Describes what a suspended flow waits for, as far as that is known without its journal.
+    pub(crate) fn describe_wait(&self) -> String {
+        let is_open = |session: &SessionState| !session.closed && !session.peer_ended;
+        match self.deadline {
+            None => "a message".to_owned(),
+            Some((_, at)) if self.sessions.values().any(is_open) => {
+                format!("a message or a timer at {at}")
+            }
+            Some((_, at)) => format!("a timer at {at}"),
+        }
     }
 
     /// Returns the session that started this flow, if the flow is a responder.
@@ -86,8 +110,8 @@ pub(crate) struct SessionState {
     /// The name of the initiating flow, which selects the peer's responder.
     pub(crate) flow: String,
     pub(crate) initiator: bool,
-    /// True once the initiator has sent its first message, or once the responder has sent a reply
-    /// or confirmation.
+    /// True once the initiator has sent its first message, or once the responder owes no
+    /// confirmation.
     pub(crate) opened: bool,
     pub(crate) sent: u64,
     pub(crate) received: u64,

@@ -4,6 +4,8 @@
 //! replay, and the complete reply, to return it again. Entries are versioned JSON, so operators can
 //! read them in the shell.
 
+mod selection;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::num::ParseIntError;
 use std::time::Duration;
@@ -11,7 +13,7 @@ use std::time::Duration;
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::canonical::{self, base64_bytes};
 use quorate_ledger::network::NotaryInfo;
-use quorate_ledger::vault::{Criteria, Page, VaultQuery};
+use quorate_ledger::vault::{AggregateQuery, Criteria, Group, Page, VaultQuery};
 use quorate_ledger::{
     Attachment, AttachmentId, ContractRef, NotarisationMessage, NotarisationRequest,
     NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
@@ -20,9 +22,11 @@ use quorate_ledger::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+pub use self::selection::{Selected, Selection, SelectionRequest, Shortage};
 use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::SessionId;
+use crate::transfer::{AncestorQuery, StagingUsage, TransferId};
 
 /// The format version that is written into a flow's checkpoint header and each journal entry.
 pub const ENTRY_VERSION: u32 = 1;
@@ -94,6 +98,10 @@ pub enum HostRequest {
         /// The attachments that the transaction and its dependencies reference and that are not in
         /// the store.
         attachments: Vec<Attachment>,
+        /// The transactions that the flow has recorded as final but not committed yet, or has
+        /// verified and staged. They count as stored, so they are not verified again, and they are
+        /// not part of the fingerprint.
+        recorded: Vec<SignedTransaction>,
         /// The signatures that must be present on the transaction.
         signatures: SignaturePolicy,
     },
@@ -112,6 +120,23 @@ pub enum HostRequest {
         /// exceeds the limit. A replay returns the recorded reply, so the limit is not part of the
         /// request's fingerprint.
         max_bytes: usize,
+    },
+    /// Loads final transactions and their nearest ancestors. The reply is [`Reply::Transactions`].
+    Ancestors(AncestorQuery),
+    /// Reads the staged data of a backchain transfer. The reply is [`Reply::Staged`].
+    Staged {
+        /// The transfer that owns the data.
+        transfer: TransferId,
+        /// The distinct keys to read. Unknown keys are skipped.
+        keys: Vec<Vec<u8>>,
+    },
+    /// Measures the staged data of the transfers with a peer. The reply is
+    /// [`Reply::StagingUsage`].
+    StagingUsage {
+        /// The other side of the transfers.
+        peer: X500Name,
+        /// The flow's own transfer, if it has staged anything.
+        transfer: Option<TransferId>,
     },
     /// Loads stored transactions that are not final yet: a specific one, or the first batch of
     /// those recorded before a given time. The reply is [`Reply::Transactions`].
@@ -135,6 +160,8 @@ pub enum HostRequest {
     },
     /// Queries the vault. The reply is [`Reply::Page`].
     Query(VaultQuery),
+    /// Summarises vault states. The reply is [`Reply::Groups`].
+    Aggregate(AggregateQuery),
     /// Soft-locks vault states until the flow finishes. The reply is [`Reply::States`] or
     /// [`FlowError::Insufficient`].
     Lock {
@@ -145,6 +172,9 @@ pub enum HostRequest {
         /// The maximum number of states to lock.
         max_states: u32,
     },
+    /// Soft-locks states that cover an amount, and may wait for other flows to release them. The
+    /// reply is [`Reply::Selection`].
+    Select(SelectionRequest),
     /// Makes later soft lock requests of all flows select these states only if no others suffice.
     /// The reply is [`Reply::Done`].
     AvoidStates {
@@ -186,11 +216,16 @@ impl HostRequest {
             Self::Verify { .. } => "verify",
             Self::MissingTransactions { .. } => "missing",
             Self::Transactions { .. } => "transactions",
+            Self::Ancestors(_) => "ancestors",
+            Self::Staged { .. } => "staged",
+            Self::StagingUsage { .. } => "staging-usage",
             Self::InFlight { .. } => "in flight",
             Self::MarkConsumed { .. } => "note-consumed",
             Self::States { .. } => "states",
             Self::Query(_) => "query",
+            Self::Aggregate(_) => "aggregate",
             Self::Lock { .. } => "lock",
+            Self::Select(_) => "select",
             Self::AvoidStates { .. } => "avoid-states",
             Self::MissingAttachments { .. } => "missing-attachments",
             Self::Attachment { .. } => "attachment",
@@ -202,7 +237,7 @@ impl HostRequest {
     /// Returns true if this request to the node may read data that the flow has not committed yet,
     /// in which case the flow must checkpoint first.
     pub(crate) fn reads_store(&self) -> bool {
-        !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. })
+        !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. } | Self::Ancestors(_))
     }
 
     /// Returns true if this request to the node has an effect whose idempotency key is the flow ID
@@ -211,7 +246,10 @@ impl HostRequest {
     /// The flow and all its earlier inputs (entropy, time and messages) must be durable first, so
     /// that a retry with the same key makes the same request.
     pub(crate) fn has_side_effect(&self) -> bool {
-        matches!(self, Self::SideEffect { .. } | Self::Lock { .. })
+        matches!(
+            self,
+            Self::SideEffect { .. } | Self::Lock { .. } | Self::Select(_)
+        )
     }
 }
 
@@ -254,10 +292,18 @@ pub enum Reply {
     Attachments(#[serde(with = "borsh_base64")] Vec<AttachmentId>),
     /// One page of a vault query result.
     Page(Page),
-    /// The result of an application's external action (side effect), as JSON.
+    /// The result of an application's external action (side effect), or its settings, as JSON.
     Json(String),
+    /// The keys and values of staged entries.
+    Staged(#[serde(with = "borsh_base64")] Vec<(Vec<u8>, Vec<u8>)>),
+    /// The size of the staged data of the transfers with a peer.
+    StagingUsage(StagingUsage),
     /// The operation failed with this error.
     Failed(FlowError),
+    /// The states that a selection has locked, or the reason why it could not.
+    Selection(Selection),
+    /// The result of an aggregate vault query.
+    Groups(Vec<Group>),
 }
 
 impl Reply {
@@ -282,8 +328,12 @@ impl Reply {
             Self::States(_) => "states",
             Self::Attachments(_) => "attachment ids",
             Self::Page(_) => "a page of states",
+            Self::Groups(_) => "groups of states",
             Self::Json(_) => "JSON",
+            Self::Staged(_) => "staged data",
+            Self::StagingUsage(_) => "the usage of the staging area",
             Self::Failed(_) => "an error",
+            Self::Selection(_) => "a selection",
         }
     }
 }
@@ -335,6 +385,10 @@ pub(crate) enum Request {
     Services,
     Parameters,
     Contract(String),
+    /// Looks up the settings of the named application.
+    Settings(String),
+    /// Starts a sequence of operations that has one journal entry.
+    Round,
     Host(HostRequest),
 }
 
@@ -357,6 +411,8 @@ impl Request {
             Self::Services => "services",
             Self::Parameters => "parameters",
             Self::Contract(_) => "contract",
+            Self::Settings(_) => "settings",
+            Self::Round => "round",
             Self::Host(request) => request.kind(),
         }
     }
@@ -382,6 +438,7 @@ impl Request {
             Self::Now | Self::Entropy | Self::Notaries | Self::Services | Self::Parameters => {
                 &mut fingerprint
             }
+            Self::Round => &mut fingerprint,
             Self::NodesOf(party) => fingerprint.text(party),
             Self::EnterSubFlow(flow) => fingerprint.text(flow),
             Self::Record { recordings, .. } => {
@@ -403,7 +460,7 @@ impl Request {
             }
             Self::Party(name) => fingerprint.text(name),
             Self::PartyOfKey(key) => fingerprint.text(key),
-            Self::Contract(name) => fingerprint.text(name),
+            Self::Contract(name) | Self::Settings(name) => fingerprint.text(name),
             Self::Host(request) => request.fingerprint(&mut fingerprint),
         };
         fingerprint.finish()
@@ -435,12 +492,16 @@ impl HostRequest {
             Self::MissingTransactions { ids } | Self::Transactions { ids, .. } => {
                 fingerprint.texts(ids)
             }
+            Self::Ancestors(query) => fingerprint.texts(&query.ids),
+            // These occur only in rounds, whose operations are never replayed.
+            Self::Staged { .. } | Self::StagingUsage { .. } => fingerprint,
             Self::InFlight { id, before } => fingerprint.texts(id).text(before),
             Self::MarkConsumed { states } => {
                 fingerprint.texts(states.iter().map(|(state, _)| state))
             }
             Self::States { refs } | Self::AvoidStates { refs } => fingerprint.texts(refs),
             Self::Query(query) => fingerprint.json(query),
+            Self::Aggregate(query) => fingerprint.json(query),
             Self::Lock {
                 criteria,
                 target,
@@ -461,6 +522,12 @@ impl HostRequest {
                     LockTarget::Count(count) => fingerprint.text("count").text(count),
                 }
             }
+            Self::Select(request) => fingerprint
+                .json(&request.alternatives)
+                .text(&request.schema)
+                .text(&request.column)
+                .text(request.at_least)
+                .text(request.max_states),
             Self::MissingAttachments { ids } => {
                 for id in ids {
                     fingerprint.bytes(&canonical::encode(id));

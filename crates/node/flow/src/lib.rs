@@ -32,6 +32,7 @@ mod session;
 pub mod standard;
 mod state;
 mod trace;
+mod transfer;
 
 pub use commit::{
     Checkpoint, Direction, Distribution, Finality, FlowOutcome, FlowStart, FlowStatus, InboxId,
@@ -40,15 +41,20 @@ pub use commit::{
 pub use context::{Context, Flow, Responder, Session};
 pub use doubt::{Commitments, UnknownOutcome};
 pub use error::{FlowError, HostError};
+pub use header::API_VERSION;
 pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
 };
 pub use journal::{ENTRY_VERSION, HostRequest, LockTarget, Reply, SignaturePolicy, describe_entry};
+pub use journal::{Selected, Selection, SelectionRequest, Shortage};
 pub use machine::{
     Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,
-    TransientFailure,
+    StoredHeader, TransientFailure,
 };
 pub use message::{Envelope, MessageError, Owner, SessionMessage};
 pub use network::{FlowTimeout, NetworkView};
 pub use registry::{App, FlowRegistry, RegistryError, SideEffect};
 pub use trace::{FlowTrace, TraceContext, TraceContextError};
+pub use transfer::{
+    AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId, TransferStatus,
+};

@@ -45,8 +45,8 @@ pub enum SessionMessage {
         /// The first payload of the session, if any.
         first: Option<Vec<u8>>,
     },
-    /// Confirms to the initiator that the responder flow has started. Sent only if the responder's
-    /// first step sends no other message.
+    /// Confirms to the initiator that the responder flow has started. Sent only if the responder
+    /// started late and its first step sends no other message.
     Confirm,
     /// Reports that no responder will be started for the session.
     Reject {

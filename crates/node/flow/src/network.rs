@@ -8,6 +8,8 @@ use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
 use quorate_ledger::limits::ENVELOPE_OVERHEAD_BYTES;
 use quorate_ledger::network::NotaryInfo;
 
+use crate::transfer::BackchainLimits;
+
 /// Maximum exponent in an exponential backoff. By this many retries, any delay is at its cap.
 pub(crate) const MAX_BACKOFF_STEPS: u32 = 64;
 
@@ -25,6 +27,8 @@ pub struct NetworkView {
     pub providers: BTreeMap<X500Name, Vec<X500Name>>,
     /// The timeout after which a flow fails over to another node of a service.
     pub flow_timeout: FlowTimeout,
+    /// The node's limits on backchain transfers.
+    pub backchain_limits: BackchainLimits,
     /// The notaries of the network.
     pub notaries: Vec<NotaryInfo>,
     /// The hash of the current network parameters.
@@ -33,6 +37,8 @@ pub struct NetworkView {
     pub max_message_size: usize,
     /// The code hash of each installed contract, keyed by contract name.
     pub contracts: BTreeMap<String, SecureHash>,
+    /// The settings of each application in the node's configuration, keyed by application name.
+    pub app_settings: BTreeMap<String, serde_json::Value>,
 }
 
 impl NetworkView {

@@ -53,6 +53,11 @@ pub trait App: Send + Sync {
     fn read_state(&self, _state: &TransactionState) -> Option<serde_json::Value> {
         None
     }
+    /// Validates the section `apps.<name>` of the node's configuration, if there is one. An error
+    /// prevents the node from starting. Flows read the section with [`Context::settings`].
+    fn check_settings(&self, _settings: &serde_json::Value) -> Result<(), serde_json::Error> {
+        Err(serde::de::Error::custom("this application has no settings"))
+    }
     /// Returns the named actions outside the ledger that the application's flows can trigger.
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         Vec::new()

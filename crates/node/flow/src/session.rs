@@ -171,8 +171,8 @@ impl SessionTable {
         }
     }
 
-    /// Sends a confirmation to the initiator of each responder session on which nothing has been
-    /// sent yet.
+    /// Sends a confirmation to the initiator of each responder session that still owes one, unless
+    /// something else is sent on it.
     pub(crate) fn confirm_responder_sessions(&mut self) {
         let mut unconfirmed = Vec::new();
         for (id, session) in &mut self.header.sessions {

@@ -6,6 +6,8 @@
 //!
 //! Start reading at [`SharedState::operation`].
 
+mod uncommitted;
+
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
@@ -13,7 +15,7 @@ use std::time::Duration;
 use std::{future, iter, mem};
 
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::{Attachment, AttachmentId, ContractRef, Timestamp};
+use quorate_ledger::{Attachment, AttachmentId, ContractRef, StateRef, Timestamp};
 
 use crate::commit::{Distribution, InboxId, Recording, StepCommit};
 use crate::error::FlowError;
@@ -23,6 +25,7 @@ use crate::journal::{Entry, HostRequest, Reply, Request, encode_entry};
 use crate::message::SessionMessage;
 use crate::network::NetworkView;
 use crate::session::SessionTable;
+use crate::transfer::StagedWrites;
 
 /// Maximum number of operations that a flow performs between two checkpoints. At this limit the
 /// flow yields, commits and then continues.
@@ -66,6 +69,7 @@ impl SharedState {
             reply: None,
             misuse: None,
             yield_requested: false,
+            in_round: false,
             output: StepOutput::default(),
         })))
     }
@@ -147,7 +151,11 @@ struct StepOutput {
     recordings: Vec<Recording>,
     distributions: Vec<Distribution>,
     attachments: Vec<Attachment>,
+    staged: Option<StagedWrites>,
     progress: Option<String>,
+    /// The random values that the flow has drawn. They are secret until the step is committed.
+    entropy: Vec<SecureHash>,
+    locked: BTreeMap<StateRef, u32>,
 }
 
 /// The mutable state on which a flow's operations act.
@@ -169,6 +177,9 @@ pub(crate) struct FlowState {
     misuse: Option<String>,
     /// True if the flow has reached the limit on uncommitted operations and must checkpoint first.
     yield_requested: bool,
+    /// True during a round, whose operations share one sequence number and have no journal entries.
+    /// See [`Context::begin_round`](crate::Context::begin_round).
+    in_round: bool,
     output: StepOutput,
 }
 
@@ -186,6 +197,10 @@ impl FlowState {
     /// replay rebuilds this map.
     pub(crate) fn received_attachments(&mut self) -> &mut BTreeMap<AttachmentId, Attachment> {
         &mut self.received_attachments
+    }
+
+    pub(crate) fn network(&self) -> &NetworkView {
+        &self.network
     }
 
     pub(crate) fn set_network(&mut self, network: Arc<NetworkView>) {
@@ -220,6 +235,22 @@ impl FlowState {
         }
     }
 
+    /// Ends a round, and adds its journal entry and its staged data to the current step.
+    pub(crate) fn end_round(&mut self, reply: &Reply, staged: Option<StagedWrites>) {
+        self.in_round = false;
+        let (kind, tag) = (Request::Round.kind(), Request::Round.tag());
+        self.add_entry(self.next_sequence, kind, tag, reply);
+        self.next_sequence += 1;
+        self.output.staged = staged;
+    }
+
+    fn add_entry(&mut self, sequence: u32, kind: &str, tag: u64, reply: &Reply) {
+        if !self.in_round {
+            let entry = encode_entry(kind, tag, reply);
+            self.output.entries.push((sequence, entry));
+        }
+    }
+
     /// Prepares the flow's state for polling its future at time `now`. Call it before every poll.
     pub(crate) fn prepare_poll(&mut self, now: Timestamp) {
         self.now = self.now.max(now);
@@ -248,7 +279,7 @@ impl FlowState {
                     .to_owned(),
             ),
             Some(WaitCondition::Host(request)) => Suspension::Host {
-                commit_first: (request.reads_store() && has_recordings)
+                commit_first: self.output.is_needed_by(request)
                     || (request.has_side_effect() && needs_commit),
             },
             Some(_) => Suspension::Waiting { needs_commit },
@@ -347,7 +378,9 @@ impl FlowState {
         step.recordings = output.recordings;
         step.distributions = output.distributions;
         step.attachments = output.attachments;
+        step.staged = output.staged;
         step.progress = output.progress;
+        step.locked = output.locked;
         step.consumed = self.sessions.mailboxes().begin_commit();
         step.outgoing = self.sessions.take_outgoing();
         let mut header = self.sessions.header().clone();
@@ -374,7 +407,12 @@ impl FlowState {
             );
             return self.record_misuse(message);
         }
-        if self.output.entries.len() >= MAX_ENTRIES_PER_STEP {
+        // A round cannot commit once it has begun, so it must begin with nothing that it may read
+        // left uncommitted.
+        let begins_round = matches!(request, Some(Request::Round));
+        let has_writes = self.output.staged.is_some() || !self.output.recordings.is_empty();
+        let is_full = self.output.entries.len() >= MAX_ENTRIES_PER_STEP;
+        if !self.in_round && (is_full || (begins_round && has_writes)) {
             self.yield_requested = true;
             return Poll::Pending;
         }
@@ -411,12 +449,12 @@ impl FlowState {
             }
             return Poll::Ready(entry.reply);
         }
-        self.next_sequence += 1;
+        self.in_round |= begins_round;
+        self.next_sequence += u32::from(!self.in_round);
         *slot = Some(sequence);
         match self.perform(sequence, requested) {
             Ok(reply) => {
-                let entry = encode_entry(kind, tag, &reply);
-                self.output.entries.push((sequence, entry));
+                self.add_entry(sequence, kind, tag, &reply);
                 Poll::Ready(reply)
             }
             Err(condition) => {
@@ -435,8 +473,8 @@ impl FlowState {
     fn poll_reply(&mut self, sequence: u32) -> Poll<Reply> {
         match (&self.pending, self.reply.take()) {
             (Some(pending), Some(reply)) if pending.sequence == sequence => {
-                let entry = encode_entry(pending.kind, pending.tag, &reply);
-                self.output.entries.push((sequence, entry));
+                let (kind, tag) = (pending.kind, pending.tag);
+                self.add_entry(sequence, kind, tag, &reply);
                 self.pending = None;
                 Poll::Ready(reply)
             }
@@ -515,8 +553,12 @@ impl FlowState {
                 return Err(WaitCondition::Time(until));
             }
             Request::Now => Reply::Time(self.now),
-            Request::Entropy => Reply::Entropy(self.entropy(b"quorate flow entropy", sequence)),
-            Request::EnterSubFlow(_) => Reply::Done,
+            Request::Entropy => {
+                let entropy = self.entropy(b"quorate flow entropy", sequence);
+                self.output.entropy.push(entropy);
+                Reply::Entropy(entropy)
+            }
+            Request::EnterSubFlow(_) | Request::Round => Reply::Done,
             Request::Record {
                 recordings,
                 attachments,
@@ -546,7 +588,18 @@ impl FlowState {
                     "contract '{name}' (no installed application provides it)"
                 )),
             },
-            Request::Host(request) => return Err(WaitCondition::Host(Box::new(request))),
+            Request::Settings(app) => {
+                let settings = self.network.app_settings.get(&app);
+                Reply::Json(settings.map_or_else(|| "{}".to_owned(), ToString::to_string))
+            }
+            Request::Host(mut request) => {
+                let me = &self.sessions.header().me.owning_key;
+                if let Some(reply) = self.output.reply_to(&request, sequence, me) {
+                    return Ok(reply);
+                }
+                self.output.attach_to(&mut request);
+                return Err(WaitCondition::Host(Box::new(request)));
+            }
         })
     }
 

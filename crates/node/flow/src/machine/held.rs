@@ -25,6 +25,8 @@ pub(super) struct Delivery {
     pub(super) client_tag: Option<ClientTag>,
     /// The name of the initiating flow, if this is the first message of a session.
     pub(super) initiating_flow: Option<String>,
+    /// True if the message has waited, so that a later session reset may have overtaken it.
+    pub(super) has_waited: bool,
     pub(super) message: PendingMessage,
     pub(super) seed: [u8; 32],
 }
@@ -73,7 +75,8 @@ impl HeldSessions {
         held + self.arrival_by_session.len() < MAX_HELD_SESSIONS
     }
 
-    pub(super) fn hold(&mut self, first: Delivery) {
+    pub(super) fn hold(&mut self, mut first: Delivery) {
+        first.has_waited = true;
         self.arrivals += 1;
         self.messages += 1;
         let (peer, session) = (first.sender.clone(), first.session);

@@ -7,6 +7,7 @@ use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use serde::Serialize;
 
+use super::takeover::StoredHeader;
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::doubt::Commitments;
 use crate::error::HostError;
@@ -104,8 +105,8 @@ pub struct Limits {
     ///
     /// This is also the only limit on the memory that those flows use while they are loaded, commit
     /// or wait for the node, because only a suspended flow can be evicted. A peer can make all its
-    /// flows run at once, so the quota must fit in memory a few times. It must also exceed one
-    /// transfer of the largest backchain, whose journal has about 170 MiB.
+    /// flows run at once, so the quota must fit in memory a few times. It must also exceed the
+    /// journal of a transfer with the most attachments, which has about 90 MiB.
     pub peer_bytes: usize,
 }
 
@@ -145,6 +146,14 @@ pub enum Event {
         /// 32 secret random bytes from which the flow's random values are derived.
         seed: [u8; 32],
     },
+    /// Restores a flow that [`Machine::expect_flow`](super::Machine::expect_flow) has announced,
+    /// without its journal. The machine emits [`Action::Load`] when the flow has to run.
+    RestoreHeader {
+        /// The stored state of the flow.
+        stored: Box<StoredHeader>,
+        /// 32 secret random bytes from which the flow's random values are derived.
+        seed: [u8; 32],
+    },
     /// Delivers a message that is durably stored in the inbox. Each message must be delivered once
     /// per adoption of its partition, in the order of its sender's queue.
     Deliver {
@@ -157,7 +166,8 @@ pub enum Event {
         /// 32 secret random bytes for the random values of the responder flow, if one starts.
         seed: [u8; 32],
     },
-    /// Reports that an [`Action::Load`] could not read the flow from the store.
+    /// Reports that an [`Action::Load`] could not read the flow from the store, or that an expected
+    /// flow no longer exists.
     NotRestored {
         /// The ID of the flow that could not be loaded.
         flow: FlowId,
@@ -230,6 +240,7 @@ impl Event {
             | Self::Pause { flow }
             | Self::Retry { flow } => Some(*flow),
             Self::Restore { checkpoint, .. } => Some(checkpoint.flow),
+            Self::RestoreHeader { stored, .. } => Some(stored.flow()),
             Self::Deliver { .. } | Self::Tick => None,
         }
     }

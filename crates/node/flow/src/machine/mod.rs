@@ -24,6 +24,7 @@
 //! queue, so it also reaches a flow that is paused or not in memory. The other ends the peer's side,
 //! in case the session's first message is still on its way. In addition, a node replies to a
 //! message for a session that it does not know, so that the sending flow does not wait for ever.
+//! A responder that starts after the reset provokes that reply with a confirmation.
 //!
 //! # Partitions
 //!
@@ -32,7 +33,7 @@
 //! [`Machine::begin_adoption`], restore their flows, deliver their stored messages, and call
 //! [`Machine::finish_adoption`]. To give them up, call [`Machine::begin_release`], wait for the
 //! actions that are in progress, and call [`Machine::release`]. For a flow, a move is the same as a
-//! restart of its node.
+//! restart of its node. Many flows can be restored in the background instead, see [`takeover`].
 //!
 //! # Memory limits
 //!
@@ -50,6 +51,7 @@ mod instance;
 mod interface;
 mod routing;
 mod table;
+mod takeover;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -60,6 +62,7 @@ use quorate_ledger::{Timestamp, TxId};
 use crate::commit::{Checkpoint, FlowStatus};
 use crate::header::FlowHeader;
 use crate::ids::{ClientTag, FlowId, PartitionSet};
+use crate::journal::HostRequest;
 use crate::mailbox::Mailboxes;
 use crate::message::{Owner, SessionMessage};
 use crate::network::NetworkView;
@@ -77,6 +80,8 @@ pub use interface::{
     Action, Event, FlowStartError, FlowView, Limits, RetryPolicy, SigningRetries, TransientFailure,
 };
 use table::{Category, FlowTable};
+use takeover::ParkedMessages;
+pub use takeover::StoredHeader;
 
 /// Maximum number of flows that one timer event wakes. The rest wait for the next event, so that
 /// many simultaneous timers do not delay other events.
@@ -87,6 +92,7 @@ pub struct Machine {
     env: Environment,
     flows: FlowTable,
     held: HeldSessions,
+    parked: ParkedMessages,
     /// The quota for the number of received messages that their flows have not processed yet.
     message_budget: Quota,
     client_tag_key: Option<HmacKey>,
@@ -125,6 +131,7 @@ impl Machine {
             },
             flows: FlowTable::default(),
             held: HeldSessions::default(),
+            parked: ParkedMessages::default(),
             client_tag_key: None,
             draining: false,
         }
@@ -181,6 +188,7 @@ impl Machine {
     /// further action for such a flow is the commit of a kill or pause that was already accepted.
     pub fn begin_release(&mut self, partitions: PartitionSet) {
         self.held.release(partitions);
+        self.parked.release(partitions);
         let (owned, adopting) = (self.env.owned, self.env.adopting);
         self.set_partitions(
             owned.difference(partitions),
@@ -243,9 +251,9 @@ impl Machine {
         self.flows.next_timer().map(|(at, _)| at)
     }
 
-    /// Returns the number of unfinished flows.
+    /// Returns the number of unfinished flows, including those that are not restored yet.
     pub fn len(&self) -> usize {
-        self.flows.iter().len()
+        self.flows.iter().len() + self.flows.expected()
     }
 
     /// Returns true if there are no unfinished flows.
@@ -301,6 +309,15 @@ impl Machine {
         self.flows.get(flow)?.transient_failure()
     }
 
+    /// Returns the soft lock request that follows a flow's [`Action::Commit`], if any, with its
+    /// sequence number.
+    ///
+    /// The caller may attempt it in the commit's database transaction. The machine emits
+    /// [`Action::Execute`] after the commit regardless, which the caller can then answer at once.
+    pub fn pending_lock(&self, flow: FlowId) -> Option<(u32, HostRequest)> {
+        self.flows.get(flow)?.pending_lock()
+    }
+
     /// Returns the trace context of a flow, if the flow is traced.
     pub fn trace(&self, flow: FlowId) -> Option<FlowTrace> {
         self.flows.get(flow)?.trace()
@@ -327,6 +344,7 @@ impl Machine {
                     if matches!(step.status, FlowStatus::Killed | FlowStatus::Paused))
             });
         }
+        self.unpark_rest();
         self.release_held();
         std::mem::take(&mut self.env.actions)
     }
@@ -350,6 +368,7 @@ impl Machine {
                 }
             }
             Event::Restore { checkpoint, seed } => self.on_restore(*checkpoint, seed),
+            Event::RestoreHeader { stored, seed } => self.on_restore_header(*stored, seed),
             Event::Deliver {
                 inbox,
                 envelope,
@@ -367,7 +386,9 @@ impl Machine {
                 flows.update(flow, |instance| instance.on_fetched(&inbox, result, env));
             }
             Event::NotRestored { flow, reason } => {
-                if !flows.consume_tombstone(flow) {
+                if flows.forget_expected(flow) {
+                    self.unpark(flow);
+                } else if !flows.consume_tombstone(flow) {
                     flows.update(flow, |instance| instance.on_not_restored(&reason, env));
                 }
             }
@@ -407,6 +428,7 @@ impl Machine {
         let unrouted = previous.as_mut().map(|previous| previous.unroute(env));
         flows.insert(flow, FlowInstance::restore(checkpoint, seed, previous, env));
         self.reroute(unrouted.unwrap_or_default());
+        self.unpark(flow);
     }
 
     fn on_tick(&mut self) {

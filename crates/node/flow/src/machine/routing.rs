@@ -48,6 +48,7 @@ impl Machine {
             trace: envelope.trace,
             client_tag: envelope.client_tag,
             initiating_flow,
+            has_waited: self.env.adopting.contains(partition),
             message,
             seed,
         };
@@ -69,6 +70,9 @@ impl Machine {
                 .update(flow, |instance| instance.deliver(delivery, &mut self.env));
             return;
         }
+        let Some(delivery) = self.park(delivery) else {
+            return;
+        };
         if delivery.from_initiator && self.held.contains(&delivery) {
             let limit = self.env.limits.messages_per_session;
             if let EnqueueResult::Rejected(inbox) = self.held.append(delivery, limit) {
@@ -191,6 +195,9 @@ impl Machine {
         let mut header = FlowHeader::new(me, trace);
         let mut session = SessionState::new(peer.clone(), class.clone(), false);
         session.peer_client_tag = delivery.client_tag;
+        // A confirmation only serves to find out whether the peer has lost the session. Unless the
+        // message has waited, the peer's session reset would tell.
+        session.opened = !delivery.has_waited;
         header.sessions.insert(id, session);
         let start = FlowStart {
             class,

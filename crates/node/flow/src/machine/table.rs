@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 
-use super::instance::FlowInstance;
-use crate::commit::FlowStatus;
+use super::instance::{FlowInstance, charged_peer};
+use crate::commit::{FlowStatus, Origin};
 use crate::ids::{FlowId, PartitionSet};
 use crate::standard;
 
@@ -26,9 +26,8 @@ pub(super) enum Category {
 }
 
 impl Category {
-    fn of(instance: &FlowInstance) -> Self {
-        let is_system = standard::is_system(instance.class());
-        match (instance.is_responder(), is_system) {
+    fn of(class: &str, is_responder: bool) -> Self {
+        match (is_responder, standard::is_system(class)) {
             (false, false) => Self::Started,
             (false, true) => Self::SystemStarted,
             (true, false) => Self::Responder,
@@ -37,9 +36,26 @@ impl Category {
     }
 }
 
+/// The limits against which a flow counts.
+struct Slot {
+    category: Category,
+    peer: Option<X500Name>,
+}
+
+impl Slot {
+    fn of(instance: &FlowInstance) -> Self {
+        Self {
+            category: Category::of(instance.class(), instance.is_responder()),
+            peer: instance.charged_peer().cloned(),
+        }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct FlowTable {
     flows: BTreeMap<FlowId, FlowInstance>,
+    /// The stored flows that are not restored yet. They count in `by_category` and `by_peer`.
+    expected: BTreeMap<FlowId, Slot>,
     by_status: [usize; FlowStatus::ALL.len()],
     by_category: [usize; 4],
     /// The number of unfinished responder flows, other than system flows, that each peer started.
@@ -64,10 +80,8 @@ impl FlowTable {
 
     pub(super) fn insert(&mut self, flow: FlowId, instance: FlowInstance) {
         self.by_status[instance.status() as usize] += 1;
-        self.by_category[Category::of(&instance) as usize] += 1;
-        if let Some(peer) = instance.charged_peer() {
-            *self.by_peer.entry(peer.clone()).or_default() += 1;
-        }
+        self.forget_expected(flow);
+        self.occupy(&Slot::of(&instance));
         self.timers.extend(timer_entry(&instance, self.untimed));
         self.flows.insert(flow, instance);
     }
@@ -75,8 +89,52 @@ impl FlowTable {
     pub(super) fn remove(&mut self, flow: FlowId) -> Option<FlowInstance> {
         let instance = self.flows.remove(&flow)?;
         self.by_status[instance.status() as usize] -= 1;
-        self.by_category[Category::of(&instance) as usize] -= 1;
-        if let Some(peer) = instance.charged_peer()
+        self.vacate(&Slot::of(&instance));
+        if let Some(at) = instance.timer() {
+            self.timers.remove(&(at, flow));
+        }
+        Some(instance)
+    }
+
+    /// Counts a stored flow that is inserted later.
+    pub(super) fn expect(&mut self, flow: FlowId, class: &str, origin: &Origin) {
+        if !self.flows.contains_key(&flow) && !self.is_expected(flow) {
+            let slot = Slot {
+                category: Category::of(class, matches!(origin, Origin::Peer { .. })),
+                peer: charged_peer(class, origin).cloned(),
+            };
+            self.occupy(&slot);
+            self.expected.insert(flow, slot);
+        }
+    }
+
+    /// Returns false if `flow` was not expected.
+    pub(super) fn forget_expected(&mut self, flow: FlowId) -> bool {
+        let Some(slot) = self.expected.remove(&flow) else {
+            return false;
+        };
+        self.vacate(&slot);
+        true
+    }
+
+    pub(super) fn is_expected(&self, flow: FlowId) -> bool {
+        self.expected.contains_key(&flow)
+    }
+
+    pub(super) fn expected(&self) -> usize {
+        self.expected.len()
+    }
+
+    fn occupy(&mut self, slot: &Slot) {
+        self.by_category[slot.category as usize] += 1;
+        if let Some(peer) = &slot.peer {
+            *self.by_peer.entry(peer.clone()).or_default() += 1;
+        }
+    }
+
+    fn vacate(&mut self, slot: &Slot) {
+        self.by_category[slot.category as usize] -= 1;
+        if let Some(peer) = &slot.peer
             && let Some(count) = self.by_peer.get_mut(peer)
         {
             *count -= 1;
@@ -84,10 +142,6 @@ impl FlowTable {
                 self.by_peer.remove(peer);
             }
         }
-        if let Some(at) = instance.timer() {
-            self.timers.remove(&(at, flow));
-        }
-        Some(instance)
     }
 
     /// Applies a state transition to a flow. Returns `None` if the flow is not in the table.
@@ -129,10 +183,12 @@ impl FlowTable {
 
     /// Removes the flows in `partitions` and their tombstones.
     pub(super) fn release(&mut self, partitions: PartitionSet) {
-        let mut released: Vec<FlowId> = self.flows.keys().copied().collect();
+        let all = self.flows.keys().chain(self.expected.keys());
+        let mut released: Vec<FlowId> = all.copied().collect();
         released.retain(|flow| partitions.contains_flow(*flow));
         for flow in released {
             self.remove(flow);
+            self.forget_expected(flow);
         }
         self.tombstones
             .retain(|flow, _| !partitions.contains_flow(*flow));

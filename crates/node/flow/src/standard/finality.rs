@@ -17,9 +17,7 @@ use crate::context::{Context, Session};
 use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{
-    accept_keeping, offer, receive_and_verify, record_receipt, serve_and_record,
-};
+use crate::standard::backchain::{accept_keeping, offer, receive_and_verify};
 use crate::standard::notarise::notarise;
 use crate::standard::recovery::resolve_in_flight;
 use crate::standard::signatures::add_signatures;
@@ -164,15 +162,16 @@ async fn distribute_final(
 ) -> Result<(), FlowError> {
     let mut offers = Vec::with_capacity(sessions.len());
     for session in sessions {
-        offers.push(offer(session, transaction).await);
+        offers.push(offer(ctx, session, transaction).await);
     }
     let mut accepted = Ok(());
     for (session, offered) in sessions.iter().zip(offers) {
         let result = match offered {
-            Ok(()) => {
-                serve_and_record(ctx, session, transaction, StatesToRecord::OnlyRelevant).await
+            Ok(backchain) => {
+                let states = StatesToRecord::OnlyRelevant;
+                backchain.serve_and_record(ctx, session, states).await
             }
-            failed => failed,
+            Err(error) => Err(error),
         };
         if result.is_ok() {
             send_notary_signatures(session, &[]).await;
@@ -196,8 +195,9 @@ async fn distribute_in_flight(
     transaction: &SignedTransaction,
     sessions: &[Session],
 ) -> Result<(), FlowError> {
+    let mut offers = Vec::with_capacity(sessions.len());
     for session in sessions {
-        offer(session, transaction).await?;
+        offers.push(offer(ctx, session, transaction).await?);
     }
     // A later peer's acceptance stays unread while an earlier peer is slow. If the later peer loses
     // its database meanwhile, its recovery must already find the transaction.
@@ -205,8 +205,9 @@ async fn distribute_in_flight(
         let (id, states) = (transaction.id(), StatesToRecord::OnlyRelevant);
         session.record_distribution(id, Direction::Sent, states);
     }
-    for session in sessions {
-        serve_and_record(ctx, session, transaction, StatesToRecord::OnlyRelevant).await?;
+    for (session, backchain) in sessions.iter().zip(offers) {
+        let states = StatesToRecord::OnlyRelevant;
+        backchain.serve_and_record(ctx, session, states).await?;
     }
     Ok(())
 }
@@ -264,8 +265,7 @@ where
     let received = receive_and_verify(ctx, session, |_| SignaturePolicy::AllButNotary).await?;
     let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
-    record_receipt(session, &received, StatesToRecord::OnlyRelevant);
-    ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
+    received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant)
         .await?;
     record_in_flight(ctx, &transaction).await?;
     ctx.reach_stage(transaction.id(), Stage::InDoubt);

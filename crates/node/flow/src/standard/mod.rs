@@ -33,7 +33,7 @@ use crate::context::Flow;
 use crate::registry::{App, FlowRegistry};
 
 pub use backchain::{
-    MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, dependencies_of,
+    AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, dependencies_of,
     receive_transaction, send_transaction, topological_sort,
 };
 pub use finality::{finalise, receive_finality, receive_finality_if};

@@ -13,7 +13,7 @@ use crate::context::{Context, Responder, Session};
 use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{accept, resolve_backchain, serve_backchain};
+use crate::standard::backchain::{ServedBackchain, accept, resolve_backchain};
 use crate::standard::signatures::add_signatures;
 
 /// The flow name used to address a non-validating notary. The protocol is a single request with a
@@ -243,7 +243,7 @@ async fn await_response(
     validating: bool,
 ) -> Result<Vec<u8>, FlowError> {
     if validating {
-        serve_backchain(ctx, session, transaction).await?;
+        ServedBackchain::new(transaction).serve(ctx, session).await?;
     }
     session.receive_bytes().await
 }
@@ -283,16 +283,12 @@ impl Responder for ValidatingNotarise {
             let detail = format!("{name} is not the validating notary of this transaction");
             return Err(session.malformed("a notarisation request", detail));
         }
-        let dependencies = resolve_backchain(&ctx, &session, &transaction).await?;
-        let policy = SignaturePolicy::AllButNotary;
-        let verification = ctx
-            .verify_with(&transaction, dependencies.clone(), policy)
-            .await;
+        let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
+        let verification = resolved.verify(&ctx, SignaturePolicy::AllButNotary).await;
         accept(&session).await?;
         let invalid = match verification {
             Ok(()) => {
-                ctx.record(dependencies, StatesToRecord::None, Finality::Final)
-                    .await?;
+                resolved.record_backchain(&ctx, None).await?;
                 None
             }
             Err(FlowError::Verification { reason, .. }) => Some(reason),

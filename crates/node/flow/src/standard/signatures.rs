@@ -2,14 +2,12 @@
 
 use quorate_ledger::{SignedTransaction, TransactionSignature, canonical};
 
-use crate::commit::{Finality, StatesToRecord};
+use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
 use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-use crate::standard::backchain::{
-    accept, offer, receive_and_verify, record_receipt, serve_and_record,
-};
+use crate::standard::backchain::{accept, offer, receive_and_verify};
 
 /// Maximum number of signatures that one party may return.
 const MAX_SIGNATURES: usize = 100;
@@ -25,13 +23,18 @@ pub async fn collect_signatures(
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
     ctx.progress("Collecting signatures from counterparties.");
-    ctx.keep_signed(transaction, Stage::Proposed);
+    // Without a peer, the signature stays on this node, and the recording would only cost a commit.
+    if !sessions.is_empty() {
+        ctx.keep_signed(transaction, Stage::Proposed);
+    }
+    let mut offers = Vec::with_capacity(sessions.len());
     for session in sessions {
-        offer(session, transaction).await?;
+        offers.push(offer(ctx, session, transaction).await?);
     }
     let mut collected = transaction.clone();
-    for session in sessions {
-        serve_and_record(ctx, session, transaction, StatesToRecord::OnlyRelevant).await?;
+    for (session, backchain) in sessions.iter().zip(offers) {
+        let states = StatesToRecord::OnlyRelevant;
+        backchain.serve_and_record(ctx, session, states).await?;
         let bytes = session.receive_bytes().await?;
         let signatures: Vec<TransactionSignature> =
             borsh::from_slice(&bytes).map_err(|error| session.malformed("signatures", error))?;
@@ -93,8 +96,8 @@ where
         return Err(session.malformed("a transaction to sign", reason));
     }
     check(transaction.clone()).await?;
-    record_receipt(session, &received, StatesToRecord::OnlyRelevant);
-    ctx.record(received.dependencies, StatesToRecord::None, Finality::Final)
+    received
+        .record_receipt(ctx, session, StatesToRecord::OnlyRelevant)
         .await?;
     accept(session).await?;
     let wire = transaction.wire();

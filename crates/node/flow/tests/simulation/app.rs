@@ -121,8 +121,13 @@ async fn build_and_sign(
         ctx.store_attachment(receipt).await?;
     }
     let kind = if inputs.is_empty() { ISSUE } else { MOVE };
+    let mut command = Command::new(kind, signers);
+    if inputs.is_empty() && total % 8 == 0 {
+        // This is too large for an offer or a journal, so a receiver requests and stages it.
+        command.data = vec![0; 132 * 1024];
+    }
     let wire = builder
-        .add_command(Command::new(kind, signers))
+        .add_command(command)
         .build(ctx.entropy().await?)
         .map_err(failed)?;
     let unsigned = SignedTransaction::unsigned(wire);
@@ -165,6 +170,9 @@ impl Flow for Issue {
         let me = ctx.me().owning_key;
         let tx = build_and_sign(&ctx, &[], &[(me, self.amount)]).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
+        // The step that records the coin also locks it.
+        let target = LockTarget::References(vec![StateRef::new(id, 0)]);
+        ctx.lock_states(Criteria::unconsumed(), target, 1).await?;
         // A state can be read as soon as it is recorded.
         let outputs = ctx.states(vec![StateRef::new(id, 0)]).await?;
         if total_amount(&outputs)? != self.amount {

@@ -15,6 +15,7 @@ use quorate_ledger::{
 
 use crate::app::SimulatedApp;
 use crate::store::Store;
+use crate::transfers;
 
 /// The parties, keys and contracts of the simulation. All runs share them, because keys are
 /// expensive to generate.
@@ -98,9 +99,17 @@ pub(crate) fn handle_request(
             transaction,
             dependencies,
             attachments,
+            recorded,
             signatures,
         } => {
-            verify(store, transaction, dependencies, attachments, signatures)?;
+            verify(
+                store,
+                transaction,
+                dependencies,
+                attachments,
+                recorded,
+                signatures,
+            )?;
             Reply::Done
         }
         HostRequest::MissingTransactions { ids } => Reply::TxIds(
@@ -115,6 +124,11 @@ pub(crate) fn handle_request(
                 .filter_map(|id| store.final_transaction(id).cloned())
                 .collect(),
         ),
+        HostRequest::Ancestors(query) => {
+            transfers::ancestors(query, |id| store.final_transaction(id).cloned())
+        }
+        HostRequest::Staged { transfer, keys } => store.staging.read(*transfer, keys),
+        HostRequest::StagingUsage { peer, transfer } => store.staging.usage(peer, *transfer),
         HostRequest::InFlight { id, .. } => Reply::Transactions(store.in_flight(*id)),
         HostRequest::MarkConsumed { states } => {
             store.note_consumed(states);
@@ -142,12 +156,14 @@ pub(crate) fn handle_request(
                 })
                 .collect();
             Reply::Page(Page {
-                total: states.len() as u64,
+                total: Some(states.len() as u64),
                 states,
                 number: 1,
                 size: 200,
+                next: None,
             })
         }
+        HostRequest::Aggregate(_) => unreachable!("no simulated flow aggregates"),
         HostRequest::Lock { target, .. } => Reply::States(store.lock(flow, sequence, target)?),
         HostRequest::MissingAttachments { ids } => Reply::Attachments(
             ids.iter()
@@ -159,6 +175,7 @@ pub(crate) fn handle_request(
             Some(attachment) => Reply::Payload(attachment.content().to_vec()),
             None => return Err(FlowError::unknown(id).into()),
         },
+        HostRequest::Select(_) => panic!("the simulated application uses `lock_states`"),
         HostRequest::AvoidStates { .. } => Reply::Done,
         HostRequest::StoreAttachment { data } => {
             let attachment =
@@ -232,9 +249,11 @@ fn verify(
     transaction: &SignedTransaction,
     dependencies: &[SignedTransaction],
     attachments: &[Attachment],
+    recorded: &[SignedTransaction],
     signatures: &SignaturePolicy,
 ) -> Result<(), FlowError> {
-    let mut verified: BTreeMap<TxId, &SignedTransaction> = BTreeMap::new();
+    let mut verified: BTreeMap<TxId, &SignedTransaction> =
+        recorded.iter().map(|it| (it.id(), it)).collect();
     for item in dependencies.iter().chain([transaction]) {
         let notary = || item.wire().notary().map(|notary| notary.owning_key.clone());
         let exempt: Vec<PublicKey> = match signatures {

@@ -15,6 +15,7 @@ mod app;
 mod host;
 mod oracle;
 mod store;
+mod transfers;
 mod world;
 
 use std::panic::{catch_unwind, resume_unwind};
@@ -135,6 +136,7 @@ fn flows_survive_random_faults() {
         sum.gaps += tally.gaps;
         sum.released += tally.released;
         sum.merged += tally.merged;
+        sum.staged += tally.staged;
         sum.lost_races += tally.lost_races;
     }
     println!("{count} runs: {sum:?}");
@@ -143,6 +145,7 @@ fn flows_survive_random_faults() {
     assert!(sum.notarised > count, "{sum:?}");
     assert!(sum.conflicts > 0 && sum.crashes > count, "{sum:?}");
     assert!(sum.fetched > count, "{sum:?}");
+    assert!(sum.staged > count / 20, "{sum:?}");
     assert!(sum.gaps > count / 10, "{sum:?}");
     assert!(sum.released > count && sum.merged > count, "{sum:?}");
     assert!(sum.lost_races > count / 10, "{sum:?}");

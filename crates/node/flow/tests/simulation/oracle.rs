@@ -21,6 +21,7 @@ pub(crate) struct RunStats {
     pub(crate) gaps: u64,
     pub(crate) released: u64,
     pub(crate) merged: u64,
+    pub(crate) staged: u64,
     pub(crate) lost_races: u64,
 }
 
@@ -32,6 +33,7 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
         gaps: u64::from(world.gaps),
         released: u64::from(world.released),
         merged: u64::from(world.merged),
+        staged: world.nodes.iter().map(|it| it.store.staging.started).sum(),
         lost_races: u64::from(world.lost_races),
         ..RunStats::default()
     };

@@ -16,6 +16,7 @@ use quorate_ledger::{
 };
 
 use crate::app::Coin;
+use crate::transfers::StagingArea;
 
 pub(crate) struct FinishedFlow {
     pub(crate) start: FlowStart,
@@ -46,6 +47,7 @@ pub(crate) struct Store {
     pub(crate) clients: BTreeMap<ClientId, FlowId>,
     pub(crate) transactions: BTreeMap<TxId, (SignedTransaction, Finality)>,
     pub(crate) attachments: BTreeMap<AttachmentId, Attachment>,
+    pub(crate) staging: StagingArea,
     /// The final transaction that consumed each state, as far as this node knows.
     consumed: BTreeMap<StateRef, TxId>,
     /// This node's states, including consumed ones.
@@ -88,8 +90,16 @@ impl Store {
             assert!(self.inbox.remove(id).is_some(), "{id:?} is consumed twice");
         }
         self.check_attachments(step);
+        self.staging.apply(step);
         for recording in &step.recordings {
             self.record(recording);
+        }
+        for (state, sequence) in &step.locked {
+            let row = self
+                .vault
+                .get_mut(state)
+                .expect("the step produces the state");
+            assert_eq!(row.lock.replace((flow, *sequence)), None, "lock of {state}");
         }
         let delivered = step.attachments.iter();
         self.attachments
@@ -132,6 +142,8 @@ impl Store {
             self.finished.insert(flow, FinishedFlow { start, outcome });
         }
         self.inbox.clear();
+        let started = std::mem::take(&mut self.staging).started;
+        self.staging.started = started;
         self.vault.values_mut().for_each(|row| row.lock = None);
     }
 
@@ -182,6 +194,10 @@ impl Store {
         }
         let signatures = transaction.verify_required_signatures();
         assert_eq!(signatures, Ok(()), "{id} is recorded as final");
+        for parent in quorate_flow::standard::dependencies_of(transaction) {
+            let is_stored = self.final_transaction(&parent).is_some();
+            assert!(is_stored, "{id} is recorded before its parent {parent}");
+        }
         for input in transaction.wire().inputs() {
             // A notary's conflict may already have named this transaction by its hashed id.
             let is_same = |earlier| earlier == id || earlier == HashedTxId::of(&id).placeholder();

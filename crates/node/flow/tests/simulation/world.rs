@@ -19,6 +19,7 @@ use quorate_flow::{
     Action, App, Checkpoint, ClientId, Envelope, Event, FlowId, FlowRegistry, FlowStart,
     FlowStartError, FlowStatus, FlowTimeout, HostError, HostRequest, InboxId, Limits, Machine,
     NetworkView, Origin, Owner, Partition, PartitionSet, RetryPolicy, SessionMessage, StepCommit,
+    StoredHeader,
 };
 use quorate_identity::X500Name;
 use quorate_ledger::network::NotaryInfo;
@@ -563,7 +564,9 @@ impl World {
                 .map(|n| (self.name(n).clone(), party(n)))
                 .collect(),
             providers: BTreeMap::new(),
+            app_settings: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
+            backchain_limits: quorate_flow::BackchainLimits::default(),
             notaries: vec![NotaryInfo {
                 identity: participants().notary.clone(),
                 validating: self.validating,
@@ -625,15 +628,44 @@ impl World {
         self.instance_mut(on).claimed = self.instance(on).claimed.union(partitions);
         self.machine(on).begin_adoption(partitions);
         let is_busy = !self.machine(on).is_empty();
+        let in_background = self.rng.random_bool(0.5);
         let flows = self.nodes[on.node].store.flows.values();
         let flows = flows.filter(|checkpoint| partitions.contains_flow(checkpoint.flow));
         for checkpoint in flows.cloned().collect::<Vec<_>>() {
             self.merged += u32::from(is_busy);
-            let event = self.restore_event(checkpoint);
-            self.feed(on, event);
+            if in_background {
+                self.restore_later(on, checkpoint);
+            } else {
+                let event = self.restore_event(checkpoint);
+                self.feed(on, event);
+            }
         }
         let wait = self.rng.random_range(0..=10_000);
         self.schedule_on(wait, on, InstanceEvent::FinishAdoption(partitions));
+    }
+
+    /// Announces a flow, and restores its header while the instance already serves.
+    fn restore_later(&mut self, on: InstanceId, mut checkpoint: Checkpoint) {
+        let FlowStart { class, origin, .. } = &checkpoint.start;
+        self.machine(on).expect_flow(checkpoint.flow, class, origin);
+        let bytes = checkpoint.entries.drain(..).map(|(_, it)| it.len()).sum();
+        let stored = Box::new(StoredHeader::decode(checkpoint, bytes).expect("a readable header"));
+        let (seed, wait) = (self.rng.random(), self.rng.random_range(0..=200_000));
+        let event = Event::RestoreHeader { stored, seed };
+        self.schedule_on(wait, on, InstanceEvent::Feed(event));
+    }
+
+    /// Restores all announced flows now, because a session reset must wait for them.
+    fn finish_restoring(&mut self, on: InstanceId) {
+        let scheduled = self.queue.iter().filter(|(_, event)| {
+            matches!(event, SimEvent::OnInstance(of, event) if *of == self.incarnation(on)
+                && matches!(**event, InstanceEvent::Feed(Event::RestoreHeader { .. })))
+        });
+        let keys: Vec<_> = scheduled.map(|(key, _)| *key).collect();
+        for key in keys {
+            let event = self.queue.remove(&key).expect("just found");
+            self.dispatch(event);
+        }
     }
 
     fn finish_adoption(&mut self, on: InstanceId, partitions: PartitionSet) {
@@ -819,6 +851,9 @@ impl World {
             let wait = self.rng.random_range(100..=5_000);
             self.schedule_on(wait, on, InstanceEvent::Notarise(id));
             return;
+        }
+        if envelope.body == SessionMessage::Reset {
+            self.finish_restoring(on);
         }
         let seed = self.rng.random();
         let event = Event::Deliver {

@@ -68,9 +68,10 @@ fn replies() -> Vec<Reply> {
             consumed_by: Some(tx),
             locked_by: Some(UniqueId::from_bytes([6; 16])),
         }],
-        total: 7,
+        total: Some(7),
         number: 2,
         size: 1,
+        next: None,
     };
     let failures = [
         FlowError::Failed("said \"no\"".into()),
@@ -313,9 +314,11 @@ fn checkpoint_format_is_stable_and_resumes() {
     };
     let mut file = serde_json::to_string_pretty(&stored).expect("plain data");
     file.push('\n');
-    golden("checkpoint-v1-partitioned.json", &file);
+    golden("checkpoint-v1-api-2.json", &file);
 
     let second = SessionId::opened_by(&name("Me"), flow, 1);
+    assert_resumes("checkpoint-v1-api-2.json", flow, second);
+    // A release without API versions wrote this file.
     assert_resumes("checkpoint-v1-partitioned.json", flow, second);
     // A release without partitions wrote this file.
     let second = "50f44bc1-c0e6-0de9-21e0-e5825700be63"

@@ -50,6 +50,9 @@ pub(crate) enum Op {
     SubFlow,
     Effect,
     Record,
+    /// Records a transaction, whose salt is entropy if the flag is set, and locks its output.
+    RecordAndLock(bool, StatesToRecord),
+    VerifySuccessor,
     Progress(String),
     Fail(String),
     FailLater,
@@ -89,6 +92,10 @@ pub(crate) fn session(flow: FlowId) -> SessionId {
 
 /// Returns a fixed transaction that needs no notary signature.
 pub(crate) fn transaction() -> SignedTransaction {
+    salted_transaction([5; 32])
+}
+
+fn salted_transaction(salt: [u8; 32]) -> SignedTransaction {
     let me = party("Me");
     let state = TransactionState {
         contract: ContractRef {
@@ -103,7 +110,7 @@ pub(crate) fn transaction() -> SignedTransaction {
     let wire = TransactionBuilder::new(party("Notary"))
         .add_output(state)
         .add_command(Command::new("bench.Make", [me.owning_key]))
-        .build([5; 32])
+        .build(salt)
         .expect("a transaction");
     SignedTransaction::unsigned(wire)
 }
@@ -184,7 +191,7 @@ async fn perform(
             }
             Op::Query => {
                 let page = ctx.query(VaultQuery::new(Criteria::All)).await;
-                format!("{:?}", page.map(|page| page.total))
+                format!("{:?}", page.map(|page| page.total.unwrap_or(0)))
             }
             Op::Verify => {
                 let transaction = transaction();
@@ -208,6 +215,19 @@ async fn perform(
                 let recorded =
                     ctx.record(transactions, StatesToRecord::OnlyRelevant, Finality::Final);
                 format!("{:?}", recorded.await)
+            }
+            Op::RecordAndLock(is_secret, states) => {
+                let entropy = ctx.entropy().await?;
+                let transaction = salted_transaction(if is_secret { entropy } else { [5; 32] });
+                let target = LockTarget::References(vec![StateRef::new(transaction.id(), 0)]);
+                ctx.record(vec![transaction], states, Finality::Final)
+                    .await?;
+                count(ctx.lock_states(Criteria::unconsumed(), target, 1).await)
+            }
+            Op::VerifySuccessor => {
+                let transaction = successor();
+                let verdict = ctx.verify(&transaction, SignaturePolicy::AllButNotary);
+                format!("{:?}", verdict.await)
             }
             Op::Progress(step) => {
                 ctx.progress(&step);
@@ -331,7 +351,9 @@ impl Harness {
                 .map(|organisation| (name(organisation), party(organisation)))
                 .into(),
             providers: BTreeMap::new(),
+            app_settings: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
+            backchain_limits: quorate_flow::BackchainLimits::default(),
             notaries: vec![NotaryInfo {
                 identity: party("Notary"),
                 validating: false,

@@ -322,6 +322,49 @@ fn flood_ends_session_and_is_discarded() {
     assert_contains(&results[8], "ended while this flow was waiting");
 }
 
+/// Starts a flow that offers a transaction without ancestors.
+fn start_offer(harness: &mut Harness) -> FlowId {
+    let (flow, actions) = harness.start(1, &[Op::Open("You".into()), Op::Offer(0)]);
+    let no_ancestors = Ok(Reply::Transactions(Vec::new()));
+    assert_eq!(harness.run_reply(&actions, no_ancestors), []);
+    flow
+}
+
+/// Returns the request for a page that starts at `ids`, encoded by hand.
+fn page_request(ids: Vec<quorate_ledger::TxId>) -> SessionMessage {
+    data(borsh::to_vec(&(8_u8, ids, u32::MAX, u64::MAX, u64::MAX)).unwrap())
+}
+
+#[test]
+fn pages_are_limited_and_start_only_at_unsent_ancestors() {
+    let (parent, unrelated) = (transaction().id(), crate::harness::successor().id());
+    for (ids, reason) in [
+        (vec![parent], "was already delivered"),
+        (vec![unrelated], "is not in the backchain"),
+        (vec![], "contains 0 transaction ids"),
+    ] {
+        let mut harness = Harness::new();
+        let flow = start_offer(&mut harness);
+        let first = page_request(vec![parent]);
+        let actions = harness.run_delivery("You", session(flow), false, 0, first);
+        let (_, HostRequest::Ancestors(query)) = only_request(&actions) else {
+            panic!("{actions:?}");
+        };
+        assert_eq!((query.max_transactions, query.max_bytes), (500, 1 << 20));
+        let page = Ok(Reply::Transactions(vec![transaction()]));
+        assert_eq!(harness.run_reply(&actions, page), []);
+        let sent = &harness.steps.last().unwrap().outgoing[0].body;
+        let expected = borsh::to_vec(&(2_u8, vec![transaction()])).unwrap();
+        assert_eq!(*sent, data(expected));
+
+        let mut harness = harness.restarted();
+        assert_eq!(harness.run_restore(flow), []);
+        let actions = harness.run_delivery("You", session(flow), false, 1, page_request(ids));
+        assert_eq!(actions, []);
+        assert_contains(&harness.result(flow)[1], reason);
+    }
+}
+
 /// Otherwise a peer could grow a flow's journal without limit by repeating its requests.
 #[test]
 fn backchain_and_attachments_are_sent_once() {
@@ -334,7 +377,7 @@ fn backchain_and_attachments_are_sent_once() {
     ] {
         let request = data(request.unwrap());
         let mut harness = Harness::new();
-        let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Offer(0)]);
+        let flow = start_offer(&mut harness);
         let actions = harness.run_delivery("You", session(flow), false, 0, request.clone());
         assert_eq!(harness.run_reply(&actions, Ok(response)), []);
         let actions = harness.run_delivery("You", session(flow), false, 1, request);
@@ -348,7 +391,7 @@ fn backchain_and_attachments_are_sent_once() {
 #[test]
 fn backchain_read_is_limited_to_one_message() {
     let mut harness = Harness::new();
-    let flow = harness.run_flow(1, &[Op::Open("You".into()), Op::Offer(0)]);
+    let flow = start_offer(&mut harness);
     // The second variant of the transaction exchange message, encoded by hand.
     let request = data(borsh::to_vec(&(1_u8, vec![transaction().id()])).unwrap());
     let actions = harness.run_delivery("You", session(flow), false, 0, request);

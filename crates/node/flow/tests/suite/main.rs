@@ -16,3 +16,5 @@ mod memory;
 mod notaries;
 mod partitions;
 mod reset;
+mod takeover;
+mod uncommitted;

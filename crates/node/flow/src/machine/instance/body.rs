@@ -58,6 +58,14 @@ impl FlowBody {
         })
     }
 
+    /// Creates the body of a suspended flow that is not in memory. `wait` describes what it awaits.
+    pub(super) fn evicted(wait: String) -> Self {
+        Self(Residency::Unloaded {
+            mailboxes: Mailboxes::default(),
+            evicted_wait: Some(wait),
+        })
+    }
+
     pub(super) fn is_loaded(&self) -> bool {
         matches!(self.0, Residency::Loaded { .. })
     }

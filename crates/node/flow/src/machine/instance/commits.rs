@@ -76,12 +76,16 @@ impl Commits {
         }
     }
 
-    pub(super) fn restored(checkpoint: &Checkpoint, header: DurableHeader) -> Self {
+    pub(super) fn restored(
+        checkpoint: &Checkpoint,
+        header: DurableHeader,
+        journal_bytes: usize,
+    ) -> Self {
         Self {
             is_stored: true,
             status: checkpoint.status,
             entries: checkpoint.entries.len(),
-            journal_bytes: size_of_entries(&checkpoint.entries),
+            journal_bytes,
             read_only: checkpoint.damage.is_some(),
             ..Self::new(header)
         }
@@ -218,6 +222,6 @@ impl Commits {
     }
 }
 
-fn size_of_entries(entries: &[(u32, Vec<u8>)]) -> usize {
+pub(super) fn size_of_entries(entries: &[(u32, Vec<u8>)]) -> usize {
     entries.iter().map(|(_, entry)| entry.len()).sum()
 }

@@ -11,7 +11,7 @@ mod commits;
 mod host_requests;
 mod loads;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
 use std::sync::Arc;
 use std::{iter, mem};
@@ -22,12 +22,13 @@ use quorate_ledger::{Timestamp, TxId};
 use super::environment::Environment;
 use super::held::{self, Delivery, DeliveryQueue};
 use super::interface::{Action, FlowView, TransientFailure};
+use super::takeover::StoredHeader;
 use crate::commit::{Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::doubt::UnknownOutcome;
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
 use crate::ids::{FlowId, SessionId};
-use crate::journal::{Entry, Reply, decode_journal};
+use crate::journal::{Entry, HostRequest, Reply, decode_journal};
 use crate::mailbox::{EnqueueResult, Mailboxes};
 use crate::message::{Envelope, SessionMessage, truncate_reason};
 use crate::network::NetworkView;
@@ -38,7 +39,7 @@ use crate::state::{Readiness, Suspension};
 use crate::trace::FlowTrace;
 
 use body::{FlowBody, Polled};
-use commits::{AfterCommit, Commits, DurableHeader};
+use commits::{AfterCommit, Commits, DurableHeader, size_of_entries};
 use host_requests::{HostRequests, RequestState, Verdict};
 use loads::Loads;
 
@@ -119,7 +120,7 @@ impl FlowInstance {
                 (DurableHeader::Unreadable { bytes, sessions }, Err(error))
             }
         };
-        let commits = Commits::restored(&checkpoint, header);
+        let commits = Commits::restored(&checkpoint, header, size_of_entries(entries));
         let mut instance = Self::new(id, checkpoint.start, seed, commits, env);
         instance.status = checkpoint.status;
         instance.progress = checkpoint.progress;
@@ -143,6 +144,28 @@ impl FlowInstance {
             }
             (None, Ok(_)) if stays_paused => {}
             (None, Ok(replay)) => instance.load_body(replay, env),
+        }
+        instance
+    }
+
+    /// Resumes a stored flow as if it had been evicted, and loads it unless it waits or is paused.
+    pub(super) fn from_header(stored: StoredHeader, seed: [u8; 32], env: &mut Environment) -> Self {
+        let (checkpoint, header) = (stored.checkpoint, stored.header);
+        let (wait, record) = (header.describe_wait(), header.hospital_record.clone());
+        let deadline = header.deadline.map(|(_, at)| at);
+        let header = DurableHeader::Decoded(header);
+        let commits = Commits::restored(&checkpoint, header, stored.journal_bytes);
+        let mut instance = Self::new(checkpoint.flow, checkpoint.start, seed, commits, env);
+        instance.status = checkpoint.status;
+        instance.progress = checkpoint.progress;
+        instance.hospital_record = record;
+        match checkpoint.status {
+            FlowStatus::Suspended => {
+                instance.body = FlowBody::evicted(wait);
+                instance.timer = deadline;
+            }
+            FlowStatus::Paused => {}
+            _ => instance.request_load(env),
         }
         instance
     }
@@ -239,7 +262,7 @@ impl FlowInstance {
     }
 
     fn charge_storage(&mut self, env: &Environment) {
-        if let Some(peer) = charged_peer(&self.start) {
+        if let Some(peer) = charged_peer(&self.start.class, &self.start.origin) {
             let size = self.commits.journal_bytes();
             env.storage_usage
                 .resize(&mut self.storage_permit, peer, size);
@@ -345,8 +368,10 @@ impl FlowInstance {
             consumed: Vec::new(),
             outgoing: Vec::new(),
             recordings: Vec::new(),
+            locked: BTreeMap::new(),
             distributions: Vec::new(),
             attachments: Vec::new(),
+            staged: None,
             outcome: None,
         }
     }
@@ -448,6 +473,14 @@ impl FlowInstance {
         Some((sequence, request.kind()))
     }
 
+    /// Returns the soft lock request on which the flow is suspended, with its sequence number.
+    pub(super) fn pending_lock(&self) -> Option<(u32, HostRequest)> {
+        let state = self.body.state()?;
+        let (sequence, request) = state.host_request()?;
+        matches!(request, HostRequest::Lock { .. } | HostRequest::Select(_))
+            .then(|| (sequence, request.clone()))
+    }
+
     pub(super) fn on_timer(&mut self, env: &mut Environment) {
         self.timer = None;
         match self.pending_host_request() {
@@ -476,7 +509,8 @@ impl FlowInstance {
             Some(Readiness::Fetch(inbox)) => env.actions.push(Action::Fetch { flow, inbox }),
             Some(Readiness::Waiting(until)) => {
                 self.timer = until;
-                let party = charged_peer(&self.start).unwrap_or(&env.network.me.name);
+                let party = charged_peer(&self.start.class, &self.start.origin)
+                    .unwrap_or(&env.network.me.name);
                 let size = self.commits.journal_bytes();
                 self.body
                     .reserve_memory_or_evict(&env.memory_budget, party, size);
@@ -488,6 +522,7 @@ impl FlowInstance {
     pub(super) fn deliver(&mut self, delivery: Delivery, env: &mut Environment) {
         let limit = env.limits.messages_per_session;
         let (id, inbox) = (delivery.session, delivery.message.inbox.clone());
+        let is_confirmation = matches!(delivery.message.body(), Some(SessionMessage::Confirm));
         let result = match self.with_header(|header| header.sessions.get(&id).cloned()) {
             None => held::enqueue(&mut self.unrouted, delivery, limit),
             Some(Some(session)) if session.peer == delivery.sender => {
@@ -498,6 +533,8 @@ impl FlowInstance {
             Some(_) => EnqueueResult::Rejected(delivery.message.inbox),
         };
         match result {
+            // A confirmation completes no operation, so it is not worth reading the journal.
+            EnqueueResult::Queued if is_confirmation && self.body.is_evicted() => {}
             EnqueueResult::Queued => {
                 self.resume_if_due(env);
                 self.evict_message_if_needed(id, &inbox);
@@ -703,6 +740,11 @@ impl FlowInstance {
         header.flat_map(|header| header.transactions.keys().copied())
     }
 
+    /// Returns the sessions that the flow has initiated according to its last checkpoint.
+    pub(super) fn initiated(&self) -> Vec<SessionId> {
+        self.commits.initiated()
+    }
+
     pub(super) fn class(&self) -> &str {
         &self.start.class
     }
@@ -721,7 +763,7 @@ impl FlowInstance {
     }
 
     pub(super) fn charged_peer(&self) -> Option<&X500Name> {
-        charged_peer(&self.start)
+        charged_peer(&self.start.class, &self.start.origin)
     }
 
     pub(super) fn outstanding_loads(&self) -> u32 {
@@ -786,9 +828,9 @@ impl FlowInstance {
 
 /// Returns the peer whose quotas a responder flow counts against. Locally started flows and system
 /// flows have none.
-fn charged_peer(start: &FlowStart) -> Option<&X500Name> {
-    match &start.origin {
-        Origin::Peer { name } if !standard::is_system(&start.class) => Some(name),
+pub(super) fn charged_peer<'a>(class: &str, origin: &'a Origin) -> Option<&'a X500Name> {
+    match origin {
+        Origin::Peer { name } if !standard::is_system(class) => Some(name),
         _ => None,
     }
 }

@@ -1,0 +1,121 @@
+//! The operations that only backchain transfers use.
+
+use std::collections::BTreeSet;
+
+use quorate_identity::X500Name;
+use quorate_ledger::{Attachment, AttachmentId, SignedTransaction};
+
+use super::{Context, unexpected_reply};
+use crate::commit::{Finality, Recording, StatesToRecord};
+use crate::error::FlowError;
+use crate::journal::{HostRequest, Reply, Request};
+use crate::transfer::{AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId};
+
+impl Context {
+    /// Starts a *round*: a sequence of operations of which the journal keeps only the result. If
+    /// the journal already has that result, returns it, and the caller must skip the sequence.
+    /// Otherwise the caller must perform the sequence and then call [`Self::end_round`].
+    ///
+    /// A round is committed as a whole or runs again, so it need not be deterministic. That holds
+    /// only if it does not wait for a message or a timer once it has had an effect.
+    pub(crate) async fn begin_round(&self) -> Result<Option<Vec<u8>>, FlowError> {
+        match self.operation(Request::Round).await? {
+            Reply::Done => Ok(None),
+            other => expect_reply!(other, Reply::Payload, "the result of a round").map(Some),
+        }
+    }
+
+    /// Ends a round, and adds its result and its `staged` data to the current step.
+    pub(crate) fn end_round(
+        &self,
+        result: Result<Vec<u8>, FlowError>,
+        staged: Option<StagedWrites>,
+    ) {
+        let reply = result.map_or_else(Reply::Failed, Reply::Payload);
+        self.state.lock().end_round(&reply, staged);
+    }
+
+    /// Returns the configured limits. They can change, so use them only in a round.
+    pub(crate) fn backchain_limits(&self) -> BackchainLimits {
+        self.state.lock().network().backchain_limits
+    }
+
+    /// Returns the maximum size of a payload in bytes. It can change, so use it only in a round.
+    pub(crate) fn max_payload(&self) -> usize {
+        self.state.lock().network().max_payload()
+    }
+
+    /// Loads final transactions and their nearest ancestors.
+    pub(crate) async fn ancestors(
+        &self,
+        query: AncestorQuery,
+    ) -> Result<Vec<SignedTransaction>, FlowError> {
+        let reply = self.host_request(HostRequest::Ancestors(query)).await?;
+        expect_reply!(reply, Reply::Transactions, "transactions")
+    }
+
+    /// Reads the committed entries of a transfer that have one of `keys`.
+    pub(crate) async fn staged(
+        &self,
+        transfer: TransferId,
+        keys: Vec<Vec<u8>>,
+    ) -> Result<Vec<(Vec<u8>, Vec<u8>)>, FlowError> {
+        let request = HostRequest::Staged { transfer, keys };
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::Staged, "staged data")
+    }
+
+    /// Returns how much of the staging area the transfers with `peer` use.
+    pub(crate) async fn staging_usage(
+        &self,
+        peer: &X500Name,
+        transfer: Option<TransferId>,
+    ) -> Result<StagingUsage, FlowError> {
+        let peer = peer.clone();
+        let request = HostRequest::StagingUsage { peer, transfer };
+        let reply = self.host_request(request).await?;
+        expect_reply!(reply, Reply::StagingUsage, "the usage of the staging area")
+    }
+
+    /// Records backchain transactions as final, as the last operation of a round.
+    ///
+    /// Unlike [`Self::record`], it keeps holding their attachments, because a replay skips it.
+    pub(crate) async fn record_in_round(
+        &self,
+        transactions: Vec<SignedTransaction>,
+    ) -> Result<(), FlowError> {
+        let held = self.held_attachments(transactions.iter());
+        let mut attachments = Vec::new();
+        if !held.is_empty() {
+            // An earlier round may have stored them.
+            let ids = held.iter().map(Attachment::id).collect();
+            let request = HostRequest::MissingAttachments { ids };
+            let reply = self.host_request(request).await?;
+            let missing = expect_reply!(reply, Reply::Attachments, "attachment ids")?;
+            attachments.extend(held.into_iter().filter(|it| missing.contains(&it.id())));
+        }
+        let recording = |transaction| Recording {
+            transaction,
+            states: StatesToRecord::None,
+            finality: Finality::Final,
+        };
+        let request = Request::Record {
+            recordings: transactions.into_iter().map(recording).collect(),
+            attachments,
+        };
+        self.perform(request).await
+    }
+
+    /// Returns the attachments of `transactions` that this flow has received, each once.
+    pub(super) fn held_attachments<'a>(
+        &self,
+        transactions: impl Iterator<Item = &'a SignedTransaction>,
+    ) -> Vec<Attachment> {
+        let ids = transactions.flat_map(|transaction| transaction.wire().attachments());
+        let ids: BTreeSet<&AttachmentId> = ids.collect();
+        let mut state = self.state.lock();
+        let held = state.received_attachments();
+        let found = ids.into_iter().filter_map(|id| held.get(id));
+        found.cloned().collect()
+    }
+}

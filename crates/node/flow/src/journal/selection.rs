@@ -1,0 +1,101 @@
+//! The request and the result of [`Context::select_states`](crate::Context::select_states).
+
+use quorate_ledger::vault::Criteria;
+use quorate_ledger::{StateAndRef, StateRef};
+use serde::{Deserialize, Serialize};
+
+use super::borsh_base64;
+use crate::ids::FlowId;
+
+/// A request to soft-lock fungible states, such as coins, that together cover an amount.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SelectionRequest {
+    /// The criteria, in order of preference. All selected states match the same one of them.
+    pub alternatives: Vec<Criteria>,
+    /// The name of the application schema whose table has the column to sum.
+    pub schema: String,
+    /// The name of the `BigInt` column to sum.
+    pub column: String,
+    /// The minimum sum of the column over the selected states.
+    pub at_least: i64,
+    /// The maximum number of states to select.
+    pub max_states: u32,
+    /// Whether to wait, up to the node's `softLockTimeout`, if the amount exists but other flows
+    /// have locked it.
+    ///
+    /// Pass false if this flow holds locks that other flows may wait for. Two such flows could
+    /// otherwise block each other until the timeout.
+    pub wait: bool,
+}
+
+/// The result of a [`SelectionRequest`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Selection {
+    /// The amount is covered.
+    Locked(Selected),
+    /// Nothing was locked. Holds one entry for each of the request's alternatives, in their order.
+    /// The entries reveal the vault's balance, so do not send them to a counterparty.
+    Insufficient(Vec<Shortage>),
+}
+
+/// The states that a selection has soft-locked, with advice on the shape of the vault.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Selected {
+    /// The locked states, oldest first.
+    #[serde(with = "borsh_base64")]
+    pub states: Vec<StateAndRef>,
+    /// The number of additional states into which the flow should split its change, because other
+    /// flows are waiting for states. Zero without contention.
+    pub extra_change: u32,
+    /// Small states that the flow should merge. They match the same criteria and are not locked.
+    /// Together they are worth at most a tenth of the requested amount. Usually empty.
+    pub dust: Vec<StateRef>,
+}
+
+/// The unconsumed states that matched one alternative of a failed selection. Amounts are in the
+/// unit of the summed column, and saturate at `i64::MAX`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shortage {
+    /// The sum of all unlocked states.
+    pub available: i64,
+    /// The sum of the `max_states` largest unlocked states that are not avoided, which one request
+    /// can select.
+    pub selectable: i64,
+    /// The sum of the states that other flows have locked.
+    pub locked: i64,
+    /// Some of those flows, starting with the one that has locked the most.
+    pub holders: Vec<FlowId>,
+    /// The number of all those flows.
+    pub holder_count: usize,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{HostRequest, Reply, Request};
+    use super::*;
+
+    #[test]
+    fn fingerprint_and_replies_are_stable() {
+        let request = Request::Host(HostRequest::Select(SelectionRequest {
+            alternatives: vec![Criteria::All],
+            schema: "cash".into(),
+            column: "amount".into(),
+            at_least: 7,
+            max_states: 5,
+            wait: true,
+        }));
+        assert_eq!(format!("{:016x}", request.tag()), "9514e912d0534910");
+        let encode = |selection| serde_json::to_string(&Reply::Selection(selection)).unwrap();
+        assert_eq!(
+            encode(Selection::Locked(Selected::default())),
+            r#"{"Selection":{"Locked":{"states":"AAAAAA==","extra_change":0,"dust":[]}}}"#
+        );
+        assert_eq!(
+            encode(Selection::Insufficient(vec![Shortage::default()])),
+            concat!(
+                r#"{"Selection":{"Insufficient":[{"available":0,"selectable":0,"locked":0,"#,
+                r#""holders":[],"holder_count":0}]}}"#
+            )
+        );
+    }
+}

@@ -1,0 +1,162 @@
+//! Lets the machine run while the flows of adopted partitions are still being restored.
+//!
+//! The caller first names every stored flow ([`Machine::expect_flow`]), and then restores each from
+//! its header alone ([`Event::RestoreHeader`](super::Event::RestoreHeader)). Such a flow is treated
+//! like an evicted one, so its journal is read only when it has to run.
+//!
+//! Meanwhile, a message is *parked* if it may belong to a flow that is not restored yet. The ID of
+//! a responder follows from the message. The flow that opened a session does not, so a reply in an
+//! unknown session is parked until some header lists the session or no flow is left to restore.
+
+use std::collections::BTreeMap;
+use std::{fmt, mem};
+
+use super::Machine;
+use super::held::{Delivery, DeliveryQueue};
+use super::instance::FlowInstance;
+use crate::commit::{Checkpoint, FlowStart, Origin};
+use crate::header::FlowHeader;
+use crate::ids::{FlowId, PartitionSet, SessionId};
+
+/// A stored flow without its journal.
+pub struct StoredHeader {
+    pub(super) checkpoint: Checkpoint,
+    pub(super) header: Box<FlowHeader>,
+    pub(super) journal_bytes: usize,
+}
+
+impl StoredHeader {
+    /// Decodes the header of `checkpoint`, whose entries are left out. Their size, `journal_bytes`,
+    /// matters only for a responder, because it counts against the peer's storage quota.
+    ///
+    /// Returns `None` if the checkpoint is damaged. The flow must then be restored in full.
+    pub fn decode(checkpoint: Checkpoint, journal_bytes: usize) -> Option<Self> {
+        let header = Box::new(FlowHeader::decode(&checkpoint.header).ok()?);
+        checkpoint.damage.is_none().then_some(Self {
+            checkpoint,
+            header,
+            journal_bytes,
+        })
+    }
+
+    /// Returns the ID of the flow.
+    pub fn flow(&self) -> FlowId {
+        self.checkpoint.flow
+    }
+
+    /// Returns the parameters with which the flow was started.
+    pub fn start(&self) -> &FlowStart {
+        &self.checkpoint.start
+    }
+}
+
+impl fmt::Debug for StoredHeader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StoredHeader").field(&self.flow()).finish()
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Recipient {
+    Responder(FlowId),
+    InitiatorOf(SessionId),
+}
+
+/// The messages that wait for their flows to be restored, in order of arrival.
+#[derive(Default)]
+pub(super) struct ParkedMessages {
+    queues: BTreeMap<Recipient, DeliveryQueue>,
+    count: usize,
+}
+
+impl ParkedMessages {
+    fn take(&mut self, recipient: Recipient) -> DeliveryQueue {
+        let queue = self.queues.remove(&recipient).unwrap_or_default();
+        self.count -= queue.len();
+        queue
+    }
+
+    /// Forgets the messages of `partitions`, which stay in the inbox.
+    pub(super) fn release(&mut self, partitions: PartitionSet) {
+        for queue in self.queues.values_mut() {
+            queue.retain(|delivery| !partitions.contains(delivery.partition));
+        }
+        self.count = self.queues.values().map(DeliveryQueue::len).sum();
+    }
+}
+
+impl Machine {
+    /// Announces a stored flow of a partition that is being adopted, before any message of that
+    /// partition is delivered. The flow counts against the limits on flows from now on.
+    ///
+    /// The caller must follow up with [`Event::RestoreHeader`](super::Event::RestoreHeader),
+    /// [`Event::Restore`](super::Event::Restore) or, if the flow no longer exists,
+    /// [`Event::NotRestored`](super::Event::NotRestored).
+    pub fn expect_flow(&mut self, flow: FlowId, class: &str, origin: &Origin) {
+        self.flows.expect(flow, class, origin);
+    }
+
+    /// Returns true while an [expected](Self::expect_flow) flow is not restored yet.
+    ///
+    /// Apart from [`len`](Self::len), queries and operator commands overlook such a flow. So does a
+    /// session reset, which the caller must hold back, with all later messages of that peer.
+    pub fn is_restoring(&self) -> bool {
+        self.flows.expected() > 0
+    }
+
+    /// Returns the number of messages that wait for flows to be restored. The caller must limit it,
+    /// by holding back further messages.
+    pub fn parked(&self) -> usize {
+        self.parked.count
+    }
+
+    /// Parks a message that no restored flow accepts. Returns it if no other flow can either.
+    pub(super) fn park(&mut self, mut delivery: Delivery) -> Option<Delivery> {
+        if !self.is_restoring() {
+            return Some(delivery);
+        }
+        let recipient = match delivery.from_initiator {
+            true => Recipient::Responder(FlowId::for_responder(&delivery.sender, delivery.session)),
+            false => Recipient::InitiatorOf(delivery.session),
+        };
+        if matches!(recipient, Recipient::Responder(flow) if !self.flows.is_expected(flow)) {
+            return Some(delivery);
+        }
+        delivery.message.evict_if_over_budget();
+        let queue = self.parked.queues.entry(recipient).or_default();
+        queue.push_back(delivery);
+        self.parked.count += 1;
+        None
+    }
+
+    pub(super) fn on_restore_header(&mut self, stored: StoredHeader, seed: [u8; 32]) {
+        let flow = stored.flow();
+        if self.flows.is_expected(flow) {
+            let instance = FlowInstance::from_header(stored, seed, &mut self.env);
+            self.flows.insert(flow, instance);
+            self.unpark(flow);
+        }
+    }
+
+    /// Routes the parked messages of a flow that is no longer expected.
+    pub(super) fn unpark(&mut self, flow: FlowId) {
+        if self.parked.count == 0 {
+            return;
+        }
+        let mut deliveries = self.parked.take(Recipient::Responder(flow));
+        let initiated = self.flows.get(flow).map(FlowInstance::initiated);
+        for session in initiated.unwrap_or_default() {
+            deliveries.extend(self.parked.take(Recipient::InitiatorOf(session)));
+        }
+        self.reroute(deliveries);
+    }
+
+    /// Routes the remaining parked messages once all flows are restored.
+    pub(super) fn unpark_rest(&mut self) {
+        if !self.is_restoring() {
+            for queue in mem::take(&mut self.parked).queues.into_values() {
+                self.reroute(queue);
+            }
+        }
+    }
+}

@@ -1,0 +1,558 @@
+//! Receives a backchain in pages, in three phases that each run in rounds of bounded size.
+//!
+//! 1. [`Download::fetch`] stages the transactions newest first. Each is named by the offered
+//!    transaction or by one that is already staged, so nothing unrelated is stored.
+//! 2. [`Download::verify`] verifies them oldest first. The order of arrival is only roughly the
+//!    reverse, so it runs a depth-first search whose stack is staged too.
+//! 3. [`Download::record`] records them in that order. A final transaction therefore always has its
+//!    whole backchain, even if the flow is killed in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, TxId};
+
+use super::staging::{Key, Staging, corrupt, round};
+use super::{
+    ExchangeMessage, MAX_DEPENDENCY_BYTES, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, PageRequest,
+    WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
+};
+use crate::commit::{Direction, StatesToRecord};
+use crate::context::{Context, Session};
+use crate::error::FlowError;
+use crate::journal::SignaturePolicy;
+use crate::transfer::TransferStatus;
+
+/// The number of further ancestors that every request asks for.
+const MIN_READ_AHEAD: usize = 8;
+
+/// Maximum number of long backchains that a node receives from one peer at once. It limits the
+/// memory for verification. Also, a later transfer often finds that an earlier one did its work.
+const MAX_CONCURRENT_DOWNLOADS: u64 = 2;
+
+/// Poll interval while waiting for earlier transfers from the same peer.
+const ADMISSION_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Transactions that a peer has sent, all of which are ancestors of the offered transaction.
+pub(super) struct Page {
+    requested: BTreeSet<TxId>,
+    pub(super) transactions: Vec<SignedTransaction>,
+    /// The requested IDs, and the parents of `transactions`.
+    pub(super) named: BTreeSet<TxId>,
+}
+
+impl Page {
+    /// Checks that each transaction was requested or is a parent of an earlier one.
+    pub(super) fn new(
+        session: &Session,
+        requested: BTreeSet<TxId>,
+        transactions: Vec<SignedTransaction>,
+    ) -> Result<Self, FlowError> {
+        let malformed = |reason| session.malformed("a part of the backchain", reason);
+        if transactions.len() > MAX_PAGE_TRANSACTIONS {
+            return Err(malformed("it contains too many transactions"));
+        }
+        let (mut named, mut delivered) = (requested.clone(), BTreeSet::new());
+        for transaction in &transactions {
+            if !named.contains(&transaction.id()) || !delivered.insert(transaction.id()) {
+                return Err(malformed(
+                    "it contains a transaction that was not requested",
+                ));
+            }
+            named.extend(dependencies_of(transaction));
+        }
+        Ok(Self {
+            requested,
+            transactions,
+            named,
+        })
+    }
+
+    /// Keeps the transactions that can be reached from the requested ones through `missing` ones.
+    /// Returns the IDs that can be reached in that way but are not in the page.
+    pub(super) fn keep_needed(&mut self, mut missing: BTreeSet<TxId>) -> Vec<TxId> {
+        let by_id = self.transactions.iter().map(|it| (it.id(), it));
+        let mut unneeded: BTreeMap<TxId, &SignedTransaction> = by_id.collect();
+        let mut stack = Vec::from_iter(self.requested.iter().copied());
+        let mut wanted = Vec::new();
+        while let Some(id) = stack.pop() {
+            if missing.remove(&id) {
+                match unneeded.remove(&id) {
+                    Some(transaction) => stack.extend(dependencies_of(transaction)),
+                    None => wanted.push(id),
+                }
+            }
+        }
+        let unneeded: BTreeSet<TxId> = unneeded.into_keys().collect();
+        self.transactions.retain(|it| !unneeded.contains(&it.id()));
+        wanted
+    }
+}
+
+/// The value of a [`Key::Summary`].
+#[derive(Clone, Copy, BorshSerialize, BorshDeserialize)]
+struct Summary {
+    bytes: u64,
+    is_verified: bool,
+}
+
+#[derive(Default, BorshSerialize, BorshDeserialize)]
+struct State {
+    /// The number of chunks of [`Key::Wanted`]. The top chunk is the outstanding request.
+    wanted: u32,
+    /// The number of chunks of [`Key::Unverified`].
+    unverified: u32,
+    /// The number of chunks of [`Key::Verified`], and how many of them are recorded.
+    verified: u32,
+    recorded: u32,
+    /// The number and size of the transactions in all pages so far.
+    transactions: u64,
+    bytes: u64,
+    /// The number of transactions in the last page that this node lacked.
+    useful: u32,
+    /// The attachments that the last page references and that this node lacks.
+    attachments: Vec<AttachmentId>,
+    /// Whether the transfer is one of the [`MAX_CONCURRENT_DOWNLOADS`].
+    is_admitted: bool,
+}
+
+pub(super) struct Download {
+    ctx: Context,
+    session: Session,
+    offered: SignedTransaction,
+    staging: Staging,
+    state: State,
+}
+
+// Fetching.
+impl Download {
+    pub(super) fn new(ctx: &Context, session: &Session, offered: &SignedTransaction) -> Self {
+        Self {
+            ctx: ctx.clone(),
+            session: session.clone(),
+            offered: offered.clone(),
+            staging: Staging::new(ctx, session, TransferStatus::Receiving),
+            state: State::default(),
+        }
+    }
+
+    /// Stages the `ancestors` from the offer, and then `wanted` with all missing ancestors.
+    /// `attachment_bytes` is the size of the attachments that were fetched for the offer.
+    pub(super) async fn fetch(
+        &mut self,
+        ancestors: Vec<SignedTransaction>,
+        wanted: Vec<TxId>,
+        mut attachment_bytes: usize,
+    ) -> Result<(), FlowError> {
+        round!(self, self.stage(&ancestors, &wanted));
+        loop {
+            let attachments = mem::take(&mut self.state.attachments).into_iter().collect();
+            fetch_attachments(&self.ctx, &self.session, attachments, &mut attachment_bytes).await?;
+            while self.staging.is_in_store() && !self.state.is_admitted {
+                round!(self, self.check_admission());
+                if !self.state.is_admitted {
+                    self.ctx.sleep(ADMISSION_POLL_INTERVAL).await?;
+                }
+            }
+            if self.state.wanted > 0 {
+                round!(self, self.request_page());
+            }
+            if self.state.wanted == 0 {
+                return Ok(());
+            }
+            round!(self, self.receive_page());
+        }
+    }
+
+    async fn check_admission(&mut self) -> Result<(), FlowError> {
+        self.state.is_admitted = self.staging.usage().await?.ahead < MAX_CONCURRENT_DOWNLOADS;
+        self.ctx.progress(match self.state.is_admitted {
+            true => "Receiving a long backchain.",
+            false => "Waiting for other backchain transfers from the same party.",
+        });
+        Ok(())
+    }
+
+    /// Requests the top of the wanted IDs, unless all of them have arrived meanwhile.
+    async fn request_page(&mut self) -> Result<(), FlowError> {
+        let mut wanted = BTreeSet::new();
+        while wanted.len() < MAX_PAGE_TRANSACTIONS && self.state.wanted > 0 {
+            let chunk = self
+                .staging
+                .pop(Key::Wanted, &mut self.state.wanted)
+                .await?;
+            wanted.extend(self.missing(chunk).await?);
+        }
+        let wanted = Vec::from_iter(wanted);
+        self.staging
+            .push(Key::Wanted, &mut self.state.wanted, &wanted);
+        let Some(ids) = wanted.rchunks(MAX_PAGE_TRANSACTIONS).next() else {
+            return Ok(());
+        };
+        // The sender cannot know where this node's history begins. Pages grow only while they are
+        // useful, so the transactions that are sent needlessly are in proportion to the others.
+        let read_ahead = MIN_READ_AHEAD.max(2 * self.state.useful as usize);
+        let limits = self.ctx.backchain_limits();
+        let request = PageRequest {
+            ids: ids.iter().copied().collect(),
+            length: MAX_PAGE_TRANSACTIONS.min(ids.len() + read_ahead) as u32,
+            max_transactions: limits.max_transactions,
+            max_bytes: limits.max_bytes,
+        };
+        send_message(&self.session, &ExchangeMessage::RequestPage(request)).await
+    }
+
+    async fn receive_page(&mut self) -> Result<(), FlowError> {
+        let ExchangeMessage::Deliver(delivery) = receive_message(&self.session).await? else {
+            return Err(self.session.malformed("a backchain response", WRONG_TYPE));
+        };
+        let requested = self
+            .staging
+            .pop(Key::Wanted, &mut self.state.wanted)
+            .await?;
+        if let (true, Some(id)) = (delivery.is_empty(), requested.first()) {
+            let reason = format!("the peer does not have transaction {id}");
+            return Err(self.session.malformed("a backchain response", reason));
+        }
+        let mut page = Page::new(&self.session, requested.into_iter().collect(), delivery)?;
+        self.charge(&page.transactions)?;
+        let missing = self.missing(page.named.iter().copied().collect()).await?;
+        let wanted = page.keep_needed(missing);
+        self.stage(&page.transactions, &wanted).await
+    }
+
+    fn charge(&mut self, transactions: &[SignedTransaction]) -> Result<(), FlowError> {
+        let sizes = transactions.iter().map(SignedTransaction::encoded_len);
+        self.state.bytes += sizes.sum::<usize>() as u64;
+        self.state.transactions += transactions.len() as u64;
+        let limits = self.ctx.backchain_limits();
+        let (max_transactions, max_bytes) = (limits.max_transactions, limits.max_bytes);
+        if self.state.transactions <= max_transactions && self.state.bytes <= max_bytes {
+            return Ok(());
+        }
+        Err(FlowError::failed(format!(
+            "the backchain of transaction {} exceeds the transfer limit of {max_transactions} \
+             transactions or {max_bytes} bytes; ask the issuer to redeem and reissue the states, \
+             which starts a new backchain",
+            self.offered.id()
+        )))
+    }
+
+    async fn stage(
+        &mut self,
+        transactions: &[SignedTransaction],
+        wanted: &[TxId],
+    ) -> Result<(), FlowError> {
+        for transaction in transactions {
+            let (id, bytes) = (transaction.id(), transaction.encoded_len() as u64);
+            let is_verified = false;
+            self.staging.put(Key::Transaction(id), transaction);
+            self.staging
+                .put(Key::Summary(id), &Summary { bytes, is_verified });
+        }
+        let ids: Vec<TxId> = transactions.iter().map(SignedTransaction::id).collect();
+        self.staging
+            .push(Key::Unverified, &mut self.state.unverified, &ids);
+        self.staging
+            .push(Key::Wanted, &mut self.state.wanted, wanted);
+        self.state.useful = ids.len() as u32;
+        let attachments: BTreeSet<_> = transactions.iter().flat_map(attachments_of).collect();
+        if !attachments.is_empty() {
+            let ids = attachments.into_iter().collect();
+            self.state.attachments = self.ctx.missing_attachments(ids).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns those of `ids` that are neither staged nor stored as final.
+    async fn missing(&self, mut ids: Vec<TxId>) -> Result<BTreeSet<TxId>, FlowError> {
+        let staged = self.summaries(ids.clone()).await?;
+        ids.retain(|id| !staged.contains_key(id));
+        if !ids.is_empty() {
+            ids = self.ctx.missing_transactions(ids).await?;
+        }
+        Ok(ids.into_iter().collect())
+    }
+
+    async fn summaries(&self, ids: Vec<TxId>) -> Result<BTreeMap<TxId, Summary>, FlowError> {
+        self.staging.get(Key::Summary, ids).await
+    }
+
+    async fn transactions(&self, ids: Vec<TxId>) -> Result<Vec<SignedTransaction>, FlowError> {
+        self.staging.get_all(Key::Transaction, ids).await
+    }
+}
+
+/// The part of the staged transactions that one round of verification has read.
+#[derive(Default)]
+struct Subgraph {
+    /// The summaries of the staged transactions on the stack, and of the parents of `loaded`.
+    summaries: BTreeMap<TxId, Summary>,
+    loaded: BTreeMap<TxId, SignedTransaction>,
+    loaded_bytes: u64,
+}
+
+impl Subgraph {
+    fn is_unverified(&self, id: &TxId) -> bool {
+        self.summaries.get(id).is_some_and(|it| !it.is_verified)
+    }
+
+    fn bytes_of(&self, id: &TxId) -> u64 {
+        self.summaries.get(id).map_or(0, |summary| summary.bytes)
+    }
+
+    /// Returns the IDs of up to a page of transactions at the top of `stack` that are to be loaded.
+    /// There are none once a round has loaded two pages: one to verify, and one to search.
+    fn next_to_load(&self, stack: &[TxId]) -> BTreeSet<TxId> {
+        let max_bytes = MAX_PAGE_BYTES as u64;
+        let room = (2 * MAX_PAGE_TRANSACTIONS).saturating_sub(self.loaded.len());
+        let (mut ids, mut bytes) = (BTreeSet::new(), 0);
+        for id in stack.iter().rev().filter(|id| self.is_unverified(id)) {
+            let is_full = ids.len() >= room.min(MAX_PAGE_TRANSACTIONS)
+                || bytes >= max_bytes
+                || self.loaded_bytes + bytes >= 2 * max_bytes;
+            if is_full || self.loaded.contains_key(id) {
+                break;
+            }
+            bytes += self.bytes_of(id);
+            ids.insert(*id);
+        }
+        ids
+    }
+}
+
+// Verifying and recording.
+impl Download {
+    /// Verifies the staged transactions, and then the offered one according to `policy`.
+    pub(super) async fn verify(&mut self, policy: SignaturePolicy) -> Result<(), FlowError> {
+        while self.state.unverified > 0 {
+            round!(self, self.verify_next());
+        }
+        round!(
+            self,
+            self.verify_with_parents(&self.offered, Vec::new(), policy)
+        );
+        Ok(())
+    }
+
+    /// Continues the depth-first search, and verifies the transactions that it completes.
+    async fn verify_next(&mut self) -> Result<(), FlowError> {
+        let mut stack = Vec::new();
+        while stack.len() < MAX_PAGE_TRANSACTIONS && self.state.unverified > 0 {
+            let height = &mut self.state.unverified;
+            let chunk = self.staging.pop(Key::Unverified, height).await?;
+            stack = [chunk, stack].concat();
+        }
+        let mut ready = self.search(&mut stack).await?;
+        self.staging
+            .push(Key::Unverified, &mut self.state.unverified, &stack);
+        let ids: Vec<TxId> = ready.iter().map(SignedTransaction::id).collect();
+        for transaction in &ready {
+            let (bytes, is_verified) = (transaction.encoded_len() as u64, true);
+            let key = Key::Summary(transaction.id());
+            self.staging.put(key, &Summary { bytes, is_verified });
+        }
+        let Some(last) = ready.pop() else {
+            return Ok(());
+        };
+        self.staging.put(Key::Verified(self.state.verified), &ids);
+        self.state.verified += 1;
+        // If this fails, the round's writes are discarded.
+        self.verify_with_parents(&last, ready, SignaturePolicy::All)
+            .await
+    }
+
+    /// Pops transactions off `stack` in topological order, and pushes the unverified parents of
+    /// those that must wait. Stops at the limits of a round, but makes at least one such step.
+    async fn search(&self, stack: &mut Vec<TxId>) -> Result<Vec<SignedTransaction>, FlowError> {
+        let mut graph = Subgraph {
+            summaries: self.summaries(stack.clone()).await?,
+            ..Subgraph::default()
+        };
+        let mut ready = Vec::new();
+        // The transactions in `ready` and their parents, and the size of the parents alone.
+        let (mut needed, mut parent_bytes) = (BTreeSet::new(), 0);
+        while let Some(id) = stack.last().copied() {
+            if !graph.is_unverified(&id) {
+                stack.pop();
+                continue;
+            }
+            if !graph.loaded.contains_key(&id) {
+                let ids = graph.next_to_load(stack);
+                self.load(&mut graph, ids).await?;
+            }
+            let Some(transaction) = graph.loaded.get(&id).cloned() else {
+                break;
+            };
+            let parents = dependencies_of(&transaction);
+            let height = stack.len();
+            stack.extend(parents.iter().filter(|id| graph.is_unverified(id)));
+            if stack.len() > height {
+                continue;
+            }
+            let new_parents = parents.iter().filter(|id| needed.insert(**id));
+            parent_bytes += new_parents.map(|id| graph.bytes_of(id)).sum::<u64>();
+            needed.insert(id);
+            if let Some(summary) = graph.summaries.get_mut(&id) {
+                summary.is_verified = true;
+            }
+            stack.pop();
+            ready.push(transaction);
+            if parent_bytes > MAX_PAGE_BYTES as u64 {
+                break;
+            }
+        }
+        Ok(ready)
+    }
+
+    async fn load(&self, graph: &mut Subgraph, ids: BTreeSet<TxId>) -> Result<(), FlowError> {
+        let mut parents = BTreeSet::new();
+        for transaction in self.transactions(ids.into_iter().collect()).await? {
+            parents.extend(dependencies_of(&transaction));
+            graph.loaded_bytes += transaction.encoded_len() as u64;
+            graph.loaded.insert(transaction.id(), transaction);
+        }
+        parents.retain(|id| !graph.summaries.contains_key(id));
+        let summaries = self.summaries(parents.into_iter().collect()).await?;
+        graph.summaries.extend(summaries);
+        Ok(())
+    }
+
+    /// Verifies `dependencies` and then `transaction`. Their other parents must be stored as final,
+    /// or staged and verified.
+    async fn verify_with_parents(
+        &self,
+        transaction: &SignedTransaction,
+        dependencies: Vec<SignedTransaction>,
+        policy: SignaturePolicy,
+    ) -> Result<(), FlowError> {
+        let mut parents = dependencies_of(transaction);
+        parents.extend(dependencies.iter().flat_map(dependencies_of));
+        for dependency in &dependencies {
+            parents.remove(&dependency.id());
+        }
+        let staged = self.summaries(parents.into_iter().collect()).await?;
+        if staged.values().any(|summary| !summary.is_verified) {
+            return Err(corrupt("a parent is not verified"));
+        }
+        let bytes: u64 = staged.values().map(|summary| summary.bytes).sum();
+        if bytes > MAX_DEPENDENCY_BYTES as u64
+            && let Some((&parent, _)) = staged.iter().max_by_key(|(_, summary)| summary.bytes)
+        {
+            let tx = transaction.id();
+            return Err(FlowError::BackchainTooLarge { tx, parent });
+        }
+        let verified = self.transactions(staged.into_keys().collect()).await?;
+        self.ctx
+            .verify_after(verified, transaction, dependencies, policy)
+            .await
+    }
+
+    /// Records the verified transactions. `sender` gets a distribution record for each of them that
+    /// produced a reference state.
+    pub(super) async fn record(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
+        while self.state.recorded < self.state.verified {
+            round!(self, self.record_next(sender));
+        }
+        Ok(())
+    }
+
+    async fn record_next(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
+        let ids = self
+            .staging
+            .chunk(Key::Verified, self.state.recorded)
+            .await?;
+        let transactions = self.transactions(ids).await?;
+        self.state.recorded += 1;
+        let is_last = self.state.recorded == self.state.verified;
+        if is_last {
+            self.staging.finish();
+        }
+        if let Some(sender) = sender {
+            let mut referenced = Vec::new();
+            for transaction in transactions.iter().chain(is_last.then_some(&self.offered)) {
+                referenced.extend(transaction.wire().references().iter().map(|it| it.tx));
+            }
+            for id in self.summaries(referenced).await?.into_keys() {
+                sender.record_distribution(id, Direction::Received, StatesToRecord::None);
+            }
+        }
+        self.ctx.record_in_round(transactions).await
+    }
+}
+
+/// Fetches those of `attachments` that this node lacks. `bytes` is the size of the attachments that
+/// the transfer has fetched so far.
+pub(super) async fn fetch_attachments(
+    ctx: &Context,
+    session: &Session,
+    attachments: BTreeSet<AttachmentId>,
+    bytes: &mut usize,
+) -> Result<(), FlowError> {
+    if attachments.is_empty() {
+        return Ok(());
+    }
+    let ids = attachments.into_iter().collect();
+    for id in ctx.missing_attachments(ids).await? {
+        send_message(session, &ExchangeMessage::RequestAttachment(id)).await?;
+        let ExchangeMessage::DeliverAttachment(data) = receive_message(session).await? else {
+            return Err(session.malformed("an attachment", WRONG_TYPE));
+        };
+        let attachment =
+            Attachment::new(data).map_err(|error| session.malformed("an attachment", error))?;
+        if attachment.id() != id {
+            let reason = "the content does not match the requested hash";
+            return Err(session.malformed("an attachment", reason));
+        }
+        *bytes += attachment.content().len();
+        if *bytes > MAX_DEPENDENCY_BYTES {
+            return Err(FlowError::failed(format!(
+                "the attachments of the offered transaction and its backchain exceed \
+                 {MAX_DEPENDENCY_BYTES} bytes"
+            )));
+        }
+        ctx.hold_attachment(attachment);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ledger::canonical::encode;
+
+    use super::*;
+
+    /// A suspended transfer must resume after an upgrade.
+    #[test]
+    fn stored_format_is_stable() {
+        let state = State {
+            wanted: 1,
+            unverified: 2,
+            verified: 3,
+            recorded: 4,
+            transactions: 5,
+            bytes: 6,
+            useful: 7,
+            attachments: Vec::new(),
+            is_admitted: true,
+        };
+        let fields = ([1_u32, 2, 3, 4], [5_u64, 6], [7_u32, 0], 1_u8);
+        assert_eq!(encode(&state), encode(&fields));
+        let (bytes, is_verified) = (8, true);
+        let summary = Summary { bytes, is_verified };
+        assert_eq!(encode(&summary), encode(&(8_u64, 1_u8)));
+        let id = TxId::new(quorate_identity::SecureHash::ZERO);
+        let keys = [
+            Key::Transaction(id),
+            Key::Summary(id),
+            Key::Wanted(0),
+            Key::Unverified(0),
+            Key::Verified(0),
+            Key::Ancestor(id),
+            Key::Attachment(AttachmentId::of(b"file")),
+        ];
+        assert_eq!(keys.map(|key| encode(&key)[0]), [0, 1, 2, 3, 4, 5, 6]);
+    }
+}

@@ -1,0 +1,185 @@
+//! The receiver's side of the exchange: resolving, verifying, recording and accepting an offer.
+
+use std::collections::BTreeSet;
+
+use quorate_ledger::{SignedTransaction, TxId};
+
+use super::download::{Download, Page, fetch_attachments};
+use super::{
+    ExchangeMessage, WRONG_TYPE, attachments_of, dependencies_of, legacy, receive_message,
+    send_message, topological_sort,
+};
+use crate::commit::{Direction, Finality, StatesToRecord};
+use crate::context::{Context, Session};
+use crate::error::FlowError;
+use crate::journal::SignaturePolicy;
+
+/// A received and verified transaction whose backchain is recorded.
+#[derive(Debug, Clone)]
+pub struct ReceivedTransaction {
+    /// The transaction that the peer sent.
+    pub transaction: SignedTransaction,
+}
+
+/// An offered transaction with the part of its backchain that was missing from the store.
+pub(in crate::standard) struct ResolvedOffer {
+    pub(in crate::standard) transaction: SignedTransaction,
+    backchain: Backchain,
+}
+
+enum Backchain {
+    /// The transactions, in topological order.
+    Held(Vec<SignedTransaction>),
+    Staged(Box<Download>),
+}
+
+/// Receives a transaction, fetches its backchain, verifies both and accepts the transaction.
+///
+/// The backchain is recorded, but the transaction itself is not. Its attachments are available only
+/// to this flow until the flow records the transaction.
+pub async fn receive_transaction(
+    ctx: &Context,
+    session: &Session,
+    signatures: SignaturePolicy,
+) -> Result<ReceivedTransaction, FlowError> {
+    let received = receive_and_verify(ctx, session, |_| signatures).await?;
+    let transaction = received.transaction.clone();
+    received
+        .record_receipt(ctx, session, StatesToRecord::None)
+        .await?;
+    accept(session).await?;
+    Ok(ReceivedTransaction { transaction })
+}
+
+/// Receives a transaction, fetches its backchain and verifies both, without recording or accepting
+/// anything.
+pub(in crate::standard) async fn receive_and_verify(
+    ctx: &Context,
+    session: &Session,
+    signatures: impl FnOnce(&SignedTransaction) -> SignaturePolicy,
+) -> Result<ResolvedOffer, FlowError> {
+    let (transaction, ancestors) = match receive_message(session).await? {
+        ExchangeMessage::Offer(transaction) => (transaction, Vec::new()),
+        ExchangeMessage::OfferWithAncestors(transaction, ancestors) => (transaction, ancestors),
+        _ => return Err(session.malformed("a transaction", WRONG_TYPE)),
+    };
+    let mut received = resolve_backchain(ctx, session, transaction, ancestors).await?;
+    let policy = signatures(&received.transaction);
+    received.verify(ctx, policy).await?;
+    Ok(received)
+}
+
+/// Fetches the backchain transactions and attachments that are missing from the store. `ancestors`
+/// are those that came with the offer.
+pub(in crate::standard) async fn resolve_backchain(
+    ctx: &Context,
+    session: &Session,
+    transaction: SignedTransaction,
+    ancestors: Vec<SignedTransaction>,
+) -> Result<ResolvedOffer, FlowError> {
+    // No journal of API version 1 contains an offer with ancestors.
+    let backchain = if ctx.api_version() < 2 && ancestors.is_empty() {
+        let resolved = Box::pin(legacy::resolve_backchain(ctx, session, &transaction));
+        Backchain::Held(resolved.await?)
+    } else {
+        let mut page = Page::new(session, dependencies_of(&transaction), ancestors)?;
+        let mut missing = Vec::from_iter(page.named.iter().copied());
+        if !missing.is_empty() {
+            missing = ctx.missing_transactions(missing).await?;
+        }
+        let wanted = page.keep_needed(missing.into_iter().collect());
+        let all = page.transactions.iter().chain([&transaction]);
+        let attachments: BTreeSet<_> = all.flat_map(attachments_of).collect();
+        let mut attachment_bytes = 0;
+        fetch_attachments(ctx, session, attachments, &mut attachment_bytes).await?;
+        if wanted.is_empty() {
+            let by_id = page.transactions.into_iter().map(|it| (it.id(), it));
+            Backchain::Held(topological_sort(by_id.collect()))
+        } else {
+            let mut download = Box::new(Download::new(ctx, session, &transaction));
+            Box::pin(download.fetch(page.transactions, wanted, attachment_bytes)).await?;
+            Backchain::Staged(download)
+        }
+    };
+    Ok(ResolvedOffer {
+        transaction,
+        backchain,
+    })
+}
+
+impl ResolvedOffer {
+    /// Verifies the backchain, and then the transaction according to `policy`.
+    pub(in crate::standard) async fn verify(
+        &mut self,
+        ctx: &Context,
+        policy: SignaturePolicy,
+    ) -> Result<(), FlowError> {
+        match &mut self.backchain {
+            Backchain::Held(held) => {
+                ctx.verify_with(&self.transaction, held.clone(), policy)
+                    .await
+            }
+            Backchain::Staged(download) => Box::pin(download.verify(policy)).await,
+        }
+    }
+
+    /// Records the verified backchain, and writes the distribution records for the transaction, of
+    /// which the sender keeps `visibility`.
+    pub(in crate::standard) async fn record_receipt(
+        self,
+        ctx: &Context,
+        session: &Session,
+        visibility: StatesToRecord,
+    ) -> Result<(), FlowError> {
+        let id = self.transaction.id();
+        self.record_backchain(ctx, Some(session)).await?;
+        session.record_distribution(id, Direction::Received, visibility);
+        Ok(())
+    }
+
+    /// Records the verified backchain.
+    ///
+    /// Anyone who knows a state's reference can name it as a reference state, so that gives the
+    /// sender no right to recover the state's transaction. `sender` therefore gets a distribution
+    /// record for each such transaction that it has delivered.
+    pub(in crate::standard) async fn record_backchain(
+        self,
+        ctx: &Context,
+        sender: Option<&Session>,
+    ) -> Result<(), FlowError> {
+        let held = match self.backchain {
+            Backchain::Held(held) => held,
+            Backchain::Staged(mut download) => return Box::pin(download.record(sender)).await,
+        };
+        if let Some(sender) = sender {
+            let all = held.iter().chain([&self.transaction]);
+            let references = all.flat_map(|transaction| transaction.wire().references());
+            let referenced: BTreeSet<TxId> = references.map(|state| state.tx).collect();
+            let delivered = held.iter().map(SignedTransaction::id);
+            for id in delivered.filter(|id| referenced.contains(id)) {
+                sender.record_distribution(id, Direction::Received, StatesToRecord::None);
+            }
+        }
+        ctx.record(held, StatesToRecord::None, Finality::Final)
+            .await
+    }
+}
+
+/// Notifies the sender that its transaction has been verified and accepted.
+pub(in crate::standard) async fn accept(session: &Session) -> Result<(), FlowError> {
+    send_message(session, &ExchangeMessage::Accepted).await
+}
+
+/// Like [`accept`], for a transaction of which this node keeps `states`. The sender notes an
+/// observer, so that the observer can recover its vault.
+pub(in crate::standard) async fn accept_keeping(
+    session: &Session,
+    states: StatesToRecord,
+) -> Result<(), FlowError> {
+    match states {
+        StatesToRecord::AllVisible => {
+            send_message(session, &ExchangeMessage::AcceptedAsObserver).await
+        }
+        StatesToRecord::None | StatesToRecord::OnlyRelevant => accept(session).await,
+    }
+}
