@@ -11,6 +11,11 @@ use crate::unit::{Cleanup, InvocationId, Outdated};
 /// Maximum number of outdated rows that one database transaction deletes.
 pub const MAX_CLEANUP_ROWS: u32 = 500;
 
+/// An unknown outcome is stored as the outcome of a killed flow, which otherwise has none.
+const OUTDATED_FLOWS: &str = "SELECT flow_id FROM flows
+    WHERE finished_at > 0 AND finished_at < $1 AND (status <> 'KILLED' OR outcome IS NULL)
+    ORDER BY finished_at LIMIT $2";
+
 /// Selects records from the RPC audit log. The default filter matches all records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RpcAuditFilter {
@@ -97,6 +102,16 @@ impl Store {
         Ok(Cleanup(Outdated::RpcAudit(found)))
     }
 
+    /// Finds the oldest flows that finished before `before`, at most [`MAX_CLEANUP_ROWS`], and
+    /// returns a request to delete them, which frees their client ids. It omits flows with an
+    /// unknown outcome, whose rows are the only record of the transactions that a client must check.
+    pub async fn outdated_flows(&self, before: Timestamp) -> Result<Cleanup, Error> {
+        let operation = "finding expired flow results";
+        let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
+        let found = self.fetch_all(operation, OUTDATED_FLOWS, parameters, |row| row.flow_id(0));
+        Ok(Cleanup(Outdated::Flows(found.await?)))
+    }
+
     /// Returns a request to delete the deduplication state of up to [`MAX_CLEANUP_ROWS`] epochs
     /// (incarnations) of peers' message queues that were replaced before `before`. It omits current
     /// epochs, and any epoch that received a message after the next one started.
@@ -130,4 +145,29 @@ fn audit_record(row: &Row) -> Result<RpcAuditRecord, Error> {
         parameters: row.text(5)?,
         allowed: row.int(6)? != 0,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use sqlx::ConnectOptions as _;
+
+    use super::*;
+    use crate::pool::{ConnectionHandle, OpenConnection};
+    use crate::sql::Connection;
+
+    #[tokio::test]
+    async fn expired_flows_are_found_by_index_without_sorting() {
+        let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
+        let open = OpenConnection::new(options.connect().await.unwrap(), None);
+        let mut connection = Connection::Sqlite(ConnectionHandle::new(open, None));
+        connection
+            .script(&crate::migrate::core_sql())
+            .await
+            .unwrap();
+        let explain = format!("EXPLAIN QUERY PLAN {OUTDATED_FLOWS}");
+        let plan = connection.fetch_dynamic("planning", explain, values![1_i64, 1_i64]);
+        let plan = Vec::from_iter(plan.await.unwrap().iter().map(|row| row.text(3).unwrap()));
+        let uses_index = |line: &str| line.starts_with("SEARCH flows USING INDEX flows_finished");
+        assert!(matches!(&plan[..], [line] if uses_index(line)), "{plan:?}");
+    }
 }

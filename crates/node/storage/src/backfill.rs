@@ -14,12 +14,17 @@ use tracing::warn;
 use crate::error::Error;
 use crate::lease::NODE_RESOURCE;
 use crate::schemas::{Schemas, component_name};
-use crate::sql::{Connection, Value, values};
+use crate::selection_index::IndexEntry;
+use crate::sql::{Connection, Value, batch, values};
 
 /// Number of vault states that are read at a time to fill an application's table with their rows.
 const PAGE_SIZE: u32 = 500;
 
 const OPERATION: &str = "backfilling an application table";
+
+batch!(INDEX_STATES, 0, [tx: Bytes, number: Int, pool: Int, subpool: Int, amount: Int],
+    "UPDATE vault_states SET pool_key = d.pool, subpool_key = d.subpool, quantity = d.amount
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
 
 /// The rows of one application table that were derived from one page of existing vault states.
 #[derive(Debug)]
@@ -29,6 +34,8 @@ pub(crate) struct BackfillPage {
     /// The keys of this page's vault states, whose existing application table rows are replaced.
     state_keys: Vec<Value>,
     rows: Vec<Value>,
+    /// The rows for [`INDEX_STATES`], if the schema has a selection index.
+    index_entries: Vec<Value>,
     /// Whether this is the last page of vault states from which the application table is filled.
     pub(crate) is_last: bool,
     /// The table stays incomplete if a later lease generation than this exists. Its holder may lack
@@ -50,6 +57,9 @@ impl BackfillPage {
             .await?;
         connection
             .execute_batch(OPERATION, &mapped.insert, &[], self.rows.clone())
+            .await?;
+        connection
+            .execute_batch(OPERATION, &INDEX_STATES, &[], self.index_entries.clone())
             .await?;
         if self.is_last {
             let operation = "marking an application table as backfilled";
@@ -100,6 +110,7 @@ impl TableScan {
             schema: self.schema,
             state_keys: Vec::new(),
             rows: Vec::new(),
+            index_entries: Vec::new(),
             is_last: found.len() < PAGE_SIZE as usize,
             last_generation: i64::MAX,
         };
@@ -108,7 +119,7 @@ impl TableScan {
             let key = values![self.after.0.as_slice(), self.after.1];
             let state = TransactionState::decode(&row.bytes(2)?)
                 .map_err(|error| Error::corrupt("vault state", error))?;
-            let (mapped_rows, error) = schemas.rows(&state);
+            let (mapped_rows, entry, error) = schemas.rows(&state);
             if let Some(error) = error {
                 self.mapping_error_count += 1;
                 self.first_mapping_error.get_or_insert(error);
@@ -117,6 +128,10 @@ impl TableScan {
                 if schema == self.schema {
                     page.rows.extend(key.iter().cloned());
                     page.rows.extend(columns);
+                    if schemas.mapped[schema].table.selection.is_some() {
+                        page.index_entries.extend(key.iter().cloned());
+                        page.index_entries.extend(IndexEntry::columns(entry));
+                    }
                 }
             }
             page.state_keys.extend(key);

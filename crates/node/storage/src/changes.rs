@@ -35,7 +35,7 @@ pub enum Topic {
     Inbox,
     /// Messages were queued for peers.
     Outbox,
-    /// Transactions were recorded, or states were consumed.
+    /// Transactions were recorded, states were consumed, or soft locks were released.
     Vault,
     /// Changes of flows were logged.
     FlowChanges,
@@ -66,7 +66,12 @@ impl Topic {
         match self {
             Self::Inbox => !unit.received.is_empty(),
             Self::Outbox => !unit.outgoing.is_empty() || unit.notary.is_some(),
-            Self::Vault => !unit.recordings.is_empty() || !unit.consumed_elsewhere.is_empty(),
+            Self::Vault => {
+                !unit.recordings.is_empty()
+                    || !unit.consumed_elsewhere.is_empty()
+                    || !unit.unlocked.is_empty()
+                    || unit.steps.iter().any(|step| step.outcome.is_some())
+            }
             Self::FlowChanges => !unit.flow_changes.is_empty(),
             Self::Requests => !unit.instance_requests.is_empty(),
             Self::Settings => !unit.settings.is_empty(),
@@ -78,6 +83,8 @@ impl Topic {
 #[derive(Default)]
 pub(crate) struct Changes {
     topics: [watch::Sender<u64>; Topic::ALL.len()],
+    /// Fires when the writer itself has committed a change to [`Topic::Vault`].
+    own_vault: watch::Sender<()>,
     /// The last turn of another instance that came directly before a turn of the writer.
     last_foreign_turn: AtomicU64,
     /// How long the writer's last transaction took, including its wait for the turn.
@@ -87,6 +94,18 @@ pub(crate) struct Changes {
 impl Changes {
     pub(crate) fn subscribe(&self, topic: Topic) -> watch::Receiver<u64> {
         self.topics[topic as usize].subscribe()
+    }
+
+    pub(crate) fn subscribe_to_own_vault(&self) -> watch::Receiver<()> {
+        self.own_vault.subscribe()
+    }
+
+    /// Notes that the writer has committed `unit`.
+    pub(crate) fn note_committed(&self, unit: &PreparedUnit) {
+        if Topic::Vault.is_changed_by(unit) {
+            // Sending fails only if there are no subscribers.
+            let _ = self.own_vault.send(());
+        }
     }
 
     /// Notes that the writer has taken `turn`, and that its last commit had the turn `previous`.

@@ -2,6 +2,7 @@
 
 use quorate_flow::FlowId;
 use quorate_identity::{SecureHash, X500Name};
+use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::{StateAndRef, StateRef, Timestamp, TransactionState, TxId};
 
 use crate::error::Error;
@@ -50,6 +51,19 @@ impl Row {
     ) -> Result<Option<T>, Error> {
         let present = self.opt_bytes(column)?;
         present.map(|_| decode(self, column)).transpose()
+    }
+
+    /// Returns a nullable column of the given type.
+    pub(crate) fn column_value(
+        &self,
+        column: usize,
+        kind: ColumnKind,
+    ) -> Result<ColumnValue, Error> {
+        Ok(match kind {
+            ColumnKind::BigInt => self.opt_int(column)?.into(),
+            ColumnKind::Text => self.opt_text(column)?.into(),
+            ColumnKind::Bytes => self.opt_bytes(column)?.into(),
+        })
     }
 
     pub(crate) fn timestamp(&self, column: usize) -> Result<Timestamp, Error> {

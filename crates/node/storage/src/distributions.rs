@@ -19,7 +19,7 @@ batch!(READ_HOLDINGS, 1, [tx: Bytes],
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $1)
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 
-/// A distribution record whose transaction is stored.
+/// A distribution record whose transaction is stored or archived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredDistribution {
     /// Orders the records of one peer by the time of the first exchange. It need not be unique.
@@ -45,17 +45,20 @@ pub struct Holding {
 
 impl Store {
     /// Returns up to `limit` of the distribution records of `peer`, ordered by position and
-    /// transaction id and starting after `after`. Omits records whose transaction is not stored.
+    /// transaction id and starting after `after`. Omits records whose transaction is neither
+    /// stored nor archived.
     pub async fn distributions(
         &self,
         peer: &X500Name,
         after: Option<(i64, TxId)>,
         limit: u32,
     ) -> Result<Vec<StoredDistribution>, Error> {
-        let sql = "SELECT r.seq, r.tx_id, r.sent, r.visibility, r.client_tag, t.status,
-                          t.visibility
-                   FROM distributions r JOIN transactions t ON t.tx_id = r.tx_id
+        let sql = "SELECT r.seq, r.tx_id, r.sent, r.visibility, r.client_tag,
+                          COALESCE(t.status, 1), COALESCE(t.visibility, a.visibility)
+                   FROM distributions r LEFT JOIN transactions t ON t.tx_id = r.tx_id
+                   LEFT JOIN archived_transactions a ON a.tx_id = r.tx_id
                    WHERE r.peer = $1 AND (r.seq, r.tx_id) > ($2, $3)
+                       AND COALESCE(t.visibility, a.visibility) IS NOT NULL
                    ORDER BY r.seq, r.tx_id LIMIT $4";
         let (position, tx) = position_values(after);
         let parameters = values![peer, position, tx, limit.min(MAX_ROWS)];
@@ -133,7 +136,7 @@ impl Store {
     }
 
     /// Returns up to `limit` consumed vault states, ordered by state reference and starting after
-    /// `after`. The flag is `true` if the consuming transaction is recorded as final.
+    /// `after`. The flag is `true` if the consuming transaction is final or archived.
     pub async fn consumed_references(
         &self,
         after: Option<StateRef>,
@@ -141,7 +144,8 @@ impl Store {
     ) -> Result<Vec<(StateRef, bool)>, Error> {
         // The caller filters, so that no single query has to scan the whole vault.
         let sql = "SELECT v.tx_id, v.idx, COALESCE(
-                       (SELECT t.status FROM transactions t WHERE t.tx_id = v.consumed_by), 0)
+                       (SELECT t.status FROM transactions t WHERE t.tx_id = v.consumed_by),
+                       (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by), 0)
                    FROM vault_states v WHERE (v.tx_id, v.idx) > ($1, $2) AND v.status > 0
                    ORDER BY v.tx_id, v.idx LIMIT $3";
         let (tx, index) = state_values(after);
@@ -173,7 +177,7 @@ fn direction(sent: i64) -> Direction {
     }
 }
 
-fn visibility(code: i64) -> StatesToRecord {
+pub(crate) fn visibility(code: i64) -> StatesToRecord {
     match code {
         0 => StatesToRecord::None,
         1 => StatesToRecord::OnlyRelevant,

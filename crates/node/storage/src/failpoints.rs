@@ -11,7 +11,10 @@ enum Content {
     FlowStart,
     FlowStep,
     FlowEnd,
+    /// A message that is added to the inbox.
     Inbox,
+    /// A message that is consumed without an inbox row.
+    InboxBypass,
     Settlement,
     SoftLock,
     InFlightRecording,
@@ -36,6 +39,9 @@ fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Con
                 (None, Some(_)) => Content::FlowEnd,
             });
         }
+        if unit.lock.is_some() || unit.steps.iter().any(|step| !step.locked.is_empty()) {
+            contents.push(Content::SoftLock);
+        }
         for recording in &unit.recordings {
             match recording.finality {
                 Finality::InFlight => contents.push(Content::InFlightRecording),
@@ -44,6 +50,15 @@ fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Con
             }
         }
         contents.extend(unit.received.iter().map(|_| Content::Inbox));
+        if let Some(last) = unit.buffered.last() {
+            let (peer, number) = (&last.message.peer, last.number);
+            let mut consumed = units.iter().flat_map(|unit| &unit.consumed);
+            let is_consumed = consumed.any(|id| (&id.peer, id.sequence) == (peer, number));
+            contents.push(match is_consumed {
+                true => Content::InboxBypass,
+                false => Content::Inbox,
+            });
+        }
         contents.extend(unit.settled.iter().map(|_| Content::Settlement));
         if unit.notary.is_some() {
             contents.push(Content::NotaryDecision);
@@ -62,6 +77,7 @@ pub(crate) fn before_commit(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLo
             Content::FlowStep => fail::fail_point!("commit::before_flow_step"),
             Content::FlowEnd => fail::fail_point!("commit::before_flow_end"),
             Content::Inbox => fail::fail_point!("commit::before_inbox"),
+            Content::InboxBypass => fail::fail_point!("commit::before_inbox_bypass"),
             Content::Settlement => fail::fail_point!("commit::before_settlement"),
             Content::SoftLock => fail::fail_point!("commit::before_soft_lock"),
             Content::InFlightRecording => fail::fail_point!("commit::before_in_flight_recording"),
@@ -80,6 +96,7 @@ pub(crate) fn after_commit(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLoc
             Content::FlowStep => fail::fail_point!("commit::after_flow_step"),
             Content::FlowEnd => fail::fail_point!("commit::after_flow_end"),
             Content::Inbox => fail::fail_point!("commit::after_inbox"),
+            Content::InboxBypass => fail::fail_point!("commit::after_inbox_bypass"),
             Content::Settlement => fail::fail_point!("commit::after_settlement"),
             Content::SoftLock => fail::fail_point!("commit::after_soft_lock"),
             Content::InFlightRecording => fail::fail_point!("commit::after_in_flight_recording"),

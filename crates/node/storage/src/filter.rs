@@ -25,15 +25,28 @@ const FALSE: &str = "1 = 0";
 pub(crate) struct Filter {
     condition: String,
     joins: Vec<usize>,
+    /// The joined tables in which a state must have a row.
+    required: Vec<usize>,
     values: Vec<Value>,
 }
 
 impl Filter {
     pub(crate) fn new(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
         criteria.validate()?;
+        Self::from_valid(schemas, criteria)
+    }
+
+    /// Like [`new`](Self::new), but leaves out consumed states unless the criteria ask for them.
+    pub(crate) fn for_query(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
+        criteria.validate()?;
+        Self::from_valid(schemas, &criteria.with_default_status())
+    }
+
+    fn from_valid(schemas: &Schemas, criteria: &Criteria) -> Result<Self, QueryError> {
         let mut filter = Self {
             condition: String::new(),
             joins: Vec::new(),
+            required: Vec::new(),
             values: Vec::new(),
         };
         filter.condition = filter.translate(schemas, criteria)?;
@@ -63,6 +76,11 @@ impl Filter {
             self.joins.push(index);
         }
         Ok(format!("s{index}.\"{}\"", column.name))
+    }
+
+    /// Leaves out the states that have no row in the joined application table with this index.
+    pub(crate) fn require_row(&mut self, table: usize) {
+        self.required.push(table);
     }
 
     /// Like [`column`](Self::column), but fails unless the column is numeric.
@@ -200,8 +218,15 @@ impl Filter {
         );
         for index in &self.joins {
             let table = schemas.mapped[*index].table.name;
+            let join = match (self.required.contains(index), schemas.engine) {
+                (false, _) => "LEFT JOIN",
+                (true, Engine::Postgres) => "JOIN",
+                // This fixes the join order. SQLite has no statistics, so it would start with any
+                // index of the application, which also covers consumed states.
+                (true, Engine::Sqlite) => "CROSS JOIN",
+            };
             from.push_str(&format!(
-                " LEFT JOIN \"{table}\" s{index} ON s{index}.tx_id = v.tx_id
+                " {join} \"{table}\" s{index} ON s{index}.tx_id = v.tx_id
                      AND s{index}.idx = v.idx"
             ));
         }
@@ -220,6 +245,27 @@ impl Filter {
         let condition = &self.condition;
         let sql = format!("SELECT {columns} FROM {from} WHERE {condition} {rest}");
         (sql, self.values.clone())
+    }
+
+    /// Builds a query for those of `states` (a table or subquery) that match the condition and
+    /// `extra`. The `CASE` hides both from the planner, so it reads `states` first and looks up the
+    /// other tables by key. The parameters are [`into_values`](Self::into_values).
+    pub(crate) fn scan(
+        &self,
+        schemas: &Schemas,
+        columns: &str,
+        states: &str,
+        extra: &str,
+    ) -> String {
+        let (from, condition) = (self.tables(schemas, states), &self.condition);
+        format!(
+            "SELECT {columns} FROM {from}
+             WHERE CASE WHEN ({condition}) AND {extra} THEN 1 ELSE 0 END > 0"
+        )
+    }
+
+    pub(crate) fn into_values(self) -> Vec<Value> {
+        self.values
     }
 
     /// Builds a query for the next `limit` unconsumed states of one type after the position
@@ -259,6 +305,13 @@ impl Filter {
 fn join(conditions: Vec<String>, operator: &str, empty: &str) -> String {
     if conditions.is_empty() {
         return empty.into();
+    }
+    // SQLite limits the depth of an expression to 1,000, and each operator in a list adds a level.
+    if conditions.len() > 100 {
+        let lists = conditions
+            .chunks(100)
+            .map(|list| join(list.to_vec(), operator, empty));
+        return join(lists.collect(), operator, empty);
     }
     format!("({})", conditions.join(operator))
 }

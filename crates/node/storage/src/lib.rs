@@ -13,7 +13,10 @@
 //! [`WriterService`] for how commits work, and the SQL migrations for the tables.
 
 mod adhoc_query;
+mod aggregate;
 mod apply;
+mod archive;
+mod archived;
 mod audit;
 mod backfill;
 mod changes;
@@ -30,6 +33,7 @@ pub mod lease;
 mod mark;
 pub mod migrate;
 mod options;
+mod order;
 mod pool;
 mod position;
 mod prepare;
@@ -39,11 +43,15 @@ mod reads;
 mod replication;
 mod rollback;
 mod schemas;
+mod selection;
+mod selection_index;
 mod servers;
 mod spent;
 mod sql;
+mod staging;
 mod turn;
 mod unit;
+mod vacuum;
 mod vault;
 mod write_health;
 mod write_queue;
@@ -54,6 +62,8 @@ use std::sync::Arc;
 use quorate_ledger::schema::MappedSchema;
 
 pub use adhoc_query::AdHocQueryError;
+pub use archive::{ArchiveBatch, ArchivePlan, ArchiveSummary};
+pub use archived::{ArchivedAttachment, ArchivedState, ArchivedTransaction, Import, Pruning};
 pub use audit::{MAX_CLEANUP_ROWS, RpcAuditFilter, RpcAuditRecord};
 pub use changes::Topic;
 pub use distributions::{Holding, StoredDistribution};
@@ -72,6 +82,7 @@ pub use reads::{
 };
 pub use replication::Replication;
 pub use rollback::Protection;
+pub use selection::{SelectionError, Selector};
 pub use spent::{DoubleSpend, SpentState};
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
@@ -81,7 +92,7 @@ pub use unit::{
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;
 pub use write_health::{Outage, WriteHealth};
-pub use writer::{Writer, WriterExit, WriterService};
+pub use writer::{BufferedBatch, Writer, WriterExit, WriterService};
 
 use database::Database;
 use schemas::Schemas;

@@ -44,7 +44,7 @@ struct CoreMigration {
 
 /// The migrations of the node's own tables, oldest first. One that is compatible with an earlier
 /// release must not alter `leases`, because that would block the renewals of running instances.
-const CORE_VERSIONS: [CoreMigration; 6] = [
+const CORE_VERSIONS: [CoreMigration; 7] = [
     CoreMigration {
         description: "core node tables",
         sql: include_str!("migrations/0001-core.sql"),
@@ -74,6 +74,11 @@ const CORE_VERSIONS: [CoreMigration; 6] = [
         description: "partitions, and a lease for each instance",
         sql: include_str!("migrations/0006-partitions.sql"),
         oldest_compatible: 6,
+    },
+    CoreMigration {
+        description: "tables and indexes for a large ledger",
+        sql: include_str!("migrations/0007-growth.sql"),
+        oldest_compatible: 7,
     },
 ];
 
@@ -362,6 +367,15 @@ fn change_sql(schema: &MappedSchema, change: &SchemaChange) -> (String, String) 
         SchemaChange::AddColumn(column) => (
             format!("column {table}.{}", describe(column)),
             format!("ALTER TABLE \"{table}\" ADD COLUMN {};", sql(column)),
+        ),
+        SchemaChange::SetSelectionIndex(index) => (
+            format!(
+                "selection index {table} ({} by {}; {})",
+                index.amount,
+                index.pool.join(", "),
+                index.subpool.unwrap_or("no subpool")
+            ),
+            "-- The index is part of vault_states, and the node fills it.".to_owned(),
         ),
         SchemaChange::AddIndex { name, columns } => (
             format!("index {table}_{name} ({})", columns.join(", ")),

@@ -1,6 +1,7 @@
 //! Converts units of work into database rows. This runs in the callers' tasks before the database
 //! transaction starts, so that the single writer task only has to write.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_flow::{
@@ -13,6 +14,7 @@ use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
 use crate::filter::Filter;
 use crate::schemas::Schemas;
+use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::sql::Value;
 use crate::unit::{
     Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received,
@@ -35,6 +37,14 @@ impl Outgoing {
     }
 }
 
+/// A received message that was dispatched before it was stored. See [`crate::Writer::buffer`].
+#[derive(Debug)]
+pub(crate) struct BufferedMessage {
+    pub(crate) message: Received,
+    /// The inbox sequence number under which it was dispatched.
+    pub(crate) number: u64,
+}
+
 /// The parts of a flow step's commit that go into the flow's database row and journal. The step's
 /// messages, ledger transactions and attachments are held separately.
 #[derive(Debug)]
@@ -45,6 +55,8 @@ pub(crate) struct PreparedStep {
     pub(crate) checkpoint: Vec<u8>,
     pub(crate) progress: Option<String>,
     pub(crate) entries: Vec<(u32, Vec<u8>)>,
+    pub(crate) staged: Option<quorate_flow::StagedWrites>,
+    pub(crate) locked: BTreeMap<StateRef, u32>,
     pub(crate) outcome: Option<FlowOutcome>,
 }
 
@@ -58,6 +70,7 @@ pub(crate) struct PreparedOutput {
     pub(crate) participants: Vec<u8>,
     /// The state's rows in application tables, each with the index of its schema.
     pub(crate) rows: Vec<(usize, Vec<Value>)>,
+    pub(crate) index_entry: Option<IndexEntry>,
 }
 
 /// A ledger transaction that is encoded and ready to be written to the database.
@@ -79,8 +92,11 @@ pub(crate) struct PreparedRecording {
 #[derive(Debug, Default)]
 pub(crate) struct PreparedUnit {
     pub(crate) steps: Vec<PreparedStep>,
+    pub(crate) lock: Option<Arc<PreparedLock>>,
     pub(crate) received: Vec<Received>,
-    pub(crate) witness: Option<(X500Name, Vec<u8>)>,
+    /// The buffered messages that the unit carries, in each peer's order.
+    pub(crate) buffered: Vec<Arc<BufferedMessage>>,
+    pub(crate) witnesses: Vec<(X500Name, Vec<u8>)>,
     pub(crate) consumed: Vec<InboxId>,
     pub(crate) consumed_in: Vec<(InboxId, PartitionSet)>,
     pub(crate) outgoing: Vec<Outgoing>,
@@ -115,7 +131,7 @@ impl PreparedUnit {
     pub(crate) fn new(unit: UnitOfWork, relevance: &Relevance, schemas: &Schemas) -> Self {
         let mut prepared = Self {
             received: unit.received,
-            witness: unit.witness,
+            witnesses: unit.witness.into_iter().collect(),
             consumed_in: unit.consumed_in,
             consumed_elsewhere: unit.consumed_elsewhere,
             distributions: unit.distributions,
@@ -160,6 +176,8 @@ impl PreparedUnit {
                 checkpoint: step.checkpoint,
                 progress: step.progress,
                 entries: step.entries,
+                staged: step.staged,
+                locked: step.locked,
                 outcome: step.outcome,
             });
         }
@@ -172,6 +190,8 @@ impl PreparedUnit {
         recordings.extend(unit.recordings);
         let prepare = |recording| PreparedRecording::new(recording, relevance, schemas);
         prepared.recordings = recordings.into_iter().map(prepare).collect();
+        let prepare = |request| PreparedLock::new(request, schemas).ok();
+        prepared.lock = unit.lock.and_then(prepare).map(Arc::new);
         prepared.size = prepared.estimate_size();
         prepared
     }
@@ -180,7 +200,8 @@ impl PreparedUnit {
         let steps = self.steps.iter().map(|step| {
             let entries: usize = step.entries.iter().map(|(_, entry)| entry.len()).sum();
             let arguments = step.start.as_ref().map_or(0, |start| start.arguments.len());
-            step.checkpoint.len() + entries + arguments
+            let staged = step.staged.as_ref().map_or(0, |staged| staged.size());
+            step.checkpoint.len() + entries + arguments + staged as usize
         });
         let recordings = self.recordings.iter().map(|recording| {
             let outputs = recording.outputs.iter().map(|output| output.bytes.len());
@@ -199,7 +220,7 @@ impl PreparedUnit {
 }
 
 impl PreparedRecording {
-    fn new(recording: Recording, relevance: &Relevance, schemas: &Schemas) -> Self {
+    pub(crate) fn new(recording: Recording, relevance: &Relevance, schemas: &Schemas) -> Self {
         let (states, finality) = (recording.states, recording.finality);
         let transaction = recording.transaction;
         let wire = transaction.wire();
@@ -211,7 +232,7 @@ impl PreparedRecording {
                 if !relevant && states != StatesToRecord::AllVisible {
                     continue;
                 }
-                let (rows, error) = schemas.rows(&state.state);
+                let (rows, index_entry, error) = schemas.rows(&state.state);
                 mapping_error = mapping_error.or(error);
                 let keys = state.state.participants.iter();
                 let participants = keys.flat_map(|key| *key.hash().as_bytes()).collect();
@@ -222,6 +243,7 @@ impl PreparedRecording {
                     bytes,
                     participants,
                     rows,
+                    index_entry,
                 });
             }
         }
@@ -263,6 +285,11 @@ pub(crate) struct PreparedLock {
     pub(crate) max_states: usize,
     /// The state types that the soft lock request can match, or empty for any type.
     pub(crate) types: Vec<String>,
+    /// The parts of a selection index that contain the matching states, if one applies.
+    pub(crate) ranges: Option<IndexRanges>,
+    /// Whether a repetition of the request could name or select other states. It then gets the
+    /// states that it has already locked.
+    pub(crate) is_selection: bool,
 }
 
 impl PreparedLock {
@@ -278,9 +305,10 @@ impl PreparedLock {
             LockTarget::Sum { .. } | LockTarget::Count(_) => criteria,
         };
         let mut filter = Filter::new(schemas, &criteria)?;
-        let mut amount = None;
+        let (mut amount, mut ranges) = (None, None);
         if let LockTarget::Sum { schema, column, .. } = &target {
             amount = Some(filter.numeric_column(schemas, schema, column)?);
+            ranges = schemas.index_ranges(schema, column, &criteria);
             if types.is_empty() {
                 types = schemas.state_types(schema);
             }
@@ -290,6 +318,8 @@ impl PreparedLock {
             seq: request.seq,
             filter,
             amount,
+            ranges,
+            is_selection: !matches!(target, LockTarget::References(_)),
             target,
             by_reference_only,
             max_states: request.max_states as usize,

@@ -1,6 +1,8 @@
 //! Reads stored transactions, flows, message queues, attachments and settings. Every list has a
 //! size limit or is read in pages.
 
+mod takeover;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -674,19 +676,23 @@ fn attachment_id(row: &Row) -> Result<AttachmentId, Error> {
     Ok(AttachmentId::new(SecureHash::from_bytes(hash)))
 }
 
+pub(crate) fn decode_transaction(tx: TxId, bytes: &[u8]) -> Result<SignedTransaction, Error> {
+    let corrupt = |reason: String| Error::corrupt(format!("transaction {tx}"), reason);
+    let transaction =
+        SignedTransaction::decode(bytes).map_err(|error| corrupt(error.to_string()))?;
+    // Detect corrupt storage: the decoded transaction must have the id under which it is stored.
+    let id = transaction.id();
+    if id != tx {
+        return Err(corrupt(format!("its content has the transaction id {id}")));
+    }
+    Ok(transaction)
+}
+
 fn stored_transactions(rows: &[Row]) -> Result<BTreeMap<TxId, StoredTransaction>, Error> {
     let mut found = BTreeMap::new();
     for row in rows {
         let tx = row.tx_id(0)?;
-        let corrupt = |reason: String| Error::corrupt(format!("transaction {tx}"), reason);
-        let transaction = SignedTransaction::decode(&row.bytes(3)?)
-            .map_err(|error| corrupt(error.to_string()))?;
-        // Detect corrupt storage: the decoded transaction must have the id under which it is
-        // stored.
-        let id = transaction.id();
-        if id != tx {
-            return Err(corrupt(format!("its content has the transaction id {id}")));
-        }
+        let transaction = decode_transaction(tx, &row.bytes(3)?)?;
         let stored = StoredTransaction {
             transaction,
             is_final: row.int(1)? != 0,
@@ -808,6 +814,7 @@ pub(crate) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &WEIGH_TRANSACTIONS,
         &READ_JOURNALS,
         &WEIGH_JOURNALS,
+        takeover::statement(),
         &READ_ATTACHMENTS,
     ]
 }

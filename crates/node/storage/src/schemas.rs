@@ -4,15 +4,20 @@ use quorate_ledger::TransactionState;
 use quorate_ledger::schema::{
     Column, ColumnKind, ColumnValue, MappedSchema, SchemaError as MappingError, TableDescription,
 };
-use quorate_ledger::vault::QueryError;
+use quorate_ledger::vault::{Criteria, QueryError};
 
 use crate::error::{Error, SchemaError};
 use crate::options::Engine;
+use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 
 /// Table names that are reserved for the node and that applications cannot use.
-const CORE_TABLES: [&str; 31] = [
+const CORE_TABLES: [&str; 35] = [
+    "archived_transactions",
+    "archives",
     "attachments",
+    "backchain_staging",
+    "backchain_transfers",
     "client_tag_key",
     "counters",
     "database_state",
@@ -48,6 +53,9 @@ const CORE_TABLES: [&str; 31] = [
 /// Maximum total size in bytes of the columns of one index entry in an application table.
 /// PostgreSQL's limit is 2,704 bytes including its own overhead.
 const MAX_INDEXED_BYTES: usize = 2_560;
+
+/// The values of a state's row in an application table, with the index of the table's schema.
+type MappedRow = (usize, Vec<Value>);
 
 /// An application's schema, with the table description and SQL statements derived from it.
 #[derive(Debug)]
@@ -85,6 +93,14 @@ impl Schemas {
             let mut others = tables.iter().map(|other| &other.schema);
             if others.any(|other| other.name == schema.name || other.table == schema.table) {
                 let reason = "another application has a schema or table with the same name";
+                return Err(invalid(reason.into()).into());
+            }
+            let mut indexed = tables.iter().filter(|it| it.table.selection.is_some());
+            let overlaps = |other: &MappedTable| {
+                (other.schema.state_types.iter()).any(|it| schema.state_types.contains(it))
+            };
+            if table.selection.is_some() && indexed.any(overlaps) {
+                let reason = "another schema has a selection index for the same state type";
                 return Err(invalid(reason.into()).into());
             }
             tables.push(MappedTable {
@@ -146,8 +162,20 @@ impl Schemas {
         types.map(|name| (*name).to_owned()).collect()
     }
 
-    /// Maps a state to its row in each application table that covers it. Also returns an error if a
-    /// mapping fails.
+    /// Returns the parts of the named schema's selection index that contain the states that match
+    /// `criteria`, or `None` if no index applies to a sum of the column `amount`.
+    pub(crate) fn index_ranges(
+        &self,
+        schema: &str,
+        amount: &str,
+        criteria: &Criteria,
+    ) -> Option<IndexRanges> {
+        let mapped = self.mapped.iter().find(|it| it.schema.name == schema)?;
+        IndexRanges::new(schema, &mapped.table, amount, criteria)
+    }
+
+    /// Maps a state to its row in each application table that covers it, and to its entry in the
+    /// selection indexes. Also returns an error if a mapping fails.
     ///
     /// A row that fails to map is omitted. Counterparties create states too, and they must not be
     /// able to keep a transaction out of the vault with values that the application's mapping does
@@ -155,11 +183,12 @@ impl Schemas {
     pub(crate) fn rows(
         &self,
         state: &TransactionState,
-    ) -> (Vec<(usize, Vec<Value>)>, Option<MappingError>) {
-        let (mut rows, mut mapping_error) = (Vec::new(), None);
+    ) -> (Vec<MappedRow>, Option<IndexEntry>, Option<MappingError>) {
+        let (mut rows, mut entry, mut mapping_error) = (Vec::new(), None, None);
         for (index, mapped) in self.mapped.iter().enumerate() {
             match mapped.row(state) {
                 Ok(Some(row)) => {
+                    entry = entry.or(IndexEntry::new(&mapped.table, &row, &state.notary.name));
                     let values = row.into_iter().zip(&mapped.table.columns);
                     let bound_values = values.map(|(value, column)| to_sql_value(value, column));
                     rows.push((index, bound_values.collect()));
@@ -168,7 +197,7 @@ impl Schemas {
                 Err(error) => mapping_error = Some(error),
             }
         }
-        (rows, mapping_error)
+        (rows, entry, mapping_error)
     }
 }
 

@@ -256,34 +256,63 @@ fn comma_separated(items: impl Iterator<Item = String>) -> String {
     items.collect::<Vec<_>>().join(", ")
 }
 
-/// A multi-row SQL write statement together with its parameters and input rows.
-pub(crate) struct Write {
+/// A multi-row SQL statement together with its parameters and input rows.
+pub(crate) struct BoundStatement {
     pub(crate) statement: BatchStatement,
     pub(crate) scalars: Vec<Value>,
     pub(crate) rows: Vec<Value>,
 }
 
-/// Combines several writes into one PostgreSQL statement that returns the number of rows affected
-/// by each. The parameters of the writes are numbered consecutively.
-fn combined_sql(writes: &[Write]) -> SqlStr {
-    type Texts = HashMap<Vec<Arc<str>>, Arc<str>>;
+/// What a statement that combines several others returns for each of them.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Returning {
+    /// One column of a single row, with the number of affected rows.
+    Count,
+    /// Its rows. Its columns follow a [`PART_MARKER`], and are null in the rows of other statements.
+    Rows,
+}
+
+/// The name of the column that precedes each statement's columns in a combined result. It is null
+/// except in that statement's rows.
+const PART_MARKER: &str = "part_marker";
+
+/// Combines several statements into one for PostgreSQL. Their parameters are numbered consecutively.
+fn combined_sql(parts: &[BoundStatement], returning: Returning) -> SqlStr {
+    type Texts = HashMap<(Returning, Vec<Arc<str>>), Arc<str>>;
     static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
-    let key: Vec<_> = (writes.iter())
-        .map(|write| write.statement.sql.clone())
-        .collect();
+    let key = parts.iter().map(|part| part.statement.sql.clone());
+    let key = (returning, key.collect());
     let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
     if texts.len() > STATEMENT_CACHE && !texts.contains_key(&key) {
         texts.clear();
     }
     let text = texts.entry(key).or_insert_with(|| {
-        let (mut parts, mut counts, mut offset) = (Vec::new(), Vec::new(), 0);
-        for (i, Write { statement, .. }) in writes.iter().enumerate() {
+        let (mut definitions, mut offset) = (Vec::new(), 0);
+        for (i, BoundStatement { statement, .. }) in parts.iter().enumerate() {
             let text = shift_parameters(&statement.postgres_sql(), offset);
-            parts.push(format!("w{i} AS ({text} RETURNING 1)"));
-            counts.push(format!("(SELECT COUNT(*) FROM w{i})"));
+            definitions.push(match returning {
+                Returning::Count => format!("p{i} AS ({text} RETURNING 1)"),
+                Returning::Rows => format!("p{i} AS MATERIALIZED ({text})"),
+            });
             offset += statement.scalars + statement.columns.len();
         }
-        format!("WITH {} SELECT {}", parts.join(", "), counts.join(", ")).into()
+        let (numbers, last) = (0..parts.len(), parts.len() - 1);
+        let result = match returning {
+            Returning::Count => {
+                comma_separated(numbers.map(|i| format!("(SELECT COUNT(*) FROM p{i})")))
+            }
+            // UNION ALL would need the same columns in all parts.
+            Returning::Rows => numbers.fold(
+                format!("* FROM generate_series(0, {last}) AS parts (part)"),
+                |joined, i| {
+                    format!(
+                        "{joined} LEFT JOIN (SELECT true AS {PART_MARKER}, * FROM p{i}) AS r{i}
+                         ON parts.part = {i}"
+                    )
+                },
+            ),
+        };
+        format!("WITH {} SELECT {result}", definitions.join(", ")).into()
     });
     AssertSqlSafe(text.clone()).into_sql_str()
 }
@@ -439,7 +468,7 @@ impl Connection {
         };
         while let Some(row) = rows.next().await {
             let row = row.context(operation)?;
-            visit(Row { row, operation })?;
+            visit(Row::new(row, operation))?;
         }
         Ok(())
     }
@@ -464,7 +493,7 @@ impl Connection {
         sql: SqlStr,
         values: Parameters,
     ) -> Result<Vec<Row>, Error> {
-        let row = |row| Row { row, operation };
+        let row = |row| Row::new(row, operation);
         Ok(match (self, values) {
             (Self::Postgres(handle), Parameters::Postgres(values)) => {
                 let rows = handle.fetch(sql, values).await.context(operation)?;
@@ -509,13 +538,14 @@ impl Connection {
     /// Runs independent writes and returns the number of rows affected by each. No write may depend
     /// on the changes of another. On PostgreSQL, they are combined into one statement, because a
     /// round trip costs as much as most writes.
-    pub(crate) async fn execute_combined(&mut self, writes: Vec<Write>) -> Result<Vec<u64>, Error> {
-        let operation = "writing a batch";
-        let fits_one_chunk =
-            |write: &Write| write.rows.len() <= POSTGRES_CHUNK * write.statement.columns.len();
-        if writes.len() < 2 || self.engine() == Engine::Sqlite || !writes.iter().all(fits_one_chunk)
-        {
-            let mut changed = Vec::with_capacity(writes.len());
+    pub(crate) async fn execute_combined(
+        &mut self,
+        operation: &'static str,
+        writes: Vec<BoundStatement>,
+    ) -> Result<Vec<u64>, Error> {
+        let count = writes.len();
+        if !self.can_combine(&writes) {
+            let mut changed = Vec::with_capacity(count);
             for write in writes {
                 let result =
                     self.execute_batch(operation, &write.statement, &write.scalars, write.rows);
@@ -523,19 +553,60 @@ impl Connection {
             }
             return Ok(changed);
         }
-        let (sql, count) = (combined_sql(&writes), writes.len());
-        let mut arguments = PgArguments::default();
-        for write in writes {
-            let (statement, rows) = (&write.statement, write.rows);
-            let row_count = rows.len() / statement.columns.len();
-            Chunks::new(Engine::Postgres, statement, &write.scalars, rows)
-                .add_arrays(row_count, &mut arguments)
-                .context(operation)?;
-        }
-        let rows = self.fetch_with(operation, sql, Parameters::Postgres(arguments));
+        let rows = self.run_combined(operation, writes, Returning::Count);
         let changed = rows.await?.pop().ok_or(sqlx::Error::RowNotFound);
         let changed = changed.context(operation)?;
         (0..count).map(|column| changed.count(column)).collect()
+    }
+
+    /// Like [`execute_combined`](Self::execute_combined), for independent statements that return
+    /// rows. Returns the rows of each, unordered.
+    pub(crate) async fn fetch_combined(
+        &mut self,
+        operation: &'static str,
+        reads: Vec<BoundStatement>,
+    ) -> Result<Vec<Vec<Row>>, Error> {
+        let mut results: Vec<Vec<Row>> = reads.iter().map(|_| Vec::new()).collect();
+        if !self.can_combine(&reads) {
+            for (read, result) in reads.into_iter().zip(&mut results) {
+                let rows = self.fetch_batch(operation, &read.statement, &read.scalars, read.rows);
+                *result = rows.await?;
+            }
+            return Ok(results);
+        }
+        for mut row in self.run_combined(operation, reads, Returning::Rows).await? {
+            if let Some((part, marker)) = row.part() {
+                row.first_column = marker + 1;
+                results[part].push(row);
+            }
+        }
+        Ok(results)
+    }
+
+    fn can_combine(&self, parts: &[BoundStatement]) -> bool {
+        let fits_one_chunk = |part: &BoundStatement| {
+            part.rows.len() <= POSTGRES_CHUNK * part.statement.columns.len()
+        };
+        parts.len() > 1 && self.engine() == Engine::Postgres && parts.iter().all(fits_one_chunk)
+    }
+
+    async fn run_combined(
+        &mut self,
+        operation: &'static str,
+        parts: Vec<BoundStatement>,
+        returning: Returning,
+    ) -> Result<Vec<Row>, Error> {
+        let sql = combined_sql(&parts, returning);
+        let mut arguments = PgArguments::default();
+        for part in parts {
+            let (statement, rows) = (&part.statement, part.rows);
+            let row_count = rows.len() / statement.columns.len();
+            Chunks::new(Engine::Postgres, statement, &part.scalars, rows)
+                .add_arrays(row_count, &mut arguments)
+                .context(operation)?;
+        }
+        self.fetch_with(operation, sql, Parameters::Postgres(arguments))
+            .await
     }
 
     /// Runs the multi-row SQL query `batch` on the input `rows`, and returns its rows unordered.
@@ -774,6 +845,8 @@ impl<'a> Chunks<'a> {
 /// A result row from either database engine. Column indexes start at 0.
 pub(crate) struct Row {
     row: DriverRow,
+    /// The index in `row` of column 0. It is positive in a part of a combined result.
+    first_column: usize,
     /// The name of the operation that read the row, which is included in column decoding errors.
     operation: &'static str,
 }
@@ -786,6 +859,7 @@ enum DriverRow {
 macro_rules! getter {
     ($name:ident, $of:ty) => {
         pub(crate) fn $name(&self, column: usize) -> Result<$of, Error> {
+            let column = self.first_column + column;
             match &self.row {
                 DriverRow::Postgres(row) => row.try_get(column),
                 DriverRow::Sqlite(row) => row.try_get(column),
@@ -796,6 +870,25 @@ macro_rules! getter {
 }
 
 impl Row {
+    fn new(row: DriverRow, operation: &'static str) -> Self {
+        Self {
+            row,
+            first_column: 0,
+            operation,
+        }
+    }
+
+    /// For a row of a combined result, returns the number of its statement and the index of that
+    /// statement's [`PART_MARKER`]. Returns `None` for the filler row of a statement without rows.
+    fn part(&self) -> Option<(usize, usize)> {
+        let DriverRow::Postgres(row) = &self.row else {
+            return None;
+        };
+        let markers = row.columns().iter().filter(|it| it.name() == PART_MARKER);
+        let mut markers = markers.map(|marker| marker.ordinal()).enumerate();
+        markers.find(|(_, marker)| row.try_get_raw(*marker).is_ok_and(|it| !it.is_null()))
+    }
+
     getter!(int, i64);
     getter!(opt_int, Option<i64>);
     getter!(text, String);

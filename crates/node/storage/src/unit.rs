@@ -11,8 +11,9 @@ use quorate_flow::{
 };
 use quorate_identity::{PublicKey, SigningError, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
-use quorate_ledger::{AttachmentId, ConsumingTx, StateRef, Timestamp, TxId};
+use quorate_ledger::{AttachmentId, ConsumingTx, StateAndRef, StateRef, Timestamp, TxId};
 
+use crate::archived::{Import, Pruning};
 use crate::backfill::BackfillPage;
 use crate::error::Error;
 
@@ -46,6 +47,9 @@ impl Relevance {
 pub struct UnitOfWork {
     /// The flow steps to commit, each with the changes that a flow made since its last checkpoint.
     pub steps: Vec<StepCommit>,
+    /// A soft lock request to attempt after the steps, if they are committed. Its failure does not
+    /// reject the unit. See [`Committed::locked`].
+    pub lock: Option<LockRequest>,
     /// Messages from peers to add to the inbox. Duplicates are ignored.
     pub received: Vec<Received>,
     /// A peer's witness, which replaces its previous one if a message from that peer is added to
@@ -140,15 +144,6 @@ impl UnitOfWork {
     pub fn consumed_elsewhere(states: Vec<(StateRef, TxId)>) -> Self {
         Self {
             consumed_elsewhere: states,
-            ..Self::default()
-        }
-    }
-
-    /// Creates a unit of work that deletes the outbox messages that `peer` has accepted, up to and
-    /// including sequence number `up_to`.
-    pub fn settle(peer: X500Name, up_to: u64) -> Self {
-        Self {
-            settled: vec![(peer, up_to)],
             ..Self::default()
         }
     }
@@ -328,7 +323,9 @@ impl Cleanup {
                 undated,
                 ..
             } => superseded.is_empty() && undated.is_empty(),
-            Outdated::Mapped(_) => false,
+            Outdated::Flows(flows) => flows.is_empty(),
+            Outdated::Mapped(_) | Outdated::Archived(_) | Outdated::Imported(_) => false,
+            Outdated::Staging(transfer) => transfer.is_none(),
             Outdated::FlowChanges(up_to) => up_to.is_none(),
         }
     }
@@ -351,8 +348,17 @@ pub(crate) enum Outdated {
     /// Rows derived from one page of existing vault states, which replace those states' rows in an
     /// application table.
     Mapped(BackfillPage),
+    /// History that is in an archive file.
+    Archived(Pruning),
+    /// Archived history, which replaces its tombstones.
+    Imported(Import),
+    /// A finished backchain transfer, with the key before which its staged entries are deleted.
+    /// Without a key, the whole transfer is deleted.
+    Staging(Option<(quorate_flow::TransferId, Option<Vec<u8>>)>),
     /// The flow changes up to and including this number.
     FlowChanges(Option<i64>),
+    /// Finished flows, with their client ids and results.
+    Flows(Vec<FlowId>),
 }
 
 /// A request that the notary record a transaction's inputs as spent.
@@ -454,6 +460,9 @@ pub struct Committed {
     pub received: Vec<ReceiveOutcome>,
     /// The vault updates that the committed unit of work caused.
     pub vault_updates: Vec<VaultUpdate>,
+    /// The states that were granted to [`UnitOfWork::lock`]. If it is `None`, nothing was locked,
+    /// and [`Writer::lock_states`](crate::Writer::lock_states) gives the reason.
+    pub locked: Option<Vec<StateAndRef>>,
     /// The notary's decision on each request, in input order.
     pub notary: Vec<NotaryResult>,
     /// The finished flows whose stored results this commit deleted on request.
@@ -551,6 +560,18 @@ pub enum RejectionError {
         last: u64,
         /// The sequence number of the rejected message.
         found: u64,
+    },
+    /// The database contradicts the inbox id under which a [buffered](crate::Writer::buffer)
+    /// message was dispatched.
+    #[error(
+        "message {sequence} from {peer} is not the next one in the database, so another process \
+         has changed the table inbound_marks or inbound_peers; restart the node"
+    )]
+    Mispredicted {
+        /// The sender of the message.
+        peer: X500Name,
+        /// The message's sequence number in the sender's queue.
+        sequence: u64,
     },
     /// The commit would delete inbox messages that were already processed or never arrived.
     #[error(

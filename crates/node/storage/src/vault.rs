@@ -4,69 +4,107 @@ use std::collections::BTreeMap;
 
 use quorate_ledger::UniqueId;
 use quorate_ledger::vault::{
-    Cursor, Page, QueryError, SortKey, StateStatus, VaultQuery, VaultState, VaultUpdate,
+    Criteria, Cursor, Page, QueryError, SortKey, StateStatus, VaultQuery, VaultState, VaultUpdate,
 };
 
 use crate::Store;
 use crate::error::Error;
 use crate::filter::Filter;
+use crate::options::Engine;
+use crate::order::Order;
 use crate::schemas::Schemas;
-use crate::sql::{Row, values};
+use crate::sql::{Connection, Row, Value, values};
 
 /// Maximum number of vault updates that one call returns.
 pub const MAX_UPDATES: u32 = 1_000;
 
 const STATE_COLUMNS: &str =
     "v.tx_id, v.idx, v.state, v.status, v.recorded_at, v.consumed_at, v.consumed_by, l.flow_id";
+/// The number of columns in [`STATE_COLUMNS`].
+const STATE_COLUMN_COUNT: usize = 8;
 
-fn order(filter: &mut Filter, schemas: &Schemas, query: &VaultQuery) -> Result<String, QueryError> {
-    let mut keys = Vec::new();
-    for sort in &query.sort {
-        let direction = if sort.descending { " DESC" } else { "" };
-        let mut nullable =
-            |column: &str| keys.push(format!("({column} IS NULL), {column}{direction}"));
-        match &sort.by {
-            SortKey::ConsumedAt => nullable("v.consumed_at"),
-            SortKey::Column { schema, column } => {
-                nullable(&filter.column(schemas, schema, column)?)
-            }
-            SortKey::Recorded => keys.push(format!("v.produced_seq{direction}")),
-            SortKey::StateType => keys.push(format!("v.state_type{direction}")),
-            SortKey::Reference => keys.push(format!("v.tx_id{direction}, v.idx{direction}")),
-        }
+/// Returns the order of a query, and the SQL and parameters that select its page.
+fn page_statement(
+    mut filter: Filter,
+    schemas: &Schemas,
+    query: &VaultQuery,
+) -> Result<(Order, String, Vec<Value>), QueryError> {
+    let page = &query.page;
+    let order = Order::new(&mut filter, schemas, &query.sort)?;
+    let mut rest = match query.position()? {
+        Some(position) => format!("AND {} ", order.after(&mut filter, position)?),
+        None => String::new(),
+    };
+    // The extra row shows whether another page follows.
+    let limit = filter.bind(page.size + 1);
+    rest += &format!("ORDER BY {} LIMIT {limit}", order.terms());
+    if page.number > 1 {
+        let skipped = i64::from(page.size) * i64::from(page.number - 1);
+        rest += &format!(" OFFSET {}", filter.bind(skipped));
     }
-    keys.push("v.produced_seq, v.idx".into());
-    Ok(keys.join(", "))
+    let columns = format!("{STATE_COLUMNS}, {}", order.columns());
+    let (select, values) = filter.select(schemas, &columns, &rest);
+    Ok((order, select, values))
+}
+
+/// Sets PostgreSQL's planner options for a page query, until the end of the transaction.
+async fn configure_planner(connection: &mut Connection, query: &VaultQuery) -> Result<(), Error> {
+    let operation = "planning a vault query";
+    connection.enable_custom_plans(operation).await?;
+    let is_unconsumed = matches!(
+        query.criteria.with_default_status(),
+        Criteria::And(parts) if parts.contains(&Criteria::unconsumed())
+    );
+    let is_indexed = query.sort.iter().all(|sort| sort.by == SortKey::Recorded);
+    if connection.engine() == Engine::Postgres && is_unconsumed && is_indexed {
+        // The planner assumes that unconsumed states are spread evenly, but most are recent. With
+        // an incremental sort, it could choose `vault_produced` and read every consumed state.
+        let sql = "SELECT set_config('enable_incremental_sort', 'off', true)
+            WHERE current_setting('enable_incremental_sort', true) = 'on'";
+        connection.fetch(operation, sql, values![]).await?;
+    }
+    Ok(())
 }
 
 impl Store {
-    /// Returns one page of the vault states that match `query`, and the total number of matches,
-    /// from one consistent snapshot.
+    /// Returns one page of the vault states that match `query`, and the total number of matches if
+    /// the query asks for it, from one consistent snapshot.
     pub async fn vault_query(&self, query: &VaultQuery) -> Result<Page, Error> {
         let operation = "querying the vault";
         query.validate()?;
-        let mut filter = Filter::new(self.schemas(), &query.criteria)?;
-        let order = order(&mut filter, self.schemas(), query)?;
-        let (count, values) = filter.select(self.schemas(), "COUNT(*)", "");
-        let page = query.page;
-        let offset = i64::from(page.size) * i64::from(page.number - 1);
-        let (limit, offset) = (filter.bind(page.size), filter.bind(offset));
-        let rest = format!("ORDER BY {order} LIMIT {limit} OFFSET {offset}");
-        let (select, select_values) = filter.select(self.schemas(), STATE_COLUMNS, &rest);
+        let (schemas, page) = (self.schemas(), &query.page);
+        let filter = Filter::for_query(schemas, &query.criteria)?;
+        let (count, count_values) = filter.select(schemas, "COUNT(*)", "");
+        let (order, select, values) = page_statement(filter, schemas, query)?;
+        let (number, size) = (page.number, page.size as usize);
+        let wants_total = page.after.is_none() && !page.skip_total;
         let found = self.database().snapshot(async move |connection| {
-            connection.enable_custom_plans(operation).await?;
-            let total = connection.fetch_dynamic(operation, count, values).await?;
-            let total = total.first().map_or(Ok(0), |row| row.count(0))?;
-            let rows = connection.fetch_dynamic(operation, select, select_values);
-            let rows = rows.await?;
-            Ok(Page {
-                states: rows.iter().map(vault_state).collect::<Result<_, _>>()?,
-                total,
-                number: page.number,
-                size: page.size,
-            })
+            configure_planner(connection, query).await?;
+            let rows = connection.fetch_dynamic(operation, select, values).await?;
+            let total = if !wants_total {
+                None
+            } else if number == 1 && rows.len() <= size {
+                Some(rows.len() as u64)
+            } else {
+                let total = connection.fetch_dynamic(operation, count, count_values);
+                Some(total.await?.first().map_or(Ok(0), |row| row.count(0))?)
+            };
+            Ok((rows, total))
         });
-        found.await
+        let (rows, total) = found.await?;
+        let mut next = None;
+        if rows.len() > size {
+            let position = order.position(&rows[size - 1], STATE_COLUMN_COUNT)?;
+            next = Some(query.cursor_after(&position));
+        }
+        let states = rows.iter().take(size).map(vault_state);
+        Ok(Page {
+            states: states.collect::<Result<_, _>>()?,
+            total,
+            number,
+            size: page.size,
+            next,
+        })
     }
 
     /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
@@ -150,4 +188,71 @@ fn vault_state(row: &Row) -> Result<VaultState, Error> {
         consumed_by: row.optional(6, Row::tx_id)?,
         locked_by: row.optional(7, holder)?.map(UniqueId::from_bytes),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ledger::vault::Sort;
+    use quorate_testkit::postgres::Postgres;
+    use rstest::rstest;
+
+    use super::*;
+    use crate::database::{ConnectionPurpose, Database};
+    use crate::migrate::core_sql;
+
+    /// 10,000 states of two types, of which two thirds are consumed.
+    const STATES: &str = "WITH RECURSIVE n (i) AS
+            (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 10000)
+        INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants,
+            status, produced_seq, recorded_at)
+        SELECT {random16}, 0, CASE i % 2 WHEN 0 THEN 'a' ELSE 'b' END, '', '', {random16},
+            {random16}, CASE i % 3 WHEN 0 THEN 0 ELSE 1 END, i, i FROM n";
+
+    /// The cost of a page must depend neither on its position nor on the consumed states.
+    #[rstest]
+    #[tokio::test]
+    async fn pages_in_recording_order_seek_in_an_index_of_unconsumed_states(
+        #[values(Engine::Sqlite, Engine::Postgres)] engine: Engine,
+    ) {
+        let directory = tempfile::tempdir().unwrap();
+        let server = (engine == Engine::Postgres).then(|| Postgres::shared().unwrap());
+        let url = match &server {
+            Some(server) => server.create_database("page_plans").unwrap(),
+            None => format!("sqlite:{}/node.db", directory.path().display()),
+        };
+        let database = Database::open(url.parse().unwrap()).await.unwrap();
+        let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
+        connection.script(&core_sql()).await.unwrap();
+        connection.script(STATES).await.unwrap();
+        let (explain, column, seek, sort) = match engine {
+            Engine::Sqlite => ("EXPLAIN QUERY PLAN", 3, "produced_seq", "B-TREE"),
+            Engine::Postgres => {
+                connection.script("ANALYZE vault_states").await.unwrap();
+                ("EXPLAIN", 0, "Index Cond: ", "Sort")
+            }
+        };
+        connection.begin_snapshot().await.unwrap();
+        let schemas = Schemas::new(engine, Vec::new()).unwrap();
+        for criteria in [Criteria::unconsumed(), Criteria::of_type("a")] {
+            for descending in [false, true] {
+                let mut query = VaultQuery::new(criteria.clone());
+                let by = SortKey::Recorded;
+                query.sort = Vec::from_iter(descending.then_some(Sort { by, descending }));
+                query.page.size = 10;
+                query.page.after = Some(query.cursor_after(&[5_000.into(), 0.into()]));
+                configure_planner(&mut connection, &query).await.unwrap();
+                let filter = Filter::for_query(&schemas, &criteria).unwrap();
+                let (_, sql, values) = page_statement(filter, &schemas, &query).unwrap();
+                let rows = connection.fetch_dynamic("planning", format!("{explain} {sql}"), values);
+                let rows = rows.await.unwrap();
+                let lines = Vec::from_iter(rows.iter().map(|row| row.text(column).unwrap()));
+                let seeks = |line: &String| line.contains(seek) && line.contains("produced_seq");
+                let plan = lines.join("\n");
+                assert!(lines.iter().any(seeks), "{plan}");
+                assert!(plan.contains("vault_unconsumed"), "{plan}");
+                assert!(!plan.contains(sort), "{plan}");
+            }
+        }
+        connection.close().await;
+    }
 }

@@ -17,17 +17,22 @@
 //! If the database rejects a batch, the batch is bisected until the offending unit is isolated.
 //! Start reading at [`WriterService::run`].
 
-use std::sync::{Arc, OnceLock};
+mod write_behind;
+
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-use quorate_flow::PartitionSet;
-use quorate_ledger::StateAndRef;
+use quorate_flow::{FlowId, LockTarget, PartitionSet};
+use quorate_ledger::vault::Criteria;
+use quorate_ledger::{StateAndRef, StateRef};
 use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS, Histogram, IntCounter};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Metrics};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, info, warn};
 
+pub use self::write_behind::BufferedBatch;
+use self::write_behind::WriteBehind;
 use crate::Store;
 use crate::apply::{self, Batch, BatchError, BatchResults};
 use crate::changes::{Changes, Topic};
@@ -97,6 +102,7 @@ pub struct Writer {
     fence: Fence,
     relevance: Relevance,
     jobs: mpsc::Sender<Job>,
+    write_behind: Arc<Mutex<WriteBehind>>,
     heartbeats: watch::Receiver<Option<Instant>>,
     position: watch::Receiver<Option<Position>>,
     partitions: watch::Receiver<PartitionSet>,
@@ -153,6 +159,11 @@ impl Writer {
         self.changes.subscribe(topic)
     }
 
+    /// Returns a channel that fires when this writer has committed a change to [`Topic::Vault`].
+    pub(crate) fn own_vault_changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe_to_own_vault()
+    }
+
     /// Returns a handle that reports whether the database is accepting writes.
     pub fn health(&self) -> &WriteHealth {
         &self.health
@@ -164,19 +175,51 @@ impl Writer {
     /// If the returned future is dropped, the unit may still be committed.
     pub async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
         let prepared = PreparedUnit::new(unit, &self.relevance, self.store.schemas());
-        let (reply, response) = oneshot::channel();
-        self.send(Job::Unit(Arc::new(prepared), reply)).await?;
-        response.await.unwrap_or_else(|_| Err(self.stopped_error()))
+        for message in &prepared.received {
+            // The peer's buffered messages come first, and may belong to another epoch.
+            self.store_buffered(&message.peer).await?;
+        }
+        self.submit(prepared, None).await
     }
 
     /// Soft-locks vault states for a flow until it finishes, and returns them in production order.
     /// A repeated request with the same flow and sequence number returns the same states.
     ///
+    /// It examines a bounded number of states, so it may overlook some, and the amount in
+    /// [`LockError::Insufficient`] covers only those examined. [`Selector`](crate::Selector) has
+    /// neither restriction.
+    ///
     /// If the returned future is dropped, the states may still be locked.
     pub async fn lock_states(&self, request: LockRequest) -> Result<Vec<StateAndRef>, LockError> {
-        let prepared = PreparedLock::new(request, self.store.schemas());
-        let prepared = prepared
-            .map_err(|error| CommitError::Rejected(Arc::new(RejectionError::Query(error))))?;
+        self.send_lock(self.prepare_lock(request)?).await
+    }
+
+    /// Locks all or none of the `states` that a search has found, unless operation `seq` of `flow`
+    /// has already locked states, which it then returns instead.
+    pub(crate) async fn lock_found(
+        &self,
+        flow: FlowId,
+        seq: u32,
+        states: Vec<StateRef>,
+    ) -> Result<Vec<StateAndRef>, LockError> {
+        // The states are added afterwards, because criteria can name only a limited number.
+        let mut prepared = self.prepare_lock(LockRequest {
+            flow,
+            seq,
+            criteria: Criteria::unconsumed(),
+            target: LockTarget::References(Vec::new()),
+            max_states: 0,
+        })?;
+        (prepared.target, prepared.is_selection) = (LockTarget::References(states), true);
+        self.send_lock(prepared).await
+    }
+
+    fn prepare_lock(&self, request: LockRequest) -> Result<PreparedLock, CommitError> {
+        PreparedLock::new(request, self.store.schemas())
+            .map_err(|error| CommitError::Rejected(Arc::new(RejectionError::Query(error))))
+    }
+
+    async fn send_lock(&self, prepared: PreparedLock) -> Result<Vec<StateAndRef>, LockError> {
         let (reply, response) = oneshot::channel();
         self.send(Job::Lock(Arc::new(prepared), reply)).await?;
         response
@@ -331,6 +374,7 @@ impl Store {
             fence: fence.clone(),
             relevance,
             jobs: sender,
+            write_behind: Arc::default(),
             heartbeats: heartbeat_receiver,
             position: progress.subscribe(),
             partitions: progress.partitions(),
@@ -382,9 +426,9 @@ impl WriterService {
         self
     }
 
-    /// Returns a future that checks the free disk space, and tests the database with a lease renewal
-    /// whenever the writer is idle, so that [`Writer::health`] also reports the outages of an idle
-    /// node. It runs until it is dropped.
+    /// Returns a future that checks the free disk space, and tests the database with a lease
+    /// renewal whenever the writer is idle, so that [`Writer::health`] also reports the outages of
+    /// an idle node. It runs until it is dropped.
     pub fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
         let (store, fence) = (self.store.clone(), self.fence.clone());
         let space = self.health.clone().watch_space(store.clone());
@@ -454,7 +498,14 @@ impl WriterService {
             }
             match self.persist(&mut group).await {
                 Ok(results) => match self.progress.finish_commit().await {
-                    Ok(()) => send_results(group, results),
+                    Ok(()) => {
+                        for job in &group {
+                            if let Job::Unit(unit, _) = job {
+                                self.changes.note_committed(unit);
+                            }
+                        }
+                        send_results(group, results);
+                    }
                     Err(error) => {
                         // The group is committed, but its results must not leave the process.
                         let error = Arc::new(error);

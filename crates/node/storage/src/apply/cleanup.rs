@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::{Batch, BatchError};
+use crate::columns::id_rows;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, values};
 use crate::unit::{Committed, Epoch, Outdated};
@@ -12,6 +13,8 @@ batch!(DELETE_RPC_AUDIT, 0, [recorded_at: Int, id: Bytes],
     "DELETE FROM rpc_audit WHERE (recorded_at, invocation_id) IN
         (SELECT a.recorded_at, a.invocation_id FROM {rows}
          JOIN rpc_audit a ON a.recorded_at = d.recorded_at AND a.invocation_id = d.id)");
+batch!(DELETE_FLOWS, 0, [flow: Bytes],
+    "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})");
 batch!(DATE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     "UPDATE inbound_marks SET begun_at = $1 WHERE begun_at IS NULL AND (peer, epoch) IN
         (SELECT m.peer, m.epoch FROM {rows}
@@ -63,6 +66,16 @@ pub(super) async fn apply(
                 let deleted = batch.connection.execute(operation, sql, values![*up_to]);
                 deleted.await?
             }
+            Some(Outdated::Flows(flows)) => {
+                let (operation, rows) = ("deleting expired flow results", id_rows(flows));
+                batch.write(operation, &DELETE_FLOWS, &[], rows).await?
+            }
+            Some(Outdated::Archived(pruning)) => super::archive::prune(batch, pruning).await?,
+            Some(Outdated::Imported(import)) => super::archive::import(batch, import).await?,
+            Some(Outdated::Staging(None)) => 0,
+            Some(Outdated::Staging(Some((transfer, end)))) => {
+                super::staging::delete(batch, *transfer, end.as_deref()).await?
+            }
             Some(Outdated::Mapped(page)) => page.write(batch.schemas, batch.connection).await?,
         };
         committed.removed_rows = removed;
@@ -80,5 +93,10 @@ fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&DELETE_RPC_AUDIT, &DATE_EPOCHS, &DELETE_EPOCHS]
+    vec![
+        &DELETE_RPC_AUDIT,
+        &DELETE_FLOWS,
+        &DATE_EPOCHS,
+        &DELETE_EPOCHS,
+    ]
 }

@@ -22,7 +22,7 @@ batch!(WRITE_DISTRIBUTIONS, 0,
 /// A record's position is its commit time in microseconds multiplied by this, plus its index in the
 /// batch. A counter would cost a round trip. If the clock goes back, recovery merely fetches more
 /// backchain.
-const POSITIONS_PER_MICROSECOND: i64 = 1_024;
+pub(crate) const POSITIONS_PER_MICROSECOND: i64 = 1_024;
 
 pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
     let first = batch.now.as_micros();

@@ -9,7 +9,7 @@ use super::{Batch, BatchError, WriteHandle};
 use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
-use crate::sql::{Value, batch, int, values};
+use crate::sql::{batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
 batch!(INSERT_FLOWS, 2, [
@@ -30,10 +30,12 @@ batch!(FORGET_FLOWS, 0, [flow: Bytes],
     // and read every flow that has no client id.
     "DELETE FROM flows
      WHERE COALESCE(client_id, '') = '' AND flow_id IN (SELECT d.flow FROM {rows})");
-batch!(FINISH_FLOWS, 3, [flow: Bytes, state: Text, result: Text, step: Text],
+// A finished flow is never resumed, so its checkpoint is replaced by the empty value in $4.
+batch!(FINISH_FLOWS, 4, [flow: Bytes, state: Text, result: Text, step: Text],
     "UPDATE flows SET status = d.state, outcome = d.result, progress = COALESCE(d.step, progress),
-         finished_at = $1, owner = $2, generation = $3
-     FROM {rows} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0");
+         finished_at = $1, owner = $2, generation = $3, checkpoint = $4
+     FROM {rows}
+     WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0 AND COALESCE(client_id, '') <> ''");
 batch!(INSERT_JOURNAL, 0, [flow: Bytes, number: Int, content: Bytes],
     "INSERT INTO journal (flow_id, seq, entries)
      SELECT d.flow, d.number, d.content FROM {rows} WHERE true");
@@ -87,7 +89,7 @@ impl FlowChange<'_> {
     }
 }
 
-pub(super) async fn apply(
+pub(super) fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
 ) -> Result<PendingSteps, BatchError> {
@@ -112,7 +114,7 @@ pub(super) async fn apply(
             change.outcome = step.outcome.as_ref();
         }
     }
-    let steps = write_flows(batch, &changes).await?;
+    let steps = write_flows(batch, &changes)?;
     write_journals(batch, units, &changes);
     let ended = changes.iter().filter(|(_, change)| change.needs_cleanup());
     let mut flows: BTreeSet<&FlowId> = ended.map(|(flow, _)| flow).collect();
@@ -134,31 +136,17 @@ fn write_client_tags(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
 
 /// Queued database writes for the flows that started before the current database transaction.
 pub(super) struct PendingSteps {
-    update_count: u64,
-    updated: WriteHandle,
-    finish_count: u64,
-    deleted: WriteHandle,
-    /// The SQL parameter rows that store the outcomes of the flows finishing in this batch. They
-    /// are written only for flows that were started with a client id.
-    finished: Vec<Value>,
+    /// The number of those flows. Each is changed by exactly one of `writes`.
+    flow_count: u64,
+    writes: [WriteHandle; 3],
     first_flow: Option<FlowId>,
 }
 
 impl PendingSteps {
-    /// Stores the outcomes of finished flows that have a client id, and checks that every updated
-    /// flow existed.
-    pub(super) async fn finish(self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
-        let deleted = batch.affected_rows(self.deleted);
-        let mut changed = batch.affected_rows(self.updated) + deleted;
-        if deleted < self.finish_count {
-            let (operation, fence) = ("finishing flows", batch.fence);
-            let generation = int(fence.generation())?.into();
-            let scalars = [batch.now(), fence.instance().into(), generation];
-            changed += batch
-                .write(operation, &FINISH_FLOWS, &scalars, self.finished)
-                .await?;
-        }
-        if changed < self.update_count + self.finish_count {
+    /// Checks that every updated flow existed.
+    pub(super) fn check(self, batch: &Batch<'_>) -> Result<(), BatchError> {
+        let changed = self.writes.map(|write| batch.affected_rows(write));
+        if changed.iter().sum::<u64>() < self.flow_count {
             // The missing flow is unknown. The id is accurate once bisection has reduced the batch
             // to one unit.
             return Err(BatchError::UnidentifiedUnit(match self.first_flow {
@@ -170,13 +158,12 @@ impl PendingSteps {
     }
 }
 
-async fn write_flows(
+fn write_flows(
     batch: &mut Batch<'_>,
     changes: &BTreeMap<FlowId, FlowChange<'_>>,
 ) -> Result<PendingSteps, BatchError> {
     let (mut inserted, mut updated, mut ended, mut finished) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-    let (mut update_count, mut finish_count) = (0, 0);
     for (flow, change) in changes {
         let progress = change.progress.map(str::to_owned);
         match (change.start, change.outcome) {
@@ -202,11 +189,9 @@ async fn write_flows(
                 ]);
             }
             (None, None) => {
-                update_count += 1;
                 updated.extend(values![flow, change.status(), change.checkpoint, progress]);
             }
             (None, Some(_)) => {
-                finish_count += 1;
                 ended.extend(values![flow]);
                 finished.extend(values![flow, change.status(), change.outcome(), progress]);
             }
@@ -214,23 +199,22 @@ async fn write_flows(
     }
     let fence = batch.fence;
     let scalars = [fence.instance().into(), int(fence.generation())?.into()];
-    batch
-        .write("starting flows", &INSERT_FLOWS, &scalars, inserted)
-        .await
-        .map_err(|error| classify_insert_error(error, changes))?;
+    let finish_scalars = [&[batch.now()][..], &scalars, &[Vec::<u8>::new().into()]].concat();
+    batch.defer_write(&INSERT_FLOWS, &scalars, inserted);
     let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
     Ok(PendingSteps {
-        update_count,
-        updated: batch.defer_write(&UPDATE_FLOWS, &scalars, updated),
-        finish_count,
-        deleted: batch.defer_write(&FORGET_FLOWS, &[], ended),
-        finished,
+        flow_count: existing.clone().count() as u64,
+        writes: [
+            batch.defer_write(&UPDATE_FLOWS, &scalars, updated),
+            batch.defer_write(&FORGET_FLOWS, &[], ended),
+            batch.defer_write(&FINISH_FLOWS, &finish_scalars, finished),
+        ],
         first_flow: existing.next().map(|(flow, _)| *flow),
     })
 }
 
-/// Converts an error from inserting flows into a `BatchError`, detecting a duplicate client id.
-fn classify_insert_error(error: Error, changes: &BTreeMap<FlowId, FlowChange<'_>>) -> BatchError {
+/// Converts an error from writing `units` into a `BatchError`, detecting a duplicate client id.
+pub(super) fn classify_error(error: Error, units: &[Arc<PreparedUnit>]) -> BatchError {
     let Error::Database { source, .. } = &error else {
         return error.into();
     };
@@ -238,9 +222,8 @@ fn classify_insert_error(error: Error, changes: &BTreeMap<FlowId, FlowChange<'_>
         error.constraint() == Some("flows_client_id")
             || error.message().ends_with("flows.client_id")
     });
-    let id: Option<&ClientId> = changes
-        .values()
-        .find_map(|change| change.start?.client_id.as_ref());
+    let mut steps = units.iter().flat_map(|unit| &unit.steps);
+    let id: Option<&ClientId> = steps.find_map(|step| step.start.as_ref()?.client_id.as_ref());
     match id {
         Some(id) if is_duplicate => {
             BatchError::UnidentifiedUnit(RejectionError::ClientIdTaken(id.clone()))

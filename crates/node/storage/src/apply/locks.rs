@@ -2,8 +2,13 @@
 //! flow.
 //!
 //! Requests with the same condition share one read of the available states. States are assigned in
-//! memory in request order, and one statement writes all the locks. The oldest states are chosen
-//! first, so that small leftover amounts do not accumulate.
+//! memory in request order, and one statement writes all the locks. A request that can use a
+//! selection index chooses states by amount ([`by_amount`]), and any other the oldest first.
+//!
+//! The work here delays every commit, so it is bounded, and a request may fail although the states
+//! exist. [`Selector`](crate::Selector) then searches for them outside the write transaction.
+
+mod by_amount;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,6 +16,7 @@ use std::sync::Arc;
 use quorate_flow::{FlowId, LockTarget};
 use quorate_ledger::{StateAndRef, StateRef};
 
+use self::by_amount::AmountPool;
 use super::{Batch, BatchError};
 use crate::columns::{decode_state, id_rows};
 use crate::error::Error;
@@ -18,16 +24,12 @@ use crate::prepare::PreparedLock;
 use crate::sql::{Row, batch, int, values};
 use crate::unit::LockError;
 
-/// Maximum number of unconsumed states that one write batch scans, oldest first, to find states to
-/// soft-lock for one condition. It then switches to a query whose index the database chooses.
-const MAX_WALKED: usize = 4_096;
-
-/// Maximum number of matching vault states that one write batch considers for the soft lock
-/// requests that share a query condition.
-const MAX_SCANNED: usize = 20_000;
+/// A write batch reads no further page of unconsumed states for one condition once it has scanned
+/// this many.
+const MAX_WALKED: usize = 512;
 
 /// Minimum and maximum number of candidate states that one read fetches for soft locking. Within
-/// this range, the page size grows with the number of lock requests.
+/// this range, the page size grows with the number of lock requests, and with each page.
 const PAGE_SIZE_RANGE: std::ops::RangeInclusive<usize> = 32..=1_024;
 const PAGE_PER_REQUEST: usize = 4;
 
@@ -103,6 +105,8 @@ pub(super) async fn apply(
         } else {
             StatePool::new(first, group.len())
         };
+        let ranges = first.ranges.as_ref();
+        let mut indexed = ranges.map(|ranges| AmountPool::new(first, ranges, group.len()));
         for index in group {
             let request = &requests[index];
             let duplicate = (0..index).find(|i| {
@@ -112,7 +116,19 @@ pub(super) async fn apply(
             let result = match duplicate {
                 Some(duplicate) => results[duplicate].clone().unwrap_or_else(|| Ok(Vec::new())),
                 None => {
-                    let result = pool.select(batch, request, &taken).await?;
+                    let result = match (&mut indexed, &request.target) {
+                        (
+                            Some(pool),
+                            LockTarget::Sum {
+                                at_least: amount @ 1..,
+                                ..
+                            },
+                        ) => {
+                            pool.select(batch, *amount, request.max_states, &taken)
+                                .await?
+                        }
+                        _ => pool.select(batch, request, &taken).await?,
+                    };
                     for candidate in result.iter().flatten() {
                         taken.insert(candidate.reference);
                         if candidate.is_held {
@@ -171,7 +187,7 @@ async fn existing_locks(
     requests: &[Arc<PreparedLock>],
 ) -> Result<BTreeMap<(FlowId, u32), Vec<LockableState>>, BatchError> {
     let operation = "reading existing soft locks";
-    let requests = requests.iter().filter(|request| !is_by_reference(request));
+    let requests = requests.iter().filter(|request| request.is_selection);
     let keys: BTreeSet<_> = requests
         .map(|request| (request.flow, request.seq))
         .collect();
@@ -233,14 +249,12 @@ async fn read_referenced(
 
 /// The vault states that match one soft lock query condition, read lazily in pages.
 ///
-/// The pool first walks the unconsumed states of the matching types in production order, which is
-/// fast when a reasonable share of them match. After `MAX_WALKED` states it falls back to a search
-/// in which the database chooses the index.
+/// The pool walks about [`MAX_WALKED`] unconsumed states of the matching types in production
+/// order. For a request by reference, it reads the named states instead.
 struct StatePool<'a> {
     template: &'a PreparedLock,
     page_size: usize,
     candidates: Vec<LockableState>,
-    seen: BTreeSet<StateRef>,
     walked: usize,
     /// The state types whose vault states are still to be scanned, with the current type last.
     types: Vec<&'a str>,
@@ -252,17 +266,12 @@ impl<'a> StatePool<'a> {
     fn new(template: &'a PreparedLock, requests: usize) -> Self {
         let page_size =
             (requests * PAGE_PER_REQUEST).clamp(*PAGE_SIZE_RANGE.start(), *PAGE_SIZE_RANGE.end());
-        let types_to_walk = if is_by_reference(template) {
-            &[][..]
-        } else {
-            &template.types
-        };
-        let types = types_to_walk.iter().rev().map(String::as_str).collect();
+        let types: BTreeSet<&str> = template.types.iter().map(String::as_str).collect();
+        let types = types.into_iter().rev().collect();
         Self {
             template,
             page_size,
             candidates: Vec::new(),
-            seen: BTreeSet::new(),
             walked: 0,
             types,
             after: (0, -1),
@@ -289,8 +298,12 @@ impl<'a> StatePool<'a> {
 
     async fn read_page(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
         match self.types.last() {
+            _ if is_by_reference(self.template) => self.read_named(batch).await,
             Some(state_type) if self.walked < MAX_WALKED => self.walk(batch, state_type).await,
-            _ => self.search(batch).await,
+            _ => {
+                self.is_exhausted = true;
+                Ok(())
+            }
         }
     }
 
@@ -312,55 +325,36 @@ impl<'a> StatePool<'a> {
         if rows.len() < self.page_size {
             self.types.pop();
             self.after = (0, -1);
-            // After the last type, every state that could match has been seen.
-            self.is_exhausted = self.types.is_empty();
-        } else if self.walked >= MAX_WALKED {
-            self.after = (0, -1);
         }
+        self.page_size = (self.page_size * 2).min(*PAGE_SIZE_RANGE.end());
         Ok(())
     }
 
-    async fn search(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
-        let operation = "searching for states to lock";
+    /// Reads the states that a request names by reference and that also match its other criteria.
+    async fn read_named(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
+        let operation = "reading referenced states to lock";
         let mut filter = self.template.filter.clone();
-        let (after_seq, after_index) = (filter.bind(self.after.0), filter.bind(self.after.1));
-        let limit = filter.bind(int(self.page_size as u64)?);
-        let unlocked = if is_by_reference(self.template) {
-            let own_flow = filter.bind(self.template.flow.as_bytes());
-            format!("(l.flow_id IS NULL OR l.flow_id = {own_flow})")
-        } else {
-            "l.flow_id IS NULL".to_owned()
-        };
-        let rest = format!(
-            "AND v.status = 0 AND {unlocked}
-                 AND (v.produced_seq, v.idx) > ({after_seq}, {after_index})
-             ORDER BY v.produced_seq, v.idx LIMIT {limit}"
-        );
-        let amount = self.template.amount.as_deref().unwrap_or("1");
-        let columns =
-            format!("v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST({amount} AS BIGINT)");
-        let (sql, values) = filter.select(batch.schemas, &columns, &rest);
+        let own_flow = filter.bind(self.template.flow.as_bytes());
+        let rest = format!("AND v.status < 1 AND (l.flow_id IS NULL OR l.flow_id = {own_flow})");
+        let columns = "v.tx_id, v.idx, v.state, v.produced_seq, l.flow_id, CAST(1 AS BIGINT)";
+        let (sql, values) = filter.select(batch.schemas, columns, &rest);
         let rows = batch.connection.fetch_dynamic(operation, sql, values);
-        let rows = rows.await?;
-        for row in &rows {
-            self.after = (row.int(3)?, row.int(1)?);
+        for row in &rows.await? {
             self.add_row(row)?;
         }
-        self.is_exhausted = rows.len() < self.page_size || self.seen.len() >= MAX_SCANNED;
+        self.is_exhausted = true;
         Ok(())
     }
 
     fn add_row(&mut self, row: &Row) -> Result<(), BatchError> {
         let reference = row.state_ref(0)?;
-        if self.seen.insert(reference) {
-            self.candidates.push(LockableState {
-                order: (row.int(3)?, reference.index),
-                amount: row.opt_int(5)?.unwrap_or(0),
-                is_held: row.opt_bytes(4)?.is_some(),
-                state: row.bytes(2)?,
-                reference,
-            });
-        }
+        self.candidates.push(LockableState {
+            order: (row.int(3)?, reference.index),
+            amount: row.opt_int(5)?.unwrap_or(0),
+            is_held: row.opt_bytes(4)?.is_some(),
+            state: row.bytes(2)?,
+            reference,
+        });
         Ok(())
     }
 

@@ -2,14 +2,16 @@
 //! for all units together.
 //!
 //! The order of the phases matters. Notary results produce outgoing messages, transactions must be
-//! recorded before soft lock requests select states, and a received message must be in the inbox
+//! recorded before soft lock requests select states, and a message must be received
 //! before a step consumes it. The units in one database transaction are independent of each other,
-//! so any order among them is correct. Most writes are therefore collected and sent to the database
-//! together ([`Batch::defer_write`]).
+//! so any order among them is correct. A round trip costs as much as most statements. The phases
+//! therefore first request their reads, which are sent together ([`Batch::defer_read`]), and then
+//! queue their writes, which are sent together too ([`Batch::defer_write`]).
 //!
 //! The writer is responsible for the database transaction itself and for the fence check. It holds
 //! the write turn, so no other instance writes at the same time.
 
+mod archive;
 mod cleanup;
 mod distributions;
 mod flows;
@@ -20,7 +22,10 @@ mod notary_repair;
 mod partitions;
 mod queues;
 mod recordings;
+mod staging;
+mod step_locks;
 
+pub(crate) use distributions::POSITIONS_PER_MICROSECOND;
 pub(crate) use flows::unpack;
 
 use std::sync::Arc;
@@ -32,7 +37,7 @@ use crate::error::{Error, ErrorClass};
 use crate::lease::Fence;
 use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
 use crate::schemas::Schemas;
-use crate::sql::{BatchStatement, Connection, Row, Value, Write, batch, int, values};
+use crate::sql::{BatchStatement, BoundStatement, Connection, Row, Value, batch, int, values};
 use crate::unit::{CommitError, Committed, LockError, RejectionError};
 
 /// The reason why a batch of units of work was not written.
@@ -66,7 +71,10 @@ pub(crate) struct Batch<'a> {
     pub(crate) turn: u64,
     /// The partitions that the writer owned before this database transaction.
     pub(crate) partitions: PartitionSet,
-    deferred: Vec<Write>,
+    deferred_reads: Vec<BoundStatement>,
+    /// The rows of each deferred read that has run, in the order in which the reads were deferred.
+    read_rows: Vec<Vec<Row>>,
+    deferred: Vec<BoundStatement>,
     /// The number of rows affected by each deferred write that has run, in the order in which the
     /// writes were deferred.
     affected_rows: Vec<u64>,
@@ -75,6 +83,9 @@ pub(crate) struct Batch<'a> {
 /// Identifies a queued SQL write, so that its affected row count can be read after it has run.
 #[derive(Clone, Copy)]
 struct WriteHandle(Option<usize>);
+
+/// Identifies a queued SQL statement, so that its rows can be taken with [`Batch::rows`].
+struct ReadHandle(Option<usize>);
 
 impl<'a> Batch<'a> {
     pub(crate) fn new(
@@ -92,6 +103,8 @@ impl<'a> Batch<'a> {
             now,
             turn,
             partitions,
+            deferred_reads: Vec::new(),
+            read_rows: Vec::new(),
             deferred: Vec::new(),
             affected_rows: Vec::new(),
         }
@@ -130,7 +143,7 @@ impl<'a> Batch<'a> {
         if rows.is_empty() {
             return WriteHandle(None);
         }
-        self.deferred.push(Write {
+        self.deferred.push(BoundStatement {
             statement: statement.clone(),
             scalars: scalars.to_vec(),
             rows,
@@ -141,8 +154,8 @@ impl<'a> Batch<'a> {
     async fn flush_deferred(&mut self) -> Result<(), Error> {
         let writes = std::mem::take(&mut self.deferred);
         if !writes.is_empty() {
-            let affected_rows = self.connection.execute_combined(writes).await?;
-            self.affected_rows.extend(affected_rows);
+            let affected_rows = self.connection.execute_combined("writing a batch", writes);
+            self.affected_rows.extend(affected_rows.await?);
         }
         Ok(())
     }
@@ -151,6 +164,38 @@ impl<'a> Batch<'a> {
     fn affected_rows(&self, write: WriteHandle) -> u64 {
         let affected_rows = write.0.and_then(|index| self.affected_rows.get(index));
         affected_rows.copied().unwrap_or_default()
+    }
+
+    /// Queues a statement that returns rows. All queued ones run when [`rows`](Self::rows) first
+    /// needs one of them, and none sees the changes of another.
+    fn defer_read(
+        &mut self,
+        statement: &BatchStatement,
+        scalars: &[Value],
+        rows: Vec<Value>,
+    ) -> ReadHandle {
+        if rows.is_empty() {
+            return ReadHandle(None);
+        }
+        self.deferred_reads.push(BoundStatement {
+            statement: statement.clone(),
+            scalars: scalars.to_vec(),
+            rows,
+        });
+        ReadHandle(Some(self.read_rows.len() + self.deferred_reads.len() - 1))
+    }
+
+    /// Returns the rows of a queued statement, in no particular order.
+    async fn rows(&mut self, read: ReadHandle) -> Result<Vec<Row>, Error> {
+        let Some(index) = read.0 else {
+            return Ok(Vec::new());
+        };
+        if index >= self.read_rows.len() {
+            let reads = std::mem::take(&mut self.deferred_reads);
+            let rows = self.connection.fetch_combined("reading for a batch", reads);
+            self.read_rows.extend(rows.await?);
+        }
+        Ok(std::mem::take(&mut self.read_rows[index]))
     }
 
     /// Runs a multi-row SQL query on the input `rows` and returns its rows in no particular order.
@@ -195,15 +240,21 @@ pub(crate) async fn apply(
     pause_flows(batch, units).await?;
     partitions::apply(batch, units, &mut committed).await?;
     notary_repair::apply(batch, units).await?;
+    let marks = queues::read_marks(batch, units);
+    let recording_reads = recordings::read(batch, units)?;
     notary::apply(batch, units, &mut committed, &mut responses).await?;
-    queues::receive(batch, units, &mut committed).await?;
-    let consumed = queues::consume(batch, units, &committed).await?;
-    recordings::apply(batch, units, &mut committed).await?;
-    let steps = flows::apply(batch, units).await?;
-    queues::send(batch, units, &responses, &mut committed).await?;
+    let outbox_numbers = queues::reserve_numbers(batch, units, &responses)?;
+    let mut consumed = queues::consumed_ids(units)?;
+    queues::receive(batch, units, marks, &mut consumed, &mut committed).await?;
+    let consumed = queues::consume(batch, units, consumed).await?;
+    recordings::apply(batch, units, recording_reads, &mut committed).await?;
+    let steps = flows::apply(batch, units)?;
+    queues::send(batch, units, &responses, outbox_numbers, &mut committed).await?;
     queues::replace(batch, units).await?;
     queues::settle(batch, units);
     distributions::apply(batch, units);
+    staging::apply(batch, units)?;
+    step_locks::write_held(batch, units);
     write_attachments(batch, units);
     for (index, unit) in units.iter().enumerate() {
         check_settings(batch, index, unit).await?;
@@ -211,12 +262,14 @@ pub(crate) async fn apply(
     }
     instances::apply(batch, units).await?;
     write_rpc_audit(batch, units);
-    batch.flush_deferred().await?;
+    let flushed = batch.flush_deferred().await;
+    flushed.map_err(|error| flows::classify_error(error, units))?;
     consumed.check(batch)?;
-    steps.finish(batch).await?;
+    steps.check(batch)?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
-    let locked = lock_states(batch, requests).await?;
+    let mut locked = lock_states(batch, &step_locks::all_requests(requests, units)).await?;
+    step_locks::move_results(&mut locked, units, &mut committed);
     Ok((committed, locked))
 }
 
@@ -401,6 +454,8 @@ mod tests {
     fn statements() -> Vec<&'static BatchStatement> {
         [
             vec![&*STORE_ATTACHMENTS, &*RECORD_RPC],
+            archive::statements(),
+            crate::archive::statements(),
             cleanup::statements(),
             distributions::statements(),
             crate::distributions::statements(),
@@ -411,6 +466,8 @@ mod tests {
             notary::statements(),
             queues::statements(),
             recordings::statements(),
+            staging::statements(),
+            crate::staging::statements(),
             crate::reads::statements(),
         ]
         .concat()
@@ -434,9 +491,16 @@ mod tests {
         for statement in statements() {
             for rows in [1, 4, 16, 256] {
                 let input_scan = format!("SCAN {rows}");
-                let allowed = ["SCAN d", "SCAN CONSTANT ROW", "SCAN (subquery", &input_scan];
+                let allowed = [
+                    "SCAN d",
+                    "SCAN chain",
+                    "SCAN CONSTANT ROW",
+                    "SCAN (subquery",
+                    &input_scan,
+                ];
                 for line in plan(&mut connection, statement.sqlite_explain(rows), 3).await {
-                    let is_allowed = allowed.iter().any(|scan| line.starts_with(scan));
+                    let is_allowed = allowed.iter().any(|scan| line.starts_with(scan))
+                        || line.ends_with("-ROW VALUES CLAUSE");
                     let is_full_scan = line.starts_with("SCAN") && !is_allowed;
                     assert!(
                         !is_full_scan && !line.contains("AUTOMATIC"),

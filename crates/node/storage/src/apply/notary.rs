@@ -38,7 +38,6 @@ pub(super) async fn apply(
     committed: &mut [Committed],
     responses: &mut [Vec<Outgoing>],
 ) -> Result<(), BatchError> {
-    let operation = "deciding notarisation requests";
     let requests = || {
         let commits = units.iter().filter_map(|unit| unit.notary.as_ref());
         commits.flat_map(|notary| &notary.entries)
@@ -47,21 +46,21 @@ pub(super) async fn apply(
         return Ok(());
     }
     let requested: BTreeSet<TxId> = requests().map(|entry| entry.tx).collect();
-    let rows = id_rows(&requested);
-    let mut notarised = BTreeSet::new();
-    for row in batch.read(operation, &READ_COMMITTED, &[], rows).await? {
-        notarised.insert(row.tx_id(0)?);
-    }
+    let read_committed = batch.defer_read(&READ_COMMITTED, &[], id_rows(&requested));
     let used: BTreeSet<&StateRef> = requests()
-        .filter(|entry| !notarised.contains(&entry.tx))
         .flat_map(|entry| entry.inputs.iter().chain(&entry.references))
         .collect();
     let rows = used
         .iter()
         .flat_map(|state| values![state.tx.as_bytes(), state.index])
         .collect();
+    let read_spent = batch.defer_read(&READ_SPENT, &[], rows);
+    let mut notarised = BTreeSet::new();
+    for row in batch.rows(read_committed).await? {
+        notarised.insert(row.tx_id(0)?);
+    }
     let mut spent: BTreeMap<StateRef, TxId> = BTreeMap::new();
-    for row in batch.read(operation, &READ_SPENT, &[], rows).await? {
+    for row in batch.rows(read_spent).await? {
         spent.insert(row.state_ref(0)?, row.tx_id(2)?);
     }
     let (mut states, mut transactions) = (Vec::new(), Vec::new());

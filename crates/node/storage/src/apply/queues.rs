@@ -7,11 +7,11 @@ use std::sync::Arc;
 use quorate_flow::InboxId;
 use quorate_identity::X500Name;
 
-use super::{Batch, BatchError, WriteHandle};
+use super::{Batch, BatchError, ReadHandle, WriteHandle};
 use crate::error::Error;
 use crate::prepare::{Outgoing, PreparedUnit};
 use crate::sql::{batch, int, mask, values};
-use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, RejectionError};
+use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, Received, RejectionError};
 
 /// Maximum number of one peer's epochs in which duplicates are detected. A peer starts an epoch
 /// only when its database is restored, so only a hostile peer resends messages of an older one.
@@ -73,24 +73,50 @@ struct ReceiveMark {
     changed: bool,
 }
 
+/// Returns the messages that a unit receives. A buffered one comes with its predicted inbox number.
+fn incoming(unit: &PreparedUnit) -> impl Iterator<Item = (&Received, Option<u64>)> {
+    let buffered = unit.buffered.iter();
+    let buffered = buffered.map(|buffered| (&buffered.message, Some(buffered.number)));
+    buffered.chain(unit.received.iter().map(|message| (message, None)))
+}
+
+/// Returns the messages that `units` consume.
+pub(super) fn consumed_ids(units: &[Arc<PreparedUnit>]) -> Result<BTreeSet<&InboxId>, BatchError> {
+    let mut ids = BTreeSet::new();
+    for (index, unit) in units.iter().enumerate() {
+        if !unit.consumed.iter().all(|id| ids.insert(id)) {
+            let rejection = RejectionError::AlreadyConsumed { count: 1 };
+            return Err(BatchError::Unit(index, rejection));
+        }
+    }
+    Ok(ids)
+}
+
+/// Returns the peers and epochs of the messages that `units` receive.
+fn incoming_queues(units: &[Arc<PreparedUnit>]) -> BTreeSet<(&X500Name, &Epoch)> {
+    let messages = units.iter().flat_map(|unit| incoming(unit));
+    let queues = messages.map(|(message, _)| (&message.peer, &message.epoch));
+    queues.collect()
+}
+
+pub(super) fn read_marks(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> ReadHandle {
+    let queues = incoming_queues(units).into_iter();
+    let keys = queues.flat_map(|(peer, epoch)| values![peer.as_str(), epoch]);
+    batch.defer_read(&READ_MARKS, &[], keys.collect())
+}
+
+/// Advances the peers' marks, and adds the new messages to the inbox. A new message that is in
+/// `consumed` gets no row, and is removed from that set.
 pub(super) async fn receive(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
+    read_marks: ReadHandle,
+    consumed: &mut BTreeSet<&InboxId>,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    let operation = "receiving messages";
-    let mut marks: BTreeMap<(&X500Name, &Epoch), ReceiveMark> = BTreeMap::new();
-    for message in units.iter().flat_map(|unit| &unit.received) {
-        marks.entry((&message.peer, &message.epoch)).or_default();
-    }
-    if marks.is_empty() {
-        return Ok(());
-    }
-    let keys = marks
-        .keys()
-        .flat_map(|(peer, epoch)| values![peer.as_str(), *epoch])
-        .collect();
-    for row in batch.read(operation, &READ_MARKS, &[], keys).await? {
+    let queues = incoming_queues(units).into_iter();
+    let mut marks: BTreeMap<_, _> = queues.map(|key| (key, ReceiveMark::default())).collect();
+    for row in batch.rows(read_marks).await? {
         let (peer, epoch) = (row.text(0)?, row.bytes(1)?);
         let found = marks
             .iter_mut()
@@ -103,12 +129,21 @@ pub(super) async fn receive(
     }
     let mut rows = Vec::new();
     for (index, unit) in units.iter().enumerate() {
-        for message in &unit.received {
+        for (message, predicted) in incoming(unit) {
             let Some(mark) = marks.get_mut(&(&message.peer, &message.epoch)) else {
                 continue;
             };
+            let number = mark.base.saturating_add(message.sequence);
+            if predicted.is_some_and(|predicted| predicted != number) {
+                let (peer, sequence) = (message.peer.clone(), message.sequence);
+                let rejection = RejectionError::Mispredicted { peer, sequence };
+                return Err(BatchError::Unit(index, rejection));
+            }
+            // An earlier unit may have stored a buffered message. Consuming it then needs its row.
             if message.sequence <= mark.last {
-                committed[index].received.push(ReceiveOutcome::Duplicate);
+                if predicted.is_none() {
+                    committed[index].received.push(ReceiveOutcome::Duplicate);
+                }
                 continue;
             }
             // The first message seen in an epoch may have any sequence number, because earlier
@@ -129,18 +164,21 @@ pub(super) async fn receive(
                 );
                 evict_epochs(batch, &message.peer).await?;
             }
-            let number = mark.base.saturating_add(message.sequence);
             let stored = int(number)
                 .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
             mark.last = message.sequence;
             (mark.allows_gap, mark.changed) = (false, true);
-            let (envelope, partitions) = (&*message.envelope, mask(message.partitions));
-            rows.extend(values![&message.peer, stored, envelope, partitions]);
             let id = InboxId {
                 peer: message.peer.clone(),
                 sequence: number,
             };
-            committed[index].received.push(ReceiveOutcome::Accepted(id));
+            if !consumed.remove(&id) {
+                let (envelope, partitions) = (&*message.envelope, mask(message.partitions));
+                rows.extend(values![&message.peer, stored, envelope, partitions]);
+            }
+            if predicted.is_none() {
+                committed[index].received.push(ReceiveOutcome::Accepted(id));
+            }
         }
     }
     let mut mark_rows = Vec::new();
@@ -150,11 +188,14 @@ pub(super) async fn receive(
         let last_number = last_numbers.entry(*peer).or_default();
         *last_number = (*last_number).max(mark.base + mark.last);
     }
-    let witnesses = units.iter().filter_map(|unit| unit.witness.clone());
-    let mut witnesses: BTreeMap<X500Name, Vec<u8>> = witnesses.collect();
+    let mut witnesses: BTreeMap<&X500Name, &[u8]> = BTreeMap::new();
+    for (peer, witness) in units.iter().flat_map(|unit| &unit.witnesses) {
+        witnesses.insert(peer, witness);
+    }
     let mut peer_rows = Vec::new();
     for (peer, last_number) in last_numbers {
-        peer_rows.extend(values![peer, int(last_number)?, witnesses.remove(peer)]);
+        let witness = witnesses.get(peer).map(|witness| witness.to_vec());
+        peer_rows.extend(values![peer, int(last_number)?, witness]);
     }
     let turn = values![int(batch.turn)?];
     batch.defer_write(&WRITE_PEERS, &turn, peer_rows);
@@ -194,28 +235,16 @@ impl PendingDeletion {
     }
 }
 
+/// Deletes the messages `ids` from the inbox, and applies the partial consumptions of `units`.
 pub(super) async fn consume(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
-    committed: &[Committed],
+    ids: BTreeSet<&InboxId>,
 ) -> Result<PendingDeletion, BatchError> {
     consume_in_partitions(batch, units).await?;
-    let mut ids: BTreeSet<&InboxId> = BTreeSet::new();
-    for (index, unit) in units.iter().enumerate() {
-        for id in &unit.consumed {
-            if !ids.insert(id) {
-                let rejection = RejectionError::AlreadyConsumed { count: 1 };
-                return Err(BatchError::Unit(index, rejection));
-            }
-        }
-    }
     let mut rows = Vec::new();
     for id in &ids {
         rows.extend(values![id.peer.as_str(), int(id.sequence)?]);
-    }
-    let mut received = committed.iter().flat_map(|committed| &committed.received);
-    if received.any(|outcome| matches!(outcome, ReceiveOutcome::Accepted(id) if ids.contains(id))) {
-        batch.flush_deferred().await?;
     }
     Ok(PendingDeletion {
         expected: ids.len() as u64,
@@ -249,34 +278,52 @@ async fn consume_in_partitions(
     Ok(())
 }
 
-pub(super) async fn send(
-    batch: &mut Batch<'_>,
-    units: &[Arc<PreparedUnit>],
-    responses: &[Vec<Outgoing>],
-    committed: &mut [Committed],
-) -> Result<(), BatchError> {
-    let operation = "queueing messages";
-    let messages = || {
-        let pairs = units.iter().zip(responses).enumerate();
-        pairs.flat_map(|(index, (unit, responses))| {
-            let outgoing = unit.outgoing.iter().chain(responses);
-            outgoing.map(move |message| (index, message))
-        })
-    };
-    let mut counts: BTreeMap<&X500Name, u64> = BTreeMap::new();
-    for (_, message) in messages() {
-        *counts.entry(&message.peer).or_default() += 1;
+/// Returns the messages that `units` send, each with the index of its unit.
+fn outgoing<'a>(
+    units: &'a [Arc<PreparedUnit>],
+    responses: &'a [Vec<Outgoing>],
+) -> Vec<(usize, &'a Outgoing)> {
+    let mut messages = Vec::new();
+    for (index, (unit, responses)) in units.iter().zip(responses).enumerate() {
+        let own = unit.outgoing.iter().chain(responses);
+        messages.extend(own.map(|message| (index, message)));
     }
-    if counts.is_empty() {
-        return Ok(());
+    messages
+}
+
+/// The number of outgoing messages for each peer, and the statement that reserves their numbers.
+pub(super) struct OutboxNumbers<'a> {
+    counts: BTreeMap<&'a X500Name, u64>,
+    reserved: ReadHandle,
+}
+
+pub(super) fn reserve_numbers<'a>(
+    batch: &mut Batch<'_>,
+    units: &'a [Arc<PreparedUnit>],
+    responses: &'a [Vec<Outgoing>],
+) -> Result<OutboxNumbers<'a>, Error> {
+    let mut counts: BTreeMap<&X500Name, u64> = BTreeMap::new();
+    for (_, message) in outgoing(units, responses) {
+        *counts.entry(&message.peer).or_default() += 1;
     }
     let mut rows = Vec::new();
     for (peer, count) in &counts {
         rows.extend(values![peer.as_str(), int(*count)?]);
     }
-    let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
     let turn = values![int(batch.turn)?];
-    for row in batch.read(operation, &NUMBER_OUTBOX, &turn, rows).await? {
+    let reserved = batch.defer_read(&NUMBER_OUTBOX, &turn, rows);
+    Ok(OutboxNumbers { counts, reserved })
+}
+
+pub(super) async fn send(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+    responses: &[Vec<Outgoing>],
+    OutboxNumbers { counts, reserved }: OutboxNumbers<'_>,
+    committed: &mut [Committed],
+) -> Result<(), BatchError> {
+    let mut numbers: BTreeMap<String, (Epoch, u64)> = BTreeMap::new();
+    for row in batch.rows(reserved).await? {
         numbers.insert(row.text(0)?, (row.epoch(1)?, row.count(2)?));
     }
     // Derive the first sequence number of this batch from each peer's new last sequence number.
@@ -289,7 +336,7 @@ pub(super) async fn send(
         next.insert(peer, (epoch, last - count + 1));
     }
     let mut rows = Vec::new();
-    for (index, message) in messages() {
+    for (index, message) in outgoing(units, responses) {
         let Some((epoch, number)) = next.get_mut(&message.peer) else {
             continue;
         };

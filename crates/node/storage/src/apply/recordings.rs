@@ -12,18 +12,23 @@ use std::sync::Arc;
 
 use quorate_flow::{Finality, StatesToRecord};
 use quorate_ledger::vault::{Cursor, VaultUpdate};
-use quorate_ledger::{HashedTxId, SignedTransaction, StateAndRef, StateRef, TxId};
+use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, TxId};
 
-use super::{Batch, BatchError};
+use super::{Batch, BatchError, ReadHandle};
 use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::{PreparedOutput, PreparedRecording, PreparedUnit};
+use crate::selection_index::IndexEntry;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
+// An archived transaction is absent, but keeps its visibility, so that its outputs are not produced
+// again.
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.status, t.visibility, t.bytes
-     FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
+    "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes
+     FROM {rows} LEFT JOIN transactions t ON t.tx_id = d.tx
+     LEFT JOIN archived_transactions a ON a.tx_id = d.tx
+     WHERE COALESCE(t.visibility, a.visibility) IS NOT NULL");
 batch!(WRITE_TRANSACTIONS, 2, [tx: Bytes, content: Bytes, state: Int, sight: Int],
     "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
      SELECT d.tx, d.content, d.state, d.sight, $1, $2 FROM {rows} WHERE true
@@ -38,8 +43,13 @@ batch!(WRITE_CONSUMPTIONS, 0, [tx: Bytes, number: Int, consumer: Bytes],
 batch!(CONSUME, 1, [tx: Bytes, number: Int, consumer: Bytes, place: Int],
     "UPDATE vault_states SET status = 1, consumed_at = $1, consumed_by = d.consumer,
          consumed_seq = d.place
-     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1
-     RETURNING tx_id, idx, state, consumed_by");
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
+batch!(READ_UNCONSUMED, 0, [tx: Bytes, number: Int],
+    "SELECT v.tx_id, v.idx, v.state
+     FROM {rows} JOIN vault_states v ON v.tx_id = d.tx AND v.idx = d.number AND v.status < 1");
+batch!(RESERVE_POSITIONS, 0, [counter: Text, added: Int],
+    "UPDATE counters SET value = value + d.added FROM {rows} WHERE name = d.counter
+     RETURNING value");
 // A notary's conflict names the consumer only by its hashed id, which the vault stores until the
 // consuming transaction is recorded.
 batch!(NAME_CONSUMERS, 0, [tx: Bytes, number: Int, consumer: Bytes, hashed: Bytes],
@@ -48,12 +58,14 @@ batch!(NAME_CONSUMERS, 0, [tx: Bytes, number: Int, consumer: Bytes, hashed: Byte
 batch!(INSERT_STATES, 1, [
         tx: Bytes, number: Int, kind: Text, contract: Text, notary: Text, content: Bytes,
         people: Bytes, state: Int, place: Int, consumed_place: Int, consumed_time: Int,
-        consumer: Bytes,
+        consumer: Bytes, pool: Int, subpool: Int, quantity: Int,
     ],
     "INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants,
-         status, produced_seq, recorded_at, consumed_seq, consumed_at, consumed_by)
+         status, produced_seq, recorded_at, consumed_seq, consumed_at, consumed_by, pool_key,
+         subpool_key, quantity)
      SELECT d.tx, d.number, d.kind, d.contract, d.notary, d.content, d.people, d.state, d.place, $1,
-            d.consumed_place, d.consumed_time, d.consumer FROM {rows} WHERE true");
+            d.consumed_place, d.consumed_time, d.consumer, d.pool, d.subpool, d.quantity
+     FROM {rows} WHERE true");
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE status < 1 AND tx_id IN (SELECT d.tx FROM {rows})");
@@ -89,25 +101,72 @@ struct VaultEffect<'a> {
 }
 
 /// A state that this batch inserts into the vault.
-struct NewState<'a> {
-    output: &'a PreparedOutput,
-    position: i64,
+pub(super) struct NewState<'a> {
+    pub(super) output: &'a PreparedOutput,
+    pub(super) position: i64,
     /// If the state is consumed: the position of that vault update, and the consuming transaction.
-    consumed: Option<(i64, TxId)>,
+    pub(super) consumed: Option<(i64, TxId)>,
+}
+
+/// The queued reads for a batch's recordings. They cover everything that the recordings can affect,
+/// so that none has to wait for the result of another.
+pub(super) struct RecordingReads {
+    transactions: ReadHandle,
+    vault: VaultReads,
+}
+
+struct VaultReads {
+    /// The outputs that were recorded as consumed before their transactions arrived.
+    consumptions: ReadHandle,
+    unconsumed_inputs: ReadHandle,
+    /// The last of the `position_count` reserved positions in the stream of vault updates.
+    last_position: ReadHandle,
+    position_count: i64,
+}
+
+pub(super) fn read(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<RecordingReads, Error> {
+    let (mut ids, mut producers, mut inputs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut position_count = 0;
+    for unit in units {
+        ids.extend(unit.recordings.iter().map(|recording| recording.tx));
+        let recordings = unit.recordings.iter();
+        for recording in recordings.filter(|recording| recording.finality == Finality::Final) {
+            producers.extend(recording.outputs.first().map(|_| recording.tx));
+            inputs.extend(&recording.inputs);
+            // One position for the transaction, and one for each possible late consumption.
+            position_count += 1 + recording.outputs.len();
+        }
+        inputs.extend(unit.consumed_elsewhere.iter().map(|(state, _)| state));
+        position_count += unit.consumed_elsewhere.len();
+    }
+    let position_count = int(position_count as u64)?;
+    let counter = match position_count {
+        0 => Vec::new(),
+        _ => values!["vault", position_count],
+    };
+    let inputs = inputs.into_iter();
+    let inputs = inputs.flat_map(|input: &StateRef| values![&input.tx, input.index]);
+    Ok(RecordingReads {
+        transactions: batch.defer_read(&READ_TRANSACTIONS, &[], id_rows(&ids)),
+        vault: VaultReads {
+            consumptions: batch.defer_read(&READ_CONSUMPTIONS, &[], id_rows(&producers)),
+            unconsumed_inputs: batch.defer_read(&READ_UNCONSUMED, &[], inputs.collect()),
+            last_position: batch.defer_read(&RESERVE_POSITIONS, &[], counter),
+            position_count,
+        },
+    })
 }
 
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
+    reads: RecordingReads,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    if units
-        .iter()
-        .all(|unit| unit.recordings.is_empty() && unit.consumed_elsewhere.is_empty())
-    {
-        return Ok(());
-    }
-    let mut effects = store_transactions(batch, units).await?;
+    let mut effects = store_transactions(batch, units, reads.transactions).await?;
     for (unit, prepared) in units.iter().enumerate() {
         let consumed = prepared.consumed_elsewhere.iter();
         effects.extend(consumed.map(|(state, tx)| VaultEffect {
@@ -118,7 +177,7 @@ pub(super) async fn apply(
         }));
     }
     if !effects.is_empty() {
-        update_vault(batch, &effects, committed).await?;
+        update_vault(batch, &effects, reads.vault, committed).await?;
     }
     Ok(())
 }
@@ -127,20 +186,19 @@ pub(super) async fn apply(
 async fn store_transactions<'a>(
     batch: &mut Batch<'_>,
     units: &'a [Arc<PreparedUnit>],
+    read: ReadHandle,
 ) -> Result<Vec<VaultEffect<'a>>, BatchError> {
     let operation = "recording transactions";
     let mut recordings = Vec::new();
     for (index, unit) in units.iter().enumerate() {
         recordings.extend(unit.recordings.iter().map(|recording| (index, recording)));
     }
-    let ids: BTreeSet<TxId> = recordings.iter().map(|(_, new)| new.tx).collect();
-    let rows = id_rows(&ids);
     let mut stored: BTreeMap<TxId, TransactionRow> = BTreeMap::new();
-    for row in batch.read(operation, &READ_TRANSACTIONS, &[], rows).await? {
+    for row in batch.rows(read).await? {
         let existing = TransactionRow {
             status: row.int(1)?,
             visibility: row.int(2)?,
-            bytes: row.bytes(3)?,
+            bytes: row.opt_bytes(3)?.unwrap_or_default(),
             changed: false,
         };
         stored.insert(row.tx_id(0)?, existing);
@@ -251,28 +309,21 @@ fn merge_signatures(
 async fn update_vault(
     batch: &mut Batch<'_>,
     effects: &[VaultEffect<'_>],
+    reads: VaultReads,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    let operation = "updating the vault";
     let produced: BTreeSet<StateRef> = effects
         .iter()
         .flat_map(|effect| &effect.outputs)
         .map(|output| output.state.reference)
         .collect();
-    let mut consumed_before = read_consumptions(batch, &produced).await?;
-
-    // Reserve one update position per transaction, followed by one for each possible late
-    // consumption.
-    let max_late = produced.len();
-    let sql = "UPDATE counters SET value = value + $1 WHERE name = 'vault' RETURNING value";
-    let position_count = int((effects.len() + max_late) as u64)?;
-    let parameters = values![position_count];
-    let row = batch
-        .connection
-        .fetch_one(operation, sql, parameters)
-        .await?;
+    let mut consumed_before = BTreeMap::new();
+    for row in batch.rows(reads.consumptions).await? {
+        consumed_before.insert(row.state_ref(0)?, row.tx_id(2)?);
+    }
+    let row = batch.rows(reads.last_position).await?.pop();
     let corrupt = || Error::corrupt("vault counter", "the row is missing");
-    let first = row.ok_or_else(corrupt)?.int(0)? - position_count + 1;
+    let first = row.ok_or_else(corrupt)?.int(0)? - reads.position_count + 1;
     let mut late_position = first + effects.len() as i64;
 
     let now = batch.now;
@@ -286,8 +337,8 @@ async fn update_vault(
     let mut new: BTreeMap<StateRef, NewState<'_>> = BTreeMap::new();
     let mut updates: BTreeMap<i64, (usize, VaultUpdate)> = BTreeMap::new();
     let mut by_tx: BTreeMap<TxId, i64> = BTreeMap::new();
-    let (mut consume_rows, mut unresolved_inputs): (Vec<Value>, BTreeMap<StateRef, TxId>) =
-        (Vec::new(), BTreeMap::new());
+    // The inputs that this batch does not produce, each with its consumer and that one's position.
+    let mut stored_inputs: BTreeMap<StateRef, (TxId, i64)> = BTreeMap::new();
     for (effect, position) in effects.iter().zip(first..) {
         let mut own_update = update(position, effect.tx);
         for input in effect.inputs {
@@ -299,8 +350,7 @@ async fn update_vault(
                 // recorded earlier.
                 consumed_before.insert(*input, effect.tx);
             } else {
-                consume_rows.extend(values![&input.tx, input.index, &effect.tx, position]);
-                unresolved_inputs.insert(*input, effect.tx);
+                stored_inputs.entry(*input).or_insert((effect.tx, position));
             }
         }
         by_tx.entry(effect.tx).or_insert(position);
@@ -324,21 +374,27 @@ async fn update_vault(
         updates.insert(position, (effect.unit, own_update));
     }
 
-    for state in consume(batch, consume_rows).await? {
-        let consumer = unresolved_inputs.remove(&state.reference);
-        if let Some((_, update)) = consumer
-            .and_then(|tx| by_tx.get(&tx))
-            .and_then(|position| updates.get_mut(position))
-        {
-            update.consumed.push(state);
-        }
+    let mut unconsumed = BTreeMap::new();
+    for row in batch.rows(reads.unconsumed_inputs).await? {
+        unconsumed.insert(row.state_ref(0)?, row);
     }
-    let (mut rows, mut named) = (Vec::new(), Vec::new());
-    for (input, consumer) in unresolved_inputs {
+    let (mut consumed, mut rows, mut named) = (Vec::new(), Vec::new(), Vec::new());
+    for (input, (consumer, position)) in stored_inputs {
+        if let Some(row) = unconsumed.get(&input) {
+            consumed.extend(values![&input.tx, input.index, &consumer, position]);
+            let update = by_tx
+                .get(&consumer)
+                .and_then(|first| updates.get_mut(first));
+            if let Some((_, update)) = update {
+                update.consumed.push(row.state(0)?);
+            }
+            continue;
+        }
         let hashed = HashedTxId::of(&consumer).placeholder();
         rows.extend(values![&input.tx, input.index, &consumer]);
         named.extend(values![&input.tx, input.index, &consumer, &hashed]);
     }
+    batch.defer_write(&CONSUME, &[batch.now()], consumed);
     batch.defer_write(&NAME_CONSUMERS, &[], named);
     batch.defer_write(&WRITE_CONSUMPTIONS, &[], rows);
     insert_states(batch, new);
@@ -351,37 +407,7 @@ async fn update_vault(
     Ok(())
 }
 
-/// Returns the outputs of the transactions in `produced` that were recorded as consumed before
-/// those transactions arrived, each with its consuming transaction.
-async fn read_consumptions(
-    batch: &mut Batch<'_>,
-    produced: &BTreeSet<StateRef>,
-) -> Result<BTreeMap<StateRef, TxId>, BatchError> {
-    let operation = "updating the vault";
-    let producers: BTreeSet<TxId> = produced.iter().map(|state| state.tx).collect();
-    let rows = id_rows(&producers);
-    let mut consumed = BTreeMap::new();
-    for row in batch.read(operation, &READ_CONSUMPTIONS, &[], rows).await? {
-        consumed.insert(row.state_ref(0)?, row.tx_id(2)?);
-    }
-    Ok(consumed)
-}
-
-/// Marks vault states as consumed and returns those that existed and were unconsumed.
-async fn consume(batch: &mut Batch<'_>, rows: Vec<Value>) -> Result<Vec<StateAndRef>, BatchError> {
-    let operation = "consuming states";
-    let mut states = Vec::new();
-    for row in batch
-        .read(operation, &CONSUME, &[batch.now()], rows)
-        .await?
-    {
-        states.push(row.state(0)?);
-    }
-    states.sort_by_key(|state| state.reference);
-    Ok(states)
-}
-
-fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
+pub(super) fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
     let mut rows = Vec::new();
     let mut mapped: BTreeMap<usize, Vec<Value>> = BTreeMap::new();
     for (reference, new_state) in new {
@@ -401,6 +427,7 @@ fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewState<'_>>) {
             consumed.map(|_| batch.now.as_micros()),
             consumed.map(|(_, tx)| tx.as_bytes().to_vec()),
         ]);
+        rows.extend(IndexEntry::columns(output.index_entry));
         for (schema, row) in &output.rows {
             let rows = mapped.entry(*schema).or_default();
             rows.extend(values![reference.tx.as_bytes(), reference.index]);
@@ -424,6 +451,8 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &READ_CONSUMPTIONS,
         &WRITE_CONSUMPTIONS,
         &CONSUME,
+        &READ_UNCONSUMED,
+        &RESERVE_POSITIONS,
         &NAME_CONSUMERS,
         &INSERT_STATES,
     ]

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_flow::{FlowOutcome, StepCommit};
 use quorate_ledger::Timestamp;
 use quorate_ledger::vault::VaultQuery;
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -142,6 +143,45 @@ async fn expired_audit_records_are_removed_in_batches(#[values(Sqlite, Postgres)
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn only_old_flows_with_a_known_outcome_expire(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let begin = |number: u64| start(flow(number), Some(&format!("id-{number}")));
+    let finish = |number: u64, outcome| StepCommit {
+        outcome: Some(outcome),
+        ..step(flow(number))
+    };
+    let (running, unknown, recent, killed, failed) = (1, 2, 3, 4, 5);
+    let completed = 6..6 + u64::from(MAX_CLEANUP_ROWS);
+    let starts = steps((running..completed.end).map(begin).collect());
+    node.commit(starts).await;
+    let mut ends = vec![
+        finish(unknown, FlowOutcome::unknown("restored", b"")),
+        finish(killed, FlowOutcome::Killed),
+        finish(failed, FlowOutcome::Failed { error: "{}".into() }),
+    ];
+    ends.extend(completed.map(|number| end(flow(number), "1")));
+    node.commit(steps(ends)).await;
+    clock_tick(&node.store).await;
+    let cutoff = node.store.now().await.unwrap();
+    // The period counts from the end of a flow, not from its start.
+    node.commit(UnitOfWork::step(end(flow(recent), "1"))).await;
+
+    for expected in [u64::from(MAX_CLEANUP_ROWS), 2] {
+        let outdated = node.store.outdated_flows(cutoff).await.unwrap();
+        let committed = node.commit(UnitOfWork::cleanup(outdated)).await;
+        assert_eq!(committed.removed_rows, expected);
+    }
+    assert!(node.store.outdated_flows(cutoff).await.unwrap().is_empty());
+    for kept in [running, unknown, recent] {
+        assert!(node.store.flow(flow(kept)).await.unwrap().is_some());
+    }
+    // An expired client id is free again.
+    node.commit(UnitOfWork::step(start(flow(0), Some("id-6"))))
+        .await;
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn only_superseded_epochs_expire(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     node.receive(1, &[1, 2, 3]).await;
@@ -228,7 +268,19 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
     quorate_storage::lease::release(&node.store, fence)
         .await
         .unwrap();
-    // Revert to the first schema version.
+    // Revert migration 7, and then all others but the first.
+    db.run_sql(
+        "DROP INDEX flows_finished; DROP INDEX vault_unconsumed_order; DROP INDEX vault_unconsumed;
+         CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx)
+             WHERE status = 0;
+         DROP INDEX vault_pool; DROP INDEX vault_subpool;
+         ALTER TABLE vault_states DROP COLUMN pool_key;
+         ALTER TABLE vault_states DROP COLUMN subpool_key;
+         ALTER TABLE vault_states DROP COLUMN quantity;
+         DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
+         DROP TABLE archives; DROP TABLE archived_transactions",
+    )
+    .await;
     db.run_sql(
         "DROP TABLE partitions; DROP TABLE write_turn; DROP TABLE flow_changes;
          DROP TABLE instance_requests; DELETE FROM counters WHERE name = 'flow_changes';
@@ -267,7 +319,8 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
             "quorate 3",
             "quorate 4",
             "quorate 5",
-            "quorate 6"
+            "quorate 6",
+            "quorate 7"
         ]
     );
     migrate::check_current(&node.store).await.unwrap();

@@ -60,6 +60,9 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     node.commit(UnitOfWork::step(end(flow(1), "42"))).await;
     assert!(node.unfinished().await.is_empty());
     assert_eq!(journal_rows(&node).await, r#"{"n":0}"#);
+    let sql = "SELECT LENGTH(checkpoint) AS n FROM flows";
+    let checkpoints = node.store.ad_hoc_query(sql, 2).await.unwrap();
+    assert_eq!(checkpoints, [r#"{"n":0}"#]);
     let id = ClientId::new("payment-1").unwrap();
     let record = node.store.flow_by_client_id(&id).await.unwrap().unwrap();
     let result = "42".into();

@@ -79,7 +79,7 @@ async fn dump_is_one_snapshot_and_restores_every_table(
     let lease = lease::current(&copy, node.writer.fence().resource()).await;
     assert!(lease.unwrap().unwrap().released);
     let vault = copy.vault_query(&VaultQuery::default()).await;
-    assert_eq!(vault.unwrap().total, 300);
+    assert_eq!(vault.unwrap().total, Some(300));
     let tables = ["vault_states", "transactions", "flows", "inbox", "outbox"];
     for table in tables.into_iter().chain(["client_tag_key", coins().table]) {
         let original = rows(&node.store, table).await;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_flow::LockTarget;
+use quorate_flow::{Finality, LockTarget, StatesToRecord};
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{StateAndRef, StateRef};
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -164,4 +164,31 @@ async fn no_coin_is_locked_twice(#[values(Sqlite, Postgres)] engine: Engine) {
         }
     }
     assert_eq!((served, taken.len()), (150, 300));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn locks_share_the_commit_of_a_step(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let issued = transaction(&[], [5, 3, 4].map(|amount| coin(amount, "USD", &us())));
+    let mut first = start(flow(1), Some("order"));
+    first.recordings = recording(&issued, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
+    first.locked.insert(output(&issued, 0), 0);
+    let with_lock = |step, request| UnitOfWork {
+        lock: Some(request),
+        ..UnitOfWork::step(step)
+    };
+    let committed = node
+        .commit(with_lock(first, lock_request(1, 1, sum(3))))
+        .await;
+    let locked = committed.locked.unwrap();
+    assert_eq!(amounts(&locked), [3]);
+    assert_eq!(node.lock(lock_request(1, 1, sum(3))).await, locked);
+
+    // A rejected step locks nothing, and a failed request does not reject its step.
+    let rejected = with_lock(start(flow(2), Some("order")), lock_request(2, 0, sum(4)));
+    node.commit_error(rejected).await;
+    let too_much = with_lock(start(flow(3), None), lock_request(3, 0, sum(5)));
+    assert_eq!(node.commit(too_much).await.locked, None);
+    assert_eq!(amounts(&node.lock(lock_request(3, 1, sum(4))).await), [4]);
 }

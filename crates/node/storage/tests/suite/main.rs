@@ -8,6 +8,7 @@
     reason = "this crate contains only tests and their helpers"
 )]
 
+mod archive;
 mod cleanup;
 mod commits;
 mod dumps;
@@ -22,7 +23,11 @@ mod outage;
 mod queues;
 mod rates;
 mod rollback;
+mod selection;
 mod shared_leases;
+mod staging;
 mod support;
 mod turns;
 mod vault;
+mod vault_queries;
+mod write_behind;

@@ -47,6 +47,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
         "quorate 4",
         "quorate 5",
         "quorate 6",
+        "quorate 7",
     ];
     let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
     assert_eq!(schema_error(error), not_current(&pending));
@@ -59,7 +60,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
-    assert!(done == [8] || done == [8, 0] || done == [0, 8], "{done:?}");
+    assert!(done == [9] || done == [9, 0] || done == [0, 9], "{done:?}");
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");
@@ -214,7 +215,7 @@ fn next_release() -> Vec<MappedSchema> {
 async fn count_backfilled(store: &Store) -> [u64; 2] {
     let count = async |schema: &'static str, column: &'static str| {
         let query = VaultQuery::new(Criteria::column(schema, column, Cmp::Greater, 0i64));
-        store.vault_query(&query).await.unwrap().total
+        store.vault_query(&query).await.unwrap().total.unwrap()
     };
     let (column, table) = (count("coin", "double"), count("late", "quantity"));
     [column.await, table.await]
@@ -323,7 +324,7 @@ async fn table_is_refilled_after_running_without_its_application(
         assert_eq!(migrate::check_backfilled(&store).await.is_ok(), is_complete);
     }
     let query = VaultQuery::new(Criteria::column("late", "quantity", Cmp::Greater, 0i64));
-    assert_eq!(store.vault_query(&query).await.unwrap().total, 2);
+    assert_eq!(store.vault_query(&query).await.unwrap().total, Some(2));
 }
 
 #[tokio::test]

@@ -12,6 +12,14 @@ fn numbers(page: &[InboxMessage]) -> Vec<u64> {
     page.iter().map(|message| message.id.sequence).collect()
 }
 
+/// A unit that deletes the messages that the peer has accepted.
+fn settling(up_to: u64) -> UnitOfWork {
+    UnitOfWork {
+        settled: vec![(them().name, up_to)],
+        ..UnitOfWork::default()
+    }
+}
+
 /// A unit that sends `count` messages.
 fn sending(count: u64) -> UnitOfWork {
     UnitOfWork {
@@ -139,8 +147,8 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
     seen.sort_unstable();
     assert_eq!(seen, (1..=80).collect::<Vec<u64>>());
 
-    node.commit(UnitOfWork::settle(them().name, 30)).await;
-    node.commit(UnitOfWork::settle(them().name, 10)).await;
+    node.commit(settling(30)).await;
+    node.commit(settling(10)).await;
     let page = node.store.outbox(&them().name, 0, 20).await.unwrap();
     let numbers: Vec<u64> = page.messages.iter().map(|(number, _)| *number).collect();
     assert_eq!(numbers, (31..=50).collect::<Vec<u64>>());
@@ -155,7 +163,7 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
     assert_eq!(Some(before.epoch), page.epoch);
     assert!(before.oldest_at.is_some());
     // Numbering continues after all messages are acknowledged.
-    node.commit(UnitOfWork::settle(them().name, u64::MAX)).await;
+    node.commit(settling(u64::MAX)).await;
     let after = peer_queue().await;
     assert_eq!((after.waiting, after.oldest_at), (0, None));
     assert_eq!(node.commit(sending(1)).await.outgoing[0].sequence, 81);
@@ -175,7 +183,7 @@ async fn queues_continue_after_restore(#[values(Sqlite, Postgres)] engine: Engin
     };
     node.start_flow(flow(1)).await;
     let previous = Some(send(3).await[0].epoch);
-    node.commit(UnitOfWork::settle(them().name, 1)).await;
+    node.commit(settling(1)).await;
     node.receive(1, &[1]).await;
 
     node.commit(UnitOfWork::restored()).await;
@@ -192,10 +200,9 @@ async fn queues_continue_after_restore(#[values(Sqlite, Postgres)] engine: Engin
     node.commit(UnitOfWork::restored()).await;
     let last = send(1).await;
     assert_eq!(page(0).await, (vec![2, 3], previous, true));
-    node.commit(UnitOfWork::settle(them().name, 3)).await;
+    node.commit(settling(3)).await;
     assert_eq!(page(0).await, (vec![new[0].sequence], current, true));
-    node.commit(UnitOfWork::settle(them().name, new[0].sequence))
-        .await;
+    node.commit(settling(new[0].sequence)).await;
     let numbers = vec![last[0].sequence];
     assert_eq!(page(0).await, (numbers, Some(last[0].epoch), false));
     // One number is skipped between epochs, so that a new epoch's first message cannot be mistaken

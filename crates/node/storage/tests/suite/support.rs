@@ -230,7 +230,7 @@ impl Node {
     }
 
     pub(crate) async fn count(&self, query: &VaultQuery) -> u64 {
-        self.store.vault_query(query).await.unwrap().total
+        self.store.vault_query(query).await.unwrap().total.unwrap()
     }
 
     /// Issues coins of the given amounts into the vault, in one transaction.
@@ -435,6 +435,8 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         consumed: Vec::new(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
+        locked: std::collections::BTreeMap::new(),
+        staged: None,
         distributions: Vec::new(),
         attachments: Vec::new(),
         outcome: None,

@@ -11,8 +11,8 @@ use proptest::test_runner::TestRunner;
 use quorate_flow::{Finality, LockTarget, StatesToRecord};
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{
-    Cmp, Criteria, Cursor, Page, PageRequest, SoftLockFilter, Sort, SortKey, StateStatus,
-    VaultQuery, VaultState, VaultUpdate,
+    Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Cursor, Field, Group, Page,
+    PageRequest, SoftLockFilter, Sort, SortKey, StateStatus, VaultQuery, VaultState, VaultUpdate,
 };
 use quorate_ledger::{
     SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, UniqueId,
@@ -38,7 +38,7 @@ fn vault_references(states: &[VaultState]) -> Vec<StateRef> {
 
 async fn unconsumed(node: &Node) -> BTreeSet<StateRef> {
     let page = query(node, &VaultQuery::default()).await;
-    assert_eq!(page.total as usize, page.states.len());
+    assert_eq!(page.total, Some(page.states.len() as u64));
     vault_references(&page.states).into_iter().collect()
 }
 
@@ -391,17 +391,98 @@ impl Model {
         }
     }
 
-    fn evaluate(&self, query: &VaultQuery) -> (u64, Vec<StateRef>) {
-        // The states are in the order of recording, and sorting is stable.
+    /// Returns whether a state satisfies the criteria through a part that asks for consumed states.
+    fn is_asked_for(state: &VaultState, criteria: &Criteria) -> bool {
+        Self::satisfies(state, criteria)
+            && match criteria {
+                Criteria::All | Criteria::Status(_) => true,
+                Criteria::Not(part) => **part == Criteria::unconsumed(),
+                Criteria::And(parts) | Criteria::Or(parts) => {
+                    parts.iter().any(|part| Self::is_asked_for(state, part))
+                }
+                _ => false,
+            }
+    }
+
+    fn matches(&self, criteria: &Criteria) -> Vec<&VaultState> {
+        let evaluated = criteria.with_default_status();
         let mut found: Vec<&VaultState> = self.states.iter().collect();
-        found.retain(|state| Self::satisfies(state, &query.criteria));
+        found.retain(|state| Self::satisfies(state, &evaluated));
+        // The default status removes only consumed states, and all that were not asked for.
+        for state in &self.states {
+            let is_found = Self::satisfies(state, &evaluated);
+            let is_correct = match state.status {
+                StateStatus::Unconsumed => is_found == Self::satisfies(state, criteria),
+                _ => !is_found || Self::is_asked_for(state, criteria),
+            };
+            assert!(is_correct, "{criteria:?}");
+        }
+        found
+    }
+
+    fn field(state: &VaultState, field: &Field) -> Option<AggregateValue> {
+        let content = &state.state.state;
+        Some(AggregateValue::Text(match field {
+            Field::StateType => content.state_type.clone(),
+            Field::Notary => content.notary.name.to_string(),
+            Field::Status => format!("{:?}", state.status).to_lowercase(),
+            Field::SoftLock => state.locked_by.map_or("unlocked", |_| "locked").into(),
+            Field::Column { column, .. } => match Self::value(state, column)? {
+                ColumnValue::Text(text) => text,
+                ColumnValue::BigInt(number) => return Some(AggregateValue::Integer(number.into())),
+                ColumnValue::Bytes(bytes) => return Some(AggregateValue::Bytes(bytes)),
+                ColumnValue::Null => return Some(AggregateValue::Null),
+            },
+        }))
+    }
+
+    fn aggregate(&self, query: &AggregateQuery) -> Vec<Group> {
+        let mut groups: BTreeMap<Vec<AggregateValue>, Vec<&VaultState>> = BTreeMap::new();
+        if query.group_by.is_empty() {
+            groups.insert(Vec::new(), Vec::new());
+        }
+        for state in self.matches(&query.criteria) {
+            let value = |field: &Field| Self::field(state, field);
+            if query.fields().all(|field| value(field).is_some()) {
+                let key = query.group_by.iter().filter_map(value).collect();
+                groups.entry(key).or_default().push(state);
+            }
+        }
+        let compute = |aggregate: &Aggregate, states: &[&VaultState]| {
+            let values = (states.iter()).filter_map(|state| Self::field(state, aggregate.field()?));
+            let sum = values.clone().filter_map(|value| value.as_integer()).sum();
+            match aggregate {
+                Aggregate::Count => AggregateValue::Integer(states.len() as i128),
+                _ if states.is_empty() => AggregateValue::Null,
+                Aggregate::Sum(_) => AggregateValue::Integer(sum),
+                Aggregate::Avg(_) => AggregateValue::average(sum, states.len() as u64),
+                Aggregate::Min(_) => values.min().unwrap(),
+                Aggregate::Max(_) => values.max().unwrap(),
+            }
+        };
+        let groups = groups.into_iter().map(|(key, states)| Group {
+            key,
+            values: query
+                .aggregates
+                .iter()
+                .map(|of| compute(of, &states))
+                .collect(),
+        });
+        groups.collect()
+    }
+
+    /// Returns the states of all pages.
+    fn evaluate(&self, query: &VaultQuery) -> Vec<StateRef> {
+        // The states are in the order of recording, and sorting is stable.
+        let mut found = self.matches(&query.criteria);
+        let recorded = query.sort.iter().find(|sort| sort.by == SortKey::Recorded);
+        if recorded.is_some_and(|sort| sort.descending) {
+            found.reverse();
+        }
         for sort in query.sort.iter().rev() {
             found.sort_by(|a, b| Self::compare(a, b, sort));
         }
-        let skip = (query.page.size * (query.page.number - 1)) as usize;
-        let page = found.iter().skip(skip).take(query.page.size as usize);
-        let page = page.map(|state| state.state.reference).collect();
-        (found.len() as u64, page)
+        found.iter().map(|state| state.state.reference).collect()
     }
 }
 
@@ -472,11 +553,48 @@ fn queries(states: Vec<VaultState>) -> impl Strategy<Value = VaultQuery> {
         coin_column("memo"),
     ];
     let sort = (select(keys), any::<bool>()).prop_map(|(by, descending)| Sort { by, descending });
-    let page = (1u32..4, 1u32..40).prop_map(|(number, size)| PageRequest { number, size });
+    let page = (1u32..4, 1u32..16).prop_map(|(number, size)| PageRequest {
+        number,
+        size,
+        ..PageRequest::default()
+    });
     (criteria(states), vec(sort, 0..3), page).prop_map(|(criteria, sort, page)| VaultQuery {
         criteria,
         sort,
         page,
+    })
+}
+
+fn aggregate_queries(states: Vec<VaultState>) -> impl Strategy<Value = AggregateQuery> {
+    let [quantity, currency, memo] =
+        ["quantity", "currency", "memo"].map(|name| Field::column("coin", name));
+    let aggregates = vec![
+        Aggregate::Count,
+        Aggregate::Sum(quantity.clone()),
+        Aggregate::Avg(quantity.clone()),
+        Aggregate::Min(quantity.clone()),
+        Aggregate::Max(quantity.clone()),
+        Aggregate::Min(currency.clone()),
+        Aggregate::Max(Field::StateType),
+    ];
+    let fields = vec![
+        Field::StateType,
+        Field::Notary,
+        Field::Status,
+        Field::SoftLock,
+        quantity,
+        currency,
+        memo,
+    ];
+    let parts = (
+        criteria(states),
+        vec(select(fields), 0..3),
+        vec(select(aggregates), 1..4),
+    );
+    parts.prop_map(|(criteria, group_by, aggregates)| AggregateQuery {
+        criteria,
+        group_by,
+        aggregates,
     })
 }
 
@@ -514,10 +632,7 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
         node.lock(request).await;
     }
     let everything = VaultQuery {
-        page: PageRequest {
-            number: 1,
-            size: 1_000,
-        },
+        page: PageRequest::first(1_000),
         ..VaultQuery::new(Criteria::All)
     };
     let states = query(&node, &everything).await.states;
@@ -527,12 +642,33 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
 
     let mut runner = TestRunner::default();
     let strategy = queries(states.clone());
+    let aggregates = aggregate_queries(states.clone());
     let model = Model { states };
     for _ in 0..tier::scale(150, 250) {
-        let random = strategy.new_tree(&mut runner).unwrap().current();
-        let page = query(&node, &random).await;
-        let found = vault_references(&page.states);
-        assert_eq!((page.total, found), model.evaluate(&random), "{random:?}");
+        let mut random = strategy.new_tree(&mut runner).unwrap().current();
+        let expected = model.evaluate(&random);
+        let mut page = query(&node, &random).await;
+        assert_eq!(page.total, Some(expected.len() as u64), "{random:?}");
+        let skipped = (random.page.size * (random.page.number - 1)) as usize;
+        let mut found = vault_references(&page.states);
+        random.page.number = 1;
+        while page.next.is_some() {
+            assert_eq!(page.states.len(), random.page.size as usize, "{random:?}");
+            random.page.after = page.next;
+            page = query(&node, &random).await;
+            assert!(
+                page.total.is_none() && !page.states.is_empty(),
+                "{random:?}"
+            );
+            found.extend(vault_references(&page.states));
+            assert!(found.len() <= expected.len(), "{random:?}");
+        }
+        assert_eq!(found, expected[skipped.min(expected.len())..], "{random:?}");
+
+        let random = aggregates.new_tree(&mut runner).unwrap().current();
+        let groups = node.store.vault_aggregate(&random).await;
+        let groups = groups.unwrap_or_else(|error| panic!("{random:?}: {error:?}"));
+        assert_eq!(groups, model.aggregate(&random), "{random:?}");
     }
 }
 

@@ -1,0 +1,190 @@
+//! Computes aggregates of vault states in SQL.
+
+use quorate_ledger::limits::{MAX_AGGREGATE_VALUE_LENGTH, MAX_GROUPS};
+use quorate_ledger::schema::{ColumnKind, ColumnValue};
+use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field, Group, QueryError};
+
+use crate::Store;
+use crate::error::{Error, ErrorContext};
+use crate::filter::Filter;
+use crate::options::Engine;
+use crate::schemas::Schemas;
+use crate::sql::{Connection, Row};
+
+const OPERATION: &str = "aggregating vault states";
+
+/// Enlarges SQLite's page cache to 16 MiB for one query. The query looks up an application table's
+/// key in random order, and with the default cache most lookups would read the file.
+const LARGE_CACHE: &str = "PRAGMA cache_size = -16384";
+const DEFAULT_CACHE: &str = "PRAGMA cache_size = -2000";
+
+/// How one value of a group is read from the result row. The numbers are column indexes.
+enum Output<'a> {
+    Count(usize),
+    Value(usize, ColumnKind, &'a Field),
+    /// The sums of the upper and the lower 32 bits, in two columns.
+    Sum(usize),
+    /// Like `Sum`, followed by the number of values.
+    Average(usize),
+}
+
+/// The select list of an aggregate query.
+struct SelectList<'a> {
+    schemas: &'a Schemas,
+    filter: Filter,
+    columns: Vec<String>,
+}
+
+impl SelectList<'_> {
+    /// Returns the SQL expression and the type of a field.
+    fn field(&mut self, field: &Field) -> Result<(String, ColumnKind), QueryError> {
+        let text = match field {
+            Field::StateType => "v.state_type".to_owned(),
+            Field::Notary => "v.notary".to_owned(),
+            Field::Status => "CASE v.status WHEN 0 THEN 'unconsumed' ELSE 'consumed' END".into(),
+            Field::SoftLock => format!(
+                "CASE WHEN l.flow_id IS NULL THEN 'unlocked' ELSE '{}' END",
+                Field::LOCKED
+            ),
+            Field::Column { schema, column } => {
+                let (table, declared) = self.schemas.column(schema, column)?;
+                self.filter.require_row(table);
+                let column = self.filter.column(self.schemas, schema, column)?;
+                return Ok((column, declared.kind));
+            }
+        };
+        Ok((text, ColumnKind::Text))
+    }
+
+    /// Selects a value. One that is too long is cut off in the database, which bounds the memory of
+    /// the result.
+    fn value<'a>(&mut self, sql: &str, kind: ColumnKind, field: &'a Field) -> Output<'a> {
+        let cut = MAX_AGGREGATE_VALUE_LENGTH + 1;
+        self.columns.push(match kind {
+            ColumnKind::BigInt => sql.to_owned(),
+            // SQLite's `substr` turns an empty byte string into null.
+            _ => format!(
+                "CASE WHEN length({sql}) > {cut} THEN substr({sql}, 1, {cut}) ELSE {sql} END"
+            ),
+        });
+        Output::Value(self.columns.len() - 1, kind, field)
+    }
+
+    fn aggregate<'a>(&mut self, aggregate: &'a Aggregate) -> Result<Output<'a>, QueryError> {
+        let first = self.columns.len();
+        let Some(field) = aggregate.field() else {
+            self.columns.push("COUNT(*)".into());
+            return Ok(Output::Count(first));
+        };
+        let (sql, kind) = self.field(field)?;
+        // SQLite's `SUM` fails beyond 64 bits. The sums of the halves fit for 2^31 states.
+        let halves = [">> 32", "& 4294967295"];
+        let halves = halves.map(|half| format!("CAST(SUM({sql} {half}) AS BIGINT)"));
+        Ok(match (aggregate, kind) {
+            (Aggregate::Sum(_), ColumnKind::BigInt) => {
+                self.columns.extend(halves);
+                Output::Sum(first)
+            }
+            (Aggregate::Avg(_), ColumnKind::BigInt) => {
+                self.columns.extend(halves);
+                self.columns.push(format!("COUNT({sql})"));
+                Output::Average(first)
+            }
+            (Aggregate::Min(_), ColumnKind::BigInt | ColumnKind::Text) => {
+                self.value(&format!("MIN({sql})"), kind, field)
+            }
+            (Aggregate::Max(_), ColumnKind::BigInt | ColumnKind::Text) => {
+                self.value(&format!("MAX({sql})"), kind, field)
+            }
+            _ => {
+                let field = field.clone();
+                return Err(QueryError::AggregateType { field });
+            }
+        })
+    }
+}
+
+impl Output<'_> {
+    fn read(&self, row: &Row) -> Result<AggregateValue, Error> {
+        let sum = |first: usize| -> Result<Option<i128>, Error> {
+            let halves = row.opt_int(first)?.zip(row.opt_int(first + 1)?);
+            Ok(halves.map(|(upper, lower)| (i128::from(upper) << 32) + i128::from(lower)))
+        };
+        let fits = |length: usize| length <= MAX_AGGREGATE_VALUE_LENGTH;
+        Ok(match *self {
+            Self::Count(column) => AggregateValue::Integer(row.count(column)?.into()),
+            Self::Sum(first) => sum(first)?.map_or(AggregateValue::Null, AggregateValue::Integer),
+            Self::Average(first) => {
+                AggregateValue::average(sum(first)?.unwrap_or(0), row.count(first + 2)?)
+            }
+            Self::Value(column, kind, field) => match row.column_value(column, kind)? {
+                ColumnValue::Null => AggregateValue::Null,
+                ColumnValue::BigInt(number) => AggregateValue::Integer(number.into()),
+                ColumnValue::Text(text) if fits(text.chars().count()) => AggregateValue::Text(text),
+                ColumnValue::Bytes(bytes) if fits(bytes.len()) => AggregateValue::Bytes(bytes),
+                _ => {
+                    let field = field.clone();
+                    return Err(QueryError::AggregateValueTooLong { field }.into());
+                }
+            },
+        })
+    }
+}
+
+async fn set_cache(connection: &mut Connection, pragma: &str) -> Result<(), Error> {
+    match connection.engine() {
+        Engine::Sqlite => connection.script(pragma).await.context(OPERATION),
+        Engine::Postgres => Ok(()),
+    }
+}
+
+impl Store {
+    /// Returns the groups of the vault states that match `query`, sorted by key.
+    ///
+    /// # Errors
+    /// Returns [`Error::Query`] if the query is invalid or its result exceeds a limit.
+    pub async fn vault_aggregate(&self, query: &AggregateQuery) -> Result<Vec<Group>, Error> {
+        query.validate()?;
+        let schemas = self.schemas();
+        let mut list = SelectList {
+            schemas,
+            filter: Filter::for_query(schemas, &query.criteria)?,
+            columns: Vec::new(),
+        };
+        let (mut group_by, mut keys, mut aggregates) = (Vec::new(), Vec::new(), Vec::new());
+        for field in &query.group_by {
+            let (sql, kind) = list.field(field)?;
+            keys.push(list.value(&sql, kind, field));
+            group_by.push(sql);
+        }
+        for aggregate in &query.aggregates {
+            aggregates.push(list.aggregate(aggregate)?);
+        }
+        let rest = match group_by.is_empty() {
+            true => String::new(),
+            false => format!("GROUP BY {} LIMIT {}", group_by.join(", "), MAX_GROUPS + 1),
+        };
+        let (sql, values) = list.filter.select(schemas, &list.columns.join(", "), &rest);
+        let rows = self.database().snapshot(async move |connection| {
+            connection.enable_custom_plans(OPERATION).await?;
+            set_cache(connection, LARGE_CACHE).await?;
+            let rows = connection.fetch_dynamic(OPERATION, sql, values).await;
+            set_cache(connection, DEFAULT_CACHE).await?;
+            rows
+        });
+        let rows = rows.await?;
+        if rows.len() > MAX_GROUPS {
+            return Err(QueryError::TooManyGroups.into());
+        }
+        let mut groups = Vec::new();
+        for row in &rows {
+            let read = |outputs: &[Output<'_>]| -> Result<Vec<_>, Error> {
+                outputs.iter().map(|output| output.read(row)).collect()
+            };
+            let (key, values) = (read(&keys)?, read(&aggregates)?);
+            groups.push(Group { key, values });
+        }
+        groups.sort_by(|a, b| a.key.cmp(&b.key));
+        Ok(groups)
+    }
+}

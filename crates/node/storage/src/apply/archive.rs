@@ -1,0 +1,171 @@
+//! Prunes archived history, and imports it again. See [`crate::archive`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_flow::{Finality, Recording, StatesToRecord};
+
+use super::Batch;
+use super::recordings::{NewState, insert_states, visibility};
+use crate::archived::{Import, Pruning};
+use crate::columns::id_rows;
+use crate::error::Error;
+use crate::prepare::PreparedRecording;
+use crate::sql::{batch, int, values};
+use crate::unit::Relevance;
+
+batch!(READ_STATES, 0, [tx: Bytes],
+    "SELECT v.tx_id, v.idx FROM {rows} JOIN vault_states v ON v.tx_id = d.tx");
+// A transaction that arrived again has inherited the visibility of its tombstone.
+batch!(WRITE_TOMBSTONES, 1, [tx: Bytes, evidence: Bytes],
+    "INSERT INTO archived_transactions (tx_id, archive, visibility, evidence)
+     SELECT d.tx, $1, t.visibility, d.evidence FROM {rows} JOIN transactions t ON t.tx_id = d.tx
+     WHERE true ON CONFLICT (tx_id) DO UPDATE SET archive = excluded.archive,
+         visibility = excluded.visibility");
+batch!(DELETE_STATES, 0, [tx: Bytes],
+    "DELETE FROM vault_states WHERE tx_id IN (SELECT d.tx FROM {rows})");
+batch!(DELETE_TRANSACTIONS, 0, [tx: Bytes],
+    "DELETE FROM transactions WHERE tx_id IN (SELECT d.tx FROM {rows})");
+batch!(DELETE_ATTACHMENTS, 0, [id: Bytes],
+    "DELETE FROM attachments WHERE id IN (SELECT d.id FROM {rows})");
+
+// A later archive may have raised the visibility. A copy that arrived again may be in flight.
+batch!(RESTORE_TRANSACTIONS, 1, [tx: Bytes, content: Bytes, sight: Int, recorded: Int],
+    "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
+     SELECT d.tx, d.content, 1, COALESCE(
+             (SELECT a.visibility FROM archived_transactions a WHERE a.tx_id = d.tx), d.sight),
+         d.recorded, $1
+     FROM {rows} WHERE true
+     ON CONFLICT (tx_id) DO UPDATE SET bytes = excluded.bytes, status = 1
+     WHERE transactions.status < 1");
+batch!(RESTORE_TIMES, 0, [tx: Bytes, number: Int, produced: Int, consumed: Int],
+    "UPDATE vault_states SET recorded_at = d.produced, consumed_at = d.consumed
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number");
+batch!(RESTORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text, stored: Int],
+    "INSERT INTO attachments (id, bytes, uploader, stored_at)
+     SELECT d.id, d.content, d.uploader, d.stored FROM {rows} WHERE true
+     ON CONFLICT (id) DO NOTHING");
+batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
+    "DELETE FROM archived_transactions WHERE tx_id IN (SELECT d.tx FROM {rows})");
+
+/// Returns the number of transactions that were deleted.
+pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u64, Error> {
+    let operation = "pruning archived history";
+    let sql = "INSERT INTO archives (id, checksum, created_at, file)
+               SELECT COALESCE(MAX(id), 0) + 1, $1, $2, $3 FROM archives WHERE true
+               ON CONFLICT (checksum) DO UPDATE SET file = excluded.file RETURNING id";
+    let (checksum, file) = (pruning.checksum.as_bytes(), pruning.file.as_str());
+    let parameters = values![checksum, batch.now(), file];
+    let row = batch.connection.fetch_one(operation, sql, parameters);
+    let missing = || Error::corrupt("list of archives", "the new row is missing");
+    let archive = values![row.await?.ok_or_else(missing)?.int(0)?];
+    let tombstones = pruning.transactions.iter();
+    let tombstones = tombstones.flat_map(|(tx, evidence)| values![tx, evidence.clone()]);
+    let tombstones = tombstones.collect();
+    batch
+        .write(operation, &WRITE_TOMBSTONES, &archive, tombstones)
+        .await?;
+
+    let ids = id_rows(pruning.transactions.iter().map(|(tx, _)| tx));
+    let mut states = Vec::new();
+    let found = batch.read(operation, &READ_STATES, &[], ids.clone());
+    for row in found.await? {
+        states.extend(values![row.bytes(0)?, row.int(1)?]);
+    }
+    let schemas = batch.schemas;
+    for mapped in &schemas.mapped {
+        let deleted = batch.write(operation, &mapped.remove, &[], states.clone());
+        deleted.await?;
+    }
+    let attachments = id_rows(pruning.attachments.iter().map(|id| id.as_bytes()));
+    for (statement, rows) in [
+        (&DELETE_ATTACHMENTS, attachments),
+        (&DELETE_STATES, ids.clone()),
+    ] {
+        batch.write(operation, statement, &[], rows).await?;
+    }
+    batch.write(operation, &DELETE_TRANSACTIONS, &[], ids).await
+}
+
+/// Returns the number of tombstones that were deleted.
+pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64, Error> {
+    let operation = "importing archived history";
+    let mut recordings = Vec::new();
+    for archived in &import.transactions {
+        let recording = Recording {
+            transaction: archived.transaction.clone(),
+            // This prepares all outputs, so that they can be found by index.
+            states: match archived.states.is_empty() {
+                true => StatesToRecord::None,
+                false => StatesToRecord::AllVisible,
+            },
+            finality: Finality::Final,
+        };
+        let prepared = PreparedRecording::new(recording, &Relevance::default(), batch.schemas);
+        recordings.push((prepared, archived));
+    }
+    let ids = id_rows(recordings.iter().map(|(prepared, _)| &prepared.tx));
+    let mut existing = BTreeSet::new();
+    let found = batch.read(operation, &READ_STATES, &[], ids.clone());
+    for row in found.await? {
+        existing.insert(row.state_ref(0)?);
+    }
+    let (mut transactions, mut states, mut times) = (Vec::new(), BTreeMap::new(), Vec::new());
+    for (prepared, archived) in &recordings {
+        transactions.extend(values![
+            &prepared.tx,
+            prepared.bytes.as_slice(),
+            visibility(archived.visibility),
+            archived.recorded_at.as_micros(),
+        ]);
+        for state in &archived.states {
+            let output = prepared.outputs.get(state.index as usize);
+            let Some(output) = output.filter(|it| !existing.contains(&it.state.reference)) else {
+                continue;
+            };
+            let restored = NewState {
+                output,
+                position: state.produced_position,
+                consumed: Some((state.consumed_position, state.consumed_by)),
+            };
+            states.insert(output.state.reference, restored);
+            times.extend(values![
+                &prepared.tx,
+                state.index,
+                state.produced_at.as_micros(),
+                state.consumed_at.as_micros(),
+            ]);
+        }
+    }
+    let mut attachments = Vec::new();
+    for attachment in &import.attachments {
+        attachments.extend(values![
+            attachment.id.as_bytes(),
+            attachment.content.as_slice(),
+            attachment.uploader.as_str(),
+            attachment.stored_at.as_micros(),
+        ]);
+    }
+    let generation = values![int(batch.fence.generation())?];
+    batch.defer_write(&RESTORE_TRANSACTIONS, &generation, transactions);
+    batch.defer_write(&RESTORE_ATTACHMENTS, &[], attachments);
+    insert_states(batch, states);
+    batch.flush_deferred().await?;
+    batch.write(operation, &RESTORE_TIMES, &[], times).await?;
+    batch.write(operation, &DELETE_TOMBSTONES, &[], ids).await
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![
+        &READ_STATES,
+        &WRITE_TOMBSTONES,
+        &DELETE_STATES,
+        &DELETE_TRANSACTIONS,
+        &DELETE_ATTACHMENTS,
+        &RESTORE_TRANSACTIONS,
+        &RESTORE_TIMES,
+        &RESTORE_ATTACHMENTS,
+        &DELETE_TOMBSTONES,
+    ]
+}

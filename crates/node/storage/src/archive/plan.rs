@@ -1,0 +1,330 @@
+//! Decides which transactions can be archived, and in which order.
+//!
+//! A transaction is *pinned* if it must stay for its own sake. It can be archived if neither it nor
+//! any descendant is pinned. Kahn's algorithm finds these transactions, children before parents.
+//! Pruning in that order leaves every stored transaction its whole backchain, wherever it stops.
+//!
+//! The graph may not fit in memory, so it is kept in a temporary SQLite database. SQLite unlinks
+//! that file when it opens it, so a killed process leaves nothing behind.
+
+use std::collections::BTreeSet;
+
+use quorate_flow::standard::dependencies_of;
+use quorate_identity::SecureHash;
+use quorate_ledger::{AttachmentId, Timestamp, TxId};
+use sqlx::ConnectOptions as _;
+use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
+
+use crate::Store;
+use crate::apply::POSITIONS_PER_MICROSECOND;
+use crate::error::{Error, ErrorContext};
+use crate::pool::{ConnectionHandle, OpenConnection};
+use crate::sql::{Connection, Row, Value, batch, int, values};
+
+/// A batch ends once it has this many transactions and attachments, or this many bytes of
+/// transactions.
+const MAX_BATCH_ITEMS: u32 = 500;
+const MAX_BATCH_BYTES: u64 = 4 * 1024 * 1024;
+
+const READING: &str = "reading the history to archive";
+const PLANNING: &str = "planning the archive in a temporary file (set TMPDIR to move it)";
+
+/// `nodes.blockers` counts the children that are not planned yet, plus 1 for a pinned transaction.
+/// `nodes.size` is NULL until the transaction itself has been read. The cache has 32 MiB.
+const SCHEMA: &str = "
+    PRAGMA cache_size = -32768;
+    CREATE TABLE nodes (id BLOB PRIMARY KEY, blockers BIGINT, size BIGINT, items BIGINT,
+        states BIGINT) WITHOUT ROWID;
+    CREATE INDEX ready ON nodes (id) WHERE blockers = 0 AND size IS NOT NULL;
+    CREATE TABLE edges (child BLOB, parent BLOB, PRIMARY KEY (child, parent)) WITHOUT ROWID;
+    CREATE TABLE uses (attachment BLOB, tx BLOB);
+    CREATE TABLE planned (position INTEGER PRIMARY KEY, batch BIGINT, id BLOB UNIQUE);
+    CREATE INDEX planned_batch ON planned (batch);";
+
+/// Assigns each attachment to the last batch that names it.
+const PLAN_ATTACHMENTS: &str = "
+    CREATE TABLE files (batch BIGINT, id BLOB, needed BIGINT, PRIMARY KEY (batch, id));
+    INSERT INTO files SELECT MAX(p.batch), u.attachment, COUNT(*) - COUNT(p.batch)
+    FROM uses u LEFT JOIN planned p ON p.id = u.tx
+    GROUP BY u.attachment HAVING COUNT(p.batch) > 0;";
+
+batch!(ADD_NODES, 0, [id: Bytes, pinned: Int, size: Int, items: Int, states: Int],
+    "INSERT INTO nodes SELECT d.id, d.pinned, d.size, d.items, d.states FROM {rows} WHERE true
+     ON CONFLICT (id) DO UPDATE SET blockers = blockers + excluded.blockers, size = excluded.size,
+         items = excluded.items, states = excluded.states");
+batch!(BLOCK_PARENTS, 0, [id: Bytes],
+    "INSERT INTO nodes (id, blockers) SELECT d.id, 1 FROM {rows} WHERE true
+     ON CONFLICT (id) DO UPDATE SET blockers = blockers + 1");
+batch!(ADD_EDGES, 0, [child: Bytes, parent: Bytes],
+    "INSERT INTO edges SELECT d.child, d.parent FROM {rows}");
+batch!(ADD_USES, 0, [attachment: Bytes, tx: Bytes],
+    "INSERT INTO uses SELECT d.attachment, d.tx FROM {rows}");
+batch!(ADD_PLANNED, 0, [position: Int, batch: Int, id: Bytes],
+    "INSERT INTO planned SELECT d.position, d.batch, d.id FROM {rows}");
+// `+ 0` keeps the planner from scanning the index of `stored_at`.
+batch!(READ_PRUNABLE_ATTACHMENTS, 1, [id: Bytes],
+    "SELECT a.id, CAST(LENGTH(a.bytes) AS BIGINT) FROM {rows} JOIN attachments a ON a.id = d.id
+     WHERE a.stored_at + 0 < $1 AND a.uploader NOT LIKE 'user %'");
+
+/// The amount of history in an [`ArchivePlan`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ArchiveSummary {
+    /// The number of transactions that stay in the database.
+    pub kept: u64,
+    /// The number of transactions to archive.
+    pub transactions: u64,
+    /// Their stored size in bytes, without vault rows and indexes.
+    pub transaction_bytes: u64,
+    /// The number of their outputs in the vault, which are all consumed.
+    pub states: u64,
+    /// The number of attachments that can be pruned with them.
+    pub attachments: u64,
+    /// The size of those attachments in bytes.
+    pub attachment_bytes: u64,
+}
+
+/// The part of an [`ArchivePlan`] that is pruned in one commit.
+#[derive(Debug)]
+pub struct ArchiveBatch {
+    /// The transactions, parents first. Their children are in this batch or in earlier ones.
+    pub transactions: Vec<TxId>,
+    /// The attachments that these transactions name, and that no later batch names.
+    pub attachments: Vec<AttachmentId>,
+    /// Those of the attachments that can be pruned, with their sizes in bytes. They are old, no
+    /// remaining transaction names them, and no RPC user uploaded them.
+    pub prunable: Vec<(AttachmentId, u64)>,
+}
+
+/// The history that can be archived, in numbered batches.
+pub struct ArchivePlan {
+    store: Store,
+    graph: Connection,
+    cutoff: Timestamp,
+    summary: ArchiveSummary,
+    batches: u32,
+}
+
+/// A stored transaction, before it is loaded.
+struct Listed {
+    id: TxId,
+    size: u64,
+    states: i64,
+    is_pinned: bool,
+}
+
+impl Store {
+    /// Finds the transactions that can be archived. It keeps the following ones and their
+    /// backchains, which include reference states:
+    ///
+    /// * Those that are in flight or lack a required signature.
+    /// * Those that were recorded, or first exchanged with some peer, at or after `cutoff`.
+    /// * Those with a vault state that is unconsumed, was consumed at or after `cutoff`, or was
+    ///   consumed by a transaction that this node has never had.
+    ///
+    /// The result is exact only if nothing writes meanwhile. `progress` receives the name of a
+    /// stage, the number of its finished items, and their total or 0.
+    pub async fn plan_archive(
+        &self,
+        cutoff: Timestamp,
+        progress: impl Fn(&str, u64, u64),
+    ) -> Result<ArchivePlan, Error> {
+        // An empty name selects a temporary database.
+        let options = SqliteConnectOptions::new().filename("");
+        let options = options.create_if_missing(true);
+        let options = options.journal_mode(SqliteJournalMode::Off);
+        let options = options.disable_statement_logging();
+        let open = OpenConnection::new(options.connect().await.context(PLANNING)?, None);
+        let mut plan = ArchivePlan {
+            store: self.clone(),
+            graph: Connection::Sqlite(ConnectionHandle::new(open, None)),
+            cutoff,
+            summary: ArchiveSummary::default(),
+            batches: 0,
+        };
+        plan.graph.script(SCHEMA).await.context(PLANNING)?;
+        plan.read_graph(&progress).await?;
+        plan.sort(&progress).await?;
+        let attachments = plan.graph.script(PLAN_ATTACHMENTS);
+        attachments.await.context(PLANNING)?;
+        for number in 0..plan.batches {
+            for (_, size) in plan.batch(number).await?.prunable {
+                plan.summary.attachments += 1;
+                plan.summary.attachment_bytes += size;
+            }
+        }
+        Ok(plan)
+    }
+}
+
+impl ArchivePlan {
+    /// Returns the amount of history in the plan.
+    pub fn summary(&self) -> ArchiveSummary {
+        self.summary
+    }
+
+    /// Returns the batch numbers. Prune in ascending order, and export in descending order.
+    pub fn batches(&self) -> std::ops::Range<u32> {
+        0..self.batches
+    }
+
+    /// Returns the batch with this number.
+    pub async fn batch(&mut self, number: u32) -> Result<ArchiveBatch, Error> {
+        let sql = "SELECT id FROM planned WHERE batch = $1 ORDER BY position DESC";
+        let rows = self.graph.fetch(PLANNING, sql, values![number]).await?;
+        let transactions = rows.iter().map(|row| row.tx_id(0));
+        let mut batch = ArchiveBatch {
+            transactions: transactions.collect::<Result<_, _>>()?,
+            attachments: Vec::new(),
+            prunable: Vec::new(),
+        };
+        let (sql, mut unneeded) = ("SELECT id, needed FROM files WHERE batch = $1", Vec::new());
+        for row in self.graph.fetch(PLANNING, sql, values![number]).await? {
+            batch.attachments.push(attachment_id(&row)?);
+            if row.int(1)? == 0 {
+                unneeded.push(Value::from(row.bytes(0)?));
+            }
+        }
+        if !unneeded.is_empty() {
+            let mut reader = self.store.database().reader().await?;
+            let cutoff = values![self.cutoff.as_micros()];
+            let rows = reader.fetch_batch(READING, &READ_PRUNABLE_ATTACHMENTS, &cutoff, unneeded);
+            for row in rows.await? {
+                batch.prunable.push((attachment_id(&row)?, row.count(1)?));
+            }
+        }
+        Ok(batch)
+    }
+
+    async fn read_graph(&mut self, progress: &impl Fn(&str, u64, u64)) -> Result<(), Error> {
+        let mut after = Vec::new();
+        loop {
+            let listed = self.list(after).await?;
+            let Some(last) = listed.last() else {
+                return Ok(());
+            };
+            after = last.id.as_bytes().to_vec();
+            let mut rest = listed.as_slice();
+            while !rest.is_empty() {
+                let (mut count, mut bytes) = (0, 0);
+                while count < rest.len() && bytes < MAX_BATCH_BYTES {
+                    (count, bytes) = (count + 1, bytes + rest[count].size);
+                }
+                self.add(&rest[..count]).await?;
+                rest = &rest[count..];
+            }
+            self.summary.kept += listed.len() as u64;
+            // Ids are hashes, so the last one gives the total. Counting rows could time out.
+            let prefix = u16::from_be_bytes([after[0], after[1]]);
+            let total = (self.summary.kept << 16) / (u64::from(prefix) + 1);
+            progress("Reading transactions", self.summary.kept, total);
+        }
+    }
+
+    async fn list(&mut self, after: Vec<u8>) -> Result<Vec<Listed>, Error> {
+        let sql = "SELECT t.tx_id, CAST(LENGTH(t.bytes) AS BIGINT),
+                (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = t.tx_id),
+                (SELECT COUNT(*) FROM vault_states v
+                 WHERE v.tx_id = t.tx_id AND v.consumed_at < $3 AND COALESCE(
+                     (SELECT 1 FROM archived_transactions a WHERE a.tx_id = v.consumed_by),
+                     (SELECT 1 FROM transactions c WHERE c.tx_id = v.consumed_by AND c.status > 0),
+                     0) > 0),
+                t.status, t.recorded_at,
+                (SELECT MAX(r.seq) FROM distributions r WHERE r.tx_id = t.tx_id)
+            FROM transactions t WHERE t.tx_id > $1 ORDER BY t.tx_id LIMIT $2";
+        let cutoff = self.cutoff.as_micros();
+        let parameters = values![after, MAX_BATCH_ITEMS, cutoff];
+        let decode = |row: &Row| {
+            let (states, finished_states) = (row.int(2)?, row.int(3)?);
+            let exchanged_at = row.opt_int(6)?.map(|seq| seq / POSITIONS_PER_MICROSECOND);
+            let is_recent = row.int(5)? >= cutoff || exchanged_at >= Some(cutoff);
+            Ok(Listed {
+                id: row.tx_id(0)?,
+                size: row.count(1)?,
+                states,
+                is_pinned: row.int(4)? == 0 || is_recent || finished_states < states,
+            })
+        };
+        let rows = self.store.fetch_rows(READING, sql, parameters).await?;
+        rows.iter().map(decode).collect()
+    }
+
+    async fn add(&mut self, listed: &[Listed]) -> Result<(), Error> {
+        let ids: Vec<TxId> = listed.iter().map(|listed| listed.id).collect();
+        let stored = self.store.transactions(&ids).await?;
+        let [mut nodes, mut parents, mut edges, mut uses] = [const { Vec::<Value>::new() }; 4];
+        for listed in listed {
+            // During a dry run, the node may have discarded an in-flight transaction.
+            let Some(stored) = stored.get(&listed.id) else {
+                continue;
+            };
+            let (id, transaction) = (&listed.id, &stored.transaction);
+            // An application can record an unsigned transaction, which would fail verification.
+            let is_pinned = listed.is_pinned || !transaction.missing_signers().is_empty();
+            let attachments = BTreeSet::from_iter(transaction.wire().attachments());
+            let (size, items) = (int(listed.size)?, 1 + attachments.len() as i64);
+            nodes.extend(values![id, is_pinned, size, items, listed.states]);
+            for parent in dependencies_of(transaction) {
+                parents.extend(values![&parent]);
+                if !is_pinned {
+                    edges.extend(values![id, &parent]);
+                }
+            }
+            for attachment in attachments {
+                uses.extend(values![attachment.as_bytes(), id]);
+            }
+        }
+        for (statement, rows) in [
+            (&ADD_NODES, nodes),
+            (&BLOCK_PARENTS, parents),
+            (&ADD_EDGES, edges),
+            (&ADD_USES, uses),
+        ] {
+            let added = self.graph.execute_batch(PLANNING, statement, &[], rows);
+            added.await?;
+        }
+        Ok(())
+    }
+
+    /// Moves transactions without blockers to `planned` until none is left.
+    async fn sort(&mut self, progress: &impl Fn(&str, u64, u64)) -> Result<(), Error> {
+        let take = "DELETE FROM nodes WHERE id IN (SELECT id FROM nodes INDEXED BY ready
+                        WHERE blockers = 0 AND size IS NOT NULL LIMIT $1)
+                    RETURNING id, size, items, states";
+        let unblock = "INSERT INTO nodes (id, blockers)
+                       SELECT e.parent, 0 FROM planned p CROSS JOIN edges e
+                       WHERE p.position >= $1 AND e.child = p.id
+                       ON CONFLICT (id) DO UPDATE SET blockers = blockers - 1";
+        let (summary, graph) = (&mut self.summary, &mut self.graph);
+        let (mut items, mut bytes) = (0, 0);
+        loop {
+            progress("Finding unneeded history", summary.transactions, 0);
+            let ready = graph.fetch(PLANNING, take, values![MAX_BATCH_ITEMS]);
+            let (ready, first) = (ready.await?, int(summary.transactions)?);
+            if ready.is_empty() {
+                summary.kept -= summary.transactions;
+                return Ok(());
+            }
+            let mut planned = Vec::new();
+            for (row, position) in ready.into_iter().zip(first..) {
+                let is_full = items >= u64::from(MAX_BATCH_ITEMS) || bytes >= MAX_BATCH_BYTES;
+                if is_full || self.batches == 0 {
+                    (items, bytes) = (0, 0);
+                    self.batches += 1;
+                }
+                planned.extend(values![position, self.batches - 1, row.bytes(0)?]);
+                (items, bytes) = (items + row.count(2)?, bytes + row.count(1)?);
+                summary.transactions += 1;
+                summary.transaction_bytes += row.count(1)?;
+                summary.states += row.count(3)?;
+            }
+            let added = graph.execute_batch(PLANNING, &ADD_PLANNED, &[], planned);
+            added.await?;
+            graph.execute(PLANNING, unblock, values![first]).await?;
+        }
+    }
+}
+
+fn attachment_id(row: &Row) -> Result<AttachmentId, Error> {
+    let hash = row.array(0, "attachment id")?;
+    Ok(AttachmentId::new(SecureHash::from_bytes(hash)))
+}

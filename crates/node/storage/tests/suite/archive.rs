@@ -1,0 +1,207 @@
+//! Tests which history is archived, and what its tombstones do.
+
+use std::collections::BTreeSet;
+
+use quorate_flow::{Direction, Distribution, Finality, StatesToRecord};
+use quorate_identity::SecureHash;
+use quorate_ledger::vault::Cursor;
+use quorate_ledger::{
+    AttachmentId, Command, SignedTransaction, StateRef, Timestamp, TransactionBuilder, TxId,
+};
+use quorate_storage::Engine::{Postgres, Sqlite};
+use quorate_storage::{ArchivePlan, Engine, Import, NewAttachment, Pruning, Store, UnitOfWork};
+use rstest::rstest;
+
+use crate::support::*;
+
+fn signed(transaction: SignedTransaction) -> SignedTransaction {
+    let by_us = transaction.sign(&key("PartyA")).unwrap();
+    by_us.sign(&key("Notary")).unwrap()
+}
+
+/// Records a final transaction whose one output is ours.
+async fn receive(node: &Node, inputs: &[StateRef]) -> SignedTransaction {
+    let received = signed(transaction(inputs, [coin(1, "GBP", &us())]));
+    node.record(&received).await;
+    received
+}
+
+/// Records a final transaction that gives the first output of `parent` away.
+async fn spend(node: &Node, parent: &SignedTransaction) -> SignedTransaction {
+    let spent = signed(transaction(&[output(parent, 0)], [coin(1, "GBP", &them())]));
+    node.record(&spent).await;
+    spent
+}
+
+/// Records a final transaction whose output belongs to another party.
+async fn record_foreign(
+    node: &Node,
+    build: impl FnOnce(TransactionBuilder) -> TransactionBuilder,
+) -> SignedTransaction {
+    let builder = TransactionBuilder::new(notary())
+        .add_command(Command::new("coin.Move", [us().owning_key]))
+        .add_output(coin(1, "GBP", &them()));
+    let wire = build(builder).build([1; 32]).unwrap();
+    let foreign = signed(SignedTransaction::unsigned(wire));
+    node.record(&foreign).await;
+    foreign
+}
+
+/// Returns a time after all earlier commits, and not after any later one.
+async fn cutoff(store: &Store) -> Timestamp {
+    clock_tick(store).await;
+    store.now().await.unwrap()
+}
+
+async fn plan(store: &Store, cutoff: Timestamp) -> ArchivePlan {
+    store.plan_archive(cutoff, |_, _, _| {}).await.unwrap()
+}
+
+/// Prunes a plan that has one batch, and returns what an archive would hold.
+async fn prune(node: &Node, mut plan: ArchivePlan) -> Import {
+    assert_eq!(plan.batches(), 0..1);
+    let batch = plan.batch(0).await.unwrap();
+    let transactions = node.store.export_transactions(&batch.transactions).await;
+    let pruning = Pruning {
+        checksum: SecureHash::ZERO,
+        file: "file".to_owned(),
+        transactions: batch.transactions.iter().map(|id| (*id, None)).collect(),
+        attachments: batch.prunable.iter().map(|(id, _)| *id).collect(),
+    };
+    node.commit(UnitOfWork::prune(pruning)).await;
+    Import {
+        transactions: transactions.unwrap(),
+        attachments: Vec::new(),
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn only_old_unneeded_history_is_planned(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let store = &node.store;
+    let first = receive(&node, &[]).await;
+    let second = receive(&node, &[output(&first, 0)]).await;
+    let third = spend(&node, &second).await;
+
+    // The parent of an unconsumed state stays, but its other child does not.
+    let coins = [coin(1, "GBP", &us()), coin(2, "GBP", &us())];
+    let shared = signed(transaction(&[], coins));
+    node.record(&shared).await;
+    receive(&node, &[output(&shared, 1)]).await;
+    let sibling = spend(&node, &shared).await;
+
+    let referenced = record_foreign(&node, |builder| builder).await;
+    let reference = output(&referenced, 0);
+    let referring = record_foreign(&node, |builder| builder.add_reference(reference)).await;
+    receive(&node, &[output(&referring, 0)]).await;
+
+    let proposed = spend(&node, &receive(&node, &[]).await).await;
+    let proposal = signed(transaction(&[output(&proposed, 0)], []));
+    let unit = recording(&proposal, StatesToRecord::None, Finality::InFlight);
+    node.commit(unit).await;
+
+    let unsigned = transaction(&[], [coin(1, "GBP", &them())]);
+    node.record(&unsigned).await;
+
+    let lost = output(&receive(&node, &[]).await, 0);
+    let unit = UnitOfWork::consumed_elsewhere(vec![(lost, TxId::new(SecureHash::ZERO))]);
+    node.commit(unit).await;
+
+    let resent = spend(&node, &receive(&node, &[]).await).await;
+    let spent_recently = receive(&node, &[]).await;
+    let cutoff = cutoff(store).await;
+    spend(&node, &spent_recently).await;
+    let mut unit = UnitOfWork::new();
+    unit.distributions.push(Distribution {
+        tx: resent.id(),
+        peer: them().name,
+        direction: Direction::Sent,
+        visibility: StatesToRecord::None,
+        client_tag: None,
+    });
+    node.commit(unit).await;
+
+    let mut plan = plan(store, cutoff).await;
+    let planned = BTreeSet::from_iter(plan.batch(0).await.unwrap().transactions);
+    let expected = [&first, &second, &third, &sibling].map(SignedTransaction::id);
+    assert_eq!(planned, BTreeSet::from(expected));
+    let summary = plan.summary();
+    let counts = (summary.transactions, summary.states, summary.kept);
+    assert_eq!(counts, (4, 2, 14));
+
+    // A recovery does not take a state with an archived consumer for a loss.
+    prune(&node, plan).await;
+    let consumed = store.consumed_references(None, 100).await.unwrap();
+    let without_consumer = consumed.iter().filter(|(_, has_consumer)| !has_consumer);
+    assert!(without_consumer.map(|(state, _)| *state).eq([lost]));
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn needed_and_uploaded_attachments_stay(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    let mut ids = Vec::new();
+    for uploader in ["flow unneeded", "flow needed", "user a"] {
+        let id = AttachmentId::of(uploader.as_bytes());
+        let (bytes, uploader) = (uploader.as_bytes().into(), uploader.to_owned());
+        let attachment = NewAttachment {
+            id,
+            bytes,
+            uploader,
+        };
+        node.commit(UnitOfWork::attachment(attachment)).await;
+        ids.push(id);
+    }
+    let add_all = |builder| {
+        ids.iter()
+            .copied()
+            .fold(builder, TransactionBuilder::add_attachment)
+    };
+    record_foreign(&node, add_all).await;
+    let needed = record_foreign(&node, |builder| builder.add_attachment(ids[1])).await;
+    receive(&node, &[output(&needed, 0)]).await;
+
+    let mut plan = plan(&node.store, Timestamp::MAX).await;
+    assert_eq!(plan.batch(0).await.unwrap().attachments.len(), 3);
+    let summary = plan.summary();
+    assert_eq!((summary.attachments, summary.attachment_bytes), (1, 13));
+    prune(&node, plan).await;
+    let missing = node.store.missing_attachments(&ids).await.unwrap();
+    assert_eq!(missing, [ids[0]]);
+}
+
+/// A client that books each produced state must not book a replayed payment twice.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn pruned_transaction_changes_the_vault_only_once(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let store = &node.store;
+    let updates = async |cursor| store.vault_updates_since(cursor, 100).await.unwrap();
+    let received = receive(&node, &[]).await;
+    spend(&node, &received).await;
+    let (history, cursor) = (updates(Cursor::START).await, store.vault_cursor().await);
+    let cursor = cursor.unwrap();
+    let archive = prune(&node, plan(store, Timestamp::MAX).await).await;
+    assert_eq!(updates(Cursor::START).await, []);
+
+    for finality in [Finality::InFlight, Finality::Void, Finality::InFlight] {
+        let unit = recording(&received, StatesToRecord::None, finality);
+        node.commit(unit).await;
+    }
+    assert_eq!(node.record(&received).await.vault_updates, []);
+    assert_eq!(store.unconsumed_references(None, 10).await.unwrap(), []);
+    let stored = store.transactions(&[received.id()]).await.unwrap();
+    assert!(stored[&received.id()].is_final);
+
+    // The second archive has the transaction without its vault state.
+    let again = prune(&node, plan(store, Timestamp::MAX).await).await;
+    for archive in [again, archive] {
+        node.commit(UnitOfWork::import(archive)).await;
+    }
+    assert_eq!(node.record(&received).await.vault_updates, []);
+    assert_eq!(updates(Cursor::START).await, history);
+    assert_eq!(updates(cursor).await, []);
+}

@@ -1,0 +1,208 @@
+//! Tests the queue writes that join other commits: buffered messages and settlements.
+
+use std::time::Duration;
+
+use quorate_flow::PartitionSet;
+use quorate_storage::Engine::{Postgres, Sqlite};
+use quorate_storage::ReceiveOutcome::Duplicate;
+use quorate_storage::{BufferedBatch, Engine, RejectionError, UnitOfWork};
+use rstest::rstest;
+use tokio::time::Instant;
+
+use crate::shared_leases::join;
+use crate::support::*;
+
+/// Buffers messages of epoch 1, whose inbox numbers equal their sequence numbers.
+fn buffer(node: &Node, numbers: &[u64]) -> Option<BufferedBatch> {
+    let messages = receiving(1, numbers).received;
+    node.writer.buffer(&messages, None, numbers[0] - 1)
+}
+
+fn consuming(numbers: &[u64]) -> UnitOfWork {
+    UnitOfWork {
+        consumed: numbers.iter().map(|number| inbox(*number)).collect(),
+        ..UnitOfWork::default()
+    }
+}
+
+async fn stored(node: &Node) -> Vec<u64> {
+    let messages = node.store.inbox(None, 1_000).await.unwrap();
+    messages.iter().map(|message| message.id.sequence).collect()
+}
+
+/// Returns the number of the writer's last commit.
+fn commits(node: &Node) -> u64 {
+    node.writer.position().borrow().as_ref().unwrap().batch
+}
+
+fn never() -> Instant {
+    Instant::now() + Duration::from_secs(3_600)
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn consumed_message_needs_no_commit_and_no_row(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = node(&db).await;
+    node.receive(1, &[1]).await;
+    // A row for message 3 would violate this index.
+    let index = "CREATE UNIQUE INDEX no_row ON inbox (peer) WHERE sequence IN (1, 3)";
+    db.run_sql(index).await;
+    let before = commits(&node);
+    let messages = receiving(1, &[2, 3]).received;
+    let first = node.writer.buffer(&messages, Some(b"witness"), 1).unwrap();
+    let second = buffer(&node, &[4]).unwrap();
+    let envelope = node.writer.buffered_message(&inbox(2)).unwrap();
+    assert_eq!(&*envelope, b"1/2");
+
+    node.commit(consuming(&[3])).await;
+    let durable = node.writer.wait_until_durable(first, never());
+    durable.await.unwrap();
+    assert_eq!(commits(&node), before + 1);
+    // The earlier message is stored, and the later one stays in the buffer.
+    assert_eq!(stored(&node).await, [1, 2]);
+    assert_eq!(node.writer.buffered_message(&inbox(2)), None);
+    let witness = node.store.witness(&them().name).await.unwrap();
+    assert_eq!(witness.unwrap(), b"witness");
+
+    let expired = node.writer.wait_until_durable(second, Instant::now());
+    expired.await.unwrap();
+    assert_eq!(stored(&node).await, [1, 2, 4]);
+    assert_eq!(node.receive(1, &[3, 4]).await, [Duplicate, Duplicate]);
+    let again = rejection(node.commit_error(consuming(&[3])).await);
+    assert!(matches!(*again, RejectionError::AlreadyConsumed { .. }));
+}
+
+/// The units carry overlapping messages, and the batch is bisected.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn competing_units_consume_each_message_once(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    node.receive(1, &[1]).await;
+    let numbers: Vec<u64> = (2..=9).collect();
+    let batch = buffer(&node, &numbers).unwrap();
+    let mut invalid = consuming(&[9]);
+    invalid.steps.push(step(flow(1)));
+    node.commit_error(invalid).await;
+    assert_eq!(stored(&node).await, [1]);
+
+    let twice = numbers.iter().rev().chain(&numbers);
+    let units = twice.map(|number| consuming(&[*number])).collect();
+    let results = node.commit_concurrently(units).await;
+    for (one, other) in results[..8].iter().rev().zip(&results[8..]) {
+        assert!(one.is_ok() != other.is_ok(), "{results:?}");
+    }
+    let durable = node.writer.wait_until_durable(batch, never());
+    durable.await.unwrap();
+    assert_eq!(stored(&node).await, [1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_next_messages_are_buffered() {
+    let node = new_node(Sqlite).await;
+    assert!(buffer(&node, &[1]).is_none(), "the mark is unknown");
+    node.receive(1, &[1]).await;
+    buffer(&node, &[2]).unwrap();
+    let mut large = received(1, 3);
+    large.envelope = vec![0; 9_000_000].into();
+    for (messages, after) in [
+        (vec![received(1, 2)], 1),
+        (vec![received(1, 2), received(1, 3)], 2),
+        (vec![received(1, 4)], 2),
+        (vec![received(1, 3), received(1, 5)], 2),
+        (vec![received(2, 3)], 2),
+        (vec![received(1, 3)], 1),
+        ((3..300).map(|number| received(1, number)).collect(), 2),
+        (vec![large], 2),
+    ] {
+        assert!(node.writer.buffer(&messages, None, after).is_none());
+    }
+    // A resent message is a duplicate of the buffered one.
+    assert_eq!(node.receive(1, &[2, 3]).await, [Duplicate, accepted(3)]);
+    buffer(&node, &[4]).unwrap();
+    // A new epoch follows the buffered messages of the old one.
+    assert_eq!(node.receive(2, &[1]).await, [accepted(5)]);
+    assert!(node.writer.buffer(&[received(1, 5)], None, 5).is_none());
+    node.writer.buffer(&[received(2, 2)], None, 5).unwrap();
+    let mut partly = UnitOfWork::new();
+    partly.consumed_in.push((inbox(6), PartitionSet::ALL));
+    node.commit(partly).await;
+    assert_eq!(stored(&node).await, [1, 2, 3, 4, 5]);
+
+    // The next inbox number would not fit in its column.
+    let last = i64::MAX.cast_unsigned();
+    assert_eq!(node.receive(3, &[last - 6]).await, [accepted(last)]);
+    let next = [received(3, last - 5)];
+    assert!(node.writer.buffer(&next, None, last).is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_lease_buffers_nothing() {
+    let db = database(Sqlite).await;
+    let node = join(&db.store().await, "a").await;
+    node.receive(1, &[1]).await;
+    assert!(buffer(&node, &[2]).is_none());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn successor_receives_a_buffered_message_again(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let old = node(&db).await;
+    old.receive(1, &[1]).await;
+    let batch = buffer(&old, &[2]).unwrap();
+    let new = start_writer(db.store().await, "b").await;
+    assert_eq!(new.receive(1, &[2]).await, [accepted(2)]);
+    assert!(is_fenced(&old.commit_error(consuming(&[2])).await));
+    let durable = old.writer.wait_until_durable(batch, Instant::now());
+    assert!(is_fenced(&durable.await.unwrap_err()));
+    assert_eq!(stored(&new).await, [1, 2]);
+}
+
+/// The database transaction does not rely on the writer's memory.
+#[tokio::test(flavor = "multi_thread")]
+async fn message_that_contradicts_the_marks_has_no_effect() {
+    for (change, is_duplicate) in [
+        ("UPDATE inbound_peers SET last_number = 7", false),
+        (
+            "UPDATE inbound_peers SET last_number = 2; UPDATE inbound_marks SET sequence = 2",
+            true,
+        ),
+    ] {
+        let db = database(Sqlite).await;
+        let node = node(&db).await;
+        node.receive(1, &[1]).await;
+        db.run_sql(change).await;
+        buffer(&node, &[2]).unwrap();
+        let mut unit = start_and_send(1);
+        unit.consumed.push(inbox(2));
+        match &*rejection(node.commit_error(unit).await) {
+            RejectionError::AlreadyConsumed { .. } => assert!(is_duplicate),
+            RejectionError::Mispredicted { .. } => assert!(!is_duplicate),
+            other => panic!("{other}"),
+        }
+        assert!(node.unfinished().await.is_empty());
+        assert_eq!(node.queued_after(0).await, 0);
+    }
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn settlements_join_the_next_commit(#[values(Sqlite, Postgres)] engine: Engine) {
+    let node = new_node(engine).await;
+    for number in 1..=3 {
+        node.commit(start_and_send(number)).await;
+    }
+    let before = commits(&node);
+    node.writer.settle_later(&them().name, 2);
+    node.writer.settle_later(&them().name, 1);
+    node.set("name", "value").await;
+    node.writer.flush_settlements().await.unwrap();
+    assert_eq!(node.queued_after(0).await, 1);
+    assert_eq!(commits(&node), before + 1);
+
+    node.writer.settle_later(&them().name, 3);
+    node.commit_error(UnitOfWork::step(step(flow(9)))).await;
+    node.writer.flush_settlements().await.unwrap();
+    assert_eq!(node.queued_after(0).await, 0);
+}
