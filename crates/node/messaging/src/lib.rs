@@ -60,7 +60,8 @@ pub use broker::{Broker, BrokerConfig, BrokerConnector, BrokerTlsError, BrokerUn
 pub use options::{DEFAULT_IDLE_TIMEOUT, MAX_ADDRESSES_PER_PEER, Options, OptionsError};
 pub use query::{QueryClient, QueryError, QueryHandler};
 pub use queues::{
-    DeliveryError, Epoch, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue, Outgoing, QueueError,
+    DeliveryError, Durable, Epoch, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue, Outgoing,
+    QueueError,
 };
 pub use security::Security;
 pub use service::{BindError, Handle, Messaging};

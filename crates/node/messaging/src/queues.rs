@@ -41,23 +41,28 @@ pub struct Incoming {
     pub witness: Option<Vec<u8>>,
 }
 
+/// Resolves once a delivered batch is durable. It is polled only after those of the connection's
+/// earlier batches have resolved, and may be dropped before it completes.
+pub type Durable<'a> = BoxFuture<'a, Result<(), DeliveryError>>;
+
 /// The durable destination of received messages.
 pub trait Inbound: Send + Sync + 'static {
-    /// Stores an ordered batch of messages from one peer and epoch, and resolves once they are
-    /// durable. Only then are the messages acknowledged to the sender.
+    /// Takes an ordered batch of messages from one peer and epoch, and resolves once the next batch
+    /// may follow. The messages are acknowledged to the sender only when the returned [`Durable`]
+    /// has resolved.
     ///
     /// `from` is the legal name in the peer's TLS certificate. Calls for one peer never overlap,
     /// however many connections the peer opens, but calls for different peers run concurrently. The
     /// future is dropped early only if the service's shutdown times out.
     ///
-    /// After an error, no message of the batch counts as accepted. The connection is closed so that
-    /// later messages cannot overtake the rejected ones, and the sender sends them again.
+    /// After an error from either future, no message of this or a later batch counts as accepted.
+    /// The connection is closed, and the sender sends them again.
     fn deliver(
         &self,
         from: X500Name,
         epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), DeliveryError>>;
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>>;
 
     /// Returns the last [`Incoming::witness`] that was stored for a peer, which is returned to that
     /// peer when it opens a link. An error closes the connection, and the peer retries.

@@ -2,13 +2,16 @@
 //!
 //! Messages are read from the AMQP link in order, validated against the connection's identity,
 //! passed to [`Inbound`](crate::Inbound) in batches, and acknowledged once they are durable. While
-//! one batch is being stored, the next accumulates in the link, limited by link credit and by size.
+//! one batch is being delivered, the next accumulates in the link, limited by link credit and by
+//! size. Several delivered batches may be waiting to become durable.
 //!
 //! Only one connection per peer delivers messages at a time. A new connection closes the previous
 //! one and waits for it to finish. After a failover, a peer reconnects while its old connection
 //! still appears open, and message order must not depend on which connection is read first.
 
+use std::collections::VecDeque;
 use std::error::Error;
+use std::future::{pending, ready};
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -44,7 +47,7 @@ use crate::amqp::{
 use crate::context::Context;
 use crate::options::MAX_WINDOW;
 use crate::peers::Peer;
-use crate::queues::{DeliveryError, Epoch, Incoming};
+use crate::queues::{DeliveryError, Durable, Epoch, Incoming};
 use crate::status::{Change, Direction};
 use crate::transport::{BoxStream, HostAndPort};
 
@@ -187,8 +190,11 @@ pub(super) async fn serve(
         epoch: None,
         sequence: 0,
         accepted_since_credit: 0,
+        unacknowledged: VecDeque::new(),
     };
     let close_reason = session.receive(shutdown, &superseded).await;
+    // After an error, the peer resends the remaining messages.
+    let _ = session.acknowledge_all().await;
     let reason = session.close(close_reason).await;
     peer.state().inbound_connected = false;
     publish(Change::Disconnected(reason));
@@ -285,6 +291,26 @@ struct Batch {
     bytes: usize,
 }
 
+/// A batch that has been delivered, but not yet acknowledged.
+struct DeliveredBatch<'a> {
+    deliveries: Vec<DeliveryInfo>,
+    /// The sequence number of the last message.
+    last: u64,
+    durable: Durable<'a>,
+    /// The output of `durable`, once it has resolved.
+    outcome: Option<Result<(), DeliveryError>>,
+}
+
+/// Waits until the oldest of `batches` is durable or has failed, or forever if there is none.
+/// Cancellation-safe.
+async fn wait_for_oldest(batches: &mut VecDeque<DeliveredBatch<'_>>) {
+    match batches.front_mut() {
+        None => pending().await,
+        Some(oldest) if oldest.outcome.is_some() => {}
+        Some(oldest) => oldest.outcome = Some((&mut oldest.durable).await),
+    }
+}
+
 struct ReceiverLink<'a> {
     context: &'a Context,
     peer: &'a Peer,
@@ -294,6 +320,8 @@ struct ReceiverLink<'a> {
     epoch: Option<Epoch>,
     sequence: u64,
     accepted_since_credit: u32,
+    /// In order, and at most [`MAX_WINDOW`].
+    unacknowledged: VecDeque<DeliveredBatch<'a>>,
 }
 
 impl ReceiverLink<'_> {
@@ -314,9 +342,14 @@ impl ReceiverLink<'_> {
                     }
                     continue;
                 }
-                delivery = self.link.receiver.recv::<Data>() => delivery,
+                () = wait_for_oldest(&mut self.unacknowledged) => None,
+                delivery = self.link.receiver.recv::<Data>() => Some(delivery),
             };
-            if let Err(close_reason) = self.receive_batch(delivery).await {
+            let handled = match delivery {
+                Some(delivery) => self.receive_batch(delivery).await,
+                None => self.acknowledge_durable().await,
+            };
+            if let Err(close_reason) = handled {
                 return close_reason;
             }
         }
@@ -345,6 +378,7 @@ impl ReceiverLink<'_> {
                     let error =
                         definitions::Error::new(AmqpError::NotAllowed, reason.to_string(), None);
                     self.deliver(&mut batch).await?;
+                    self.acknowledge_all().await?;
                     let _ = self.link.receiver.reject(info, error.clone()).await;
                     return Err(CloseReason::ProtocolViolation(error));
                 }
@@ -401,38 +435,69 @@ impl ReceiverLink<'_> {
         Ok(received)
     }
 
-    /// Stores a batch of received messages durably, then acknowledges or rejects them to the peer.
+    /// Passes a batch of received messages on. If that fails, it rejects them to the peer.
     async fn deliver(&mut self, batch: &mut Batch) -> Result<(), CloseReason> {
-        if batch.messages.is_empty() {
+        let Some(last) = batch.messages.last().map(|message| message.sequence) else {
+            return Ok(());
+        };
+        let (batch, context) = (std::mem::take(batch), self.context);
+        let name = self.peer.name.clone();
+        let mut delivering = context.inbound.deliver(name, batch.epoch, batch.messages);
+        let delivered = tokio::select! {
+            biased;
+            delivered = &mut delivering => delivered,
+            // Keep polling the oldest batch, which may hold resources that the delivery needs.
+            () = wait_for_oldest(&mut self.unacknowledged) => delivering.await,
+        };
+        let has_failed = delivered.is_err();
+        self.unacknowledged.push_back(DeliveredBatch {
+            deliveries: batch.deliveries,
+            last,
+            durable: delivered.unwrap_or_else(|rejection| ready(Err(rejection)).boxed()),
+            outcome: None,
+        });
+        if has_failed || self.unacknowledged.len() >= MAX_WINDOW {
+            self.acknowledge_all().await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for the delivered batches, and acknowledges them up to the first that has failed.
+    async fn acknowledge_all(&mut self) -> Result<(), CloseReason> {
+        while !self.unacknowledged.is_empty() {
+            wait_for_oldest(&mut self.unacknowledged).await;
+            self.acknowledge_durable().await?;
+        }
+        Ok(())
+    }
+
+    /// Acknowledges the oldest batches as far as they are durable, and rejects one that has failed.
+    async fn acknowledge_durable(&mut self) -> Result<(), CloseReason> {
+        let mut durable = Vec::new();
+        while (wait_for_oldest(&mut self.unacknowledged).now_or_never()).is_some()
+            && let Some(mut batch) = self.unacknowledged.pop_front()
+        {
+            if let Some(Err(rejection)) = batch.outcome {
+                self.unacknowledged.clear();
+                self.accept(durable).await?;
+                return Err(self.reject(batch.deliveries, batch.last, rejection).await);
+            }
+            durable.append(&mut batch.deliveries);
+        }
+        self.accept(durable).await
+    }
+
+    async fn accept(&mut self, deliveries: Vec<DeliveryInfo>) -> Result<(), CloseReason> {
+        if deliveries.is_empty() {
             return Ok(());
         }
-        let batch = std::mem::take(batch);
-        let count = batch.messages.len() as u64;
-        let last = batch.messages.last().map_or(0, |message| message.sequence);
         let (peer, receiver) = (self.peer, &mut self.link.receiver);
-        let inbound = &self.context.inbound;
-        let stored = inbound.deliver(peer.name.clone(), batch.epoch, batch.messages);
-        if let Err(rejection) = stored.await {
-            tracing::warn!(peer = %peer.name, "messages up to {last} were rejected: {rejection}");
-            if !rejection.retry && count > 1 {
-                // One message in the batch is at fault. When the peer resends them, deliver them
-                // one at a time to identify it.
-                peer.unbatched_remaining.store(count, Ordering::Relaxed);
-            }
-            if rejection.retry || count > 1 {
-                let _ = receiver.release_all(batch.deliveries).await;
-            } else {
-                let reason = rejection.reason.clone();
-                let error = definitions::Error::new(AmqpError::PreconditionFailed, reason, None);
-                let _ = receiver.reject_all(batch.deliveries, error).await;
-            }
-            return Err(CloseReason::Rejected(rejection.reason));
-        }
+        let count = deliveries.len() as u64;
         peer.received.fetch_add(count, Ordering::Relaxed);
         let unbatched = peer.unbatched_remaining.load(Ordering::Relaxed);
         let remaining = unbatched.saturating_sub(count);
         peer.unbatched_remaining.store(remaining, Ordering::Relaxed);
-        let accepted = receiver.accept_all(batch.deliveries).await;
+        let accepted = receiver.accept_all(deliveries).await;
         accepted.map_err(|error| CloseReason::Lost(error_chain(&error)))?;
         self.accepted_since_credit += count as u32;
         if self.accepted_since_credit >= CREDIT_STEP {
@@ -441,6 +506,31 @@ impl ReceiverLink<'_> {
             granted.map_err(|error| CloseReason::Lost(error_chain(&error)))?;
         }
         Ok(())
+    }
+
+    /// Rejects a batch whose last message has the sequence number `last`.
+    async fn reject(
+        &mut self,
+        deliveries: Vec<DeliveryInfo>,
+        last: u64,
+        rejection: DeliveryError,
+    ) -> CloseReason {
+        let (peer, receiver) = (self.peer, &mut self.link.receiver);
+        let count = deliveries.len() as u64;
+        tracing::warn!(peer = %peer.name, "messages up to {last} were rejected: {rejection}");
+        if !rejection.retry && count > 1 {
+            // One message in the batch is at fault. When the peer resends them, deliver them one at
+            // a time to identify it.
+            peer.unbatched_remaining.store(count, Ordering::Relaxed);
+        }
+        if rejection.retry || count > 1 {
+            let _ = receiver.release_all(deliveries).await;
+        } else {
+            let reason = rejection.reason.clone();
+            let error = definitions::Error::new(AmqpError::PreconditionFailed, reason, None);
+            let _ = receiver.reject_all(deliveries, error).await;
+        }
+        CloseReason::Rejected(rejection.reason)
     }
 
     async fn classify_recv_error(&mut self, error: RecvError) -> CloseReason {

@@ -271,6 +271,29 @@ async fn oversized_message_blocks_only_its_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delivery_runs_ahead_of_durability_but_acknowledgement_does_not() {
+    let (a, b) = pair();
+    b.inbox.durable_limit.send_replace(Some(0));
+    // Each message is a batch of its own.
+    for count in 1..=3 {
+        a.send_many(&b.name, 1);
+        until("it is delivered", async || b.inbox.count() == count).await;
+    }
+    // The rejection of a later message must wait too.
+    b.inbox.reject_message(Some(4));
+    a.send_many(&b.name, 1);
+    for durable in 1..=2 {
+        b.inbox.durable_limit.send_replace(Some(durable));
+        let last_report = || a.queue.reports(&b.name).last().copied();
+        until("it is settled", async || last_report() >= Some(durable)).await;
+        assert_eq!(last_report(), Some(durable));
+    }
+    b.inbox.durable_limit.send_replace(None);
+    a.wait_for_state(&b.name, OutboundState::Rejected(4)).await;
+    assert_eq!(a.queue.remaining(&b.name), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dead_addresses_are_skipped() {
     // A retry delay between two addresses would outlast the test.
     let a = Party::start_with("PartyA", retry_rarely);

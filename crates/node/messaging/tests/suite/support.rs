@@ -12,7 +12,7 @@ use quorate_identity::{
     CertificateAuthority, NodeKeys, SignatureScheme, TlsParty, UnixTime, X500Name,
 };
 use quorate_messaging::{
-    DeliveryError, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
+    DeliveryError, Durable, Epoch, Handle, HostAndPort, Inbound, Incoming, Messaging, Options,
     OutboundQueue, OutboundState, Outgoing, QueryHandler, QueueError, Security,
 };
 use quorate_runtime::{Entropy, Tasks};
@@ -228,6 +228,8 @@ pub(crate) struct Inbox {
     /// The inbox rejects every batch that contains this sequence number.
     bad_sequence: Mutex<Option<u64>>,
     gate_closed: watch::Sender<bool>,
+    /// If set, the messages after this sequence number are taken but do not become durable.
+    pub(crate) durable_limit: watch::Sender<Option<u64>>,
     waiting: AtomicUsize,
 }
 
@@ -275,7 +277,7 @@ impl Inbound for Inbox {
         from: X500Name,
         epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), DeliveryError>> {
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         async move {
             self.waiting.fetch_add(1, Ordering::SeqCst);
             let mut gate = self.gate_closed.subscribe();
@@ -313,7 +315,14 @@ impl Inbound for Inbox {
                     body,
                 });
             }
-            Ok(())
+            let last = *mark;
+            let durable = async move {
+                let mut limit = self.durable_limit.subscribe();
+                let is_durable = |limit: &Option<u64>| limit.is_none_or(|limit| last <= limit);
+                limit.wait_for(is_durable).await.unwrap();
+                Ok(())
+            };
+            Ok(durable.boxed())
         }
         .boxed()
     }
