@@ -89,7 +89,8 @@ pub enum AmountError {
     },
 }
 
-/// A currency code of three upper-case letters, as in ISO 4217.
+/// A currency code of three upper-case letters. Any such code is valid on the ledger, but flows
+/// create states only with the codes of ISO 4217 and those in the node's configuration.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Currency([u8; 3]);
 
@@ -100,6 +101,17 @@ impl Currency {
             .iter()
             .find(|(code, _)| *code == self.as_str())
             .map_or(DEFAULT_DIGITS, |(_, digits)| *digits)
+    }
+
+    /// Formats a number of minor units as major units, such as `100.50`.
+    pub(crate) fn major_units(self, quantity: i128) -> String {
+        let (digits, unit) = (self.digits() as usize, 10_u128.pow(self.digits()));
+        let minor = quantity.unsigned_abs();
+        let sign = if quantity < 0 { "-" } else { "" };
+        match digits {
+            0 => format!("{sign}{minor}"),
+            _ => format!("{sign}{}.{:0digits$}", minor / unit, minor % unit),
+        }
     }
 
     /// Returns the currency code, such as `GBP`.
@@ -205,15 +217,8 @@ impl Amount {
 
 impl fmt::Display for Amount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let digits = self.currency.digits();
-        let unit = 10_u64.pow(digits);
-        let minor = self.quantity.unsigned_abs();
-        let sign = if self.quantity < 0 { "-" } else { "" };
-        write!(f, "{sign}{}", minor / unit)?;
-        if digits > 0 {
-            write!(f, ".{:0width$}", minor % unit, width = digits as usize)?;
-        }
-        write!(f, " {}", self.currency)
+        let number = self.currency.major_units(self.quantity.into());
+        write!(f, "{number} {}", self.currency)
     }
 }
 

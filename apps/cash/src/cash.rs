@@ -20,10 +20,11 @@ use std::str::FromStr;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
-use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
+use quorate_ledger::schema::{
+    Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange, SelectionIndex,
+};
 use quorate_ledger::{
-    Command, Contract, ContractState, ContractViolation, LedgerTransaction, StateAndRef,
-    StateError, TransactionState,
+    Command, Contract, ContractState, ContractViolation, LedgerTransaction, TransactionState,
 };
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -534,6 +535,11 @@ pub fn schema() -> MappedSchema {
                 name: "by_owner",
                 columns: vec![OWNER_KEY, CURRENCY],
             },
+            SchemaChange::SetSelectionIndex(SelectionIndex {
+                amount: AMOUNT,
+                pool: vec![OWNER_KEY, CURRENCY],
+                subpool: Some(ISSUER_KEY),
+            }),
         ],
         map: to_row,
         state_types: vec![Cash::TYPE],
@@ -551,33 +557,4 @@ fn to_row(state: &TransactionState) -> Option<Vec<ColumnValue>> {
         cash.issuer.owning_key.to_string().into(),
         cash.reference.to_string().into(),
     ])
-}
-
-/// The reason why cash balances cannot be calculated.
-#[derive(Debug, thiserror::Error)]
-pub enum BalanceError {
-    /// This version of the application cannot decode a cash state.
-    #[error("cannot decode a cash state")]
-    State(#[from] StateError),
-    /// The sum of the cash in one currency does not fit in a signed 64-bit integer.
-    #[error(transparent)]
-    Amount(#[from] AmountError),
-}
-
-/// Sums the cash in `states` by currency, ignoring states of other types. To get the balance of one
-/// owner, pass only that owner's states from a vault query.
-///
-/// # Errors
-/// Returns an error if a cash state cannot be decoded or a sum overflows.
-pub fn balances<'a>(
-    states: impl IntoIterator<Item = &'a StateAndRef>,
-) -> Result<BTreeMap<Currency, Amount>, BalanceError> {
-    let mut balances = BTreeMap::new();
-    for state in states.into_iter().filter(|state| state.state.is::<Cash>()) {
-        let amount = state.read::<Cash>()?.amount;
-        let zero = Amount::new(0, amount.currency);
-        let balance = balances.entry(amount.currency).or_insert(zero);
-        *balance = balance.checked_add(amount)?;
-    }
-    Ok(balances)
 }

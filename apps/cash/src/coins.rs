@@ -4,11 +4,14 @@
 //! states are soft-locked until the flow finishes, so that two local flows do not spend the same
 //! state.
 
+mod gathering;
+mod merging;
+
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::standard::finalise;
-use quorate_flow::{Context, FlowError, LockTarget};
+use quorate_flow::{Context, FlowError, LockTarget, Selection, SelectionRequest, Shortage};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
@@ -19,8 +22,7 @@ use quorate_ledger::{
 use crate::amount::Amount;
 use crate::cash::{self, Cash, Token};
 
-/// Maximum number of states that one payment consumes. An owner of many small states must first
-/// merge them by paying itself.
+/// Maximum number of states that one selection locks. A payment that needs more merges them first.
 const MAX_COINS: u32 = 500;
 
 /// Cash states owned by this node that the current flow has soft-locked.
@@ -29,6 +31,10 @@ pub(crate) struct Coins {
     pub(crate) notary: Party,
     /// The states, oldest first. A transaction consumes only those that it needs.
     states: Vec<(StateRef, Cash)>,
+    /// The number of additional states into which the change is split, for waiting payments.
+    extra_change: u32,
+    /// Small unlocked states to merge after the payment.
+    dust: Vec<StateRef>,
 }
 
 /// The division of selected cash into a spent part and change, in minor units per kind of cash.
@@ -51,41 +57,88 @@ pub(crate) struct CoinFilter<'a> {
     pub(crate) excluded: &'a [StateRef],
     /// Selects only cash with this notary.
     pub(crate) notary: Option<&'a X500Name>,
+    /// Whether other cash may be moved to `notary`. Without a `notary`, cash may always be moved.
+    pub(crate) may_change_notary: bool,
 }
 
 impl Coins {
-    /// Soft-locks enough of this node's cash to cover `amount`. Tries the network's notaries in
-    /// order, and uses the first under which there is enough cash.
+    /// Soft-locks enough of this node's cash to cover `amount`, under the first of the network's
+    /// notaries that has enough, or else by moving cash to one notary. Waits if other flows have
+    /// locked the cash, so the calling flow must not hold any cash yet.
     pub(crate) async fn select(
         ctx: &Context,
         amount: Amount,
         filter: CoinFilter<'_>,
     ) -> Result<Self, FlowError> {
+        Self::select_or_wait(ctx, amount, filter, true).await
+    }
+
+    async fn select_or_wait(
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+        wait: bool,
+    ) -> Result<Self, FlowError> {
         ctx.progress("Selecting cash.");
+        let notaries = notaries(ctx, filter.notary).await?;
+        if ctx.api_version() < 2 {
+            return Self::select_in_version_1(ctx, amount, filter, notaries).await;
+        }
+        let shortages = match Self::try_select(ctx, amount, filter, &notaries, wait).await? {
+            Ok(coins) => return Ok(coins),
+            Err(shortages) => shortages,
+        };
+        let mut by_notary = notaries.iter().zip(&shortages);
+        if let Some((notary, _)) = by_notary.find(|(_, it)| it.available >= amount.quantity) {
+            return Self::select_by_merging(ctx, amount, filter, notary).await;
+        }
+        Self::select_across_notaries(ctx, amount, filter, shortages, wait).await
+    }
+
+    /// Soft-locks at most [`MAX_COINS`] states under one of `notaries` that cover `amount`, or
+    /// returns what the vault has under each of them. With `wait`, it waits for locked cash only if
+    /// no notary has enough unlocked cash.
+    async fn try_select(
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+        notaries: &[Party],
+        wait: bool,
+    ) -> Result<Result<Self, Vec<Shortage>>, FlowError> {
         let me = ctx.me();
-        let mut max_available = 0_i64;
-        for notary in notaries(ctx, filter.notary).await? {
-            let equals =
-                |column, value: String| Criteria::column(cash::SCHEMA, column, Cmp::Equal, value);
-            let mut criteria = Criteria::unconsumed()
-                .and(equals(cash::CURRENCY, amount.currency.to_string()))
-                .and(equals(cash::OWNER_KEY, me.owning_key.to_string()))
-                .and(Criteria::Notaries(vec![notary.name.clone()]));
-            let issued_by = |issuers: &[Party]| {
-                let keys = issuers.iter().map(|issuer| issuer.owning_key.to_string());
-                keys.map(|key| equals(cash::ISSUER_KEY, key))
-                    .reduce(Criteria::or)
-            };
-            if let Some(trusted) = issued_by(filter.issuers) {
-                criteria = criteria.and(trusted);
-            }
-            if let Some(rejected) = issued_by(filter.rejected_issuers) {
-                criteria = criteria.and(Criteria::Not(Box::new(rejected)));
-            }
-            if !filter.excluded.is_empty() {
-                let excluded = Criteria::Refs(filter.excluded.to_vec());
-                criteria = criteria.and(Criteria::Not(Box::new(excluded)));
-            }
+        let criteria = |notary| filter.criteria(&me, amount, std::slice::from_ref(notary));
+        let request = SelectionRequest {
+            alternatives: notaries.iter().map(criteria).collect(),
+            schema: cash::SCHEMA.to_owned(),
+            column: cash::AMOUNT.to_owned(),
+            at_least: amount.quantity,
+            max_states: MAX_COINS,
+            wait,
+        };
+        let selected = match ctx.select_states(request).await? {
+            Selection::Locked(selected) => selected,
+            Selection::Insufficient(shortages) => return Ok(Err(shortages)),
+        };
+        let name = selected.states.first().map(|it| &it.state.notary.name);
+        let notary = notaries.iter().find(|notary| Some(&notary.name) == name);
+        let notary = notary.or(notaries.first()).ok_or_else(no_notary_error)?;
+        Ok(Ok(Self {
+            extra_change: selected.extra_change,
+            dust: selected.dust,
+            ..Self::from_states(notary.clone(), selected.states)?
+        }))
+    }
+
+    /// Selects cash with the operations that the journals of API version 1 record.
+    async fn select_in_version_1(
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+        notaries: Vec<Party>,
+    ) -> Result<Self, FlowError> {
+        let mut shortage = Shortage::default();
+        for notary in notaries {
+            let criteria = filter.criteria(&ctx.me(), amount, std::slice::from_ref(&notary));
             let target = LockTarget::Sum {
                 schema: cash::SCHEMA.to_owned(),
                 column: cash::AMOUNT.to_owned(),
@@ -94,12 +147,19 @@ impl Coins {
             match ctx.lock_states(criteria, target, MAX_COINS).await {
                 Ok(states) => return Self::from_states(notary, states),
                 Err(FlowError::Insufficient { available, .. }) => {
-                    max_available = max_available.max(available)
+                    shortage.available = shortage.available.max(available);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Err(filter.insufficient_error(amount, max_available))
+        Err(filter.insufficient_error(amount, &shortage))
+    }
+
+    /// Returns the minor units by which the selected states fall short of `amount`. The result is
+    /// zero or negative if they cover it.
+    fn missing(&self, amount: Amount) -> i64 {
+        let quantities = self.states.iter().map(|(_, cash)| cash.amount.quantity);
+        quantities.fold(amount.quantity, i64::saturating_sub)
     }
 
     /// Returns the fewest selected states that cover `amount`, oldest first.
@@ -123,8 +183,7 @@ impl Coins {
     }
 
     /// Returns the input, and its issuer, that most likely made a recipient reject a payment of
-    /// `amount` for `reason`. That is one whose issuer the reason names, or else the oldest, which
-    /// every later payment would select again.
+    /// `amount` for `reason`. That is one whose issuer the reason names, or else the oldest.
     pub(crate) fn suspect(&self, amount: Amount, reason: &str) -> Option<(StateRef, Party)> {
         let mut inputs = self.needed(amount);
         let named = inputs.find(|(_, cash)| reason.contains(&cash.issuer.name.to_string()));
@@ -140,6 +199,8 @@ impl Coins {
         Self {
             notary: self.notary.clone(),
             states: states.collect(),
+            extra_change: 0,
+            dust: std::mem::take(&mut self.dust),
         }
     }
 
@@ -189,15 +250,15 @@ impl Coins {
         Ok(())
     }
 
-    /// Soft-locks more cash if the selected states do not cover `amount`.
+    /// Soft-locks more cash if the selected states do not cover `amount`. It does not wait for
+    /// locked cash, because the flows that hold it may be waiting for this flow's cash.
     pub(crate) async fn top_up(
         &mut self,
         ctx: &Context,
         amount: Amount,
         filter: CoinFilter<'_>,
     ) -> Result<(), FlowError> {
-        let quantities = self.states.iter().map(|(_, cash)| cash.amount.quantity);
-        let missing = quantities.fold(amount.quantity, i64::saturating_sub);
+        let missing = self.missing(amount);
         if missing <= 0 {
             return Ok(());
         }
@@ -206,9 +267,11 @@ impl Coins {
             notary: (!self.states.is_empty())
                 .then_some(&notary)
                 .or(filter.notary),
+            may_change_notary: filter.notary.is_none(),
             ..filter
         };
-        let more = Self::select(ctx, Amount::new(missing, amount.currency), filter).await?;
+        let missing = Amount::new(missing, amount.currency);
+        let more = Self::select_or_wait(ctx, missing, filter, false).await?;
         self.notary = more.notary;
         self.states.extend(more.states);
         Ok(())
@@ -219,7 +282,12 @@ impl Coins {
             .into_iter()
             .map(|state| Ok((state.reference, state.read::<Cash>().map_err(failed)?)));
         let states = decoded.collect::<Result<_, FlowError>>()?;
-        Ok(Self { notary, states })
+        Ok(Self {
+            notary,
+            states,
+            extra_change: 0,
+            dust: Vec::new(),
+        })
     }
 
     /// Divides the value of the selected cash states into `amount`, which is spent, and the change.
@@ -243,9 +311,11 @@ impl Coins {
             }
         }
         if shortfall > 0 {
-            return Err(
-                CoinFilter::default().insufficient_error(amount, amount.quantity - shortfall)
-            );
+            let shortage = Shortage {
+                available: amount.quantity - shortfall,
+                ..Shortage::default()
+            };
+            return Err(CoinFilter::default().insufficient_error(amount, &shortage));
         }
         let change = (change > 0).then(|| Amount::new(change, amount.currency));
         Ok(Split {
@@ -270,7 +340,13 @@ impl Coins {
         let code = contract_code::<Cash>(ctx).await?;
         let mut builder = split.add_inputs(builder);
         builder = add_outputs(builder, &split.spent, payee, code, &self.notary);
-        builder = add_outputs(builder, &split.remainder, &me, code, &self.notary);
+        for (token, change) in &split.remainder {
+            for part in divide_change(*change, amount.quantity, self.extra_change) {
+                let cash = token.held_by(&me, part);
+                builder =
+                    builder.add_output(TransactionState::new(&cash, code, self.notary.clone()));
+            }
+        }
         builder = builder.add_command(cash::move_command([me.owning_key]));
         Ok((builder, split.change))
     }
@@ -285,19 +361,47 @@ impl Split {
 }
 
 impl CoinFilter<'_> {
-    /// Builds the error for a selection that cannot cover `amount`, because the `available` minor
-    /// units are too few or are spread over too many states. The error is internal, so
-    /// counterparties do not learn the vault's balance.
-    fn insufficient_error(&self, amount: Amount, available: i64) -> FlowError {
+    /// Returns the criteria for the cash of `owner` under `notaries` in the currency of `amount`.
+    fn criteria(&self, owner: &Party, amount: Amount, notaries: &[Party]) -> Criteria {
+        let names = notaries.iter().map(|notary| notary.name.clone());
+        let equals =
+            |column, value: String| Criteria::column(cash::SCHEMA, column, Cmp::Equal, value);
+        let mut criteria = Criteria::unconsumed()
+            .and(equals(cash::CURRENCY, amount.currency.to_string()))
+            .and(equals(cash::OWNER_KEY, owner.owning_key.to_string()))
+            .and(Criteria::Notaries(names.collect()));
+        let issued_by = |issuers: &[Party]| {
+            let keys = issuers.iter().map(|issuer| issuer.owning_key.to_string());
+            keys.map(|key| equals(cash::ISSUER_KEY, key))
+                .reduce(Criteria::or)
+        };
+        if let Some(trusted) = issued_by(self.issuers) {
+            criteria = criteria.and(trusted);
+        }
+        if let Some(rejected) = issued_by(self.rejected_issuers) {
+            criteria = criteria.and(Criteria::Not(Box::new(rejected)));
+        }
+        if !self.excluded.is_empty() {
+            let excluded = Criteria::Refs(self.excluded.to_vec());
+            criteria = criteria.and(Criteria::Not(Box::new(excluded)));
+        }
+        criteria
+    }
+
+    /// Builds the error for a selection that cannot cover `amount`, because the unlocked cash is
+    /// too little or is spread over too many states. The error is internal, so counterparties do
+    /// not learn the vault's balance.
+    fn insufficient_error(&self, amount: Amount, shortage: &Shortage) -> FlowError {
         let issuers: Vec<String> = self.issuers.iter().map(Party::to_string).collect();
         let issuer = (!issuers.is_empty()).then(|| format!(" issued by {}", issuers.join(" or ")));
         let notary = self.notary.map(|notary| format!(" under notary {notary}"));
         let qualifier = issuer.unwrap_or_default() + &notary.unwrap_or_default();
-        let available = Amount::new(available, amount.currency);
+        let available = Amount::new(shortage.available, amount.currency);
+        let locks = describe_locks(amount, shortage);
         FlowError::internal(if available.quantity < amount.quantity {
             format!(
                 "not enough cash{qualifier} in the vault: {amount} requested, {available} \
-                 available"
+                 available{locks}"
             )
         } else {
             format!(
@@ -307,6 +411,32 @@ impl CoinFilter<'_> {
             )
         })
     }
+}
+
+/// Describes the cash that other flows have locked, as the end of an error message. Returns an
+/// empty string if there is none.
+fn describe_locks(amount: Amount, shortage: &Shortage) -> String {
+    if shortage.locked == 0 {
+        return String::new();
+    }
+    let locked = Amount::new(shortage.locked, amount.currency);
+    let holders = Vec::from_iter(shortage.holders.iter().map(ToString::to_string));
+    let noun = if holders.len() == 1 { "flow" } else { "flows" };
+    let mut text = format!(", {locked} locked by {noun} {}", holders.join(", "));
+    if shortage.holder_count > holders.len() {
+        text += &format!(" and {} more", shortage.holder_count - holders.len());
+    }
+    if shortage.available.saturating_add(shortage.locked) >= amount.quantity {
+        text += "; try again later, or use `flow list` to find out why the cash is still locked";
+    }
+    text
+}
+
+/// Divides `change` into at most `1 + extra` nearly equal parts. Each additional part must cover
+/// another `payment` of the same size, or it would only fragment the vault.
+fn divide_change(change: i64, payment: i64, extra: u32) -> impl Iterator<Item = i64> {
+    let parts = (change / payment.max(1)).clamp(1, 1 + i64::from(extra));
+    (0..parts).map(move |part| change / parts + i64::from(part < change % parts))
 }
 
 /// Adds one output owned by `owner` for each kind of cash (currency and issuance) in `sums`.
@@ -385,6 +515,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn change_is_divided_only_into_useful_parts() {
+        let parts = |change, extra| Vec::from_iter(divide_change(change, 10, extra));
+        assert_eq!(parts(101, 0), [101]);
+        assert_eq!(parts(101, 2), [34, 34, 33]);
+        assert_eq!(parts(25, 9), [13, 12]);
+        assert_eq!(parts(3, 9), [3]);
+    }
+
+    #[test]
     fn insufficient_error_distinguishes_shortfall_from_fragmentation() {
         let amount = Amount::new(500, "GBP".parse().unwrap());
         for (available, expected) in [
@@ -398,8 +537,12 @@ mod tests {
                 "5.00 GBP of cash from the vault: 5.01 GBP is available",
             ),
         ] {
+            let shortage = Shortage {
+                available,
+                ..Shortage::default()
+            };
             let error = CoinFilter::default()
-                .insufficient_error(amount, available)
+                .insufficient_error(amount, &shortage)
                 .to_string();
             assert!(error.contains(expected), "{error}");
         }

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use crate::amount::{Amount, Currency, Decimal};
 use crate::cash::{self, Cash, IssuanceReference, Token};
 use crate::coins::{self, CoinFilter, Coins, failed};
+use crate::currencies;
 
 /// Maximum number of selections of cash that one payment tries to send.
 const MAX_PAYMENT_ATTEMPTS: usize = 3;
@@ -33,7 +34,7 @@ pub struct Issue {
     /// The reference, in hexadecimal, by which the issuer tells issuances apart. Defaults to `01`.
     #[serde(default)]
     pub reference: IssuanceReference,
-    /// The legal name of the notary. Defaults to the network's first notary.
+    /// The legal name of the notary. Defaults to the network's oldest notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
@@ -54,6 +55,7 @@ impl Flow for Issue {
     type Output = IssueResult;
 
     async fn call(self, ctx: Context) -> Result<IssueResult, FlowError> {
+        currencies::check_new(&ctx, self.currency).await?;
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let notary = coins::notary(&ctx, self.notary.as_ref()).await?;
@@ -74,7 +76,7 @@ impl Flow for Issue {
     }
 }
 
-/// The flow `cash.Payment`, which pays another party with this node's oldest cash and keeps the
+/// The flow `cash.Payment`, which pays another party with this node's cash and keeps the
 /// change. If the backchain of some of that cash is too large to send, it pays with other cash. If
 /// the recipient rejects the payment, it pays with the cash of other issuers.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -86,8 +88,8 @@ pub struct Payment {
     pub currency: Currency,
     /// The legal name of the recipient.
     pub recipient: X500Name,
-    /// Restricts the payment to cash with this notary. If omitted, cash with any single notary is
-    /// used.
+    /// Restricts the payment to cash with this notary. If omitted, the cash of one notary is used
+    /// if it suffices. Otherwise cash is first moved to one notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
     /// The legal names of the trusted issuers, whose cash alone is used. If omitted, cash from any
@@ -118,6 +120,7 @@ impl Flow for Payment {
     type Output = PaymentResult;
 
     async fn call(self, ctx: Context) -> Result<PaymentResult, FlowError> {
+        currencies::check_spendable(&ctx, self.currency).await?;
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let recipient = ctx.party(&self.recipient).await?;
         let mut issuers = Vec::new();
@@ -188,6 +191,7 @@ async fn pay(
         sessions.push(ctx.session_for(&recipient.name, Payment::NAME).await?);
     }
     let tx = finalise(ctx, &signed, &sessions).await?.id();
+    coins.merge_dust(ctx).await;
     Ok(PaymentResult {
         tx,
         amount,
@@ -288,7 +292,7 @@ pub struct IssueAndPay {
     pub currency: Currency,
     /// The legal name of the recipient.
     pub recipient: X500Name,
-    /// The legal name of the notary. Defaults to the network's first notary.
+    /// The legal name of the notary. Defaults to the network's oldest notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
@@ -318,8 +322,8 @@ impl Flow for IssueAndPay {
             notary: Some(notary.name.clone()),
         };
         let issued = ctx.sub_flow(issue).await?;
-        // Another payment may select the new state before it is locked here. In that case, use any
-        // other cash.
+        // The new state is locked before it is committed. Only a flow that an earlier build started
+        // can have lost it to another payment. In that case, use any other cash.
         let coins = match Coins::lock_exact(&ctx, &notary, vec![issued.state]).await? {
             Some(coins) => coins,
             None => {
@@ -362,6 +366,7 @@ impl Flow for Exit {
     type Output = ExitResult;
 
     async fn call(self, ctx: Context) -> Result<ExitResult, FlowError> {
+        currencies::check_spendable(&ctx, self.currency).await?;
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let filter = CoinFilter {

@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use crate::amount::{Amount, Currency, Decimal};
 use crate::cash::Cash;
 use crate::coins::{self, CoinFilter, Coins, failed};
+use crate::currencies;
 use crate::flows::{check_identity, check_output_contracts, check_received_cash};
 use crate::iou::{self, Iou, IouData};
 
@@ -43,7 +44,7 @@ pub struct IssueIou {
     /// lender, which refuses the borrower as the issuer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<X500Name>,
-    /// The legal name of the notary. Defaults to the network's first notary.
+    /// The legal name of the notary. Defaults to the network's oldest notary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary: Option<X500Name>,
 }
@@ -64,6 +65,7 @@ impl Flow for IssueIou {
     type Output = IssueIouResult;
 
     async fn call(self, ctx: Context) -> Result<IssueIouResult, FlowError> {
+        currencies::check_new(&ctx, self.currency).await?;
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let lender = resolve_counterparty(&ctx, &self.lender).await?;
@@ -110,6 +112,7 @@ impl Responder for IssueIouResponder {
                 "the proposed IOU must have the initiator as borrower and this node as lender",
             ));
         }
+        currencies::check_new(&ctx, iou.amount.currency).await?;
         check_identity(&ctx, &iou.issuer).await?;
         if iou.issuer.owning_key == iou.borrower.owning_key {
             return Err(failed(
@@ -281,6 +284,7 @@ impl Flow for Swap {
     type Output = SwapResult;
 
     async fn call(self, ctx: Context) -> Result<SwapResult, FlowError> {
+        currencies::check_spendable(&ctx, self.currency).await?;
         let price = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let seller = resolve_counterparty(&ctx, &self.seller).await?;
@@ -515,6 +519,7 @@ async fn sign_with_payment(
     let filter = CoinFilter {
         issuers: std::slice::from_ref(&iou.issuer),
         notary: Some(&input.state.notary.name),
+        may_change_notary: true,
         ..CoinFilter::default()
     };
     let coins = Coins::select(ctx, amount, filter).await?;

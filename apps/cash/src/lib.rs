@@ -10,8 +10,10 @@
 //! notarisation. Start reading at the command table in [`cash`], and continue with [`flows`].
 
 mod amount;
+mod balance;
 pub mod cash;
 mod coins;
+mod currencies;
 pub mod flows;
 pub mod iou;
 pub mod iou_flows;
@@ -21,15 +23,20 @@ use std::sync::Arc;
 use quorate_flow::{App, FlowRegistry};
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
+use serde::Deserialize;
 use serde_json::Value;
 
 pub use amount::{Amount, AmountError, Currency, Decimal};
-pub use cash::{BalanceError, Cash, CashContract, IssuanceReference, Token, balances};
+pub use balance::{Balance, CurrencyBalance};
+pub use cash::{Cash, CashContract, IssuanceReference, Token};
 pub use flows::{
     Exit, ExitResult, Issue, IssueAndPay, IssueAndPayResult, IssueResult, Payment, PaymentResult,
 };
 pub use iou::{Iou, IouContract};
 pub use iou_flows::{IssueIou, IssueIouResult, SettleIou, SettleIouResult, Swap, SwapResult};
+
+/// The name of the application, which is also its key in the `apps` section of `node.conf`.
+const APP_NAME: &str = "cash";
 
 /// The cash and IOU application, for installation on a node.
 #[derive(Debug, Clone, Copy, Default)]
@@ -37,7 +44,7 @@ pub struct CashApp;
 
 impl App for CashApp {
     fn name(&self) -> &str {
-        "cash"
+        APP_NAME
     }
 
     fn version(&self) -> u32 {
@@ -58,6 +65,7 @@ impl App for CashApp {
             .flow::<Payment>()
             .flow::<IssueAndPay>()
             .flow::<Exit>()
+            .flow::<Balance>()
             .flow::<IssueIou>()
             .flow::<SettleIou>()
             .flow::<Swap>()
@@ -65,6 +73,10 @@ impl App for CashApp {
             .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()
             .responder::<iou_flows::SwapResponder>();
+    }
+
+    fn check_settings(&self, settings: &Value) -> Result<(), serde_json::Error> {
+        currencies::Settings::deserialize(settings).map(drop)
     }
 
     fn read_state(&self, state: &TransactionState) -> Option<Value> {

@@ -291,6 +291,13 @@ fn promise_is_made_and_kept() {
     }
 }
 
+/// The guide tells readers to copy the mock network into a crate without the cash application.
+#[test]
+fn mock_network_needs_only_what_the_guide_names() {
+    let source = include_str!("network.rs").replace("use crate::transfers::", "");
+    assert!(!source.contains("quorate_cash") && !source.contains("crate::"));
+}
+
 /// Every Rust code block in the guide must appear verbatim in this file.
 #[test]
 fn guide_matches_this_application() {

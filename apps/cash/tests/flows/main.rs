@@ -2,21 +2,27 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
+mod backchains;
+mod currencies;
 mod guide;
 mod malicious;
 mod network;
+mod notaries;
 mod planted;
+#[path = "../../../../crates/node/flow/tests/simulation/transfers.rs"]
+mod transfers;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use network::{Node, TestNetwork, party};
 use proptest::prelude::*;
 use quorate_cash::{
-    CashApp, Exit, Iou, Issue, IssueAndPay, IssueIou, Payment, SettleIou, Swap, balances,
+    Amount, Cash, CashApp, Exit, Iou, Issue, IssueAndPay, IssueIou, Payment, SettleIou, Swap,
 };
 use quorate_flow::standard::{FinalityOutcome, RecoverFinality, StandardApp};
 use quorate_flow::{App, Flow, FlowError};
-use quorate_ledger::{NotaryError, UniqueId};
+use quorate_ledger::{NotaryError, StateAndRef, UniqueId};
 use quorate_testkit::assert_contains;
 use serde_json::{Value, json};
 
@@ -40,8 +46,17 @@ fn name(organisation: &str) -> String {
 
 /// Returns a node's cash balances as text, such as `100.50 GBP, 7.00 USD`.
 fn balance(net: &mut TestNetwork, organisation: &str) -> String {
-    let states = net.node(organisation).unconsumed();
-    let sums = balances(&states).unwrap();
+    sum_cash(&net.node(organisation).unconsumed())
+}
+
+fn sum_cash(states: &[StateAndRef]) -> String {
+    let mut sums = BTreeMap::new();
+    for state in states.iter().filter(|state| state.state.is::<Cash>()) {
+        let amount = state.read::<Cash>().unwrap().amount;
+        let zero = Amount::new(0, amount.currency);
+        let sum = sums.entry(amount.currency).or_insert(zero);
+        *sum = sum.checked_add(amount).unwrap();
+    }
     let sums: Vec<_> = sums.values().map(ToString::to_string).collect();
     sums.join(", ")
 }
@@ -101,6 +116,17 @@ fn payment_with_change() {
 }
 
 #[test]
+fn issue_and_pay_takes_three_steps_at_the_payer() {
+    for mut net in [net(), net().crashing()] {
+        net.run::<IssueAndPay>("Alice", payment("5", "Bob"))
+            .unwrap();
+        // The offer, the notarisation request and the result.
+        assert_eq!(net.node("Alice").store.steps, 3);
+        assert_eq!(balance(&mut net, "Bob"), "5.00 GBP");
+    }
+}
+
+#[test]
 fn a_payment_joins_coins_of_many_issuers() {
     let mut net = net();
     issue(&mut net, "Alice", "10");
@@ -139,28 +165,6 @@ fn paying_oneself_merges_coins() {
     pay(&mut net, "Alice", "15", "Alice");
     assert_eq!(balance(&mut net, "Alice"), "15.00 GBP");
     assert_eq!(net.node("Alice").unconsumed().len(), 1);
-}
-
-#[test]
-fn a_payment_stays_under_one_notary() {
-    let mut net = net();
-    issue_under(&mut net, "Alice", "10", "Notary");
-    issue_under(&mut net, "Alice", "15", "OtherNotary");
-    let error = failure(net.run::<Payment>("Alice", payment("20", "Bob")));
-    let expected = "not enough cash in the vault: 20.00 GBP requested, 15.00 GBP available";
-    assert_eq!(error, expected);
-    let mut only = payment("12", "Bob");
-    only["notary"] = name("Notary").into();
-    let error = failure(net.run::<Payment>("Alice", only));
-    let expected = format!(
-        "not enough cash under notary {} in the vault: 12.00 GBP requested, 10.00 GBP \
-         available",
-        name("Notary")
-    );
-    assert_eq!(error, expected);
-    pay(&mut net, "Alice", "12", "Bob");
-    let states = net.node("Bob").unconsumed();
-    assert_eq!(states[0].state.notary, party("OtherNotary"));
 }
 
 #[test]
@@ -525,8 +529,7 @@ proptest! {
             let _ = net.run::<Payment>(names[from], payment(&amount, names[to]));
         }
         let all: Vec<_> = names.iter().flat_map(|name| net.node(name).unconsumed()).collect();
-        let sums = balances(&all).unwrap();
-        prop_assert_eq!(sums.values().next().unwrap().to_string(), "15.00 GBP");
+        prop_assert_eq!(sum_cash(&all), "15.00 GBP");
     }
 }
 

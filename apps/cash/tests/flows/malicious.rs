@@ -10,17 +10,16 @@ use quorate_cash::{
     Amount, IssuanceReference, IssueAndPay, IssueIou, Payment, SettleIou, Swap, Token,
 };
 use quorate_flow::standard::{
-    ChangeNotary, MAX_DEPENDENCIES, StandardApp, collect_signatures, finalise, notarise,
-    receive_transaction, send_transaction,
+    ChangeNotary, StandardApp, collect_signatures, finalise, notarise, receive_transaction,
+    send_transaction,
 };
 use quorate_flow::{
     App, Context, Finality, Flow, FlowError, FlowRegistry, Session, SignaturePolicy, StatesToRecord,
 };
 use quorate_identity::{Party, SecureHash, X500Name};
-use quorate_ledger::limits::MAX_INPUTS;
 use quorate_ledger::{
-    Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
-    StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId, UniqueId, notary_change,
+    Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction, StateAndRef,
+    StateRef, TransactionBuilder, TransactionState, UniqueId, notary_change,
 };
 use quorate_testkit::assert_contains;
 use serde::{Deserialize, Serialize};
@@ -51,7 +50,6 @@ impl App for MaliciousApp {
             .flow::<SilentBuyer>()
             .flow::<ForgedCashGift>()
             .flow::<MisdirectedIou>()
-            .flow::<UncheckedBackchain>()
             .flow::<MaliciousNotaryChange>();
     }
 }
@@ -551,67 +549,6 @@ fn fully_signed_transaction_is_final_despite_rejection() {
         assert_eq!(ious(net.node(organisation)).len(), known, "{organisation}");
         assert_eq!(net.in_flight(organisation), 0, "{organisation}");
     }
-}
-
-/// Sends a transaction to the victim as a payment, without checking its backchain.
-#[derive(Serialize, Deserialize)]
-struct UncheckedBackchain {
-    victim: X500Name,
-    transaction: SignedTransaction,
-}
-
-impl Flow for UncheckedBackchain {
-    const NAME: &'static str = "mischief.OddHistory";
-    type Output = ();
-
-    async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let session = ctx.session_for(&self.victim, Payment::NAME).await?;
-        // Speak the protocol directly, because `send_transaction` observes the transfer limits.
-        let (offer, deliver) = (0_u8, 2_u8);
-        let mut message = borsh::to_vec(&(offer, &self.transaction)).unwrap();
-        loop {
-            session.send_bytes(message).await?;
-            let request = session.receive_bytes().await?;
-            let (_, ids): (u8, Vec<TxId>) = borsh::from_slice(&request).unwrap();
-            message = borsh::to_vec(&(deliver, ctx.transactions(ids).await?)).unwrap();
-        }
-    }
-}
-
-#[test]
-fn oversized_backchain_is_rejected() {
-    let notary = party("Notary");
-    let command = Command::new("mischief.Spend", [party("Mallory").owning_key]);
-    let spending = |states: &[StateRef]| {
-        let mut builder = TransactionBuilder::new(notary.clone()).add_command(command.clone());
-        for state in states {
-            builder = builder.add_input(*state);
-        }
-        SignedTransaction::unsigned(builder.build([7; 32]).unwrap())
-    };
-    let output = |transaction: &SignedTransaction| StateRef::new(transaction.id(), 0);
-    let invented = |number: usize| {
-        let tx = TxId::new(SecureHash::sha256(&number.to_le_bytes()));
-        StateRef::new(tx, 0)
-    };
-    // Builds three layers: very many transactions, a few that spend their outputs, and one that
-    // spends those.
-    let many = (0..MAX_DEPENDENCIES).map(|number| spending(&[invented(number)]));
-    let many: Vec<SignedTransaction> = many.collect();
-    let outputs: Vec<StateRef> = many.iter().map(output).collect();
-    let few: Vec<SignedTransaction> = outputs.chunks(MAX_INPUTS).map(spending).collect();
-    let outputs: Vec<StateRef> = few.iter().map(output).collect();
-    let last = spending(&outputs);
-
-    let mut net = network_with_mallory();
-    let backchain = many.into_iter().chain(few);
-    let known = &mut net.node("Mallory").store.transactions;
-    known.extend(backchain.map(|transaction| (transaction.id(), transaction)));
-    let arguments = json!({ "victim": name("Bob"), "transaction": last });
-    let rejection = rejection(net.run::<UncheckedBackchain>("Mallory", arguments));
-    let limit = format!("exceeds the transfer limit of {MAX_DEPENDENCIES} transactions");
-    assert_contains(&rejection, &limit);
-    assert!(net.node("Bob").store.transactions.is_empty());
 }
 
 /// Asks the owner of a state to have it moved to another notary.

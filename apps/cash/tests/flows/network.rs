@@ -11,20 +11,26 @@ use std::time::Duration;
 
 use quorate_flow::standard::NOTARISE;
 use quorate_flow::{
-    Action, App, Checkpoint, Envelope, Event, Finality, Flow, FlowError, FlowId, FlowOutcome,
-    FlowRegistry, FlowStart, FlowTimeout, HostError, HostRequest, InboxId, Limits, LockTarget,
-    Machine, NetworkView, Origin, Owner, Reply, RetryPolicy, SessionMessage, SignaturePolicy,
-    StatesToRecord, StepCommit,
+    Action, App, BackchainLimits, Checkpoint, Envelope, Event, Finality, Flow, FlowError, FlowId,
+    FlowOutcome, FlowRegistry, FlowStart, FlowTimeout, HostError, HostRequest, InboxId, Limits,
+    LockTarget, Machine, NetworkView, Origin, Owner, Reply, RetryPolicy, SessionMessage,
+    SignaturePolicy, StatesToRecord, StepCommit,
 };
+use quorate_flow::{Selected, Selection, SelectionRequest, Shortage};
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::schema::ColumnValue;
-use quorate_ledger::vault::{Cmp, Criteria, StateStatus};
+use quorate_ledger::vault::{
+    Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Field, Group, Page, StateStatus,
+    VaultState,
+};
 use quorate_ledger::{
     ConsumingTx, ContractRegistry, LedgerTransaction, NotarisationMessage, NotarisationResponse,
     NotaryError, RequestDigest, SignedRefusal, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionState, TxId, sign_transaction,
 };
+
+use crate::transfers::{self, StagingArea};
 
 pub(crate) fn key(name: &str) -> KeyPair {
     KeyPair::ed25519_from_seed(SecureHash::sha256(name.as_bytes()).as_bytes())
@@ -55,6 +61,13 @@ pub(crate) struct Store {
     inbox: BTreeMap<InboxId, Envelope>,
     next_to: BTreeMap<X500Name, u64>,
     outcomes: BTreeMap<FlowId, FlowOutcome>,
+    /// The number of flow steps that were committed.
+    pub(crate) steps: usize,
+    pub(crate) staging: StagingArea,
+    /// The size in bytes of the largest journal that a flow has had.
+    pub(crate) largest_journal: usize,
+    /// Whether new flows get API version 1.
+    pub(crate) starts_version_1: bool,
 }
 
 pub(crate) struct Node {
@@ -70,6 +83,8 @@ pub(crate) struct TestNetwork {
     nodes: BTreeMap<X500Name, Node>,
     parties: BTreeMap<X500Name, Party>,
     notaries: Vec<Party>,
+    /// The application settings of each node that has some.
+    settings: BTreeMap<X500Name, BTreeMap<String, serde_json::Value>>,
     spent: BTreeMap<StateRef, TxId>,
     messages: VecDeque<(InboxId, Envelope)>,
     /// The error messages that failed flows have sent to their counterparties.
@@ -79,6 +94,9 @@ pub(crate) struct TestNetwork {
     max_message_sizes: [usize; 2],
     /// The size in bytes of the largest message sent between nodes.
     pub(crate) largest_message: usize,
+    /// The number and the total size in bytes of the messages that nodes have sent.
+    pub(crate) traffic: (usize, usize),
+    backchain_limits: BTreeMap<X500Name, BackchainLimits>,
     /// The total number of node restarts.
     pub(crate) restarts: usize,
     /// How far the clock has advanced.
@@ -129,6 +147,12 @@ impl TestNetwork {
         self
     }
 
+    /// Restarts the node `name` with other limits on backchain transfers.
+    pub(crate) fn limit_backchains(&mut self, name: &str, limits: BackchainLimits) {
+        self.backchain_limits.insert(party(name).name, limits);
+        self.restart(&party(name).name);
+    }
+
     /// Sets two message size limits, which alternate with every node restart.
     pub(crate) fn with_max_message_sizes(mut self, max_message_sizes: [usize; 2]) -> Self {
         self.max_message_sizes = max_message_sizes;
@@ -148,7 +172,13 @@ impl TestNetwork {
             services: Vec::new(),
             parties: self.parties.clone(),
             providers: BTreeMap::new(),
+            app_settings: self.settings.get(&me.name).cloned().unwrap_or_default(),
             flow_timeout: FlowTimeout::default(),
+            backchain_limits: self
+                .backchain_limits
+                .get(&me.name)
+                .copied()
+                .unwrap_or_default(),
             notaries: notaries
                 .map(|identity| NotaryInfo {
                     identity,
@@ -172,6 +202,14 @@ impl TestNetwork {
             Limits::default(),
             RetryPolicy::default(),
         )
+    }
+
+    /// Restarts the node `name` with these settings for the cash application.
+    pub(crate) fn configure(&mut self, name: &str, settings: serde_json::Value) {
+        let name = party(name).name;
+        self.settings
+            .insert(name.clone(), [("cash".to_owned(), settings)].into());
+        self.restart(&name);
     }
 
     /// Restarts the node `name` without the node info of `other`.
@@ -310,6 +348,10 @@ impl TestNetwork {
         while let Some(action) = todo.pop_front() {
             let node = self.nodes.get_mut(me).unwrap();
             match action {
+                Action::Commit(step) if step.start.is_some() && node.store.starts_version_1 => {
+                    node.store_as_version_1(*step);
+                    return self.restart(me);
+                }
                 Action::Commit(step) => {
                     let flow = step.flow;
                     let outgoing = node.commit(*step);
@@ -385,6 +427,7 @@ impl TestNetwork {
         for envelope in outgoing {
             let encoded = envelope.encode();
             self.largest_message = self.largest_message.max(encoded.len());
+            self.traffic = (self.traffic.0 + 1, self.traffic.1 + encoded.len());
             let decoded = Envelope::decode(&encoded).unwrap();
             if let SessionMessage::Error { message } = &decoded.body {
                 self.errors_sent.push(message.clone());
@@ -468,8 +511,34 @@ impl Node {
         self.store.transactions.get(&id)
     }
 
+    /// Stores a flow as if a release with API version 1 had started it and done nothing else yet.
+    fn store_as_version_1(&mut self, step: StepCommit) {
+        let mut header: serde_json::Value = serde_json::from_slice(&step.checkpoint).unwrap();
+        let fields = header.as_object_mut().unwrap();
+        fields.remove("api_version").unwrap();
+        fields.remove("transactions");
+        (header["next_session"], header["deadline"]) = (0.into(), serde_json::Value::Null);
+        let sessions = header["sessions"].as_object_mut().unwrap();
+        sessions.retain(|_, session| session["initiator"] == false);
+        for session in sessions.values_mut() {
+            (session["sent"], session["received"]) = (0.into(), 0.into());
+            session["opened"] = false.into();
+        }
+        let checkpoint = Checkpoint {
+            flow: step.flow,
+            start: step.start.unwrap(),
+            status: quorate_flow::FlowStatus::Runnable,
+            header: header.to_string().into_bytes(),
+            progress: None,
+            entries: Vec::new(),
+            damage: None,
+        };
+        self.store.flows.insert(step.flow, checkpoint);
+    }
+
     fn commit(&mut self, step: StepCommit) -> Vec<Envelope> {
         let store = &mut self.store;
+        store.staging.apply(&step);
         let row = store.flows.entry(step.flow).or_insert_with(|| Checkpoint {
             flow: step.flow,
             start: step.start.expect("a first commit has a start"),
@@ -483,8 +552,15 @@ impl Node {
         row.header = step.checkpoint;
         row.progress = step.progress.or(row.progress.take());
         row.entries.extend(step.entries);
+        let journal = row.entries.iter().map(|(_, entry)| entry.len()).sum();
+        store.largest_journal = store.largest_journal.max(journal);
         for inbox in step.consumed {
             store.inbox.remove(&inbox);
+        }
+        store.steps += 1;
+        for (state, sequence) in step.locked {
+            let locked = store.locks.entry((step.flow, sequence)).or_default();
+            locked.push(state);
         }
         if let Some(outcome) = step.outcome {
             store.flows.remove(&step.flow);
@@ -506,6 +582,12 @@ impl Node {
                 Finality::Final => {}
             }
             transaction.verify_required_signatures().unwrap();
+            for parent in quorate_flow::standard::dependencies_of(&transaction) {
+                assert!(
+                    store.transactions.contains_key(&parent),
+                    "{id} is an orphan"
+                );
+            }
             store.in_flight.remove(&id);
             for input in transaction.wire().inputs() {
                 if let Some(entry) = store.vault.get_mut(input) {
@@ -548,10 +630,11 @@ impl Node {
             HostRequest::Verify {
                 transaction,
                 dependencies,
+                recorded,
                 signatures,
                 ..
             } => {
-                self.verify(&transaction, &dependencies, &signatures)?;
+                self.verify(&transaction, &dependencies, recorded, &signatures)?;
                 Reply::Done
             }
             HostRequest::MissingTransactions { mut ids } => {
@@ -562,6 +645,13 @@ impl Node {
             HostRequest::Transactions { ids, .. } => {
                 let known = ids.iter().filter_map(|id| self.store.transactions.get(id));
                 Reply::Transactions(known.cloned().collect())
+            }
+            HostRequest::Ancestors(query) => {
+                transfers::ancestors(&query, |id| self.transaction(*id).cloned())
+            }
+            HostRequest::Staged { transfer, keys } => self.store.staging.read(transfer, &keys),
+            HostRequest::StagingUsage { peer, transfer } => {
+                self.store.staging.usage(&peer, transfer)
             }
             HostRequest::InFlight { id, .. } => {
                 let known = self.store.in_flight.values();
@@ -581,6 +671,13 @@ impl Node {
                 target,
                 max_states,
             } => Reply::States(self.lock(flow, sequence, &criteria, &target, max_states)?),
+            HostRequest::Select(request) => Reply::Selection(self.select(flow, sequence, &request)),
+            HostRequest::Query(query) if query.page.size == 1 && query.sort.is_empty() => {
+                Reply::Page(self.first_page(&query.criteria))
+            }
+            HostRequest::Aggregate(query) if query.group_by == [Field::Notary] => {
+                Reply::Groups(self.sums_by_notary(&query))
+            }
             HostRequest::AvoidStates { .. } => Reply::Done,
             other => panic!("unsupported host request: {other:?}"),
         })
@@ -590,6 +687,7 @@ impl Node {
         &self,
         transaction: &SignedTransaction,
         dependencies: &[SignedTransaction],
+        recorded: Vec<SignedTransaction>,
         policy: &SignaturePolicy,
     ) -> Result<(), FlowError> {
         let mut contracts = ContractRegistry::new();
@@ -597,6 +695,7 @@ impl Node {
             contracts.register(contract).unwrap();
         }
         let mut known = self.store.transactions.clone();
+        known.extend(recorded.into_iter().map(|it| (it.id(), it)));
         let all = dependencies.iter().map(|d| (d, &SignaturePolicy::All));
         for (transaction, policy) in all.chain([(transaction, policy)]) {
             let notary = transaction.wire().notary().map(|n| n.owning_key.clone());
@@ -630,6 +729,33 @@ impl Node {
         Ok(())
     }
 
+    /// Selects states without waiting, and without advice on splitting or merging.
+    fn select(&mut self, flow: FlowId, sequence: u32, request: &SelectionRequest) -> Selection {
+        let target = LockTarget::Sum {
+            schema: request.schema.clone(),
+            column: request.column.clone(),
+            at_least: request.at_least,
+        };
+        let mut shortages = Vec::new();
+        for criteria in &request.alternatives {
+            match self.lock(flow, sequence, criteria, &target, request.max_states) {
+                Ok(states) => {
+                    return Selection::Locked(Selected {
+                        states,
+                        ..Selected::default()
+                    });
+                }
+                Err(FlowError::Insufficient { available, .. }) => shortages.push(Shortage {
+                    available,
+                    selectable: available,
+                    ..Shortage::default()
+                }),
+                Err(error) => panic!("{error}"),
+            }
+        }
+        Selection::Insufficient(shortages)
+    }
+
     fn lock(
         &mut self,
         flow: FlowId,
@@ -638,7 +764,11 @@ impl Node {
         target: &LockTarget,
         max_states: u32,
     ) -> Result<Vec<StateAndRef>, FlowError> {
-        let locked: BTreeSet<StateRef> = self.store.locks.values().flatten().copied().collect();
+        // A flow may name the states that it has already locked.
+        let by_reference = matches!(target, LockTarget::References(_));
+        let locks = self.store.locks.iter();
+        let locks = locks.filter(|((holder, _), _)| !(by_reference && *holder == flow));
+        let locked: BTreeSet<StateRef> = locks.flat_map(|(_, states)| states).copied().collect();
         let found = self.unconsumed().into_iter();
         if let Some(given) = self.store.locks.get(&(flow, sequence)) {
             let given = found.filter(|state| given.contains(&state.reference));
@@ -687,10 +817,58 @@ impl Node {
         Ok(taken)
     }
 
+    fn matching(&self, criteria: &Criteria) -> Vec<StateAndRef> {
+        let mut states = self.unconsumed();
+        states.retain(|state| self.matches_criteria(state, criteria));
+        states
+    }
+
+    fn first_page(&self, criteria: &Criteria) -> Page {
+        let row = |state| VaultState {
+            state,
+            status: StateStatus::Unconsumed,
+            recorded_at: NOW,
+            consumed_at: None,
+            consumed_by: None,
+            locked_by: None,
+        };
+        Page {
+            states: self
+                .matching(criteria)
+                .into_iter()
+                .take(1)
+                .map(row)
+                .collect(),
+            total: None,
+            number: 1,
+            size: 1,
+            next: None,
+        }
+    }
+
+    fn sums_by_notary(&self, query: &AggregateQuery) -> Vec<Group> {
+        let [Aggregate::Sum(Field::Column { schema, column })] = &query.aggregates[..] else {
+            panic!("unsupported aggregates: {query:?}");
+        };
+        let mut sums: BTreeMap<String, i128> = BTreeMap::new();
+        for state in self.matching(&query.criteria) {
+            let Some(ColumnValue::BigInt(quantity)) = self.column(&state.state, schema, column)
+            else {
+                continue;
+            };
+            *sums.entry(state.state.notary.name.to_string()).or_default() += i128::from(quantity);
+        }
+        let group = |(notary, sum)| Group {
+            key: vec![AggregateValue::Text(notary)],
+            values: vec![AggregateValue::Integer(sum)],
+        };
+        sums.into_iter().map(group).collect()
+    }
+
     fn matches_criteria(&self, state: &StateAndRef, criteria: &Criteria) -> bool {
         criteria.validate().unwrap();
         match criteria {
-            Criteria::Status(StateStatus::Unconsumed) => true,
+            Criteria::All | Criteria::Status(StateStatus::Unconsumed) => true,
             Criteria::Notaries(names) => names.contains(&state.state.notary.name),
             Criteria::And(all) => all.iter().all(|part| self.matches_criteria(state, part)),
             Criteria::Or(any) => any.iter().any(|part| self.matches_criteria(state, part)),

@@ -1,7 +1,7 @@
 //! Alice plants coins in Bob's vault that are meant to block his payments.
 
 use quorate_cash::{CashContract, IssuanceReference, Payment, Token, cash};
-use quorate_flow::standard::MAX_DEPENDENCY_BYTES;
+use quorate_flow::BackchainLimits;
 use quorate_identity::SecureHash;
 use quorate_ledger::{
     Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState, WireTransaction,
@@ -50,12 +50,12 @@ fn plant(net: &mut TestNetwork, builder: &TransactionBuilder) -> StateRef {
     store_coin(net, wire)
 }
 
-/// Plants a coin whose backchain is just above the transfer limit.
-fn plant_large_backchain(net: &mut TestNetwork, quantity: i64) -> StateRef {
+/// Plants a coin whose backchain is just above `max_bytes`.
+fn plant_large_backchain(net: &mut TestNetwork, quantity: i64, max_bytes: usize) -> StateRef {
     const PARENTS: u8 = 12;
     let mut builder = issuance(quantity, 0);
     for salt in 1..=PARENTS {
-        let large = issuance(1, MAX_DEPENDENCY_BYTES / usize::from(PARENTS));
+        let large = issuance(1, max_bytes / usize::from(PARENTS));
         let large = SignedTransaction::unsigned(large.build([salt; 32]).unwrap());
         builder = builder.add_reference(StateRef::new(large.id(), 0));
         net.node("Bob").store.transactions.insert(large.id(), large);
@@ -65,18 +65,24 @@ fn plant_large_backchain(net: &mut TestNetwork, quantity: i64) -> StateRef {
 
 /// The planted coin covers the whole payment, so the two attempts have no input in common.
 #[test]
-#[ignore = "full tier: sends a backchain of 64 MiB"]
 fn payment_skips_a_coin_whose_backchain_is_too_large() {
-    let mut net = net();
-    issue(&mut net, "Bob", "100");
-    let planted = plant_large_backchain(&mut net, 3_000);
-    pay(&mut net, "Bob", "30", "Carol");
-    assert_eq!(balance(&mut net, "Carol"), "30.00 GBP");
-    assert_eq!(balance(&mut net, "Bob"), "100.00 GBP");
-    // Carol has the first attempt with Bob's signature, but can no longer have it notarised.
-    assert!(net.node("Bob").store.vault[&planted].consumed);
-    assert_eq!(net.spent(), 2);
-    assert_eq!(net.in_flight("Bob"), 0);
+    for limited in ["Bob", "Carol"] {
+        let mut net = net();
+        let limits = BackchainLimits {
+            max_bytes: 200_000,
+            ..BackchainLimits::default()
+        };
+        net.limit_backchains(limited, limits);
+        issue(&mut net, "Bob", "100");
+        let planted = plant_large_backchain(&mut net, 3_000, 200_000);
+        pay(&mut net, "Bob", "30", "Carol");
+        assert_eq!(balance(&mut net, "Carol"), "30.00 GBP");
+        assert_eq!(balance(&mut net, "Bob"), "100.00 GBP");
+        // Carol has the first attempt with Bob's signature, but can no longer have it notarised.
+        assert!(net.node("Bob").store.vault[&planted].consumed);
+        assert_eq!(net.spent(), 2);
+        assert_eq!(net.in_flight("Bob"), 0);
+    }
 }
 
 /// The planted coin covers either all of the payment or a part of it.

@@ -1,0 +1,194 @@
+//! Gathers cash that is split between notaries under one of them.
+//!
+//! One request locks the cash under all notaries, so two payments cannot each lock a part and then
+//! both fail. Each move is a complete notary change. If the flow ends after one, the node still
+//! owns all its cash.
+
+use std::collections::BTreeMap;
+
+use quorate_flow::standard::ChangeNotary;
+use quorate_flow::{Context, FlowError, Selection, SelectionRequest, Shortage};
+use quorate_identity::{Party, X500Name};
+use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field};
+use quorate_ledger::{StateAndRef, StateRef};
+
+use super::{CoinFilter, Coins, MAX_COINS, no_notary_error, notaries};
+use crate::amount::Amount;
+use crate::cash::{self, Cash};
+
+/// Maximum number of times that one payment selects and moves cash. It does so again only if
+/// another flow has locked the moved cash first.
+const MAX_GATHER_ROUNDS: usize = 8;
+
+impl Coins {
+    /// Selects `amount` after each notary that `filter` allows has reported a shortage. Moves cash
+    /// between notaries if `filter` permits it. Otherwise the error lists the cash under each.
+    pub(super) async fn select_across_notaries(
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+        shortages: Vec<Shortage>,
+        wait: bool,
+    ) -> Result<Self, FlowError> {
+        let total = |shortage: &Shortage| shortage.available.saturating_add(shortage.locked);
+        let available = shortages.iter().map(|shortage| shortage.available);
+        let available = available.fold(0, i64::saturating_add);
+        let mut shortage = shortages.into_iter().max_by_key(total).unwrap_or_default();
+        let notaries = notaries(ctx, None).await?;
+        if notaries.len() < 2 {
+            return Err(filter.insufficient_error(amount, &shortage));
+        }
+        let balances = balances_by_notary(ctx, amount, filter, &notaries).await?;
+        let sum: i128 = balances.values().sum();
+        if sum <= i128::from(total(&shortage)) {
+            // No other notary has any cash.
+            return Err(filter.insufficient_error(amount, &shortage));
+        }
+        let mut explained = filter;
+        let mut remedy = "";
+        if sum < i128::from(amount.quantity) {
+            shortage.available = available;
+        } else if filter.notary.is_some() && !filter.may_change_notary {
+            remedy = "; omit `notary`, or first move the cash with the flow quorate.ChangeNotary";
+        } else {
+            // If one notary has enough, the selection has already waited for its locked cash.
+            let wait = wait && total(&shortage) < amount.quantity;
+            shortage = match Self::gather(ctx, amount, filter, &notaries, wait).await? {
+                Ok(coins) => return Ok(coins),
+                Err(shortage) => shortage,
+            };
+            explained.notary = None;
+            remedy = "; the flow quorate.ChangeNotary moves cash to one notary";
+        }
+        let currency = amount.currency;
+        let describe = |(notary, sum): (&String, &i128)| {
+            format!("{} {currency} under '{notary}'", currency.major_units(*sum))
+        };
+        Err(FlowError::internal(format!(
+            "{}; the vault has {}{remedy}",
+            explained.insufficient_error(amount, &shortage),
+            Vec::from_iter(balances.iter().map(describe)).join(" and ")
+        )))
+    }
+
+    /// Locks `amount` under any of `notaries`, and moves it to the notary of `filter`, or else to
+    /// the one that has the most of it. Returns the shortage under all notaries together otherwise.
+    async fn gather(
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+        notaries: &[Party],
+        wait: bool,
+    ) -> Result<Result<Self, Shortage>, FlowError> {
+        let named = notaries.iter().find(|it| Some(&it.name) == filter.notary);
+        let notary = named.or(notaries.first()).ok_or_else(no_notary_error)?;
+        let mut coins = Self::from_states(notary.clone(), Vec::new())?;
+        for _ in 0..MAX_GATHER_ROUNDS {
+            let missing = Amount::new(coins.missing(amount), amount.currency);
+            let request = SelectionRequest {
+                alternatives: vec![filter.criteria(&ctx.me(), amount, notaries)],
+                schema: cash::SCHEMA.to_owned(),
+                column: cash::AMOUNT.to_owned(),
+                at_least: missing.quantity,
+                max_states: MAX_COINS.saturating_sub(coins.states.len() as u32).max(1),
+                // A later round waits although it holds cash, because the flow that took the moved
+                // cash has all it needs. The timeout ends the rare case in which it has not.
+                wait,
+            };
+            let selected = match ctx.select_states(request).await? {
+                Selection::Locked(selected) => selected.states,
+                Selection::Insufficient(mut shortages) => {
+                    let mut shortage = shortages.pop().unwrap_or_default();
+                    let held = amount.quantity - missing.quantity;
+                    shortage.available = shortage.available.saturating_add(held);
+                    return Ok(Err(shortage));
+                }
+            };
+            let parts = coins.needed_by_notary(selected, missing)?;
+            if named.is_none() && coins.states.is_empty() {
+                let value = |notary: &&Party| {
+                    let states = parts.get(&notary.name).into_iter().flatten();
+                    states
+                        .map(|(_, cash)| i128::from(cash.amount.quantity))
+                        .sum::<i128>()
+                };
+                // The last maximum wins, so a tie goes to the oldest notary.
+                let richest = notaries.iter().rev().max_by_key(value);
+                coins.notary = richest.unwrap_or(notary).clone();
+            }
+            for (from, mut states) in parts {
+                if from != coins.notary.name {
+                    states = change_notary(ctx, &states, &coins.notary).await?;
+                }
+                coins.states.extend(states);
+            }
+            if coins.missing(amount) <= 0 {
+                return Ok(Ok(coins));
+            }
+        }
+        Err(FlowError::internal(format!(
+            "cannot gather {amount} of cash under notary {}, because other flows keep spending the \
+             cash that was moved there; repeat the payment",
+            coins.notary
+        )))
+    }
+
+    /// Groups the fewest of the `selected` states that cover `amount` by their notary.
+    fn needed_by_notary(
+        &self,
+        selected: Vec<StateAndRef>,
+        amount: Amount,
+    ) -> Result<BTreeMap<X500Name, Vec<(StateRef, Cash)>>, FlowError> {
+        let notaries = selected.iter();
+        let notaries = notaries.map(|it| (it.reference, it.state.notary.name.clone()));
+        let notaries: BTreeMap<StateRef, X500Name> = notaries.collect();
+        let mut parts: BTreeMap<X500Name, Vec<_>> = BTreeMap::new();
+        let selected = Self::from_states(self.notary.clone(), selected)?;
+        for state in selected.needed(amount) {
+            let notary = notaries[&state.0].clone();
+            parts.entry(notary).or_default().push(state.clone());
+        }
+        Ok(parts)
+    }
+}
+
+/// Moves locked states to `notary`, and locks the new states. Returns none if another flow has
+/// locked one of them first.
+async fn change_notary(
+    ctx: &Context,
+    states: &[(StateRef, Cash)],
+    notary: &Party,
+) -> Result<Vec<(StateRef, Cash)>, FlowError> {
+    ctx.progress("Moving cash to another notary.");
+    let change = ChangeNotary {
+        states: states.iter().map(|(state, _)| *state).collect(),
+        notary: notary.name.clone(),
+    };
+    let tx = ctx.sub_flow(change).await?;
+    let moved = (0..states.len() as u32).map(|index| StateRef::new(tx, index));
+    let moved = Coins::lock_exact(ctx, notary, moved.collect()).await?;
+    Ok(moved.map(|coins| coins.states).unwrap_or_default())
+}
+
+/// Returns the minor units of matching cash, locked or not, under each of `notaries` that has some.
+async fn balances_by_notary(
+    ctx: &Context,
+    amount: Amount,
+    filter: CoinFilter<'_>,
+    notaries: &[Party],
+) -> Result<BTreeMap<String, i128>, FlowError> {
+    let query = AggregateQuery {
+        criteria: filter.criteria(&ctx.me(), amount, notaries),
+        group_by: vec![Field::Notary],
+        aggregates: vec![Aggregate::Sum(Field::column(cash::SCHEMA, cash::AMOUNT))],
+    };
+    let mut balances = BTreeMap::new();
+    for group in ctx.aggregate(query).await? {
+        if let ([AggregateValue::Text(notary)], [AggregateValue::Integer(sum)]) =
+            (&group.key[..], &group.values[..])
+        {
+            balances.insert(notary.clone(), *sum);
+        }
+    }
+    Ok(balances)
+}

@@ -1,0 +1,135 @@
+//! Merges many small coins into few.
+//!
+//! An output inherits the backchain of every input, and any member can send this node a small coin
+//! with a huge backchain. Coins are therefore merged in transactions of their own, one per issuer,
+//! and never into the change of a payment.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_flow::standard::finalise;
+use quorate_flow::{Context, FlowError};
+use quorate_identity::Party;
+use quorate_ledger::{StateRef, TransactionBuilder};
+
+use super::{CoinFilter, Coins, MAX_COINS, add_outputs, build_and_sign, contract_code};
+use crate::amount::Amount;
+use crate::cash::{self, Cash, Token};
+
+/// Maximum number of times that one payment selects and merges [`MAX_COINS`] states. It bounds the
+/// flow's journal.
+const MAX_MERGE_ROUNDS: usize = 20;
+
+impl Coins {
+    /// Selects `amount` from unlocked cash that is spread over more than [`MAX_COINS`] states, by
+    /// merging the largest states until few enough cover it.
+    pub(super) async fn select_by_merging(
+        ctx: &Context,
+        amount: Amount,
+        filter: CoinFilter<'_>,
+        notary: &Party,
+    ) -> Result<Self, FlowError> {
+        let notaries = std::slice::from_ref(notary);
+        let mut coins = Self::from_states(notary.clone(), Vec::new())?;
+        for _ in 0..MAX_MERGE_ROUNDS {
+            let missing = Amount::new(coins.missing(amount), amount.currency);
+            let mut shortage = match Self::try_select(ctx, missing, filter, notaries, false).await?
+            {
+                Ok(rest) => {
+                    coins.states.extend(rest.states);
+                    return Ok(coins);
+                }
+                Err(mut shortages) => shortages.pop().unwrap_or_default(),
+            };
+            if shortage.available < missing.quantity {
+                // Another flow has taken some of the cash.
+                let held = amount.quantity - missing.quantity;
+                shortage.available += held;
+                return Err(filter.insufficient_error(amount, &shortage));
+            }
+            let part = Amount::new(shortage.selectable, amount.currency);
+            if let Ok(largest) = Self::try_select(ctx, part, filter, notaries, false).await? {
+                coins.states.extend(largest.merge(ctx).await?.states);
+            }
+            if coins.states.len() >= MAX_COINS as usize {
+                return Err(FlowError::internal(format!(
+                    "cannot select {amount} of cash: the vault has enough, but it is spread over \
+                     more than {MAX_COINS} states of different issuers or issuance references, \
+                     which cannot be merged; pay it in smaller parts"
+                )));
+            }
+        }
+        Err(FlowError::internal(format!(
+            "cannot select {amount} of cash: the vault has enough, but it is still spread over \
+             more than {MAX_COINS} states after {MAX_MERGE_ROUNDS} rounds of merging; repeat the \
+             payment to merge more"
+        )))
+    }
+
+    /// Merges the small states that the selection has reported, if any. A failure leaves them as
+    /// they are and does not fail the flow.
+    pub(crate) async fn merge_dust(&self, ctx: &Context) {
+        if self.dust.is_empty() {
+            return;
+        }
+        let Ok(Some(dust)) = Self::lock_exact(ctx, &self.notary, self.dust.clone()).await else {
+            return;
+        };
+        // The payment is final, so its result must reach the client in any case.
+        let _ = dust.merge(ctx).await;
+    }
+
+    /// Replaces the states of each issuer with one locked state per kind of cash, unless that would
+    /// not halve their number.
+    async fn merge(mut self, ctx: &Context) -> Result<Self, FlowError> {
+        let issuers = self.states.iter().map(|(_, cash)| cash.issuer.clone());
+        for issuer in issuers.collect::<BTreeSet<Party>>() {
+            let mut coins = self.take_issued_by(&issuer);
+            if let Some(sums) = coins.sums()
+                && sums.len() * 2 <= coins.states.len()
+            {
+                let merged = coins.move_into(ctx, &sums).await;
+                if let Err(FlowError::BackchainTooLarge { parent, .. }) = &merged {
+                    // Otherwise every later merge would fail on the same states.
+                    let states = coins.states.iter().map(|(state, _)| *state);
+                    let culprits: Vec<StateRef> = states.filter(|it| it.tx == *parent).collect();
+                    ctx.avoid_states(culprits).await?;
+                }
+                coins.states = merged?;
+            }
+            self.states.extend(coins.states);
+        }
+        Ok(self)
+    }
+
+    /// Returns the total of each kind of cash, or `None` if one overflows.
+    fn sums(&self) -> Option<BTreeMap<Token, i64>> {
+        let mut sums: BTreeMap<Token, i64> = BTreeMap::new();
+        for (_, cash) in &self.states {
+            let sum = sums.entry(cash.token()).or_default();
+            *sum = sum.checked_add(cash.amount.quantity)?;
+        }
+        Some(sums)
+    }
+
+    /// Moves all states into new states of this node with the given sums, and locks those. Returns
+    /// none if another flow has locked one of them first.
+    async fn move_into(
+        &self,
+        ctx: &Context,
+        sums: &BTreeMap<Token, i64>,
+    ) -> Result<Vec<(StateRef, Cash)>, FlowError> {
+        ctx.progress("Merging small cash states.");
+        let (me, notary) = (ctx.me(), &self.notary);
+        let code = contract_code::<Cash>(ctx).await?;
+        let builder = TransactionBuilder::new(notary.clone())
+            .add_command(cash::move_command([me.owning_key.clone()]));
+        let inputs = self.states.iter().map(|(state, _)| *state);
+        let builder = inputs.fold(builder, TransactionBuilder::add_input);
+        let signed = build_and_sign(ctx, add_outputs(builder, sums, &me, code, notary)).await?;
+        finalise(ctx, &signed, &[]).await?;
+        let outputs = signed.wire().outputs_with_refs().into_iter();
+        let merged = outputs.map(|state| state.reference).collect();
+        let merged = Self::lock_exact(ctx, notary, merged).await?;
+        Ok(merged.map(|coins| coins.states).unwrap_or_default())
+    }
+}
