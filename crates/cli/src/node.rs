@@ -4,6 +4,7 @@
 //! `quorate node`, and `quorate database`, `quorate network` and `quorate explain`.
 
 mod apps;
+mod archive;
 mod backup;
 pub(crate) mod configuration;
 mod control;
@@ -131,6 +132,8 @@ enum Command {
     /// Fetch the transactions that the database has lost from the other members, and lift the
     /// quarantine. Exits with code 3 if something may still be missing
     Recover(recover::Arguments),
+    /// Move the old history that no live state needs from a stopped node's database to a file
+    Archive(archive::Arguments),
     /// Collect the configuration, health, metrics and recent logs in one archive, without secrets
     SupportBundle(backup::BundleArguments),
 }
@@ -161,7 +164,9 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
     };
     match command {
         Command::ValidateConfiguration => {
-            service::print_valid_configuration(&load()?.findings);
+            let configuration = load()?;
+            configuration.check_app_settings(&apps::installed(&configuration, apps))?;
+            service::print_valid_configuration(&configuration.findings);
             Ok(ExitCode::SUCCESS)
         }
         Command::GenerateNodeInfo => {
@@ -191,6 +196,7 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             control::change(location, ControlRequest::Drain { instance, drained }).await
         }
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
+        Command::Archive(arguments) => Box::pin(archive::run(arguments, load, apps)).await,
         Command::Health => Ok(health::run(location).await),
         Command::Ping(arguments) => Ok(ping::run(arguments, location).await),
         Command::Backup(arguments) => backup::back_up(&arguments, &load()?).await,

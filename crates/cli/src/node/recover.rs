@@ -129,6 +129,13 @@ fn print_member(member: &MemberReport, dry_run: bool) {
             format!("{tx}: {reason}")
         });
     }
+    if member.archived > 0 {
+        show!(
+            "  The member has archived {} missing transaction(s). Ask its operator to run \
+             `quorate node archive import`.",
+            member.archived
+        );
+    }
     if member.unconfirmed_observations > 0 {
         show!(
             "  The member says that this node observes {} transaction(s). If that is true, add \

@@ -360,8 +360,8 @@ mod tests {
             ),
             ("say: 'it''s, {so}'", json!({ "say": "it's, {so}" })),
             (
-                "at: 2026-01-31T09:30:00Z, url: http://host:1/x",
-                json!({ "at": "2026-01-31T09:30:00Z", "url": "http://host:1/x" }),
+                "at: 2026-01-31T09:30:00+01:00, url: http://host:1/x",
+                json!({ "at": "2026-01-31T09:30:00+01:00", "url": "http://host:1/x" }),
             ),
             (
                 "a: [1, two, {b: c, d: e, f}, []]",

@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use quorate_ledger::TxId;
-use quorate_ledger::vault::VaultQuery;
+use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_rpc::api::{ClientId, FlowId, FlowKey, StartFlow};
 use quorate_rpc::{Client, ClientError, ErrorCode, Method, RunningFlow};
 use serde_json::{Map, Value, json};
@@ -486,7 +486,9 @@ impl ShellSession {
     /// name would be indistinguishable from an empty vault.
     async fn print_state_type_hint(&self, sink: &mut dyn Sink) -> Result<(), CommandError> {
         // One page provides enough examples. The hint is optional, so errors are ignored.
-        let Ok(page) = self.client.vault_query(VaultQuery::default()).await else {
+        let mut query = VaultQuery::default();
+        query.page = PageRequest::first(query.page.size);
+        let Ok(page) = self.client.vault_query(query).await else {
             return Ok(());
         };
         let types = page.states.into_iter().map(|row| row.state.state_type);

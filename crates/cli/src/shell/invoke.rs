@@ -479,6 +479,8 @@ fn vault_query(args: &mut OperationArguments) -> Result<VaultQuery, CommandError
             None => args.optional("pageNumber")?.unwrap_or(page.number),
         },
         size: args.optional("pageSize")?.unwrap_or(page.size),
+        after: args.optional("after")?,
+        ..page
     };
     args.expect_no_more()?;
     Ok(query)

@@ -134,6 +134,11 @@ async fn corda_shell_commands_work() {
     let line = "run vaultQuery query: {criteria: all, page: {size: 3}}";
     let page = run_ok(&mut shell, line).await;
     assert_eq!(page["size"], 3);
+    let page = run_ok(&mut shell, "run vaultQuery pageSize: 1, after: -1a_B").await;
+    assert_eq!(page["next"], "-1a_B");
+    let line = "run vaultAggregate groupBy: [notary, a.b], aggregates: [count, {sum: a.c}]";
+    let key = json!([{ "text": "notary" }, { "text": "a.b" }, { "text": "a.c" }]);
+    assert_eq!(run_ok(&mut shell, line).await[0]["key"], key);
     run_ok(&mut shell, "run setFlowsDrainingModeEnabled enabled: true").await;
     let draining = run_ok(&mut shell, "run isFlowsDrainingModeEnabled").await;
     assert_eq!(draining, true);

@@ -496,12 +496,17 @@ impl VaultState {
 pub struct VaultPage {
     /// The states on this page.
     pub states: Vec<VaultState>,
-    /// The total number of matching states on all pages.
-    pub total: u64,
-    /// The page number, starting at 1.
+    /// The total number of matching states on all pages. It is absent if the request had a cursor
+    /// or `skipTotal`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub total: Option<u64>,
+    /// The page number of the request.
     pub number: u32,
     /// The maximum number of states per page.
     pub size: u32,
+    /// The cursor for the next page, to be passed as `page.after`. It is absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next: Option<quorate_ledger::vault::PageCursor>,
 }
 
 /// A position in a node's stream of vault updates. A subscriber resumes with the updates that

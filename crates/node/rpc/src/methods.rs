@@ -336,7 +336,8 @@ methods! {
         policy: default,
     }
 
-    /// Returns one page of the vault states that match the query.
+    /// Returns one page of the vault states that match the query. They are unconsumed unless the
+    /// criteria ask for consumed states.
     VaultQuery {
         call: #[serde(transparent)] fn vault_query(query: vault::VaultQuery) -> api::VaultPage,
         name: "vaultQuery",
@@ -345,12 +346,28 @@ methods! {
         http: Post "/vault/query",
         grpc: { VaultQuery(VaultQueryRequest { query as query_json }) -> VaultPage },
         policy: custom,
-        usage: "contractStateType?: <type>, status?: UNCONSUMED|CONSUMED|ALL, page?: <n>, \
-                pageSize?: <n>, query?: {…}",
+        usage: "contractStateType?: <type>, status?: UNCONSUMED|CONSUMED|ALL, after?: <cursor>, \
+                page?: <n>, pageSize?: <n>, query?: {…}",
         aliases: &[
             "vaultQueryBy", "vaultQueryByCriteria", "vaultQueryByWithPagingSpec",
             "vaultQueryByWithSorting",
         ],
+    }
+
+    /// Returns counts, sums, minima, maxima and averages of the vault states that match the query,
+    /// for each group. The states are unconsumed unless the criteria ask for consumed states.
+    VaultAggregate {
+        call: #[serde(transparent)] fn vault_aggregate(
+            query: vault::AggregateQuery,
+        ) -> Vec<vault::Group>,
+        name: "vaultAggregate",
+        help: "Count, sum or average states in the vault, by group",
+        read_only: true,
+        http: Post "/vault/aggregate",
+        grpc: { VaultAggregate(VaultAggregateRequest { query as query_json }) -> GroupList },
+        policy: custom,
+        usage: "aggregates?: [count, {sum|min|max|avg: <field>}, …], groupBy?: [<field>, …], \
+                criteria?: {…}",
     }
 
     /// Returns the vault updates after the cursor, oldest first. Waits for the first one.

@@ -11,7 +11,9 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
-use quorate_ledger::vault::{StateStatus, VaultQuery};
+use quorate_ledger::vault::{
+    AggregateQuery, AggregateValue, Group, PageCursor, StateStatus, VaultQuery,
+};
 use quorate_ledger::{
     AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId, network,
 };
@@ -196,7 +198,8 @@ convert!(api::FlowId, api::ClientId, TxId, AttachmentId, StateRef, SecureHash, P
 convert!(Value, network::NetworkParameters => String:
     |value| serde_json::to_string(&value).unwrap_or_default(),
     |field, text| parse_json(field, &text));
-convert!(VaultQuery => String:
+convert!(PageCursor => String: |cursor| cursor.0, |_, text| Ok(PageCursor(text)));
+convert!(VaultQuery, AggregateQuery => String:
     |query| serde_json::to_string(&query).unwrap_or_default(),
     |field, text| parse_request_json(field, &text));
 // Protobuf makes every nested message optional, but the API requires these two.
@@ -245,6 +248,7 @@ wrapper!(Vec<api::HospitalRecord> => HospitalList.records);
 wrapper!(Vec<api::Checkpoint> => Checkpoints.checkpoints);
 wrapper!(Vec<api::RegisteredFlow> => RegisteredFlowsReply.flows);
 wrapper!(Vec<api::AttachmentInfo> => AttachmentList.attachments);
+wrapper!(Vec<Group> => GroupList.groups);
 wrapper!(Vec<api::NodeInfo> => NetworkMap.nodes);
 
 // Flows.
@@ -328,7 +332,8 @@ message!(Party => Party { name, owning_key });
 message!(api::VaultState => VaultState {
     state, status, recorded_at, consumed_at, consumed_by, locked_by,
 });
-message!(api::VaultPage => VaultPage { states, total, number, size });
+message!(api::VaultPage => VaultPage { states, total, number, size, next });
+message!(Group => Group { key, values });
 convert!(api::VaultUpdate => proto::VaultUpdate:
 |update| proto::VaultUpdate {
     cursor: update.cursor.position,
@@ -348,6 +353,31 @@ convert!(api::VaultUpdate => proto::VaultUpdate:
 }));
 message!(api::AttachmentQuery => AttachmentQuery { uploader, from, until });
 message!(api::AttachmentInfo => AttachmentInfo { id, size, uploader, stored_at });
+
+impl Wire<proto::AggregateValue> for AggregateValue {
+    fn into_proto(self) -> proto::AggregateValue {
+        use proto::aggregate_value::Value;
+        let value = match self {
+            Self::Integer(number) => Some(Value::Integer(number.to_string())),
+            Self::Decimal(text) => Some(Value::Decimal(text)),
+            Self::Text(text) => Some(Value::Text(text)),
+            Self::Bytes(bytes) => Some(Value::Binary(bytes)),
+            Self::Null => None,
+        };
+        proto::AggregateValue { value }
+    }
+
+    fn from_proto(field: &'static str, message: proto::AggregateValue) -> WireResult<Self> {
+        use proto::aggregate_value::Value;
+        Ok(match message.value {
+            Some(Value::Integer(text)) => Self::Integer(parse_text(field, &text)?),
+            Some(Value::Decimal(text)) => Self::Decimal(text),
+            Some(Value::Text(text)) => Self::Text(text),
+            Some(Value::Binary(bytes)) => Self::Bytes(bytes),
+            None => Self::Null,
+        })
+    }
+}
 
 impl Wire<i32> for StateStatus {
     fn into_proto(self) -> i32 {

@@ -12,12 +12,13 @@
 //! An unknown key is rejected, and the error suggests the closest known key. All problems in a file
 //! are reported together.
 //!
-//! Quorate adds the keys `builtInApps`, `highAvailability`, `operations.address` and `logging`, and
-//! `whenHeld` and `whenLost` in the mutual exclusion section.
+//! Quorate adds the keys `builtInApps`, `apps`, `highAvailability`, `operations.address` and
+//! `logging`, and `whenHeld` and `whenLost` in the mutual exclusion section.
 //!
 //! This module only reads files. It opens no port or database and creates no directory. Start
 //! reading at [`NodeConfiguration::load`].
 
+mod apps;
 mod availability;
 mod crypto_service;
 mod database;
@@ -27,12 +28,12 @@ mod maintenance;
 mod notary;
 mod rpc;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_flow::FlowTimeout;
+use quorate_flow::{BackchainLimits, FlowTimeout};
 use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD,
 };
@@ -49,6 +50,7 @@ use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FIL
 use quorate_runtime::traces::Endpoint;
 use quorate_storage::DatabaseUrl;
 
+pub use apps::AppSettingsError;
 pub use availability::{
     DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, Mode, MutualExclusion,
     WhenHeld, WhenLost,
@@ -63,7 +65,7 @@ use crate::flows::monitor::FlowMonitorOptions;
 use crate::flows::system::NotaryHealthCheck;
 use crate::keys::KeyOptions;
 use crate::keys::hsm::CryptoServices;
-use crate::maintenance::MaintenanceMode;
+use crate::maintenance::{MaintenanceMode, Period};
 use crate::network::map::LocalNodeInfo;
 
 /// The name of the configuration file in a node's base directory.
@@ -89,6 +91,8 @@ pub struct NodeConfiguration {
     /// The names of the built-in applications to install, or `None` if `builtInApps` is not set. In
     /// development mode, the default is all of them.
     pub built_in_apps: Option<Vec<String>>,
+    /// The settings of each application that has some, by application name.
+    pub app_settings: BTreeMap<String, serde_json::Value>,
     /// The addresses that the node info advertises to peers: `p2pAddress`, then
     /// `additionalP2PAddresses`.
     pub advertised_addresses: Vec<NetworkHostAndPort>,
@@ -126,12 +130,18 @@ pub struct NodeConfiguration {
     pub events_to_record: EventsToRecord,
     /// The schedule and tasks of maintenance windows, if enabled.
     pub maintenance: Option<MaintenanceMode>,
+    /// How long the client id and result of a finished flow are kept.
+    pub finished_flow_retention: Period,
     /// The settings for periodic health checks of the network's notaries, if enabled.
     pub notary_health_check: Option<NotaryHealthCheck>,
     /// Which private keys are stored in an HSM, and how to reach it.
     pub crypto_services: CryptoServices,
     /// How long a flow waits for a notary before it tries another worker of that notary.
     pub flow_timeout: FlowTimeout,
+    /// How long coin selection waits for states that other flows have soft-locked.
+    pub soft_lock_timeout: Duration,
+    /// The limits on the backchains that the node sends and receives.
+    pub backchain_limits: BackchainLimits,
     /// When flows that have waited for a long time are logged.
     pub flow_monitor: FlowMonitorOptions,
     /// Whether existing flows are paused at startup until an operator retries them
@@ -401,6 +411,7 @@ fn decode(
     let configured_dev_mode = root.boolean_or("devMode", false);
     let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
     let built_in_apps = built_in_apps(root, &options.built_in_apps, dev_mode);
+    let app_settings = apps::decode(root);
 
     let p2p = root.required::<NetworkHostAndPort>(
         "p2pAddress",
@@ -494,6 +505,13 @@ fn decode(
     let pause_all_flows = pause_all_flows(root, &enterprise, mode);
     enterprise.finish();
     let flow_timeout = flow_timeout(root);
+    let soft_lock_timeout = root.duration_or(
+        "softLockTimeout",
+        "milliseconds",
+        Duration::from_secs(60),
+        Duration::ZERO..=Duration::from_secs(86_400),
+    );
+    let backchain_limits = backchain_limits(root);
     let flow_monitor = flow_monitor(root);
     let node_info_poll_interval = root.duration_or(
         "additionalNodeInfoPollingFrequencyMsec",
@@ -501,6 +519,7 @@ fn decode(
         DEFAULT_NODE_INFO_POLL_INTERVAL,
         Duration::from_millis(100)..=Duration::from_secs(3600),
     );
+    let finished_flow_retention = maintenance::finished_flow_retention(root);
     let notary_health_check = maintenance::notary_health_check(root);
     let telemetry = telemetry(root);
     let logging = logging(root);
@@ -511,6 +530,7 @@ fn decode(
         my_legal_name: my_legal_name?,
         dev_mode,
         built_in_apps,
+        app_settings,
         advertised_addresses: advertised,
         p2p_listen: p2p_listen?,
         rpc: rpc?,
@@ -527,8 +547,11 @@ fn decode(
         external_bridge,
         events_to_record,
         maintenance,
+        finished_flow_retention,
         crypto_services,
         flow_timeout,
+        soft_lock_timeout,
+        backchain_limits,
         flow_monitor,
         pause_all_flows,
         node_info_poll_interval,
@@ -661,6 +684,19 @@ fn flow_timeout(root: &Section<'_>) -> FlowTimeout {
         max_restart_count,
         backoff_base,
     }
+}
+
+fn backchain_limits(root: &Section<'_>) -> BackchainLimits {
+    let (section, defaults) = (root.section("backchain"), BackchainLimits::default());
+    let (count, staged) = (defaults.max_transactions, defaults.max_staged_bytes_per_peer);
+    // The upper bounds keep a transfer within its limit on rounds.
+    let limits = BackchainLimits {
+        max_transactions: section.integer_or("maxTransactions", count, 100..=4_000_000),
+        max_bytes: section.bytes_or("maxBytes", defaults.max_bytes, 1 << 20..=4 << 30),
+        max_staged_bytes_per_peer: section.bytes_or("maxStagedBytesPerPeer", staged, 1 << 20..=1 << 40),
+    };
+    section.finish();
+    limits
 }
 
 fn flow_monitor(root: &Section<'_>) -> FlowMonitorOptions {

@@ -20,6 +20,9 @@ pub enum NodeError {
     /// The installed applications conflict with each other.
     #[error("the installed applications conflict with each other")]
     Applications(#[from] AppError),
+    /// The configuration has settings that no installed application accepts.
+    #[error(transparent)]
+    AppSettings(#[from] crate::config::AppSettingsError),
     /// The node's keys or certificates are missing or invalid.
     #[error(transparent)]
     Keys(#[from] crate::keys::NodeKeysError),
@@ -290,6 +293,7 @@ impl NodeError {
     pub fn reason(&self) -> FailureReason {
         match self {
             Self::LeaseHeld { .. } => FailureReason::transient("lease-held"),
+            Self::AppSettings(_) => FailureReason::CONFIGURATION,
             Self::Applications(_) => FailureReason::permanent("applications"),
             Self::Keys(error) if error.is_transient() => {
                 FailureReason::transient("security-module")

@@ -8,6 +8,7 @@
 //!
 //! | Module | Responsibility |
 //! |---|---|
+//! | [`archive`] | `quorate node archive`, which moves unneeded history to files and back |
 //! | [`backup`] | Backs up and restores a node |
 //! | `support_bundle` | Collects diagnostic information, without secrets |
 //! | [`recovery`] | `quorate node recover`, which fetches lost transactions from other members |
@@ -26,6 +27,7 @@
 //! Start reading at [`Node::prepare`] and [`Node::run`].
 
 pub mod api;
+pub mod archive;
 pub mod backup;
 pub mod bootstrap;
 pub mod config;

@@ -88,6 +88,7 @@ pub(crate) struct FlowMetrics {
     queue: IntGauge,
     in_flight: IntGauge,
     held: IntGauge,
+    pub(crate) selecting: IntGauge,
     by_status: IntGaugeVec,
 }
 
@@ -134,6 +135,10 @@ impl FlowMetrics {
                 "Messages and other events queued for the flow state machine.",
             ),
             in_flight: metrics.gauge("quorate_flows_in_flight", "Flows that have not finished."),
+            selecting: metrics.gauge(
+                "quorate_flows_waiting_for_states",
+                "Flows whose coin selection waits for a search or for soft-locked states.",
+            ),
             held: metrics.gauge(
                 "quorate_flows_held_messages",
                 "Messages held back because no new flow may start at the moment.",
@@ -262,7 +267,7 @@ impl RouterMetrics {
             ),
             receive: metrics.histogram(
                 "quorate_p2p_receive_seconds",
-                "Time from the arrival of a message batch until it is durable in the inbox.",
+                "Time from the arrival of a message batch until it is durable.",
                 DURATION_BUCKETS,
             ),
             send: metrics.histogram(
@@ -273,8 +278,7 @@ impl RouterMetrics {
             ),
             inbound: metrics.gauge(
                 INBOUND_QUEUE_LENGTH,
-                "Received messages that have not yet been stored in the inbox and handed to \
-                 flows or the notary.",
+                "Received messages that are not yet durable and acknowledged.",
             ),
             outbound_total: metrics.gauge(
                 "quorate_p2p_send_queue_size",

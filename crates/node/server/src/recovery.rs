@@ -96,6 +96,8 @@ pub struct MemberReport {
     pub recovered: u64,
     /// The listed transactions that could not be recorded, each with the reason.
     pub unrecovered: Examples<(TxId, String)>,
+    /// The number of transactions that this node lacks, and that the member has archived.
+    pub archived: u64,
     /// The number of transactions that the member says this node observes, although the member is
     /// not in [`RecoveryOptions::observed`]. Only their relevant states are in the vault.
     pub unconfirmed_observations: u64,
@@ -105,7 +107,12 @@ pub struct MemberReport {
 
 impl MemberReport {
     fn is_complete(&self) -> bool {
-        self.failure.is_none() && self.unrecovered.count == 0 && self.unconfirmed_observations == 0
+        self.failure.is_none() && self.lacks_nothing()
+    }
+
+    /// Returns whether this node has everything in the part of the member's list that was read.
+    fn lacks_nothing(&self) -> bool {
+        self.unrecovered.count == 0 && self.archived == 0 && self.unconfirmed_observations == 0
     }
 }
 

@@ -8,7 +8,8 @@ use serde_json::Value;
 use super::{
     FlowStatus, ForceKillFlow, KillFlow, NetworkMapFeed, PauseFlow, QueryAttachments,
     ReattachFlowWithClientId, RemoveClientId, RemoveClientIdAsAdmin, RetryFlow, Signature,
-    StartFlow, StateMachinesFeed, Terminate, UploadAttachment, VaultQuery, VaultTrack,
+    StartFlow, StateMachinesFeed, Terminate, UploadAttachment, VaultAggregate, VaultQuery,
+    VaultTrack,
 };
 use crate::api::{self, FlowKey};
 use crate::error::{ErrorCode, RpcError, RpcResult};
@@ -210,6 +211,13 @@ impl Call for VaultQuery {
     fn audit_parameters(&self) -> String {
         let criteria = serde_json::to_string(&self.query.criteria).unwrap_or_default();
         format!("criteria: {criteria}")
+    }
+}
+
+impl Call for VaultAggregate {
+    fn validate(&mut self) -> RpcResult<()> {
+        let checked = self.query.validate();
+        checked.map_err(|error| RpcError::invalid(error.to_string()))
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, PartitionSet, describe_entry};
 use quorate_identity::{Party, SecureHash, X500Name};
-use quorate_ledger::vault::{Cursor, VaultQuery, VaultUpdate};
+use quorate_ledger::vault::{AggregateQuery, Cursor, Group, VaultQuery, VaultUpdate};
 use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, RpcError, RpcResult, api, async_trait};
@@ -318,11 +318,7 @@ impl Operations<Caller> for Queries {
     }
 
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
-        let page = match self.store.vault_query(&query).await {
-            Ok(page) => page,
-            Err(error) if error.is_transient() => return Err(store_error(error)),
-            Err(error) => return Err(RpcError::invalid(error_chain(&error))),
-        };
+        let page = self.store.vault_query(&query).await.map_err(query_error)?;
         self.cover_reads().await?;
         let states = page.states.into_iter().map(|row| {
             let content = self.applications.read_state(&row.state.state);
@@ -332,8 +328,16 @@ impl Operations<Caller> for Queries {
             total: page.total,
             number: page.number,
             size: page.size,
+            next: page.next,
             states: states.collect(),
         })
+    }
+
+    async fn vault_aggregate(&self, _: &Caller, query: AggregateQuery) -> RpcResult<Vec<Group>> {
+        let groups = self.store.vault_aggregate(&query).await;
+        let groups = groups.map_err(query_error)?;
+        self.cover_reads().await?;
+        Ok(groups)
     }
 
     async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {
@@ -545,6 +549,13 @@ pub(super) fn store_error(error: quorate_storage::Error) -> RpcError {
         ErrorCode::Internal
     };
     RpcError::new(code, error_chain(&error))
+}
+
+fn query_error(error: quorate_storage::Error) -> RpcError {
+    match error {
+        quorate_storage::Error::Query(error) => RpcError::invalid(error.to_string()),
+        error => store_error(error),
+    }
 }
 
 fn to_api_node_infos(network: &NetworkSnapshot) -> Vec<api::NodeInfo> {

@@ -113,6 +113,12 @@ impl ExistingParameters {
             None => NetworkParameters::initial(Vec::new(), now),
         };
         parameters.notaries = notaries;
+        // Applications use the first notary by default, so new notaries go after the existing ones.
+        parameters.notaries.sort_by_key(|notary| {
+            let mut existing = self.notaries().iter();
+            let position = existing.position(|known| known.identity.name == notary.identity.name);
+            position.unwrap_or(usize::MAX)
+        });
         // Keep removed notaries as former notaries: their signatures appear in backchains that
         // other nodes have yet to verify.
         let previous = self.notaries().iter().map(|notary| &notary.identity);

@@ -110,7 +110,7 @@ const NO_EFFECT: &[(&[&str], &str)] = &[
     ),
     (
         &["custom"],
-        "applications do not read their configuration from node.conf",
+        "the settings of an application belong in apps.<name>",
     ),
     (
         &["baseDirectory"],

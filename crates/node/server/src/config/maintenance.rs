@@ -14,6 +14,10 @@ use crate::maintenance::{MaintenanceMode, Period, ProcessedMessageCleanup, Sched
 /// is Corda's default.
 const DEFAULT_SENDER_RETENTION_DAYS: u32 = 7;
 
+/// The default retention of finished flows. It is long, because a client that repeats a request
+/// after this period starts the flow again.
+const DEFAULT_FLOW_RETENTION: Period = Period::Days(90);
+
 /// The maximum retention period for database records, in days (100 years).
 const MAX_RETENTION_DAYS: u64 = 36_525;
 
@@ -74,6 +78,10 @@ pub(super) fn notary_health_check(root: &Section<'_>) -> Option<NotaryHealthChec
     };
     section.finish();
     Some(check)
+}
+
+pub(super) fn finished_flow_retention(root: &Section<'_>) -> Period {
+    root.parsed_or("finishedFlowRetentionPeriod", DEFAULT_FLOW_RETENTION)
 }
 
 pub(super) fn events_to_record(enterprise: &Section<'_>) -> EventsToRecord {

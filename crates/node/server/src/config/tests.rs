@@ -91,6 +91,28 @@ fn built_in_apps_need_the_key_or_development_mode() {
     );
 }
 
+#[test]
+fn applications_validate_their_settings() {
+    let installed: [Arc<dyn quorate_flow::App>; 2] = [
+        Arc::new(quorate_cash::CashApp),
+        Arc::new(quorate_flow::standard::StandardApp),
+    ];
+    let valid = parse_valid(&minimal_with("apps.cash.additionalCurrencies = [BTC]"));
+    valid.check_app_settings(&installed).unwrap();
+    assert_contains(&valid.describe(), "apps.cash.additionalCurrencies");
+    let standard = format!("apps.{}.size = 1", installed[1].name());
+    for (extra, expected) in [
+        ("apps.cash.additionalCurrencies = [btc]", "three letters"),
+        ("apps.cash.currencies = [BTC]", "unknown field `currencies`"),
+        ("apps.bonds.size = 1", "no application 'bonds' is installed"),
+        (standard.as_str(), "has no settings"),
+    ] {
+        let checked = parse_valid(&minimal_with(extra)).check_app_settings(&installed);
+        let error = quorate_runtime::tasks::error_chain(&checked.unwrap_err());
+        assert_contains(&error, expected);
+    }
+}
+
 /// The example from Corda's hot-cold deployment documentation, changed to use PostgreSQL.
 const HOT_COLD_EXAMPLE: &str = r#"
 p2pAddress : "${LOAD_BALANCER_ADDRESS}:${P2P_PORT}"
@@ -977,6 +999,15 @@ fn obfuscated_values_are_decrypted_and_redacted() {
         assert_eq!(problems.len(), 3, "{problems:?}");
         assert_contains(&problems[0], expected_text);
     }
+}
+
+#[test]
+fn finished_flow_retention_is_decoded() {
+    let retention = |line: &str| parse_valid(&minimal_with(line)).finished_flow_retention;
+    let key = "finishedFlowRetentionPeriod";
+    assert_eq!(retention("").to_string(), "90d");
+    assert_eq!(retention(&format!("{key} = 2w")).to_string(), "14d");
+    assert_rejected(&format!("{key} = 0d"), key, "100d");
 }
 
 #[test]

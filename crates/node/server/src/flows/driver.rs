@@ -25,9 +25,9 @@ use futures::{FutureExt, StreamExt};
 use quorate_flow::{
     Action, Checkpoint, ClientId, Envelope, Event, FlowError, FlowId, FlowOutcome, FlowStart,
     FlowStatus, FlowTrace, HostError, HostRequest, Machine, Origin, Partition, PartitionSet,
-    Recording, StepCommit, standard,
+    Recording, Reply, Selected, Selection, StepCommit, StoredHeader, standard,
 };
-use quorate_ledger::Timestamp;
+use quorate_ledger::{StateAndRef, Timestamp};
 use quorate_runtime::tasks::{error_chain, panic_text};
 use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
@@ -36,14 +36,14 @@ use quorate_storage::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
-use self::handle::{CommandChannel, DriverCommand, ReadError};
+use self::handle::{CommandChannel, DriverCommand, MAX_PARKED_MESSAGES, ReadError, Restoration};
 pub(crate) use self::handle::{DriverHandle, OperatorAction, command_channel};
 use self::releases::Releases;
 pub(crate) use self::starts::{StartError, is_owner, rpc_origin};
 use self::starts::{StartRegistry, StartRequest, StartedFlow};
 use self::transient_failures::RetryLog;
 use crate::flows::change_log::encode_change;
-use crate::flows::host::{FlowCategory, FlowHost};
+use crate::flows::host::{FlowCategory, FlowHost, stopping_error};
 use crate::metrics::FlowMetrics;
 use crate::network::router::MessageRouter;
 
@@ -145,6 +145,9 @@ impl FlowDriver {
             self.channel
                 .running
                 .send_if_modified(|published| std::mem::replace(published, running) != running);
+            self.publish_restoration();
+            let selecting = self.context.host.waiting_selections();
+            self.context.metrics.selecting.set(selecting as i64);
             self.context.metrics.set_flow_counts(
                 &self.context.machine.counts(),
                 self.context.machine.held(),
@@ -257,9 +260,32 @@ impl FlowDriver {
         let seed = self.context.entropy.bytes();
         self.handle_event(Event::Restore { checkpoint, seed });
         // A flow that was killed while being loaded no longer exists, and its client id is free.
-        if self.context.machine.view(flow).is_some() {
+        if self.context.machine.class(flow).is_some() {
             self.starts.register(flow, &start, None);
         }
+    }
+
+    fn restore_headers(&mut self, headers: Vec<StoredHeader>, missing: Vec<FlowId>) {
+        for stored in headers {
+            self.starts.register(stored.flow(), stored.start(), None);
+            let (stored, seed) = (Box::new(stored), self.context.entropy.bytes());
+            self.handle_event(Event::RestoreHeader { stored, seed });
+        }
+        for flow in missing {
+            let reason = ReadError::Missing.to_string();
+            self.handle_event(Event::NotRestored { flow, reason });
+        }
+    }
+
+    fn publish_restoration(&self) {
+        let machine = &self.context.machine;
+        let state = match machine.is_restoring() {
+            false => Restoration::Complete,
+            true if machine.parked() < MAX_PARKED_MESSAGES => Restoration::InProgress,
+            true => Restoration::Congested,
+        };
+        let published = &self.channel.restoration;
+        published.send_if_modified(|published| std::mem::replace(published, state) != state);
     }
 
     fn apply(&mut self, command: DriverCommand) {
@@ -284,6 +310,21 @@ impl FlowDriver {
                     self.restore(Box::new(checkpoint));
                 }
                 let _ = completed.send(());
+            }
+            DriverCommand::Expect(flows, done) => {
+                for (flow, class, origin) in flows {
+                    self.context.machine.expect_flow(flow, &class, &origin);
+                }
+                self.publish_restoration();
+                let _ = done.send(());
+            }
+            DriverCommand::RestoreHeaders {
+                headers,
+                missing,
+                done,
+            } => {
+                self.restore_headers(headers, missing);
+                let _ = done.send(());
             }
             DriverCommand::HostResult {
                 flow,
@@ -509,9 +550,15 @@ impl FlowDriver {
             Action::Fetch { flow, inbox } => {
                 self.releases.work_started(Partition::of_flow(flow));
                 let (store, id) = (self.context.store.clone(), inbox.clone());
+                let buffered = self.context.writer.buffered_message(&id);
                 let read = move || {
-                    let (store, id) = (store.clone(), id.clone());
-                    async move { store.inbox_message(&id).await }
+                    let (store, id, buffered) = (store.clone(), id.clone(), buffered.clone());
+                    async move {
+                        match buffered {
+                            Some(envelope) => Ok(Some(envelope)),
+                            None => store.inbox_message(&id).await,
+                        }
+                    }
                 };
                 self.spawn_read("fetch message", read, move |bytes, _permit| {
                     DriverCommand::Fetched {
@@ -534,12 +581,16 @@ impl FlowDriver {
         self.releases.work_started(Partition::of_flow(flow));
         let commands = self.channel.flows.commands.clone();
         let timer = self.context.metrics.start_request_timer(request.kind());
+        // A selection may be waiting for flows that no longer run once the node is stopping.
+        let may_wait = matches!(request, HostRequest::Select(_));
+        let shutdown = self.context.tasks.shutdown().clone();
         self.context.tasks.spawn("request", async move {
             // Box the future: it is large, and a task is moved several times before it starts.
             let response_future = Box::pin(host.handle_request(flow, category, sequence, request));
             let response = async {
                 tokio::select! {
                     response = response_future => response,
+                    () = shutdown.requested(), if may_wait => Err(stopping_error()),
                     Ok(()) = cancelled => {
                         Err(HostError::Transient("an operator cancelled the request".to_owned()))
                     }
@@ -665,8 +716,16 @@ impl FlowDriver {
             let outcome = step.outcome.clone();
             encode_change(flow, outcome.and_then(|it| self.final_record(flow, it)))
         });
+        let lock = self
+            .context
+            .machine
+            .pending_lock(flow)
+            .and_then(|(sequence, request)| {
+                (self.context.host).first_lock_attempt(flow, sequence, request)
+            });
         self.queue_commit(Some(flow), summary, move || {
             let mut unit = UnitOfWork::step(step.clone());
+            unit.lock.clone_from(&lock);
             unit.flow_changes.extend(change.clone());
             unit
         });
@@ -720,7 +779,7 @@ impl FlowDriver {
                     self.log_failure(flow, &outcome);
                     self.on_flow_finished(flow, outcome)
                 });
-                self.handle_event(Event::Committed { flow });
+                self.resume_after_commit(flow, committed.locked);
                 self.channel.flows.changes.push(flow, final_record);
             }
             (Some(flow), Err(CommitError::Rejected(reason)))
@@ -760,6 +819,36 @@ impl FlowDriver {
             (_, Err(error)) => {
                 // The database is unavailable or the lease is lost, so the instance stops serving.
                 self.context.tasks.shutdown().root().fail(Arc::new(error));
+            }
+        }
+    }
+
+    /// Reports a flow's commit to the state machine. `locked` is the result of the flow's next
+    /// request if that was a soft lock request which the commit has already granted.
+    fn resume_after_commit(&mut self, flow: FlowId, mut locked: Option<Vec<StateAndRef>>) {
+        let now = self.now();
+        for action in self.context.machine.handle(now, Event::Committed { flow }) {
+            if let Action::Execute {
+                flow: requester,
+                sequence,
+                ref request,
+            } = action
+                && let Some(states) = locked.take_if(|_| requester == flow)
+            {
+                let result = Ok(match request {
+                    HostRequest::Select(_) => Reply::Selection(Selection::Locked(Selected {
+                        states,
+                        ..Selected::default()
+                    })),
+                    _ => Reply::States(states),
+                });
+                self.handle_event(Event::HostResult {
+                    flow,
+                    sequence,
+                    result,
+                });
+            } else {
+                self.execute(action);
             }
         }
     }
@@ -880,9 +969,18 @@ async fn commit_with_retries(
     writer: &Writer,
     unit: impl Fn() -> UnitOfWork,
 ) -> Result<Committed, CommitError> {
-    let mut attempt = 0;
+    let (mut attempt, mut may_lock) = (0, true);
     loop {
-        match writer.commit(unit()).await {
+        let mut unit = unit();
+        unit.lock = unit.lock.take().filter(|_| may_lock);
+        let has_lock = unit.lock.is_some();
+        match writer.commit(unit).await {
+            // A soft lock request that the database rejects must not take the step with it.
+            Err(CommitError::Rejected(reason))
+                if has_lock && matches!(*reason, RejectionError::Database(_)) =>
+            {
+                may_lock = false;
+            }
             Err(CommitError::Transient(error)) if attempt < MAX_COMMIT_RETRIES => {
                 attempt += 1;
                 tracing::debug!(attempt, error = %error, "cannot commit a flow step, retrying");

@@ -4,15 +4,18 @@
 //! A request is repeated if a crash loses the journal entry of its result. Every request therefore
 //! either changes nothing or is deduplicated by flow id and operation number.
 
+mod ancestors;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use quorate_flow::{
-    Finality, FlowError, FlowId, HostError, HostRequest, LockTarget, Recording, Reply, SideEffect,
+    Finality, FlowError, FlowId, HostError, HostRequest, Recording, Reply, SideEffect,
     SignaturePolicy,
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
-use quorate_ledger::vault::{Criteria, VaultUpdate};
+use quorate_ledger::vault::VaultUpdate;
 use quorate_ledger::{
     Attachment, NotarisationRequest, SignedTransaction, StateAndRef, StateRef, Timestamp, TxId,
     try_sign_transaction,
@@ -20,8 +23,8 @@ use quorate_ledger::{
 use quorate_notary::NotaryHandle as Notary;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{
-    CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, Store, UnitOfWork,
-    Writer,
+    CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, SelectionError,
+    Selector, Store, UnitOfWork, Writer,
 };
 use tokio::sync::{Semaphore, broadcast, watch};
 
@@ -79,9 +82,6 @@ const MAX_CACHED_TRANSACTIONS: usize = 4_096;
 /// The approximate maximum size of the cached transactions, in bytes.
 const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
 
-/// The maximum number of states that soft lock requests avoid. The oldest hints are dropped first.
-const MAX_AVOIDED_STATES: usize = 256;
-
 /// The maximum number of unfinalised transactions that a recovery flow receives per request.
 const IN_FLIGHT_PAGE_SIZE: u32 = 100;
 
@@ -103,8 +103,7 @@ pub(crate) struct FlowHost {
     system_permits: CategoryPermits,
     cache: Mutex<TransactionCache>,
     pub(super) load_budget: LoadBudget,
-    /// The states that soft lock requests select only if no others suffice, oldest hint first.
-    avoided: Mutex<Vec<StateRef>>,
+    selector: Selector,
     updates: broadcast::Sender<VaultUpdate>,
     /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
     /// such transactions starts after it.
@@ -174,6 +173,7 @@ impl FlowHost {
         let permits = || CategoryPermits::new(MAX_CONCURRENT_REQUESTS, MAX_CONCURRENT_EFFECTS);
         let keys = keys.into_iter();
         Self {
+            selector: Selector::new(store.clone(), writer.clone(), Duration::ZERO),
             store,
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
@@ -187,7 +187,6 @@ impl FlowHost {
             system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
             cache: Mutex::new(TransactionCache::default()),
             load_budget: LoadBudget::new(),
-            avoided: Mutex::default(),
             updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
             in_flight_cursor: tokio::sync::Mutex::default(),
             parameters: Mutex::default(),
@@ -198,6 +197,17 @@ impl FlowHost {
     pub(crate) fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
         self.effects.insert(name.to_owned(), effect);
         self
+    }
+
+    /// Lets selections wait for locked states for at most `timeout`.
+    pub(crate) fn with_soft_lock_timeout(mut self, timeout: Duration) -> Self {
+        self.selector = Selector::new(self.store.clone(), self.writer.clone(), timeout);
+        self
+    }
+
+    /// Returns the number of flows that are waiting to select states.
+    pub(crate) fn waiting_selections(&self) -> usize {
+        self.selector.waiting()
     }
 
     /// Broadcasts vault updates to all subscribers.
@@ -248,11 +258,15 @@ impl FlowHost {
             FlowCategory::System => &self.system_permits,
         };
         let permits = match &request {
-            HostRequest::SideEffect { .. } => &category.effects,
-            _ => &category.requests,
+            HostRequest::SideEffect { .. } => Some(&category.effects),
+            // A selection may wait for flows that need a permit to finish. The selector has its own
+            // limits.
+            HostRequest::Select(_) => None,
+            _ => Some(&category.requests),
         };
-        let Ok(_permit) = permits.acquire().await else {
-            return Err(HostError::Transient("the node is stopping".to_owned()));
+        let _permit = match permits {
+            Some(permits) => Some(permits.acquire().await.map_err(|_| stopping_error())?),
+            None => None,
         };
         match request {
             HostRequest::Sign { id, by } => self.sign(id, &by).await,
@@ -280,10 +294,17 @@ impl FlowHost {
                 transaction,
                 dependencies,
                 attachments,
+                recorded,
                 signatures,
             } => {
-                self.verify(&transaction, &dependencies, attachments, &signatures)
-                    .await?;
+                self.verify(
+                    &transaction,
+                    &dependencies,
+                    attachments,
+                    recorded,
+                    &signatures,
+                )
+                .await?;
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
@@ -295,6 +316,15 @@ impl FlowHost {
                 let found = self.transactions_within(ids, max_bytes).await?;
                 Ok(Reply::Transactions(found))
             }
+            HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
+            HostRequest::Staged { transfer, keys } => {
+                let entries = self.store.staged(transfer, keys).await;
+                Ok(Reply::Staged(entries.map_err(store_error)?))
+            }
+            HostRequest::StagingUsage { peer, transfer } => {
+                let usage = self.store.staging_usage(&peer, transfer).await;
+                Ok(Reply::StagingUsage(usage.map_err(store_error)?))
+            }
             HostRequest::InFlight { id, before } => self.in_flight(id, before).await,
             HostRequest::MarkConsumed { states } => {
                 let unit = UnitOfWork::consumed_elsewhere(states);
@@ -304,8 +334,12 @@ impl FlowHost {
             }
             HostRequest::States { refs } => self.states(&refs).await,
             HostRequest::Query(query) => {
-                let page = self.store.vault_query(&query).await.map_err(store_error)?;
+                let page = self.store.vault_query(&query).await.map_err(query_error)?;
                 Ok(Reply::Page(page))
+            }
+            HostRequest::Aggregate(query) => {
+                let groups = self.store.vault_aggregate(&query).await;
+                Ok(Reply::Groups(groups.map_err(query_error)?))
             }
             HostRequest::Lock {
                 criteria,
@@ -319,23 +353,15 @@ impl FlowHost {
                     target,
                     max_states,
                 };
-                match self.lock_states(request).await {
-                    Ok(states) => Ok(Reply::States(states)),
-                    Err(LockError::Insufficient {
-                        available,
-                        requested: wanted,
-                    }) => Err(FlowError::Insufficient { wanted, available }.into()),
-                    Err(LockError::FlowEnded(flow)) => {
-                        Err(FlowError::internal(format!("flow {flow} has already finished")).into())
-                    }
-                    Err(LockError::Commit(error)) => Err(commit_error(error)),
-                }
+                let states = self.selector.lock_states(request).await;
+                Ok(Reply::States(states.map_err(selection_error)?))
+            }
+            HostRequest::Select(request) => {
+                let selection = self.selector.select(flow, sequence, &request).await;
+                Ok(Reply::Selection(selection.map_err(selection_error)?))
             }
             HostRequest::AvoidStates { refs } => {
-                let mut avoided = lock(&self.avoided);
-                avoided.extend(refs);
-                let excess = avoided.len().saturating_sub(MAX_AVOIDED_STATES);
-                avoided.drain(..excess);
+                self.selector.avoid(refs);
                 Ok(Reply::Done)
             }
             HostRequest::MissingAttachments { ids } => {
@@ -410,21 +436,32 @@ impl FlowHost {
         Ok(Reply::Json(result.to_string()))
     }
 
-    /// Soft-locks states, and selects avoided states only if the others do not suffice.
-    async fn lock_states(&self, request: LockRequest) -> Result<Vec<StateAndRef>, LockError> {
-        let avoided = lock(&self.avoided).clone();
-        if !avoided.is_empty() && !matches!(request.target, LockTarget::References(_)) {
-            let mut preferred = request.clone();
-            let others = Criteria::Not(Box::new(Criteria::Refs(avoided)));
-            preferred.criteria = preferred.criteria.and(others);
-            if preferred.criteria.validate().is_ok() {
-                match self.writer.lock_states(preferred).await {
-                    Err(LockError::Insufficient { .. }) => {}
-                    result => return result,
-                }
+    /// Returns the attempt at a flow's soft lock request to make in the commit of the step before
+    /// it. If there is none or it fails, [`Self::handle_request`] serves the request as usual.
+    pub(crate) fn first_lock_attempt(
+        &self,
+        flow: FlowId,
+        seq: u32,
+        request: HostRequest,
+    ) -> Option<LockRequest> {
+        match request {
+            HostRequest::Lock {
+                criteria,
+                target,
+                max_states,
+            } => {
+                let request = LockRequest {
+                    flow,
+                    seq,
+                    criteria,
+                    target,
+                    max_states,
+                };
+                Some(self.selector.without_avoided(request))
             }
+            HostRequest::Select(request) => self.selector.first_attempt(flow, seq, &request),
+            _ => None,
         }
-        self.writer.lock_states(request).await
     }
 
     /// Returns the size in bytes of each finalised transaction among `ids`, without loading any.
@@ -580,6 +617,7 @@ impl FlowHost {
         transaction: &SignedTransaction,
         dependencies: &[SignedTransaction],
         attachments: Vec<Attachment>,
+        recorded: Vec<SignedTransaction>,
         signatures: &SignaturePolicy,
     ) -> Result<(), HostError> {
         let tx = transaction.id();
@@ -596,7 +634,7 @@ impl FlowHost {
             ids.extend(wire.inputs().iter().chain(wire.references()).map(|r| r.tx));
             attachment_ids.extend(wire.attachments().iter().copied());
         }
-        for dependency in dependencies {
+        for dependency in dependencies.iter().chain(&recorded) {
             ids.remove(&dependency.id());
         }
         attachment_ids.retain(|id| !resolved.attachments.contains_key(id));
@@ -629,6 +667,7 @@ impl FlowHost {
         let _reserved = self.load_budget.reserve(bytes).await;
         let parents = Vec::from_iter(parents.into_keys());
         let mut known = self.final_transactions(&parents).await?;
+        known.extend(recorded.into_iter().map(|it| (it.id(), it)));
         for id in stored_attachments.into_keys() {
             if let Some(stored) = self.store.attachment(&id).await.map_err(store_error)?
                 && let Ok(attachment) = Attachment::new(stored.bytes)
@@ -739,6 +778,38 @@ fn load_size(
 /// the request is retried.
 fn store_error(error: quorate_storage::Error) -> HostError {
     HostError::Transient(error_chain(&error))
+}
+
+/// Fails an invalid vault query instead of retrying it.
+fn query_error(error: quorate_storage::Error) -> HostError {
+    match error {
+        quorate_storage::Error::Query(error) => {
+            HostError::Failed(FlowError::internal(error.to_string()))
+        }
+        error => store_error(error),
+    }
+}
+
+fn selection_error(error: SelectionError) -> HostError {
+    match error {
+        SelectionError::Lock(LockError::Insufficient {
+            available,
+            requested: wanted,
+        }) => FlowError::Insufficient { wanted, available }.into(),
+        SelectionError::Lock(LockError::Commit(error)) => commit_error(error),
+        SelectionError::Lock(LockError::FlowEnded(_))
+        | SelectionError::Search(quorate_storage::Error::Query(_)) => {
+            FlowError::internal(error_chain(&error)).into()
+        }
+        SelectionError::Search(_) | SelectionError::Contended => {
+            HostError::Transient(error_chain(&error))
+        }
+    }
+}
+
+/// Returns the error for a request that this instance abandons. The next one repeats the request.
+pub(crate) fn stopping_error() -> HostError {
+    HostError::Transient("the node is stopping".to_owned())
 }
 
 pub(crate) fn commit_error(error: CommitError) -> HostError {

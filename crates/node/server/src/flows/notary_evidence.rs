@@ -3,6 +3,7 @@
 //! A member returns tear-offs that show only the inputs and the notary, which is less than the
 //! notary saw when it signed them. It responds only to that notary's own workers. The notary trusts
 //! its own signatures and nothing else, so a member can withhold a spend but cannot invent one.
+//! When a transaction is archived, its tear-off stays in the database.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,6 +34,9 @@ const MAX_PAGE_BYTES: usize = 1024 * 1024;
 /// reveal a transaction that the notary may have no right to know.
 pub(crate) type Cursor = u128;
 
+/// The proof that a notary let a transaction spend its inputs. Its encoding is also stored.
+type Evidence = (FilteredTransaction, TransactionSignature);
+
 /// Asks a member for the next page of the final transactions that `notary` has signed.
 #[derive(Clone, BorshSerialize, BorshDeserialize)]
 pub(crate) struct EvidenceQuery {
@@ -50,7 +54,7 @@ impl PeerQuery for EvidenceQuery {
 #[derive(BorshSerialize, BorshDeserialize)]
 pub(crate) struct EvidencePage {
     /// May be empty even if more pages follow.
-    items: Vec<(FilteredTransaction, TransactionSignature)>,
+    items: Vec<Evidence>,
     /// The start of the next page, or `None` if this is the last.
     pub(crate) next: Option<Cursor>,
 }
@@ -111,7 +115,11 @@ pub(crate) async fn read_page(
     max_bytes: usize,
 ) -> Result<EvidencePage, quorate_storage::Error> {
     let (from, limit) = (query.from.to_be_bytes(), MAX_PAGE_TRANSACTIONS as u32 + 1);
-    let listed = store.final_transactions_from(&from, limit).await?;
+    let mut listed = store.final_transactions_from(&from, limit).await?;
+    listed.extend(store.tombstones_from(&from, limit).await?);
+    // The sort is stable, so an archived transaction that is stored again keeps its stored size.
+    listed.sort_by_key(|(id, _)| *id);
+    listed.dedup_by_key(|(id, _)| *id);
     let (mut ids, mut examined_bytes) = (Vec::new(), 0);
     for (id, size) in listed.iter().take(MAX_PAGE_TRANSACTIONS) {
         examined_bytes += size;
@@ -125,14 +133,20 @@ pub(crate) async fn read_page(
         next: listed.get(ids.len()).map(|(id, _)| cursor(id)),
     };
     let mut page_bytes = canonical::encode(&page).len();
-    let mut stored = store.transactions(&ids).await?;
-    for stored in ids.iter().filter_map(|id| stored.remove(id)) {
-        let Some(item) = evidence(&stored.transaction, &query.notary) else {
+    let stored = store.transactions(&ids).await?;
+    let archived = store.archived_evidence(&ids).await?;
+    for id in &ids {
+        let item = match archived.get(id) {
+            Some(bytes) => Some(decode_evidence(id, bytes)?),
+            None => stored.get(id).and_then(|it| evidence(&it.transaction)),
+        };
+        let Some(item) = item.filter(|(tear_off, _)| tear_off.notary() == Some(&query.notary))
+        else {
             continue;
         };
         page_bytes += canonical::encode(&item).len();
         if page_bytes > max_bytes.min(MAX_PAGE_BYTES) && !page.items.is_empty() {
-            page.next = Some(cursor(&stored.transaction.id()));
+            page.next = Some(cursor(id));
             break;
         }
         page.items.push(item);
@@ -144,15 +158,22 @@ fn cursor(id: &TxId) -> Cursor {
     Cursor::from_be_bytes(std::array::from_fn(|index| id.as_bytes()[index]))
 }
 
-/// Returns the proof that `notary` let `transaction` spend its inputs, if it has any.
-fn evidence(
-    transaction: &SignedTransaction,
-    notary: &Party,
-) -> Option<(FilteredTransaction, TransactionSignature)> {
+/// Returns what the database must keep of an archived transaction for [`read_page`].
+pub(crate) fn encode_evidence(transaction: &SignedTransaction) -> Option<Vec<u8>> {
+    evidence(transaction).map(|evidence| canonical::encode(&evidence))
+}
+
+fn decode_evidence(id: &TxId, bytes: &[u8]) -> Result<Evidence, quorate_storage::Error> {
+    borsh::from_slice(bytes).map_err(|error| quorate_storage::Error::Corrupt {
+        what: format!("tombstone of transaction {id}"),
+        reason: error.to_string(),
+    })
+}
+
+/// Returns `None` if `transaction` has no inputs or lacks the notary's signature.
+fn evidence(transaction: &SignedTransaction) -> Option<Evidence> {
     let wire = transaction.wire();
-    if wire.notary() != Some(notary) || wire.inputs().is_empty() {
-        return None;
-    }
+    let notary = wire.notary().filter(|_| !wire.inputs().is_empty())?;
     let mut signatures = transaction.signatures().iter();
     let signature = signatures.find(|signature| signature.by == notary.owning_key)?;
     let visible = [ComponentGroup::Inputs, ComponentGroup::Notary];

@@ -15,7 +15,7 @@ use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
 use quorate_storage::{CommitError, Fence, WriteHealth};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::key_health::KeyHealth;
 use super::ownership::Ownership;
@@ -253,7 +253,9 @@ impl<'a> ActiveNode<'a> {
             () = only_connections_remain => None,
         };
         let peers = self.messaging.shutdown(grace.unwrap_or(STOP_TIMEOUT)).await;
-        let core = services.core.stop(STOP_TIMEOUT).await;
+        let settling = timeout(grace.unwrap_or(STOP_TIMEOUT), self.router.settle());
+        // After a timeout, the next active instance resends accepted messages.
+        let (_, core) = tokio::join!(settling, services.core.stop(STOP_TIMEOUT));
         // The writer exits only after all handles to it have been dropped. An open connection has
         // one.
         self.router.close();

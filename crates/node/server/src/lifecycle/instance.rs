@@ -84,6 +84,7 @@ impl Node {
         let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
         let started_at = Timestamp::from_micros(clock.now_micros());
         let applications = Arc::new(Applications::install(&options.apps)?);
+        configuration.check_app_settings(&options.apps)?;
         let (configuration, keys, bridge_link, rpc_tls, map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {

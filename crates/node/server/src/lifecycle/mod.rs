@@ -31,6 +31,7 @@ mod settings;
 mod spent_states;
 mod standby;
 mod startup;
+mod takeover;
 
 pub use database::wait_for_databases;
 pub use instance::{Node, NodeOptions, write_node_info};

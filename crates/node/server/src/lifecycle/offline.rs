@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_identity::X500Name;
 use quorate_messaging::{
-    BindError, DeliveryError, Epoch, Inbound, Incoming, Messaging, OutboundQueue, Outgoing,
-    QueueError,
+    BindError, DeliveryError, Durable, Epoch, Inbound, Incoming, Messaging, OutboundQueue,
+    Outgoing, QueueError,
 };
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
@@ -112,7 +112,7 @@ fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {
 struct NoQueues;
 
 impl NoQueues {
-    fn reject<T: Send + 'static>() -> BoxFuture<'static, Result<T, DeliveryError>> {
+    fn reject<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, DeliveryError>> {
         let reason = "the receiving node is being recovered and accepts no messages yet";
         Box::pin(async move { Err(DeliveryError::temporary(reason)) })
     }
@@ -124,7 +124,7 @@ impl Inbound for NoQueues {
         _: X500Name,
         _: Epoch,
         _: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), DeliveryError>> {
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         Self::reject()
     }
 

@@ -9,21 +9,18 @@ use std::sync::{Arc, Weak};
 
 use quorate_flow::{Partition, PartitionSet};
 use quorate_runtime::Tasks;
-use quorate_storage::{Store, UnitOfWork};
+use quorate_storage::UnitOfWork;
 use tokio::sync::watch;
 
 use super::rpc_servers::{ListenAddresses, start_rpc_servers};
 use super::settings::SharedSettings;
 use super::startup::{STOP_TIMEOUT, Startup};
+use super::takeover::take_over_flows;
 use crate::api::RpcDispatcher;
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
-use crate::flows::driver::DriverHandle;
 use crate::metrics::{PartitionMetrics, reset_singleton_gauges};
 use crate::network::router::MessageRouter;
-
-/// The number of flows read per database query when flows are restored.
-const FLOWS_PAGE_SIZE: u32 = 1_000;
 
 /// The partitions that an active instance serves.
 ///
@@ -98,9 +95,9 @@ impl<'a> Ownership<'a> {
         }
         let (prepared, flows) = (self.startup.prepared, &self.operations.flows);
         let timer = self.metrics.adoption.start_timer();
-        // Restore the flows, then deliver their messages, and only then let their timers fire.
+        // Take over the flows, then deliver their messages, and only then let their timers fire.
         flows.begin_adoption(set).await;
-        let restored = restore_flows(&prepared.store, flows, set).await?;
+        let restored = take_over_flows(&prepared.store, flows, set).await?;
         let messages = self.router.adopt(set).await?;
         flows.finish_adoption(set).await;
         timer.observe_duration();
@@ -127,6 +124,8 @@ impl<'a> Ownership<'a> {
 
     /// Stops all work in `set`, and then frees it for other instances.
     pub(super) async fn release(&mut self, set: PartitionSet) -> Result<(), NodeError> {
+        // A header that is still being read would be stale if `set` were adopted again.
+        self.operations.flows.wait_until_restored().await;
         let remaining = self.owned.difference(set);
         if remaining.is_empty() {
             // Stop RPC first, because calls in progress need a partition to start their flows in.
@@ -163,33 +162,4 @@ async fn stop(slot: &mut Option<Tasks>) {
         }
     }
     *slot = None;
-}
-
-/// Loads the unfinished flows of `set` into the driver, and returns their number. A flow whose
-/// database rows are unreadable waits for an operator.
-async fn restore_flows(
-    store: &Store,
-    flows: &DriverHandle,
-    set: PartitionSet,
-) -> Result<usize, NodeError> {
-    let (mut count, mut after) = (0, None);
-    loop {
-        let page = store.unfinished_flows(set, after, FLOWS_PAGE_SIZE).await?;
-        for checkpoint in &page.flows {
-            if let Some(damage) = &checkpoint.damage {
-                tracing::error!(
-                    flow = %checkpoint.flow,
-                    damage,
-                    "cannot read a flow's database rows; repair the rows and retry the flow, \
-                     or kill it"
-                );
-            }
-        }
-        count += page.flows.len();
-        after = page.next;
-        flows.restore(page.flows).await;
-        if after.is_none() {
-            return Ok(count);
-        }
-    }
 }

@@ -119,6 +119,15 @@ pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
     reason: &str,
     work: impl AsyncFnOnce(Writer) -> Result<T, E>,
 ) -> Result<T, E> {
+    with_lease(node, Some(reason), work).await
+}
+
+/// Like [`under_quarantine`]. Without a reason, it sets no quarantine, and its writer obeys one.
+pub(crate) async fn with_lease<T, E: From<RecoveryError>>(
+    node: &OfflineNode,
+    quarantine_reason: Option<&str>,
+    work: impl AsyncFnOnce(Writer) -> Result<T, E>,
+) -> Result<T, E> {
     let store = &node.prepared.store;
     let exclusion = &node.prepared.configuration.mutual_exclusion;
     // A node without mutual exclusion also renews its lease, so a running one is still detected.
@@ -136,14 +145,17 @@ pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
     check_marks(node).await?;
     let fence = acquire(store, candidate, wait_interval).await?;
     let writing = async {
-        store
-            .quarantine(reason)
-            .await
-            .map_err(RecoveryError::from)?;
+        if let Some(reason) = quarantine_reason {
+            let quarantined = store.quarantine(reason).await;
+            quarantined.map_err(RecoveryError::from)?;
+        }
         let keys = &node.prepared.keys;
         let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
         let relevance = Relevance::from_keys(identities.map(|it| it.key().public().clone()));
-        let (writer, service) = store.recovery_writer(fence.clone(), relevance);
+        let (writer, service) = match quarantine_reason {
+            Some(_) => store.recovery_writer(fence.clone(), relevance),
+            None => store.writer(fence.clone(), relevance),
+        };
         // The writer service exits when the writer is dropped.
         tokio::join!(Box::pin(work(writer)), Box::pin(service.run())).0
     };
@@ -299,6 +311,8 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         consumed: Vec::new(),
         outgoing: Vec::new(),
         recordings: Vec::new(),
+        locked: std::collections::BTreeMap::new(),
+        staged: None,
         distributions: Vec::new(),
         attachments: Vec::new(),
     }

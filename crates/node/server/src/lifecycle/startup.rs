@@ -147,7 +147,9 @@ impl<'a> Startup<'a> {
         let configuration = &self.prepared.configuration;
         let applications = &self.prepared.applications;
         let timeout = configuration.flow_timeout.clone();
-        let network_view = snapshot.network_view(applications.contract_codes(), timeout);
+        let mut network_view = snapshot.network_view(applications.contract_codes(), timeout);
+        network_view.app_settings = configuration.app_settings.clone();
+        network_view.backchain_limits = configuration.backchain_limits;
         let mut machine = Machine::new(
             Arc::clone(&applications.registry),
             Arc::new(network_view),
@@ -202,6 +204,7 @@ impl<'a> Startup<'a> {
             prepared.network.clone(),
             notary,
         );
+        let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let host = Arc::new(host.with_effect(NODE_INFOS, Arc::new(node_infos)));
         let context = DriverContext {
             machine,
@@ -352,6 +355,8 @@ impl<'a> Startup<'a> {
         let mut network = prepared.network.clone();
         let timeout = prepared.configuration.flow_timeout.clone();
         let codes = prepared.applications.contract_codes();
+        let app_settings = prepared.configuration.app_settings.clone();
+        let backchain_limits = prepared.configuration.backchain_limits;
         let (flows, messaging) = (flows.clone(), messaging.clone());
         let set_addresses = move |snapshot: &NetworkSnapshot| {
             let parties = snapshot.parties();
@@ -368,6 +373,8 @@ impl<'a> Startup<'a> {
                 let snapshot = Arc::clone(&network.borrow_and_update());
                 set_addresses(&snapshot);
                 let mut network_view = snapshot.network_view(codes.clone(), timeout.clone());
+                network_view.app_settings = app_settings.clone();
+                network_view.backchain_limits = backchain_limits;
                 network_view.max_message_size =
                     network_view.max_message_size.min(max_message_bytes);
                 flows.set_network_view(Arc::new(network_view)).await;
@@ -389,13 +396,23 @@ impl<'a> Startup<'a> {
 
     fn start_maintenance(&self, jobs: &Tasks) {
         let prepared = self.prepared;
-        let Some(mode) = prepared.configuration.maintenance.clone() else {
-            return;
-        };
         let tables = TableCleaner {
             store: prepared.store.clone(),
             writer: self.writer.clone(),
             shutdown: jobs.shutdown().clone(),
+        };
+        let expiry = tables.clone().expire_flows(
+            prepared.configuration.finished_flow_retention,
+            prepared.clock.clone(),
+            MaintenanceMetrics::new(&prepared.metrics),
+        );
+        jobs.spawn("flow expiry", expiry);
+        let vacuum = tables.clone().vacuum_tables(prepared.clock.clone());
+        jobs.spawn("vacuum", vacuum);
+        let sweep = tables.clone().sweep_staging(prepared.clock.clone());
+        jobs.spawn("staging sweep", sweep);
+        let Some(mode) = prepared.configuration.maintenance.clone() else {
+            return;
         };
         let maintenance = MaintenanceScheduler {
             mode: mode.clone(),

@@ -1,4 +1,5 @@
-//! Maintenance mode: database cleanup in scheduled windows, on one active instance only.
+//! Database cleanup, on one active instance only. The expiry of finished flows, `staging` and
+//! `vacuum` always run. The other tasks run in the scheduled windows of maintenance mode.
 //!
 //! A window runs every task once, to completion. The configured duration only triggers a warning. A
 //! window that falls due while an earlier one is still running is skipped, not postponed. Tasks
@@ -9,6 +10,8 @@
 
 mod period;
 mod schedule;
+mod staging;
+mod vacuum;
 
 use std::time::Duration;
 
@@ -41,6 +44,9 @@ const MAX_MISSED_COUNTED: usize = 100_000;
 /// The longest network event horizon, in days, that is used to compute the default retention period
 /// of message deduplication records.
 const MAX_EVENT_HORIZON_DAYS: u64 = 365;
+
+/// The interval between deletions of expired flows.
+const FLOW_EXPIRY_INTERVAL: Duration = Duration::from_secs(600);
 
 const SECONDS_PER_DAY: u64 = 86_400;
 
@@ -93,6 +99,8 @@ pub(crate) enum MaintenanceTask {
     RpcAudit { retention: Period },
     /// Deletes the message deduplication records of outbound queues that peers have since replaced.
     ProcessedMessages { retention: Duration },
+    /// Deletes the flows that finished longer than `retention` ago. It needs no maintenance window.
+    FinishedFlows { retention: Period },
 }
 
 impl MaintenanceTask {
@@ -115,13 +123,16 @@ impl MaintenanceTask {
         match self {
             Self::RpcAudit { .. } => "rpc-audit",
             Self::ProcessedMessages { .. } => "processed-messages",
+            Self::FinishedFlows { .. } => "finished-flows",
         }
     }
 
     /// Returns the time before which this maintenance task may delete records, as of `now`.
     fn cutoff(self, now: Timestamp) -> Timestamp {
         match self {
-            Self::RpcAudit { retention } => retention.before(now),
+            Self::RpcAudit { retention } | Self::FinishedFlows { retention } => {
+                retention.before(now)
+            }
             Self::ProcessedMessages { retention } => now - retention,
         }
     }
@@ -137,6 +148,7 @@ pub(crate) enum TaskError {
 }
 
 /// Deletes expired rows from the node's database.
+#[derive(Clone)]
 pub(crate) struct TableCleaner {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
@@ -144,6 +156,32 @@ pub(crate) struct TableCleaner {
 }
 
 impl TableCleaner {
+    /// Deletes the flows that finished longer than `retention` ago, now and then periodically,
+    /// until the node stops.
+    pub(crate) async fn expire_flows(
+        self,
+        retention: Period,
+        clock: Clock,
+        metrics: MaintenanceMetrics,
+    ) {
+        let task = MaintenanceTask::FinishedFlows { retention };
+        while !self.shutdown.is_requested() {
+            // A query must not delay a switch of instances while the database is unreachable.
+            match self.shutdown.run(self.perform(task, &metrics)).await {
+                None | Some(Ok(0)) => {}
+                Some(Ok(removed)) => tracing::info!(removed, "deleted expired flow results"),
+                Some(Err(error)) => {
+                    metrics.record_failure(task.name());
+                    tracing::warn!(
+                        error = error_chain(&error),
+                        "cannot delete expired flow results; retrying in {FLOW_EXPIRY_INTERVAL:?}"
+                    );
+                }
+            }
+            self.shutdown.run(clock.sleep(FLOW_EXPIRY_INTERVAL)).await;
+        }
+    }
+
     /// Runs a maintenance task until it completes or the node stops, and returns the number of
     /// deleted rows. Row age is measured with the database clock, which also set the rows'
     /// timestamps.
@@ -161,6 +199,7 @@ impl TableCleaner {
                 MaintenanceTask::ProcessedMessages { .. } => {
                     self.store.outdated_epochs(cutoff).await?
                 }
+                MaintenanceTask::FinishedFlows { .. } => self.store.outdated_flows(cutoff).await?,
             };
             if outdated.is_empty() {
                 break;

@@ -192,7 +192,8 @@ impl AgreementFollower {
     pub(crate) async fn follow(self, shutdown: Shutdown) {
         let clock = &self.clock;
         while shutdown.run(clock.sleep(FOLLOW_INTERVAL)).await.is_some() {
-            if let Err(error) = self.reload().await {
+            // A slow database must not delay the exit of the process.
+            if let Some(Err(error)) = shutdown.run(self.reload()).await {
                 tracing::debug!(error = %error_chain(&error),
                     "cannot read the accepted network parameters");
             }

@@ -79,6 +79,19 @@ pub struct Exchange {
     pub client_tag: Option<ClientTag>,
 }
 
+/// Asks which of some exchanges the serving node has archived. It delivers them after an import.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct FindArchived {
+    /// The IDs of at most [`MAX_TRANSACTIONS`] transactions.
+    pub transactions: Vec<TxId>,
+}
+
+impl PeerQuery for FindArchived {
+    const NAME: &'static str = "ledger-archived";
+    const MAX_RESPONSE_BYTES: usize = 4 + 32 * MAX_TRANSACTIONS;
+    type Response = Vec<TxId>;
+}
+
 /// Asks for transactions.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub struct FetchTransactions {
@@ -152,6 +165,8 @@ pub(crate) fn serve(
     let server = Arc::clone(&shared);
     router.register(move |peer, query: ListExchanges| Arc::clone(&server).list(peer, query));
     let server = Arc::clone(&shared);
+    router.register(move |peer, query: FindArchived| Arc::clone(&server).archived(peer, query));
+    let server = Arc::clone(&shared);
     router.register(move |peer, query: FetchTransactions| Arc::clone(&server).fetch(peer, query));
     router
         .register(move |peer, query: FetchAttachment| Arc::clone(&shared).attachment(peer, query));
@@ -192,16 +207,22 @@ impl LedgerServer {
         Ok(exchanges.collect())
     }
 
+    async fn archived(
+        self: Arc<Self>,
+        peer: X500Name,
+        query: FindArchived,
+    ) -> Result<Vec<TxId>, QueryFailure> {
+        check_count(query.transactions.len())?;
+        let archived = self.store.archived_exchanges(&peer, &query.transactions);
+        Ok(archived.await?)
+    }
+
     async fn fetch(
         self: Arc<Self>,
         peer: X500Name,
         query: FetchTransactions,
     ) -> Result<Delivery, QueryFailure> {
-        if query.wanted.len() > MAX_TRANSACTIONS {
-            return Err(QueryFailure::refused(format!(
-                "a query may name at most {MAX_TRANSACTIONS} transactions"
-            )));
-        }
+        check_count(query.wanted.len())?;
         let max_message_size = self.network.borrow().parameters().max_message_size;
         let max_bytes = MAX_DELIVERY_BYTES.min(max_message_size);
         let mut ancestors = MAX_TRANSACTIONS.min(query.ancestors as usize);
@@ -289,6 +310,15 @@ impl LedgerServer {
         let mac = self.key.hash(&ticket_message(peer, tx, scope));
         Ticket { scope, mac }
     }
+}
+
+fn check_count(transactions: usize) -> Result<(), QueryFailure> {
+    if transactions > MAX_TRANSACTIONS {
+        return Err(QueryFailure::refused(format!(
+            "a query may name at most {MAX_TRANSACTIONS} transactions"
+        )));
+    }
+    Ok(())
 }
 
 fn ticket_message(peer: &X500Name, tx: TxId, scope: Scope) -> Vec<u8> {

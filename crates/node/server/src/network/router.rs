@@ -5,6 +5,10 @@
 //! notary service ([`inbox`]). The owner of a peer's partition sends its queue ([`outbox`]).
 //! Messages from the node to itself (loopback) take the same path without a connection.
 //!
+//! An instance with an exclusive lease usually bypasses the inbox. It dispatches a batch at once,
+//! while the writer [buffers](Writer::buffer) it, and acknowledges it after the commit that
+//! consumes it.
+//!
 //! If the outcome of an inbox commit is unknown, this instance must stop. The resent batch would
 //! otherwise count as a duplicate and might never be dispatched.
 
@@ -17,20 +21,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use quorate_flow::{Envelope, MessageError, PartitionSet, SessionMessage};
 use quorate_identity::X500Name;
 use quorate_messaging::{
-    DeliveryError, Epoch, Handle, Inbound, Incoming, OutboundQueue, Outgoing, PeerStatus,
+    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, OutboundQueue, Outgoing, PeerStatus,
     QueueError,
 };
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Backoff, Shutdown, Tasks};
 use quorate_storage::{
-    CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store, Topic,
-    UnitOfWork, Writer,
+    BufferedBatch, CommitError, Committed, Queued, ReceiveOutcome, Received, RejectionError, Store,
+    Topic, UnitOfWork, Writer,
 };
 use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
 
 pub(crate) use self::inbox::InboxConsumer;
 use self::inbox::InboxCursors;
@@ -41,6 +47,14 @@ use crate::network::map::NetworkSnapshot;
 
 /// The maximum number of messages from the node to itself that one commit moves to its inbox.
 const LOOPBACK_BATCH_SIZE: usize = 256;
+
+/// How long a buffered message waits for the commit that consumes it, before it is written to the
+/// inbox. This delays only its acknowledgement.
+const MAX_BUFFER_TIME: Duration = Duration::from_millis(50);
+
+/// How long accepted messages wait for another commit to delete them from the outbox, before they
+/// get a commit of their own.
+const MAX_SETTLEMENT_DELAY: Duration = Duration::from_millis(200);
 
 /// How often the metrics of the P2P message queues are updated.
 const METRICS_INTERVAL: Duration = Duration::from_secs(1);
@@ -76,6 +90,8 @@ pub(crate) struct MessageRouter {
     /// Notified when messages that this instance has stored could not be dispatched.
     dispatch_failed: Notify,
     gap_found: Notify,
+    /// Notified when a peer has accepted messages.
+    accepted: Notify,
     /// The signal through which the router stops all services of the active instance.
     shutdown: Shutdown,
 }
@@ -105,11 +121,16 @@ impl MessageRouter {
             opened: watch::Sender::new(false),
             dispatch_failed: Notify::new(),
             gap_found: Notify::new(),
+            accepted: Notify::new(),
             shutdown: tasks.shutdown().clone(),
         });
         let this = router.clone();
         tasks.spawn("queue metrics", async move {
             this.shutdown.run(this.update_metrics()).await;
+        });
+        let this = router.clone();
+        tasks.spawn_essential("outbox settlement", async move {
+            this.shutdown.run(this.settle_when_idle()).await;
         });
         for (name, topic) in [
             ("inbox follower", Topic::Inbox),
@@ -161,6 +182,32 @@ impl MessageRouter {
         for peer in peers {
             self.spans.finish_send_spans(&peer, u64::MAX);
             self.metrics.remove_peer_queue(peer.as_str());
+        }
+        self.settle().await;
+    }
+
+    /// Deletes accepted messages from the outbox now, so that the next owner of their queue does
+    /// not send them again. Cancellation-safe.
+    pub(crate) async fn settle(&self) {
+        if let Err(error) = self.writer.flush_settlements().await {
+            let error = error_chain(&error);
+            tracing::warn!(error, "cannot delete accepted messages from the outbox yet");
+            self.accepted.notify_one();
+        }
+    }
+
+    /// Deletes accepted messages from the outbox if no other commit does so in time.
+    async fn settle_when_idle(&self) {
+        loop {
+            self.accepted.notified().await;
+            let accepted_at = Instant::now();
+            tokio::time::sleep(MAX_SETTLEMENT_DELAY).await;
+            if self.writer.settled_at() > Some(accepted_at) {
+                // Check again, because that commit may fail.
+                self.accepted.notify_one();
+            } else {
+                self.settle().await;
+            }
         }
     }
 
@@ -354,6 +401,40 @@ impl MessageRouter {
         outcome
     }
 
+    /// Waits until buffered messages are durable. If they cannot be stored as they were dispatched,
+    /// the instance stops serving, and the peer resends them.
+    async fn confirm(&self, buffered: BufferedBatch, deadline: Instant) -> Result<(), CommitError> {
+        let outcome = self.writer.wait_until_durable(buffered, deadline).await;
+        if let Err(error @ (CommitError::Unknown(_) | CommitError::Rejected(_))) = &outcome {
+            self.shutdown.fail(Arc::new(error.clone()));
+        }
+        outcome
+    }
+
+    /// Logs why a peer's messages were not stored, and returns the error for that peer.
+    fn delivery_error(&self, from: &X500Name, error: &CommitError) -> DeliveryError {
+        let reason = error_chain(error);
+        if let CommitError::Rejected(rejection) = error
+            && !matches!(**rejection, RejectionError::Mispredicted { .. })
+        {
+            if matches!(**rejection, RejectionError::SequenceGap { .. }) {
+                // The peer may be lying, so only a witness can quarantine the database.
+                self.gap_found.notify_one();
+                let gaps = &self.metrics.gaps;
+                gaps.with_label_values(&[from.as_str()]).inc();
+                tracing::error!(peer = %from, error = %reason,
+                    "a peer's messages have a gap, so either the peer is faulty or this node's \
+                     database has lost messages; if it was restored or failed over, stop the node \
+                     and run `quorate node recover`");
+            }
+            return DeliveryError::permanent(reason);
+        }
+        tracing::warn!(peer = %from, error = %reason,
+            "cannot store received messages; the peer will resend them");
+        // Do not reveal details of a local database failure to the peer.
+        DeliveryError::temporary("the receiving node is temporarily unable to store the message")
+    }
+
     fn acknowledge(&self, peer: &X500Name, up_to: u64) {
         self.spans.finish_send_spans(peer, up_to);
         self.outboxes.acknowledge(peer, up_to, &self.metrics);
@@ -378,18 +459,10 @@ impl OutboundQueue for MessageRouter {
     }
 
     fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>> {
-        let peer = peer.clone();
-        Box::pin(async move {
-            let unit = UnitOfWork::settle(peer.clone(), up_to);
-            self.writer.commit(unit).await.map_err(|error| {
-                let message = format!(
-                    "cannot remove acknowledged messages from the outbound queue for {peer}"
-                );
-                QueueError::with_source(message, error)
-            })?;
-            self.acknowledge(&peer, up_to);
-            Ok(())
-        })
+        self.writer.settle_later(peer, up_to);
+        self.acknowledge(peer, up_to);
+        self.accepted.notify_one();
+        Box::pin(async { Ok(()) })
     }
 
     fn replace_oversized(
@@ -409,7 +482,7 @@ impl Inbound for MessageRouter {
         from: X500Name,
         epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), DeliveryError>> {
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         Box::pin(async move {
             let mut opened = self.opened.subscribe();
             let opening = async { opened.wait_for(|opened| *opened).await.is_ok() };
@@ -419,7 +492,7 @@ impl Inbound for MessageRouter {
             let mut witness = None;
             let timer = self.metrics.receive.start_timer();
             self.metrics.received.inc_by(batch.len() as u64);
-            let _arriving = self.metrics.inbound(batch.len());
+            let arriving = self.metrics.inbound(batch.len());
             let mut received = Vec::with_capacity(batch.len());
             let mut envelopes = Vec::with_capacity(batch.len());
             {
@@ -441,35 +514,30 @@ impl Inbound for MessageRouter {
                 }
             }
             let receive_spans = self.spans.start_receive_spans(&envelopes);
-            let mut unit = UnitOfWork::receive(received);
-            unit.witness = witness.map(|witness| (from.clone(), witness));
-            let outcome = self.receive(unit, envelopes).await;
-            if outcome.is_ok() {
-                self.spans.finish_spans(receive_spans);
-            }
-            timer.observe_duration();
-            outcome.map_err(|error| {
-                let reason = error_chain(&error);
-                if let CommitError::Rejected(rejection) = &error {
-                    if matches!(**rejection, RejectionError::SequenceGap { .. }) {
-                        // The peer may be lying, so only a witness can quarantine the database.
-                        self.gap_found.notify_one();
-                        let gaps = &self.metrics.gaps;
-                        gaps.with_label_values(&[from.as_str()]).inc();
-                        tracing::error!(peer = %from, error = %reason,
-                            "a peer's messages have a gap, so either the peer is faulty or this \
-                             node's database has lost messages; if it was restored or failed \
-                             over, stop the node and run `quorate node recover`");
-                    }
-                    return DeliveryError::permanent(reason);
+            let deadline = Instant::now() + MAX_BUFFER_TIME;
+            let buffer = |after| self.writer.buffer(&received, witness.as_deref(), after);
+            let dispatched = self.inbox.dispatch_buffered(&from, envelopes, buffer).await;
+            let buffered = match dispatched {
+                Ok(buffered) => Some(buffered),
+                Err(envelopes) => {
+                    let mut unit = UnitOfWork::receive(received);
+                    unit.witness = witness.map(|witness| (from.clone(), witness));
+                    let stored = self.receive(unit, envelopes).await;
+                    stored.map_err(|error| self.delivery_error(&from, &error))?;
+                    None
                 }
-                tracing::warn!(peer = %from, error = %reason,
-                    "cannot store received messages; the peer will resend them");
-                // Do not reveal details of a local database failure to the peer.
-                DeliveryError::temporary(
-                    "the receiving node is temporarily unable to store the message",
-                )
-            })
+            };
+            let durable = async move {
+                if let Some(buffered) = buffered {
+                    let stored = self.confirm(buffered, deadline).await;
+                    stored.map_err(|error| self.delivery_error(&from, &error))?;
+                }
+                self.spans.finish_spans(receive_spans);
+                timer.observe_duration();
+                drop(arriving);
+                Ok(())
+            };
+            Ok(durable.boxed())
         })
     }
 }

@@ -20,8 +20,8 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use quorate_identity::{KeyPair, PublicKey, Signature, SignatureScheme, SigningKey, X500Name};
 use quorate_messaging::{
-    DeliveryError, Epoch, Handle, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue, Outgoing,
-    QueueError,
+    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue,
+    Outgoing, QueueError,
 };
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_runtime::{Backoff, Shutdown, Tasks};
@@ -468,7 +468,7 @@ impl Inbound for Witnesses {
         from: X500Name,
         epoch: Epoch,
         batch: Vec<Incoming>,
-    ) -> BoxFuture<'_, Result<(), DeliveryError>> {
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
         Box::pin(async move {
             if !self.wait_until_cleared().await {
                 return Err(DeliveryError::temporary("the receiving node is stopping"));

@@ -1,5 +1,10 @@
 //! Reads one member's list of exchanges, and fetches the missing transactions with their
-//! backchains. Memory is limited to one batch and its backchain, and time by the member timeout.
+//! backchains. Memory is limited to one batch and one segment of its backchain, and time by the
+//! member timeout.
+//!
+//! A backchain is fetched newest first, but must be recorded oldest first. If it does not fit in
+//! memory, only the [`Frontier`] of each segment is kept on the way to the oldest one, and the
+//! newer segments are fetched a second time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +24,7 @@ use crate::lifecycle::OfflineNode;
 use crate::lifecycle::restore::RecoveryError;
 use crate::network::ledger_queries::{
     CountExchanges, Delivery, Exchange, ExchangeKey, FetchAttachment, FetchTransactions,
-    ListExchanges, MAX_TRANSACTIONS, Ticket,
+    FindArchived, ListExchanges, MAX_TRANSACTIONS, Ticket,
 };
 use crate::network::peer_queries::{PeerQuery, QueryError};
 
@@ -33,6 +38,13 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// A pass over a member's list ends once this many of its transactions could not be recorded.
 const MAX_UNRECOVERED: u64 = 10_000;
 
+/// The maximum number of segments of one backchain. Each has more than [`MAX_DEPENDENCIES`]
+/// transactions or [`MAX_DEPENDENCY_BYTES`], so this covers any backchain that a flow may transfer.
+const MAX_SEGMENTS: usize = 500;
+
+/// The maximum size of a [`Frontier`] that is kept. Fetching its segment again finds the rest.
+const MAX_FRONTIER: usize = 2_000;
+
 /// The reason why a pass over a member's list ended early.
 #[derive(Debug, thiserror::Error)]
 enum PassError {
@@ -41,13 +53,21 @@ enum PassError {
     #[error("the member's response is invalid: {0}")]
     Invalid(&'static str),
     #[error(
-        "a missing backchain exceeds {MAX_DEPENDENCIES} transactions or {MAX_DEPENDENCY_BYTES} \
-         bytes; run the command again when the other members respond"
+        "a missing backchain exceeds {MAX_SEGMENTS} segments of {MAX_DEPENDENCIES} transactions or \
+         {MAX_DEPENDENCY_BYTES} bytes; run the command again when the other members respond"
     )]
     BackchainTooLarge,
+    #[error(
+        "transaction {id} of a long backchain could not be recorded ({cause}); remove the cause, \
+         or run the command again when the other members respond"
+    )]
+    BrokenBackchain { id: TxId, cause: String },
     #[error("{MAX_UNRECOVERED} of the member's transactions could not be recorded")]
     TooManyFailures,
-    #[error("the member timeout of {0:?} has expired; the next run continues from here")]
+    #[error(
+        "the member timeout of {0:?} has expired; run the command again to continue, and raise \
+         --member-timeout if a run recovers nothing"
+    )]
     Timeout(Duration),
     /// A failure of this node, which ends the whole recovery.
     #[error(transparent)]
@@ -65,6 +85,18 @@ impl From<quorate_storage::Error> for PassError {
 struct Fetched {
     transactions: BTreeMap<TxId, SignedTransaction>,
     tickets: BTreeMap<TxId, Ticket>,
+}
+
+/// The parents of fetched transactions that are still to be fetched, with their tickets.
+type Frontier = BTreeMap<TxId, Option<Ticket>>;
+
+/// The result of fetching transactions with their backchain.
+enum Backchain {
+    /// The number of wanted transactions that are covered, which is at least one, and everything
+    /// that the member delivers of them and of their missing ancestors.
+    Fetched(usize, Fetched),
+    /// The backchain does not fit in memory. At least one transaction of the frontier is missing.
+    TooLong(Frontier),
 }
 
 /// The progress of a recovery with one member.
@@ -109,6 +141,7 @@ impl<'a> MemberRecovery<'a> {
                 missing: 0,
                 recovered: 0,
                 unrecovered: Examples::default(),
+                archived: 0,
                 unconfirmed_observations: 0,
                 failure: None,
             },
@@ -136,6 +169,7 @@ impl<'a> MemberRecovery<'a> {
     /// Works through the member's list once. A failure of the member goes into the report.
     pub(super) async fn run_pass(&mut self, progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         self.report.unrecovered = Examples::default();
+        self.report.archived = 0;
         self.report.unconfirmed_observations = 0;
         let (started, time_left) = (Instant::now(), self.timeout.saturating_sub(self.time_used));
         let result = tokio::time::timeout(time_left, Box::pin(self.read_list(progress))).await;
@@ -143,10 +177,12 @@ impl<'a> MemberRecovery<'a> {
         self.time_used += started.elapsed();
         self.is_first_pass = false;
         self.needs_pass = match &result {
-            Ok(()) => self.report.unrecovered.count > 0,
+            Ok(()) => self.report.unrecovered.count > 0 || self.report.archived > 0,
             Err(error) => matches!(
                 error,
-                PassError::BackchainTooLarge | PassError::TooManyFailures
+                PassError::BackchainTooLarge
+                    | PassError::BrokenBackchain { .. }
+                    | PassError::TooManyFailures
             ),
         };
         self.report.failure = match result {
@@ -182,7 +218,7 @@ impl<'a> MemberRecovery<'a> {
             if report.unrecovered.count >= MAX_UNRECOVERED {
                 return Err(PassError::TooManyFailures);
             }
-            if report.unrecovered.count == 0 && report.unconfirmed_observations == 0 {
+            if report.lacks_nothing() {
                 // The cursor is deleted after the last page. A later recovery must start at the
                 // beginning, because the member may itself have recovered transactions by then.
                 self.save_cursor(after.filter(|_| !page.is_empty())).await?;
@@ -214,7 +250,16 @@ impl<'a> MemberRecovery<'a> {
     }
 
     async fn recover_exchanges(&mut self, exchanges: &[Exchange]) -> Result<(), PassError> {
-        let held = self.holdings(exchanges.iter().map(|it| it.tx)).await?;
+        let ids: Vec<TxId> = exchanges.iter().map(|it| it.tx).collect();
+        let mut held = self.holdings(ids.iter().copied()).await?;
+        // What this node has archived is not lost, and needs no new distribution record.
+        for (id, states) in self.node.prepared.store.tombstones(&ids).await? {
+            held.entry(id).or_insert(Holding {
+                is_final: true,
+                states,
+                exchanged: Some(Direction::Received),
+            });
+        }
         let mut needed = Vec::new();
         for exchange in exchanges {
             let (holding, visibility) = (held.get(&exchange.tx), self.visibility(exchange));
@@ -230,16 +275,24 @@ impl<'a> MemberRecovery<'a> {
                 needed.push(exchange);
             }
         }
+        let archived = self.find_archived(&needed).await?;
+        for exchange in needed.extract_if(.., |it| archived.contains(&it.tx)) {
+            let visibility = self.visibility(exchange);
+            let holding = held.get(&exchange.tx);
+            let is_lacking = holding.is_none_or(|held| !held.is_final || held.states < visibility);
+            self.report.archived += u64::from(is_lacking);
+        }
         let Some(writer) = self.writer else {
             return Ok(());
         };
         let (mut rest, mut batch_size) = (needed.as_slice(), MAX_TRANSACTIONS);
         while !rest.is_empty() {
             let batch = &rest[..rest.len().min(batch_size)];
-            match self.fetch_with_backchain(batch).await {
-                Err(PassError::BackchainTooLarge) if batch.len() > 1 => batch_size = 1,
-                Err(error) => return Err(error),
-                Ok((covered, fetched)) => {
+            let wanted: Vec<_> = batch.iter().map(|it| (it.tx, None)).collect();
+            match self.fetch_with_backchain(wanted).await? {
+                Backchain::TooLong(_) if batch.len() > 1 => batch_size = 1,
+                Backchain::TooLong(frontier) => self.recover_frontier(writer, frontier).await?,
+                Backchain::Fetched(covered, fetched) => {
                     self.record(writer, &batch[..covered], fetched).await?;
                     rest = &rest[covered..];
                 }
@@ -248,18 +301,64 @@ impl<'a> MemberRecovery<'a> {
         Ok(())
     }
 
-    /// Fetches as many of `exchanges` as fit in one response, and the part of their backchain that
-    /// this node lacks. Also returns how many exchanges that covers, which is at least one.
+    /// Records the transactions of `frontier` and their backchains, oldest segment first.
+    async fn recover_frontier(
+        &mut self,
+        writer: &Writer,
+        frontier: Frontier,
+    ) -> Result<(), PassError> {
+        let mut stack = vec![frontier];
+        while let Some(top) = stack.last_mut() {
+            let wanted = self.next_missing(top).await?;
+            if wanted.is_empty() {
+                stack.pop();
+                continue;
+            }
+            match self.fetch_with_backchain(wanted.clone()).await? {
+                Backchain::TooLong(_) if stack.len() >= MAX_SEGMENTS => {
+                    return Err(PassError::BackchainTooLarge);
+                }
+                Backchain::TooLong(older) => stack.push(older),
+                Backchain::Fetched(covered, fetched) => {
+                    let cause = self.record(writer, &[], fetched).await?;
+                    // A transaction that is still missing would be requested forever.
+                    let mut requested: Frontier = wanted.into_iter().take(covered).collect();
+                    if let Some((id, _)) = self.next_missing(&mut requested).await?.pop() {
+                        let cause = cause.unwrap_or_else(|| "it was not delivered".to_owned());
+                        return Err(PassError::BrokenBackchain { id, cause });
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns those of `exchanges` that the member has archived.
+    async fn find_archived(&self, exchanges: &[&Exchange]) -> Result<Vec<TxId>, QueryError> {
+        if exchanges.is_empty() {
+            return Ok(Vec::new());
+        }
+        let query = || FindArchived {
+            transactions: exchanges.iter().map(|it| it.tx).collect(),
+        };
+        match self.ask(query).await {
+            // Earlier releases do not archive.
+            Err(QueryError::Unsupported(_)) => Ok(Vec::new()),
+            result => result,
+        }
+    }
+
+    /// Fetches as many of `wanted` as fit in one response, and the part of their backchain that
+    /// this node lacks.
     async fn fetch_with_backchain(
         &self,
-        exchanges: &[&Exchange],
-    ) -> Result<(usize, Fetched), PassError> {
-        let mut wanted: Vec<_> = exchanges.iter().map(|it| (it.tx, None)).collect();
+        mut wanted: Vec<(TxId, Option<Ticket>)>,
+    ) -> Result<Backchain, PassError> {
         let mut delivery = self.fetch(&wanted, 0).await?;
         let covered = delivery.covered as usize;
         let (mut fetched, mut bytes) = (Fetched::default(), 0);
         // The transactions that are still to be fetched. Anything else in a response is ignored.
-        let mut open: BTreeMap<TxId, Option<Ticket>> = wanted[..covered].iter().copied().collect();
+        let mut open: Frontier = wanted[..covered].iter().copied().collect();
         let (mut ancestors, mut is_backchain) = (0, false);
         loop {
             let delivered = delivery.transactions.iter().map(|(it, _)| it.id());
@@ -288,14 +387,16 @@ impl<'a> MemberRecovery<'a> {
             for (id, _) in &wanted[..delivery.covered as usize] {
                 open.remove(id);
             }
+            wanted = self.next_missing(&mut open).await?;
+            // This comes before the limits, so that a segment fits once its frontier is recorded.
+            if wanted.is_empty() {
+                return Ok(Backchain::Fetched(covered, fetched));
+            }
             if fetched.transactions.len() > MAX_DEPENDENCIES + covered
                 || bytes > MAX_DEPENDENCY_BYTES
             {
-                return Err(PassError::BackchainTooLarge);
-            }
-            wanted = self.next_missing(&mut open).await?;
-            if wanted.is_empty() {
-                return Ok((covered, fetched));
+                let frontier = open.into_iter().take(MAX_FRONTIER).collect();
+                return Ok(Backchain::TooLong(frontier));
             }
             delivery = self.fetch(&wanted, ancestors).await?;
             // The longer the chain has turned out to be, the more of it is requested at once.
@@ -307,7 +408,7 @@ impl<'a> MemberRecovery<'a> {
     /// Returns the next transactions in `open` to request. Removes those that this node has.
     async fn next_missing(
         &self,
-        open: &mut BTreeMap<TxId, Option<Ticket>>,
+        open: &mut Frontier,
     ) -> Result<Vec<(TxId, Option<Ticket>)>, PassError> {
         loop {
             let next = open.iter().take(MAX_TRANSACTIONS);
@@ -323,13 +424,14 @@ impl<'a> MemberRecovery<'a> {
         }
     }
 
-    /// Verifies and records the fetched transactions in dependency order.
+    /// Verifies and records the fetched transactions in dependency order. Returns the reason for
+    /// the first rejection, if there is one.
     async fn record(
         &mut self,
         writer: &Writer,
         exchanges: &[&Exchange],
         fetched: Fetched,
-    ) -> Result<(), PassError> {
+    ) -> Result<Option<String>, PassError> {
         let held = self.holdings(exchanges.iter().map(|it| it.tx)).await?;
         let mut listed: BTreeMap<TxId, &Exchange> =
             exchanges.iter().map(|it| (it.tx, *it)).collect();
@@ -374,7 +476,7 @@ impl<'a> MemberRecovery<'a> {
             let reason = "the member listed it but did not deliver it".to_owned();
             self.report.unrecovered.add((id, reason));
         }
-        Ok(())
+        Ok(first_cause)
     }
 
     /// Derives this node's distribution record from the member's.

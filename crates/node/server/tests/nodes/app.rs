@@ -17,6 +17,7 @@ use quorate_flow::{
     SideEffect, StatesToRecord,
 };
 use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
+use quorate_ledger::vault::{AggregateQuery, Group};
 use quorate_ledger::{
     AttachmentId, Command, Contract, ContractState, ContractViolation, LedgerTransaction,
     SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState, TxId,
@@ -53,6 +54,7 @@ impl App for TestApp {
             .flow::<Notify>()
             .flow::<Examine>()
             .flow::<Nap>()
+            .flow::<Summarise>()
             .flow::<Ask>()
             .flow::<Share>()
             .flow::<SpendAgain>()
@@ -155,6 +157,20 @@ impl Flow for Nap {
         ctx.progress("Sleeping.");
         ctx.sleep(Duration::from_millis(self.millis)).await?;
         Ok(self.millis)
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Summarise {
+    query: AggregateQuery,
+}
+
+impl Flow for Summarise {
+    const NAME: &'static str = "test.Summarise";
+    type Output = Vec<Group>;
+
+    async fn call(self, ctx: Context) -> Result<Vec<Group>, FlowError> {
+        ctx.aggregate(self.query).await
     }
 }
 
@@ -281,7 +297,9 @@ impl Flow for Propose {
             .add_command(Command::new("test.Make", [me]))
             .time_window(quorate_ledger::TimeWindow::until_time(expiry));
         let signed = sign(&ctx, builder).await?;
-        collect_signatures(&ctx, &signed, &[]).await?;
+        // No responder exists, but the offer has put the transaction in flight.
+        let sessions = [ctx.session(&ctx.me().name).await?];
+        let _rejected = collect_signatures(&ctx, &signed, &sessions).await;
         ctx.progress(&signed.id().to_string());
         ctx.sleep(Duration::from_secs(600)).await
     }

@@ -1,4 +1,4 @@
-//! Tests that RPC calls are audited before they run, and that expired audit records are removed.
+//! Tests that RPC calls are audited before they run, and that expired records are removed.
 
 use std::time::Duration;
 
@@ -164,5 +164,35 @@ async fn maintenance_windows_remove_expired_rows() {
     })
     .await;
     assert_eq!(metric_value(calls).await, 3);
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finished_flows_expire_without_maintenance_mode() {
+    let spec = node_spec("Expiring").on_postgres();
+    let world = TestNetwork::new(vec![spec.with("finishedFlowRetentionPeriod = 7d")]).await;
+    let notify = async |node: &ActiveNode, id: &str| {
+        let (client, id) = (node.client().await, ClientId::new(id).unwrap());
+        let flow = client.start_flow_with_client_id(id, "test.Notify", json!({ "text": "x" }));
+        let flow = flow.await.unwrap();
+        flow.result(TIMEOUT).await.unwrap();
+        flow.id().clone()
+    };
+    let a = world.start("Expiring").await;
+    let (old, recent) = (notify(&a, "old").await, notify(&a, "recent").await);
+    a.stop().await;
+    let age_rows = "UPDATE flows SET finished_at = finished_at
+                        - 86400000000 * CASE client_id WHEN 'old' THEN 8 ELSE 6 END";
+    world.sql("Expiring", age_rows).await;
+
+    let a = world.start("Expiring").await;
+    let client = a.client().await;
+    until("the old flow has expired", async || {
+        let finished = client.finished_flows_with_client_ids().await.unwrap();
+        finished.len() == 1
+    })
+    .await;
+    assert_eq!(notify(&a, "recent").await, recent);
+    assert_ne!(notify(&a, "old").await, old);
     a.stop().await;
 }

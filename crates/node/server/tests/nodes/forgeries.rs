@@ -168,7 +168,10 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     assert_contains(&error, "does not express consent");
     assert!(!client_b.attachment_exists(file).await.unwrap());
     let everything = VaultQuery::new(Criteria::All);
-    assert_eq!(client_b.vault_query(everything).await.unwrap().total, 0);
+    assert_eq!(
+        client_b.vault_query(everything).await.unwrap().total,
+        Some(0)
+    );
 
     // A counterparty forwards a transaction padded with the maximum number of signatures. The
     // notary's signature must still be added.

@@ -131,7 +131,7 @@ async fn avoided_and_excluded_coins_are_not_selected_although_they_are_oldest() 
     let is_unconsumed = async || {
         let criteria = Criteria::unconsumed().and(Criteria::Refs(vec![oldest]));
         let page = client.vault_query(VaultQuery::new(criteria)).await;
-        page.unwrap().total == 1
+        page.unwrap().total == Some(1)
     };
     let mut restricted = payment("10", "PartyA");
     restricted["exclude"] = json!([oldest]);

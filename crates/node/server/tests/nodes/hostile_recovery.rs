@@ -1,6 +1,6 @@
 //! Tests ledger recovery with a hostile member on either side.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::time::Duration;
 
@@ -238,6 +238,63 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
     };
     recover(&world, "PartyA", options).await;
     assert_eq!(count("vault_states").await, 2);
+    hostile.close().await;
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: fetches 21,000 transactions"]
+async fn invalid_old_segment_ends_the_recovery_of_a_long_backchain() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    let forger = Forger::new(client.notary_identities().await.unwrap().remove(0));
+    a.stop().await;
+
+    // Only the issuance is valid. The moves have a copy of its signature.
+    let me = &forger.party;
+    let issuance = forger.sign(forger.issuance(me, me));
+    let (mut tip, signatures) = (issuance.id(), issuance.signatures().to_vec());
+    let mut chain = BTreeMap::from([(tip, issuance)]);
+    for _ in 0..21_000 {
+        let builder = forger.output(me, me).add_input(StateRef::new(tip, 0));
+        let builder = builder.add_command(cash::move_command([me.owning_key.clone()]));
+        let wire = builder.build([7; 32]).unwrap();
+        let transaction = SignedTransaction::new(wire, signatures.clone()).unwrap();
+        tip = transaction.id();
+        chain.insert(tip, transaction);
+    }
+    let mut router = QueryRouter::new();
+    router.register(|_, _: CountExchanges| ready(Ok(1)));
+    router.register(move |_, query: ListExchanges| {
+        ready(Ok(match query.after {
+            None => vec![exchange(0, tip)],
+            Some(_) => Vec::new(),
+        }))
+    });
+    router.register(move |_, query: FetchTransactions| {
+        let (mut next, mut transactions) = (Some(query.wanted[0].0), Vec::new());
+        while let Some(id) = next.filter(|_| transactions.len() <= query.ancestors as usize) {
+            let transaction = chain[&id].clone();
+            next = transaction.wire().inputs().first().map(|input| input.tx);
+            transactions.push((transaction, Vec::new()));
+        }
+        ready(Ok(Delivery {
+            covered: 1,
+            transactions,
+        }))
+    });
+    let hostile = OfflineNode::open(world.node_options("PartyB")).await;
+    let hostile = hostile.unwrap();
+    hostile.serve(router);
+
+    let report = recover(&world, "PartyA", RecoveryOptions::default()).await;
+    let member = report.members.iter().find(|it| it.name == name("PartyB"));
+    let member = member.unwrap();
+    let failure = member.failure.as_ref().unwrap();
+    assert_contains(failure, "of a long backchain could not be recorded");
+    assert_contains(failure, "it is not valid");
+    assert_eq!(member.recovered, 1);
     hostile.close().await;
     notary.stop().await;
 }

@@ -160,7 +160,7 @@ impl App for HostileApp {
 
 async fn unconsumed_states(client: &Client) -> u64 {
     let query = VaultQuery::new(Criteria::unconsumed());
-    client.vault_query(query).await.unwrap().total
+    client.vault_query(query).await.unwrap().total.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]

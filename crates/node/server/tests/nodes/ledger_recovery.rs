@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_ledger::StateRef;
-use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_node::RecoveryError;
 use quorate_node::recovery::{RecoveryOptions, RecoveryReport, recover_node};
 use quorate_rpc::Client;
@@ -30,7 +30,7 @@ fn put_back(world: &TestNetwork, organisation: &str, backup: &TempDir) {
 }
 
 /// Deletes the SQLite database of a stopped node, and keeps its high-water mark.
-fn delete_database(world: &TestNetwork, organisation: &str) {
+pub(crate) fn delete_database(world: &TestNetwork, organisation: &str) {
     for entry in std::fs::read_dir(world.directory(organisation)).unwrap() {
         let entry = entry.unwrap();
         let file = entry.file_name();
@@ -55,26 +55,23 @@ fn recovered(report: &RecoveryReport) -> u64 {
 
 async fn unconsumed(client: &Client) -> BTreeSet<StateRef> {
     let mut states = BTreeSet::new();
-    for number in 1.. {
-        let query = VaultQuery {
-            criteria: Criteria::unconsumed(),
-            page: PageRequest {
-                number,
-                size: 1_000,
-            },
-            ..VaultQuery::default()
-        };
-        let page = client.vault_query(query).await.unwrap();
+    let mut query = VaultQuery {
+        page: PageRequest::first(1_000),
+        ..VaultQuery::default()
+    };
+    loop {
+        let page = client.vault_query(query.clone()).await.unwrap();
         assert!(page.states.iter().all(|state| state.locked_by.is_none()));
         states.extend(page.states.iter().map(|state| state.state.reference));
-        if states.len() as u64 >= page.total {
+        query.page.after = page.next;
+        if query.page.after.is_none() {
             break;
         }
     }
     states
 }
 
-async fn wait_until_idle(clients: [&Client; 2]) {
+pub(crate) async fn wait_until_idle(clients: [&Client; 2]) {
     for client in clients {
         until("no flow remains", async || {
             client.flows().await.unwrap().is_empty()
@@ -135,6 +132,8 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
         client_a.flows().await.unwrap().len() == 1
     })
     .await;
+    // A responder starts before its request is acknowledged, and a resent one would start another.
+    wait_until_delivered(&client_b).await;
     a.stop().await;
     put_back(&world, "PartyA", &backup);
 

@@ -216,6 +216,8 @@ async fn restored_node_communicates_with_existing_peers() {
         balance(&client_b).await == 1_000 && client_b.flows().await.unwrap().is_empty()
     })
     .await;
+    // Accepted messages count as queued until they are deleted.
+    wait_until_delivered(&client_b).await;
     // The backup contains a request that is still queued for the peer.
     a.stop().await;
     let request = json!({ "peer": name("PartyA"), "millis": 1 });

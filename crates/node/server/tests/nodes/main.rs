@@ -8,7 +8,9 @@
 
 mod any_instance;
 mod app;
+mod archive;
 mod audit;
+mod backchains;
 mod backup;
 mod database_outages;
 mod diagnostics;
@@ -18,6 +20,7 @@ mod hostile_recovery;
 mod hot_notary;
 mod hsm;
 mod in_doubt;
+mod inbox_bypass;
 mod instances;
 mod leases;
 mod ledger_recovery;
@@ -36,6 +39,9 @@ mod restored_clients;
 mod role_changes;
 mod rollback;
 mod routing;
+mod selection;
+mod storage_size;
+mod takeover;
 mod traces;
 mod web;
 mod witnesses;

@@ -76,3 +76,29 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     }
     stop_all([a, b, notary]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn payments_take_few_steps() {
+    let world = TestNetwork::new(two_parties_and_notary()).await;
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    let (client, payee) = (a.client().await, b.client().await);
+    let steps =
+        async |node: &ActiveNode| metric_value(node, "quorate_flows_checkpoints_total").await;
+    run_ok(&client, "cash.IssueAndPay", payment("2", "PartyB")).await;
+    until("the payment has arrived", async || {
+        balance(&payee).await == 200 && steps(&b).await >= Some(2.0)
+    })
+    .await;
+    assert_eq!((steps(&a).await, steps(&b).await), (Some(3.0), Some(2.0)));
+
+    // The commit of the first of four steps locks the coin. Only a selection that also searches for
+    // dust, as the first one does, is a request of its own.
+    issue(&client, "2").await;
+    for _ in 0..2 {
+        pay(&client, "1", "PartyB").await.unwrap();
+    }
+    assert_eq!(steps(&a).await, Some(3.0 + 1.0 + 2.0 * 4.0));
+    let selections = "quorate_flows_request_seconds_count{request=\"select\"}";
+    assert_eq!(metric_value(&a, selections).await, Some(1.0));
+    stop_all([a, b, notary]).await;
+}

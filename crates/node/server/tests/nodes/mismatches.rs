@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_flow::{App, FlowRegistry};
 use quorate_ledger::Contract;
-use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::schema::{MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_node::NodeError;
 use quorate_node::config::Mode;
@@ -31,10 +31,14 @@ impl App for Coins {
     }
 
     fn schemas(&self) -> Vec<MappedSchema> {
+        let mut cash = quorate_cash::cash::schema();
+        // Only one schema of a state type may have a selection index.
+        cash.versions
+            .retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
         vec![MappedSchema {
             name: "coins",
             table: "coins",
-            ..quorate_cash::cash::schema()
+            ..cash
         }]
     }
 
@@ -180,7 +184,7 @@ async fn running_instance_refills_table_after_instance_without_it_has_left() {
     })
     .await;
     let query = VaultQuery::new(Criteria::column("coins", "amount", Cmp::Greater, 0i64));
-    assert_eq!(store.vault_query(&query).await.unwrap().total, 1);
+    assert_eq!(store.vault_query(&query).await.unwrap().total, Some(1));
     store.close().await;
     new.stop().await;
 }

@@ -57,9 +57,51 @@ async fn validating_notary_prevents_double_spends() {
         criteria: Criteria::All,
         ..VaultQuery::default()
     };
-    assert_eq!(client.vault_query(everything).await.unwrap().total, 0);
+    assert_eq!(client.vault_query(everything).await.unwrap().total, Some(0));
     assert!(client.flows().await.unwrap().is_empty());
     node.stop().await;
+}
+
+/// No notary covers a payment, and each payment needs the change of the one before it.
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_payments_gather_cash_in_a_configured_currency() {
+    let plans = vec![
+        node_spec("PartyA").with("apps.cash.additionalCurrencies = [XYZ]"),
+        node_spec("PartyB"),
+        node_spec("NotaryA").notary(),
+        node_spec("NotaryB").notary(),
+        node_spec("NotaryC").notary(),
+    ];
+    let world = TestNetwork::new(plans).await;
+    let nodes = world
+        .start_all(["PartyA", "PartyB", "NotaryA", "NotaryB", "NotaryC"])
+        .await;
+    let (client_a, client_b) = (nodes[0].client().await, nodes[1].client().await);
+    for notary in ["NotaryA", "NotaryB", "NotaryC"] {
+        let issue = json!({ "amount": 10, "currency": "XYZ", "notary": name(notary) });
+        run_ok(&client_a, "cash.Issue", issue).await;
+    }
+    let to = |recipient| json!({ "amount": 14, "currency": "XYZ", "recipient": name(recipient) });
+    let mut pinned = to("PartyB");
+    pinned["notary"] = json!(name("NotaryA"));
+    let error = run_err(&client_a, "cash.Payment", pinned).await;
+    assert_contains(
+        &error,
+        &format!("and 10.00 XYZ under '{}'", name("NotaryC")),
+    );
+
+    let pay = || run_ok(&client_a, "cash.Payment", to("PartyB"));
+    tokio::join!(pay(), pay());
+    assert_eq!(balance(&client_a).await, 200);
+    until("the money has arrived", async || {
+        balance(&client_b).await == 2800
+    })
+    .await;
+    // PartyB does not list the currency, so it can spend it but not issue it.
+    run_ok(&client_b, "cash.Payment", to("PartyA")).await;
+    let error = run_err(&client_b, "cash.IssueAndPay", to("PartyA")).await;
+    assert_contains(&error, "XYZ is not an ISO 4217 currency code");
+    stop_all(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

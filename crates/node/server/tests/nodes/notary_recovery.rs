@@ -23,7 +23,7 @@ use crate::backup::{OVERWRITE, backup_of, restore};
 use crate::world::*;
 
 /// Runs a command with the options of a node, and then stops the node's tasks.
-async fn command<T>(
+pub(crate) async fn command<T>(
     world: &TestNetwork,
     organisation: &str,
     run: impl AsyncFnOnce(NodeOptions) -> T,
@@ -42,7 +42,7 @@ pub(crate) async fn initialise(world: &TestNetwork) -> Result<usize, NotaryComma
     Ok(silent.await?.len())
 }
 
-async fn recover(world: &TestNetwork, worker: &str, dry_run: bool) -> RecoveryReport {
+pub(crate) async fn recover(world: &TestNetwork, worker: &str, dry_run: bool) -> RecoveryReport {
     let pending = Default::default();
     let run = async |node| notary::recover(node, dry_run, &|_| {}, &pending).await;
     command(world, worker, run).await.unwrap()
@@ -179,7 +179,7 @@ async fn queue_signature(store: &Store, tx: TxId) {
     commit(store, unit).await;
 }
 
-async fn commit(store: &Store, unit: UnitOfWork) {
+pub(crate) async fn commit(store: &Store, unit: UnitOfWork) {
     let holder = Holder::this_process("test", "test");
     let mut candidate = Candidate::new(store, "test", holder, Policy::Always);
     let fence = candidate.acquire().await.unwrap();

@@ -50,10 +50,29 @@ async fn pay_and_check_vaults(world: TestNetwork) {
         ..VaultQuery::default()
     };
     let page = client_a.vault_query(consumed.clone()).await.unwrap();
-    assert_eq!(page.total, 1);
+    assert_eq!(page.total, Some(1));
     assert_eq!(page.states[0].state.reference.tx, issued);
     assert_eq!(page.states[0].consumed_by, Some(paid));
-    assert_eq!(client_b.vault_query(consumed).await.unwrap().total, 0);
+    assert_eq!(client_b.vault_query(consumed).await.unwrap().total, Some(0));
+
+    let cash = VaultQuery::new(Criteria::of_type("cash.Cash.State"));
+    assert_eq!(client_a.vault_query(cash).await.unwrap().total, Some(1));
+    let pounds = json!({
+        "currency": "GBP", "total": "69.50", "available": "69.50", "locked": "0.00", "states": 1,
+    });
+    for (arguments, expected) in [
+        (json!({}), json!([pounds])),
+        (json!({ "currency": "USD" }), json!([])),
+    ] {
+        let balances = run(&client_a, "cash.Balance", arguments).await;
+        assert_eq!(balances.unwrap(), expected);
+    }
+    // An invalid query fails its flow, because no retry could succeed.
+    let arguments = json!({ "query": { "groupBy": ["cash.colour"] } });
+    let error = run(&client_a, "test.Summarise", arguments)
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("column cash.colour"), "{error}");
 
     // Pay everything back, then try to overspend.
     pay(&client_b, "30.50", "PartyA").await.unwrap();

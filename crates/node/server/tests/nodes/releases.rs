@@ -80,7 +80,7 @@ async fn count_without_notary(store: &Store) -> u64 {
     let schema = quorate_cash::cash::schema().name;
     let without = Criteria::column(schema, "notary", Cmp::Equal, ColumnValue::Null);
     let page = store.vault_query(&VaultQuery::new(without)).await;
-    page.unwrap().total
+    page.unwrap().total.unwrap()
 }
 
 /// Follows the documented procedure: upgrade the standby, migrate the database while the active
@@ -89,7 +89,7 @@ async fn count_without_notary(store: &Store) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_upgrade_with_migration_during_payments() {
     let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, \
-                     machineName = one, updateInterval = 20000, waitInterval = 40000 } }";
+                     machineName = one, updateInterval = 1000, waitInterval = 40000 } }";
     let shared = node_spec("PartyB").on_postgres().with(exclusion);
     let world = TestNetwork::new(vec![
         node_spec("PartyA"),

@@ -44,6 +44,17 @@ async fn web_api_and_operations_endpoint_respond() {
     let (status, states) = api("POST", "/vault/query", json!({})).await;
     assert_eq!((status, &states["total"]), (200, &json!(1)), "{states}");
     assert_eq!(states["states"][0]["content"]["amount"], json!("7.25 GBP"));
+    let query = json!({ "groupBy": ["cash.currency"], "aggregates": [{ "sum": "cash.amount" }] });
+    let (_, groups) = api("POST", "/vault/aggregate", query).await;
+    let expected = json!([{ "key": [{ "text": "GBP" }], "values": [{ "integer": "725" }] }]);
+    assert_eq!(groups, expected);
+    for (path, query) in [
+        ("/vault/aggregate", json!({ "groupBy": ["cash.colour"] })),
+        ("/vault/query", json!({ "page": { "after": "x" } })),
+    ] {
+        let (status, error) = api("POST", path, query).await;
+        assert_eq!(status, 400, "{error}");
+    }
     let path = format!("/transactions/{}", flow["result"]["tx"].as_str().unwrap());
     let (status, transaction) = api("GET", &path, Value::Null).await;
     assert_eq!((status, &transaction["final"]), (200, &json!(true)));

@@ -11,7 +11,7 @@ use std::time::Duration;
 use quorate_cash::CashApp;
 use quorate_flow::App;
 use quorate_identity::X500Name;
-use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::vault::{Aggregate, AggregateQuery, Field};
 use quorate_ledger::{Timestamp, TxId};
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
@@ -406,7 +406,9 @@ impl StartedNode {
         else {
             let result = self.run.await.unwrap();
             stop_tasks(&self.tasks, organisation).await;
-            return Err(result.expect_err("the node exited without a shutdown request"));
+            let reason = self.tasks.shutdown().reason();
+            assert!(result.is_err(), "{organisation} exited: {reason:?}");
+            return Err(result.unwrap_err());
         };
         Ok(ActiveNode {
             organisation,
@@ -569,24 +571,13 @@ pub(crate) async fn pay(
 
 /// Returns the node's total unconsumed cash, in minor units.
 pub(crate) async fn balance(client: &Client) -> i64 {
-    let mut sum = 0;
-    let mut number = 1;
-    loop {
-        let query = VaultQuery {
-            criteria: Criteria::unconsumed().and(Criteria::of_type("cash.Cash.State")),
-            page: PageRequest { number, size: 500 },
-            ..VaultQuery::default()
-        };
-        let page = client.vault_query(query).await.unwrap();
-        for state in &page.states {
-            let cash = state.state.read::<quorate_cash::Cash>().unwrap();
-            sum += cash.amount.quantity;
-        }
-        if u64::from(number) * 500 >= page.total {
-            return sum;
-        }
-        number += 1;
-    }
+    let query = AggregateQuery {
+        aggregates: vec![Aggregate::Sum(Field::column("cash", "amount"))],
+        ..AggregateQuery::default()
+    };
+    let groups = client.vault_aggregate(query).await.unwrap();
+    let sum = groups[0].values[0].as_integer().unwrap_or(0);
+    sum.try_into().unwrap()
 }
 
 /// Sends a raw HTTP request, independently of any HTTP library, and returns the status and body.

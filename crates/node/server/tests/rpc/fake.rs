@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::network;
-use quorate_ledger::vault::{StateStatus, VaultQuery};
+use quorate_ledger::vault::{AggregateQuery, AggregateValue, Group, StateStatus, VaultQuery};
 use quorate_ledger::{
     AttachmentId, Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionBuilder, TransactionState, TxId,
@@ -515,11 +515,25 @@ impl Operations<Caller> for FakeNode {
             states.clear();
         }
         Ok(VaultPage {
-            total: states.len() as u64,
+            total: Some(states.len() as u64),
             states,
             number: query.page.number,
             size: query.page.size,
+            next: query.page.after,
         })
+    }
+
+    async fn vault_aggregate(&self, _: &Caller, query: AggregateQuery) -> RpcResult<Vec<Group>> {
+        let fields = query.fields().map(|field| field.to_string());
+        Ok(vec![Group {
+            key: fields.map(AggregateValue::Text).collect(),
+            values: vec![
+                AggregateValue::Integer(1 << 64),
+                AggregateValue::average(1, 2),
+                AggregateValue::Bytes(vec![1, 2]),
+                AggregateValue::Null,
+            ],
+        }])
     }
 
     async fn vault_updates(

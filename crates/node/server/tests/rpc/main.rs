@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use fake::{FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party};
-use quorate_ledger::vault::{PageRequest, VaultQuery};
+use quorate_ledger::vault::{AggregateQuery, AggregateValue, PageCursor, PageRequest, VaultQuery};
 use quorate_node::api::ListenOptions;
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
 use quorate_rpc::wire::proto;
@@ -86,6 +86,18 @@ async fn every_operation_round_trips() {
     let page = client.vault_query(VaultQuery::default()).await.unwrap();
     assert_eq!(page.states[0].state.content, Some(json!({ "n": 1 })));
     assert_eq!(page.states[0].locked_by, Some(FlowId::from_bytes([3; 16])));
+    let mut query = VaultQuery::default();
+    query.page.after = Some(PageCursor("position".into()));
+    let page = client.vault_query(query.clone()).await.unwrap();
+    assert_eq!(page.next, query.page.after);
+    let groups = client.vault_aggregate(AggregateQuery::default()).await;
+    let expected = [
+        AggregateValue::Integer(1 << 64),
+        AggregateValue::Decimal("0.500000".into()),
+        AggregateValue::Bytes(vec![1, 2]),
+        AggregateValue::Null,
+    ];
+    assert_eq!(groups.unwrap()[0].values, expected);
 
     let transaction = fake::transaction();
     let fetched = client.transaction(transaction.id).await.unwrap();
@@ -490,7 +502,7 @@ async fn message_size_is_limited_in_both_directions() {
 
     let client = connect(&[instance.rpc], "ops").await;
     let page_query = |size| VaultQuery {
-        page: PageRequest { number: 1, size },
+        page: PageRequest::first(size),
         ..VaultQuery::default()
     };
     client.vault_query(page_query(800)).await.unwrap();

@@ -114,6 +114,7 @@ async fn requests_and_responses_conform_to_their_schemas() {
                 "openAttachment" => continue,
                 "startFlow" => ("", start("running")),
                 "vaultQuery" => ("", json!(full_vault_query())),
+                "vaultAggregate" => ("", json!({ "aggregates": ["count", { "sum": "a.b" }] })),
                 "setFlowsDrainingModeEnabled" => ("", json!({ "enabled": false })),
                 "terminate" => ("", json!({ "drain": true })),
                 "vaultTrack" => ("?cursor=0", Value::Null),

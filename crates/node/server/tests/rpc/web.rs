@@ -212,6 +212,13 @@ async fn invalid_requests_get_helpful_errors() {
             400,
             "invalid time",
         ),
+        (
+            "GET /api/v1/attachments?from=2026-01-31T10:30:00+01:00&until=2027-01-31T10:30:00%2B01:00",
+            OPS,
+            "",
+            200,
+            "",
+        ),
         ("GET /api/v1/nothing", OPS, "", 404, "openapi.json"),
         ("DELETE /api/v1/flows", OPS, "", 405, "openapi.json"),
     ] {

@@ -443,6 +443,24 @@ fn production_network_has_own_ca() {
 }
 
 #[test]
+fn added_notaries_do_not_replace_the_default() {
+    let fixture = NetworkDir::with_three_nodes();
+    fixture.run().unwrap();
+    let notary = format!("{DEVELOPMENT}notary {{ validating = false }}\n");
+    for (organisation, port) in [("Beta", 10030), ("Alpha", 10040)] {
+        fixture.add_node(organisation, port, &notary);
+        fixture.run().unwrap();
+    }
+    assert_eq!(fixture.run().unwrap().parameters_change, Unchanged);
+    let network = fixture.start("PartyA").snapshot();
+    let notaries = network.notaries().iter();
+    let names: Vec<_> = notaries
+        .map(|notary| notary.identity.name.clone())
+        .collect();
+    assert_eq!(names, ["Notary", "Beta", "Alpha"].map(name));
+}
+
+#[test]
 fn interrupted_bootstrap_is_completed() {
     let fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();

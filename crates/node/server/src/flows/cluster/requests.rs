@@ -268,6 +268,7 @@ impl ClusterFlows {
             Request::ForceKill(flow) => (Kill, vec![*flow]),
             Request::Pause(flow) => (Pause, vec![*flow]),
             Request::Retry(flow) => {
+                flows.wait_until_restored().await;
                 let view = flows.view(*flow).await;
                 let stopped = view.filter(|view| matches!(view.status, Paused | Hospitalised));
                 (Retry, Vec::from_iter(stopped.map(|view| view.flow)))

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use quorate_flow::{
     Checkpoint, ClientId, Commitments, Envelope, FlowId, FlowStart, FlowStatus, FlowView,
-    HostError, InboxId, MessageError, NetworkView, Origin, PartitionSet, Reply, TraceContext,
+    HostError, InboxId, MessageError, NetworkView, Origin, PartitionSet, Reply, SessionMessage,
+    StoredHeader, TraceContext,
 };
 use quorate_ledger::Timestamp;
 use quorate_ledger::TxId;
@@ -21,6 +22,18 @@ const QUEUE_CAPACITY: usize = 8_192;
 /// The maximum total size, in bytes, of the P2P messages queued for the flow driver. Beyond it,
 /// senders wait (backpressure). A single message may exceed it.
 const MAX_QUEUED_BYTES: usize = 32 * 1024 * 1024;
+
+/// The number of messages that may wait for their flows to be restored. Beyond it, senders wait.
+pub(super) const MAX_PARKED_MESSAGES: usize = 100_000;
+
+/// Whether the flows of all adopted partitions are restored.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Restoration {
+    Complete,
+    InProgress,
+    /// In progress, and [`MAX_PARKED_MESSAGES`] is reached.
+    Congested,
+}
 
 /// An action that an operator applies to one flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +65,12 @@ pub(super) enum DriverCommand {
         _budget_permit: OwnedSemaphorePermit,
     },
     Restore(Vec<Checkpoint>, oneshot::Sender<()>),
+    Expect(Vec<(FlowId, String, Origin)>, oneshot::Sender<()>),
+    RestoreHeaders {
+        headers: Vec<StoredHeader>,
+        missing: Vec<FlowId>,
+        done: oneshot::Sender<()>,
+    },
     HostResult {
         flow: FlowId,
         sequence: u32,
@@ -97,6 +116,7 @@ pub(crate) struct DriverHandle {
     byte_budget: Arc<Semaphore>,
     pub(super) changes: Arc<FlowChangeLog>,
     running: watch::Receiver<usize>,
+    restoration: watch::Receiver<Restoration>,
     partitions: watch::Receiver<PartitionSet>,
     stop_when_drained: watch::Sender<bool>,
     tasks: Tasks,
@@ -142,11 +162,41 @@ impl DriverHandle {
     }
 
     /// Restores flows from their stored checkpoints. All flows of a partition must be restored
-    /// before its first message is delivered.
+    /// or [expected](Self::expect_flows) before its first message is delivered.
     pub(crate) async fn restore(&self, flows: Vec<Checkpoint>) {
         // Wait for each batch, so that the checkpoints are not all queued in memory at once.
         self.request(|done| DriverCommand::Restore(flows, done))
             .await;
+    }
+
+    /// Announces stored flows by their id, class and origin. Each must later be passed to
+    /// [`Self::restore`] or [`Self::restore_headers`].
+    pub(crate) async fn expect_flows(&self, flows: Vec<(FlowId, String, Origin)>) {
+        self.request(|done| DriverCommand::Expect(flows, done))
+            .await;
+    }
+
+    /// Restores expected flows without their journals, and forgets those that are `missing`.
+    pub(crate) async fn restore_headers(&self, headers: Vec<StoredHeader>, missing: Vec<FlowId>) {
+        let command = |done| DriverCommand::RestoreHeaders {
+            headers,
+            missing,
+            done,
+        };
+        self.request(command).await;
+    }
+
+    /// Waits until all expected flows are restored or the driver has stopped. Cancellation-safe.
+    ///
+    /// The methods that concern all flows or change a flow wait for this themselves. The others
+    /// treat a flow that is not restored yet like a flow of another instance.
+    pub(crate) async fn wait_until_restored(&self) {
+        self.wait_for(|state| state == Restoration::Complete).await;
+    }
+
+    async fn wait_for(&self, is_reached: fn(Restoration) -> bool) {
+        let mut restoration = self.restoration.clone();
+        let _ = restoration.wait_for(|state| is_reached(*state)).await;
     }
 
     /// Notifies the flow driver that all stored messages of `partitions` have been delivered. Their
@@ -169,7 +219,7 @@ impl DriverHandle {
         self.partitions.clone()
     }
 
-    /// Passes a received P2P message, already stored in the database inbox, to the flow driver.
+    /// Passes a received P2P message, which is in the inbox or buffered, to the flow driver.
     /// A session reset affects only the flows in `partitions`.
     pub(crate) async fn deliver(
         &self,
@@ -177,6 +227,11 @@ impl DriverHandle {
         envelope: Envelope,
         partitions: PartitionSet,
     ) {
+        match envelope.body {
+            // A reset concerns all flows. The peer's later messages wait behind it.
+            SessionMessage::Reset => self.wait_until_restored().await,
+            _ => self.wait_for(|state| state != Restoration::Congested).await,
+        }
         let size = envelope.body.size().clamp(1, MAX_QUEUED_BYTES);
         let byte_budget = Arc::clone(&self.byte_budget)
             .acquire_many_owned(u32::try_from(size).unwrap_or(u32::MAX));
@@ -195,6 +250,7 @@ impl DriverHandle {
 
     /// Kills, pauses or retries a flow. Returns `false` if no such flow is running.
     pub(crate) async fn apply_action(&self, flow: FlowId, action: OperatorAction) -> bool {
+        self.wait_until_restored().await;
         let command = |reply| DriverCommand::OperatorAction {
             flow,
             action,
@@ -208,12 +264,14 @@ impl DriverHandle {
     /// # Errors
     /// Returns the transactions that killing the flow would not undo, and leaves the flow alone.
     pub(crate) async fn kill_if_uncommitted(&self, flow: FlowId) -> Result<bool, Commitments> {
+        self.wait_until_restored().await;
         let command = |reply| DriverCommand::KillIfUncommitted(flow, reply);
         self.request(command).await.unwrap_or(Ok(false))
     }
 
     /// Returns the transactions that flows are working on, without paused and hospitalised flows.
     pub(crate) async fn active_transactions(&self) -> HashSet<TxId> {
+        self.wait_until_restored().await;
         let active = self.request(DriverCommand::ActiveTransactions);
         active.await.unwrap_or_default()
     }
@@ -231,6 +289,7 @@ impl DriverHandle {
     /// Returns all unfinished flows and the flow change log position that they reflect, or `None`
     /// if the flow driver has stopped.
     pub(crate) async fn snapshot(&self) -> Option<(u64, Vec<FlowView>)> {
+        self.wait_until_restored().await;
         self.request(DriverCommand::Snapshot).await
     }
 
@@ -241,6 +300,7 @@ impl DriverHandle {
 
     /// Returns the status of each unfinished flow and the time at which it entered that status.
     pub(crate) async fn statuses(&self) -> Vec<(FlowId, FlowStatus, Timestamp)> {
+        self.wait_until_restored().await;
         let statuses = self.request(DriverCommand::Statuses).await;
         statuses.unwrap_or_default()
     }
@@ -297,6 +357,7 @@ impl DriverHandle {
 pub(crate) struct CommandChannel {
     pub(super) commands: mpsc::Receiver<DriverCommand>,
     pub(super) running: watch::Sender<usize>,
+    pub(super) restoration: watch::Sender<Restoration>,
     pub(super) partitions: watch::Sender<PartitionSet>,
     pub(super) flows: DriverHandle,
 }
@@ -306,6 +367,7 @@ pub(crate) struct CommandChannel {
 pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, CommandChannel) {
     let (sender, commands) = mpsc::channel(QUEUE_CAPACITY);
     let (running, running_watch) = watch::channel(0);
+    let restoration = watch::Sender::new(Restoration::Complete);
     let partitions = watch::Sender::new(PartitionSet::EMPTY);
     let process_start = u64::try_from(clock.now_micros()).unwrap_or(1);
     let flows = DriverHandle {
@@ -313,6 +375,7 @@ pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, Co
         byte_budget: Arc::new(Semaphore::new(MAX_QUEUED_BYTES)),
         changes: Arc::new(FlowChangeLog::starting_after(process_start)),
         running: running_watch,
+        restoration: restoration.subscribe(),
         partitions: partitions.subscribe(),
         stop_when_drained: watch::Sender::new(false),
         tasks: tasks.clone(),
@@ -320,6 +383,7 @@ pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, Co
     let channel = CommandChannel {
         commands,
         running,
+        restoration,
         partitions,
         flows: flows.clone(),
     };

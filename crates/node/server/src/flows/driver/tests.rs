@@ -421,6 +421,7 @@ async fn verification_waits_for_the_load_budget() {
         transaction: SignedTransaction::unsigned(wire.build([2; 32]).unwrap()),
         dependencies: Vec::new(),
         attachments: Vec::new(),
+        recorded: Vec::new(),
         signatures: SignaturePolicy::AllBut([node.me.owning_key.clone()].into()),
     }));
     let whole_budget = node.host.load_budget.reserve(u64::MAX).await;
@@ -691,6 +692,32 @@ async fn already_processed_message_is_harmless() {
     assert!(!node.tasks.shutdown().is_requested());
 }
 
+/// A flow may need an evicted message before that message has an inbox row.
+#[tokio::test]
+async fn evicted_message_is_fetched_from_the_buffer() {
+    let (node, mut driver) = TestNode::with_idle_driver().await;
+    let (peer, envelope) = (node.me.name.clone(), node.stray_message(0));
+    let [first, second] = [1, 2].map(|sequence| quorate_storage::Received {
+        peer: peer.clone(),
+        epoch: [1; 16],
+        sequence,
+        envelope: envelope.encode().into(),
+        partitions: envelope.partitions(),
+    });
+    let unit = UnitOfWork::receive(vec![first]);
+    node.writer.commit(unit).await.unwrap();
+    node.writer.buffer(&[second], None, 1).unwrap();
+    driver.execute(Action::Fetch {
+        flow: FlowId::from_bytes([1; 16]),
+        inbox: InboxId { peer, sequence: 2 },
+    });
+    loop {
+        if let Some(DriverCommand::Fetched { result, .. }) = driver.channel.commands.recv().await {
+            return assert_eq!(result.unwrap().encode(), envelope.encode());
+        }
+    }
+}
+
 #[tokio::test]
 async fn loopback_messages_wait_for_router_to_open() {
     let node = TestNode::new().await;
@@ -776,6 +803,7 @@ async fn parameter_mismatch_is_logged_only_for_known_signers() {
             transaction,
             dependencies: Vec::new(),
             attachments: Vec::new(),
+            recorded: Vec::new(),
             signatures: SignaturePolicy::AllButNotary,
         };
         let rejected = send_request(request).await.unwrap_err().to_string();

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{FlowTimeout, NetworkView};
+use quorate_flow::{BackchainLimits, FlowTimeout, NetworkView};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::network::{NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo};
 use quorate_messaging::{HostAndPort, MAX_ADDRESSES_PER_PEER};
@@ -240,7 +240,8 @@ impl NetworkSnapshot {
     }
 
     /// Builds the view of the network that flows see. `contracts` maps each installed contract to
-    /// its code hash, and `flow_timeout` comes from the node configuration.
+    /// its code hash, and `flow_timeout` comes from the node configuration. The view has no
+    /// application settings, and the default backchain limits.
     #[must_use]
     pub fn network_view(
         &self,
@@ -257,11 +258,13 @@ impl NetworkSnapshot {
             parties: self.parties.clone(),
             providers: self.providers.clone(),
             flow_timeout,
+            backchain_limits: BackchainLimits::default(),
             notaries: self.known.current.notaries.clone(),
             parameters: Some(self.known.hash),
             max_message_size: usize::try_from(self.known.current.max_message_size)
                 .unwrap_or(usize::MAX),
             contracts,
+            app_settings: BTreeMap::new(),
         }
     }
 }

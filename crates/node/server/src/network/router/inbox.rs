@@ -14,10 +14,10 @@ use futures::future::BoxFuture;
 use quorate_flow::{Envelope, InboxId, PartitionSet};
 use quorate_identity::X500Name;
 use quorate_runtime::tasks::{error_chain, lock};
-use quorate_storage::{Error, InboxHead, Store};
+use quorate_storage::{BufferedBatch, Error, InboxHead, Store};
 use tokio::sync::{Mutex as AsyncMutex, RwLock};
 
-/// Processes received P2P messages after they have been stored in the database inbox.
+/// Processes received P2P messages, which are in the database inbox or buffered by the writer.
 pub(crate) trait InboxConsumer: Send + Sync {
     /// Takes ownership of `messages`, in order, each for the given partitions. Only a reset belongs
     /// to several partitions, and it may be passed again for others. The future stays pending to
@@ -93,6 +93,34 @@ impl InboxCursors {
         self.consumer.consume(messages).await;
         *cursor = last.max(*cursor);
         Ok(())
+    }
+
+    /// Dispatches a peer's next messages before they are stored, if `buffer` takes them. `buffer`
+    /// is given the inbox number of the last dispatched message. Otherwise it returns `envelopes`.
+    pub(super) async fn dispatch_buffered(
+        &self,
+        peer: &X500Name,
+        envelopes: Vec<Envelope>,
+        buffer: impl FnOnce(u64) -> Option<BufferedBatch>,
+    ) -> Result<BufferedBatch, Vec<Envelope>> {
+        let owned = self.owned.read().await;
+        // An adoption would not find a buffered message. Only an exclusive lease can buffer
+        // messages, and it adopts all partitions once.
+        if *owned != PartitionSet::ALL {
+            return Err(envelopes);
+        }
+        let mut cursor = self.cursor(peer).lock_owned().await;
+        let Some(buffered) = buffer(*cursor) else {
+            return Err(envelopes);
+        };
+        let mut messages = Vec::with_capacity(envelopes.len());
+        for envelope in envelopes {
+            *cursor += 1;
+            let (peer, sequence, partitions) = (peer.clone(), *cursor, envelope.partitions());
+            messages.push((InboxId { peer, sequence }, envelope, partitions));
+        }
+        self.consumer.consume(messages).await;
+        Ok(buffered)
     }
 
     /// Dispatches the messages that were stored in write turn `from_turn` or later. Returns the

@@ -1,0 +1,208 @@
+//! The format of an archive file.
+//!
+//! A file is [`MAGIC`] followed by frames. A frame is the length of a record as a little-endian
+//! `u32`, the record in Borsh, and the SHA-256 hash of all earlier bytes of the file. The first
+//! record is the [`ArchiveHeader`]. The others are [`Record`]s, of which the last is `End`. A
+//! transaction follows its attachments and those of its parents that are in the file.
+//!
+//! The hashes detect damage before a record is used. They do not authenticate a file, so every
+//! length and text is treated as hostile.
+
+use std::io::{self, Read, Write};
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::SecureHash;
+use quorate_identity::hash::{HASH_BYTES, Hasher};
+use quorate_ledger::limits::MAX_VALUE_BYTES;
+use quorate_ledger::{AttachmentId, SignaturesError, Timestamp, TxId};
+use quorate_storage::{ArchivedAttachment, ArchivedTransaction};
+
+/// The first bytes of an archive. The last one is the version of the format.
+const MAGIC: [u8; 8] = *b"QRTARCH\x01";
+
+/// The maximum size of a record in bytes. It covers the largest transaction with its vault rows.
+const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES + 1024 * 1024;
+
+/// The description at the start of an archive.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct ArchiveHeader {
+    /// The legal name of the node.
+    pub node: String,
+    /// The time at which the archive was made.
+    pub created_at: Timestamp,
+    /// All history in the archive is older than this.
+    pub cutoff: Timestamp,
+}
+
+/// The order of the variants is part of the format.
+#[derive(Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub(super) enum Record {
+    End,
+    Attachment(ArchivedAttachment),
+    Transaction(TxId, ArchivedTransaction),
+}
+
+/// The reason why an archive file cannot be written or used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FileError {
+    /// The file system failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file does not start like an archive of this format.
+    #[error("it is not an archive, or a later release wrote it")]
+    UnknownFormat,
+    /// The file is truncated or has been changed.
+    #[error("it is damaged at byte {offset}: {reason}; use another copy")]
+    Damaged {
+        /// The position of the damaged frame in the file.
+        offset: u64,
+        /// What is wrong with the frame.
+        reason: &'static str,
+    },
+    /// The file was replaced or overwritten between its verification and its import.
+    #[error("it has changed since it was verified; run the command again with an unchanged copy")]
+    Changed,
+    /// A transaction lacks a required signature, or has an invalid one.
+    #[error(transparent)]
+    Signatures(#[from] Box<SignaturesError>),
+}
+
+pub(super) struct Encoder<W> {
+    output: W,
+    hasher: Hasher,
+}
+
+impl<W: Write> Encoder<W> {
+    pub(super) fn new(output: W, header: &ArchiveHeader) -> io::Result<Self> {
+        let hasher = Hasher::default();
+        let mut encoder = Self { output, hasher };
+        encoder.write(&MAGIC)?;
+        encoder.write_frame(&borsh::to_vec(header)?)?;
+        Ok(encoder)
+    }
+
+    pub(super) fn append(&mut self, record: &Record) -> io::Result<()> {
+        self.write_frame(&borsh::to_vec(record)?)
+    }
+
+    /// Ends and flushes the file, and returns its SHA-256 checksum.
+    pub(super) fn finish(mut self) -> io::Result<SecureHash> {
+        self.append(&Record::End)?;
+        self.output.flush()?;
+        Ok(self.hasher.hash())
+    }
+
+    fn write_frame(&mut self, record: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(record.len()).map_err(io::Error::other)?;
+        self.write(&length.to_le_bytes())?;
+        self.write(record)?;
+        let hash = self.hasher.hash();
+        self.write(hash.as_bytes())
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.output.write_all(bytes)
+    }
+}
+
+/// Reads records, and checks everything except signatures.
+pub(super) struct Decoder<R> {
+    input: R,
+    hasher: Hasher,
+    position: u64,
+    frame_start: u64,
+}
+
+impl<R: Read> Decoder<R> {
+    pub(super) fn new(input: R) -> Result<(Self, ArchiveHeader), FileError> {
+        let mut decoder = Self {
+            input,
+            hasher: Hasher::default(),
+            position: 0,
+            frame_start: 0,
+        };
+        if decoder.read_up_to(MAGIC.len())? != MAGIC {
+            return Err(FileError::UnknownFormat);
+        }
+        let header: ArchiveHeader = decoder.read_frame()?;
+        if header.node.contains(char::is_control) {
+            return Err(decoder.damaged("the node's name contains control characters"));
+        }
+        Ok((decoder, header))
+    }
+
+    /// Returns the next record. Do not call it again after [`Record::End`].
+    pub(super) fn next_record(&mut self) -> Result<Record, FileError> {
+        let record: Record = self.read_frame()?;
+        let fault = match &record {
+            Record::End if !self.read_up_to(1)?.is_empty() => "data follows the last record",
+            Record::Attachment(it) if AttachmentId::of(&it.content) != it.id => {
+                "an attachment does not match its id"
+            }
+            Record::Transaction(id, archived) if archived.transaction.id() != *id => {
+                "a transaction does not match its id"
+            }
+            Record::Transaction(_, archived) if !has_valid_states(archived) => {
+                "a transaction's vault states are not among its outputs"
+            }
+            _ => return Ok(record),
+        };
+        Err(self.damaged(fault))
+    }
+
+    /// Returns the number of bytes that have been read.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Returns the SHA-256 checksum of the bytes that have been read.
+    pub(super) fn checksum(&self) -> SecureHash {
+        self.hasher.hash()
+    }
+
+    fn read_frame<T: BorshDeserialize>(&mut self) -> Result<T, FileError> {
+        self.frame_start = self.position;
+        let length = u32::try_from_slice(&self.read_exactly(size_of::<u32>())?)? as usize;
+        if length > MAX_RECORD_BYTES {
+            return Err(self.damaged("a record is too large"));
+        }
+        let record = self.read_exactly(length)?;
+        let expected = self.hasher.hash();
+        if self.read_exactly(HASH_BYTES)? != expected.as_bytes() {
+            return Err(self.damaged("a record does not match its checksum"));
+        }
+        borsh::from_slice(&record).map_err(|_| self.damaged("a record cannot be decoded"))
+    }
+
+    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
+        let bytes = self.read_up_to(length)?;
+        match bytes.len() == length {
+            true => Ok(bytes),
+            false => Err(self.damaged("the file is truncated")),
+        }
+    }
+
+    fn read_up_to(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let mut limited = self.input.by_ref().take(length as u64);
+        self.position += limited.read_to_end(&mut bytes)? as u64;
+        self.hasher.update(&bytes);
+        Ok(bytes)
+    }
+
+    fn damaged(&self, reason: &'static str) -> FileError {
+        let offset = self.frame_start;
+        FileError::Damaged { offset, reason }
+    }
+}
+
+fn has_valid_states(archived: &ArchivedTransaction) -> bool {
+    let (states, outputs) = (&archived.states, archived.transaction.wire().outputs());
+    states.is_sorted_by(|a, b| a.index < b.index)
+        && states.iter().all(|it| (it.index as usize) < outputs.len())
+}
+
+#[cfg(test)]
+mod tests;

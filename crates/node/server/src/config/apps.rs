@@ -1,0 +1,64 @@
+//! The `apps` section, which holds the settings of each application under the application's name.
+//! The node does not interpret them: each application validates its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_flow::App;
+use quorate_runtime::config::Section;
+use quorate_runtime::hocon::Value;
+
+use super::NodeConfiguration;
+
+/// A mismatch between the `apps` section of the configuration and the installed applications.
+#[derive(Debug, thiserror::Error)]
+pub enum AppSettingsError {
+    /// The section names an application that is not installed.
+    #[error("apps.{0} is set, but no application '{0}' is installed; install it or remove the key")]
+    NotInstalled(String),
+    /// The named application rejects its settings.
+    #[error("apps.{0} is invalid")]
+    Invalid(String, #[source] serde_json::Error),
+}
+
+impl NodeConfiguration {
+    /// Checks that each entry of the `apps` section belongs to one of the `installed` applications,
+    /// and that the application accepts it.
+    ///
+    /// # Errors
+    /// Returns the problem of the first entry that has one.
+    pub fn check_app_settings(&self, installed: &[Arc<dyn App>]) -> Result<(), AppSettingsError> {
+        for (name, settings) in &self.app_settings {
+            let named = installed.iter().filter(|app| app.name() == name);
+            let app = named.max_by_key(|app| app.version());
+            let app = app.ok_or_else(|| AppSettingsError::NotInstalled(name.clone()))?;
+            app.check_settings(settings)
+                .map_err(|source| AppSettingsError::Invalid(name.clone(), source))?;
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn decode(root: &Section<'_>) -> BTreeMap<String, serde_json::Value> {
+    let section = root.section("apps");
+    let mut settings = BTreeMap::new();
+    for (app, _) in section.unknown_members() {
+        if let Some(value) = section.value(app) {
+            record(&section, app, value);
+            settings.insert(app.clone(), value.to_json());
+        }
+    }
+    settings
+}
+
+/// Lists each value under its full key, by which obfuscated values are redacted.
+fn record(section: &Section<'_>, key: &str, value: &Value) {
+    match value.as_object() {
+        Some(members) => {
+            for (name, member) in members {
+                record(section, &format!("{key}.{name}"), member);
+            }
+        }
+        None => section.record_setting(key, value.to_json().to_string()),
+    }
+}
