@@ -2,12 +2,15 @@
 //!
 //! * `node` starts flows on PartyA over RPC and then verifies the cash balances. The notary,
 //!   PartyB, their databases and the load generator all run locally.
+//! * `growth` makes many payments among four parties, and samples the network as the ledger grows.
 //! * `notary` measures a notary in isolation.
 //! * `orderer` measures an orderer cluster and relates the result to the measured hardware limits.
 //!
 //! The results are meant for comparing releases and settings on one machine. Each report also
 //! describes the hardware, to allow comparisons between machines.
 
+mod chart;
+mod growth;
 mod limits;
 mod load;
 mod machine_info;
@@ -15,6 +18,7 @@ mod metrics;
 mod notary;
 mod orderer;
 mod processes;
+mod progress;
 mod report;
 mod slow_cash;
 
@@ -26,6 +30,7 @@ use anyhow::{Result, ensure};
 use clap::{Args, Subcommand, ValueEnum};
 use quorate_cash::{Currency, Issue, IssueAndPay, Payment};
 use quorate_flow::Flow;
+use quorate_ledger::vault::Aggregate;
 use quorate_rpc::Client;
 use serde_json::json;
 use tokio::time::sleep;
@@ -58,6 +63,8 @@ pub struct Arguments {
 enum Command {
     /// Measure flows per second between two parties and a notary, run as three local processes
     Node(NodeArguments),
+    /// Measure throughput, memory and database size as four parties keep paying each other
+    Growth(growth::Arguments),
     /// Measure notarisations per second, excluding networking and flows
     Notary(notary::Arguments),
     /// Measure messages per second through a cluster of local orderer processes
@@ -130,6 +137,7 @@ impl Scenario {
 pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Command::Node(arguments) => run_until_signal(bench_node(arguments)).await,
+        Command::Growth(arguments) => run_until_signal(growth::run(arguments)).await,
         Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
         Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,
     }
@@ -162,6 +170,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
             NodeSpec::single("PartyB"),
         ],
     };
+    progress::announce("starting the nodes");
     let mut network = LocalNetwork::prepare(&plan)?;
     let machine = MachineInfo::inspect(network.path())?;
     print_line(machine.to_string());
@@ -234,6 +243,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     report.loaded = processes.memory()?;
     print_line(report::format_memory("Loaded", &report.loaded));
 
+    progress::announce("checking the balances");
     let client_a = network.node("PartyA").client().await?;
     let client_b = network.node("PartyB").client().await?;
     let balances = &mut report.balances;
@@ -262,8 +272,8 @@ async fn issue_payment_coins(
     load: &LoadSpec,
     currency: Currency,
 ) -> Result<i64> {
-    let existing = holdings::query_cash(&clients[0], currency).await?;
-    if existing.states.len() > load.in_flight * 100 {
+    let existing = holdings::aggregate(&clients[0], currency, Aggregate::Count).await?;
+    if existing > load.in_flight as i64 * 100 {
         return Ok(0);
     }
     // Issuing is faster than paying, so issuing for the scenario's duration yields enough states.

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use quorate_cash::{Cash, Currency};
-use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
-use quorate_ledger::{ContractState, StateRef};
+use quorate_cash::Currency;
+use quorate_ledger::StateRef;
+use quorate_ledger::vault::{
+    Aggregate, AggregateQuery, Cmp, Criteria, Field, PageRequest, VaultQuery,
+};
 use quorate_rpc::Client;
 use quorate_testkit::poll;
 
@@ -21,55 +23,71 @@ pub(crate) struct Holdings {
     pub(crate) states: BTreeSet<StateRef>,
 }
 
-/// Returns all unconsumed cash of `currency` in a node's vault. The query is paged, so the result
-/// is consistent only if the node records no transactions in the meantime.
-pub(crate) async fn query_cash(client: &Client, currency: Currency) -> Result<Holdings> {
-    let criteria = Criteria::unconsumed().and(Criteria::of_type(Cash::TYPE));
-    let mut query = VaultQuery::new(criteria);
-    query.page = PageRequest {
-        number: 1,
-        size: PAGE_SIZE,
+fn cash_in(currency: Currency) -> Criteria {
+    Criteria::column("cash", "currency", Cmp::Equal, currency.to_string())
+}
+
+/// Computes one integer aggregate of the unconsumed cash of `currency` in a node's vault.
+pub(crate) async fn aggregate(client: &Client, currency: Currency, of: Aggregate) -> Result<i64> {
+    let query = AggregateQuery {
+        criteria: cash_in(currency),
+        group_by: Vec::new(),
+        aggregates: vec![of],
     };
-    let mut holdings = Holdings::default();
+    let groups = client.vault_aggregate(query).await?;
+    // The sum of no states is null.
+    let value = (groups.first()).and_then(|group| group.values.first()?.as_integer());
+    i64::try_from(value.unwrap_or(0)).context("the vault's balance overflows a 64-bit integer")
+}
+
+async fn balance(client: &Client, currency: Currency) -> Result<i64> {
+    let sum = Aggregate::Sum(Field::column("cash", "amount"));
+    aggregate(client, currency, sum).await
+}
+
+/// Returns all unconsumed cash of `currency` in a node's vault. This takes several queries, so the
+/// result is consistent only if the node records no transactions in the meantime.
+pub(crate) async fn query_cash(client: &Client, currency: Currency) -> Result<Holdings> {
+    let mut holdings = Holdings {
+        quantity: balance(client, currency).await?,
+        states: BTreeSet::new(),
+    };
+    let mut query = VaultQuery::new(cash_in(currency));
+    query.page = PageRequest::first(PAGE_SIZE);
     loop {
         let page = client.vault_query(query.clone()).await?;
-        for row in &page.states {
-            let cash: Cash = row.state.read()?;
-            if cash.amount.currency == currency {
-                let sum = holdings.quantity.checked_add(cash.amount.quantity);
-                holdings.quantity =
-                    sum.context("the vault's total balance overflows a 64-bit integer")?;
-                holdings.states.insert(row.state.reference);
-            }
-        }
-        if u64::from(query.page.number) * u64::from(PAGE_SIZE) >= page.total {
+        let references = page.states.iter().map(|row| row.state.reference);
+        holdings.states.extend(references);
+        query.page.after = page.next;
+        if query.page.after.is_none() {
             return Ok(holdings);
         }
-        query.page.number += 1;
     }
 }
 
-/// Returns the cash of two parties once their balances are `expected` or `timeout` expires. A
+/// Returns the cash of some parties once their balances are `expected` or `timeout` expires. A
 /// recipient records a payment shortly after the payer's flow finishes, so an early mismatch is not
 /// an error.
-pub(crate) async fn settle(
-    [a, b]: [&Client; 2],
+pub(crate) async fn settle<const N: usize>(
+    clients: [&Client; N],
     currency: Currency,
-    expected: [i64; 2],
+    expected: [i64; N],
     timeout: Duration,
-) -> Result<[Holdings; 2]> {
-    let query = async || {
-        anyhow::Ok([
-            query_cash(a, currency).await?,
-            query_cash(b, currency).await?,
-        ])
+) -> Result<[Holdings; N]> {
+    let settled = async || {
+        for (client, expected) in clients.into_iter().zip(expected) {
+            // The queries below report an error that persists.
+            if (balance(client, currency).await).is_ok_and(|found| found != expected) {
+                return None;
+            }
+        }
+        Some(())
     };
-    let settled = async || match query().await {
-        Ok([a, b]) if [a.quantity, b.quantity] != expected => None,
-        result => Some(result),
-    };
-    match poll::within(timeout, "the balances settle", settled).await {
-        Ok(result) => result,
-        Err(_) => query().await,
+    // After a timeout, the caller reports the difference.
+    let _ = poll::within(timeout, "the balances settle", settled).await;
+    let mut held: [Holdings; N] = std::array::from_fn(|_| Holdings::default());
+    for (held, client) in held.iter_mut().zip(clients) {
+        *held = query_cash(client, currency).await?;
     }
+    Ok(held)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use quorate_flow::{App, FlowRegistry};
 use quorate_ledger::Contract;
-use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::schema::{MappedSchema, SchemaChange};
 
 use crate::thief::Thief;
 
@@ -28,10 +28,14 @@ impl App for NextThief {
     }
 
     fn schemas(&self) -> Vec<MappedSchema> {
+        let mut cash = quorate_cash::cash::schema();
+        // Only one schema of a state type may have a selection index.
+        cash.versions
+            .retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
         vec![MappedSchema {
             name: "thief",
             table: "thief_coins",
-            ..quorate_cash::cash::schema()
+            ..cash
         }]
     }
 

@@ -13,7 +13,9 @@ use anyhow::{Context, Result};
 use quorate_rpc::{Client, ClientError};
 use serde_json::Value;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
+
+use super::progress;
 
 /// Timeout for the result of one flow.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(60);
@@ -77,10 +79,10 @@ pub(super) async fn run_load<L>(
             worker
         });
     }
-    sleep(load.warmup).await;
+    progress::wait(&format!("warming up with {flow}"), load.warmup).await;
     let before = sample().await?;
     let started_at = Instant::now();
-    sleep(load.window).await;
+    progress::wait(&format!("running {flow}"), load.window).await;
     let ended_at = Instant::now();
     let after = sample().await?;
     stop.store(true, Ordering::Relaxed);
@@ -113,7 +115,12 @@ pub(super) async fn run_load<L>(
     Ok(run)
 }
 
-async fn run_flow(client: &Client, flow: &str, arguments: &Value) -> Result<(), ClientError> {
+/// Starts a flow and waits for it to succeed.
+pub(super) async fn run_flow(
+    client: &Client,
+    flow: &str,
+    arguments: &Value,
+) -> Result<(), ClientError> {
     let running = client.start_flow(flow, arguments.clone()).await?;
     running.result(FLOW_TIMEOUT).await?;
     Ok(())

@@ -29,6 +29,7 @@ use tokio::task::JoinSet;
 
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
+use super::progress;
 use super::report::{build_warning, millis, percentile};
 use crate::local_network::Engine;
 
@@ -97,6 +98,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let requester_key = KeyPair::generate(SignatureScheme::Ed25519);
     let requester_name = "O=PartyA, L=London, C=GB".parse()?;
     let requester = Party::new(requester_name, requester_key.public().clone());
+    progress::announce("signing the requests");
     let requests = (0..arguments.requests)
         .map(|number| signed_request(number, arguments.inputs, &notary, &requester_key))
         .collect::<Result<VecDeque<_>>>()?;
@@ -205,6 +207,7 @@ async fn notarise_all(
     requests: VecDeque<NotarisationMessage>,
     in_flight: u16,
 ) -> Result<Vec<Duration>> {
+    let count = requests.len();
     let requests = Arc::new(Mutex::new(requests));
     let mut workers = JoinSet::new();
     for _ in 0..in_flight {
@@ -227,9 +230,16 @@ async fn notarise_all(
             anyhow::Ok(latencies)
         });
     }
+    let describe = || {
+        let left = requests
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .len();
+        format!("{} of {count} requests sent", count - left)
+    };
     let mut latencies = Vec::new();
-    while let Some(worker) = workers.join_next().await {
-        latencies.extend(worker??);
+    for worker in progress::during(describe, workers.join_all()).await {
+        latencies.extend(worker?);
     }
     Ok(latencies)
 }

@@ -37,6 +37,7 @@ use super::limits::HardwareLimits;
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
 use super::processes::{MemoryUsage, ProcessMonitor};
+use super::progress;
 use super::report::{build_warning, format_memory, millis, percentile};
 use crate::local_orderers::{
     ChannelSpec, ClusterSpec, LocalOrderer, LocalOrderers, signed_message,
@@ -168,6 +169,7 @@ struct Workload {
 
 impl Workload {
     fn new(cluster: &LocalOrderers, count: usize, arguments: &Arguments) -> Result<Arc<Self>> {
+        progress::announce("signing the messages");
         let signers = cluster.issue_signers(arguments.signers.into())?;
         let (bytes, entropy) = (arguments.bytes as usize, Entropy::system());
         let sign_message = |number: usize| {
@@ -211,6 +213,7 @@ async fn prepare(
         channel: ChannelSpec::with_batching(arguments.block, arguments.batch_timeout),
         committed,
     };
+    progress::announce("creating the cluster and measuring the hardware");
     let cluster = LocalOrderers::prepare(&plan)?;
     let settings = Settings {
         machine: MachineInfo::inspect(cluster.path())?,
@@ -241,6 +244,7 @@ fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<
 /// Stops or kills `orderers`, then starts them and waits until they serve. Returns the time at
 /// which the processes were started.
 async fn restart(orderers: &mut [LocalOrderer], kill: bool) -> Result<Instant> {
+    progress::announce("restarting orderers");
     for orderer in orderers.iter_mut() {
         if kill {
             orderer.kill()?;
@@ -297,12 +301,12 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     let mut readers = JoinSet::new();
     readers.spawn(read_blocks(reader, seek, Arc::clone(&workload)));
 
-    sleep(Duration::from_secs(arguments.warmup)).await;
+    progress::wait("warming up", Duration::from_secs(arguments.warmup)).await;
     let leader = cluster.leader().await?;
     let fsyncs_before = total_wal_fsyncs(&cluster).await?;
     let before = processes.cpu()?;
     let started_at = Instant::now();
-    sleep(Duration::from_secs(arguments.seconds)).await;
+    progress::wait("measuring", Duration::from_secs(arguments.seconds)).await;
     let ended_at = Instant::now();
     let cpu = processes.cpu_since(&before)?;
     let fsyncs = total_wal_fsyncs(&cluster).await? - fsyncs_before;

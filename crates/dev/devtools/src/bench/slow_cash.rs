@@ -58,6 +58,10 @@ impl App for SlowCash {
         CashApp.register_flows(registry);
     }
 
+    fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
+        CashApp.check_settings(settings)
+    }
+
     fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
         CashApp.read_state(state)
     }

@@ -19,6 +19,7 @@ use super::{
     Arguments, POOL_SIZE, Settings, Workload, prepare, print_report, restart, start_senders,
 };
 use crate::bench::processes::ProcessMonitor;
+use crate::bench::progress;
 use crate::local_orderers::{CHANNEL, LocalOrderers};
 
 /// Timeout for a new orderer to catch up, and for restarted orderers to resume ordering.
@@ -68,9 +69,14 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let workload = Workload::new(&cluster, POOL_SIZE.min(count as usize), arguments)?;
     cluster.start().await?;
     let mut senders = start_senders(&cluster, arguments, &workload, Some(count as usize)).await?;
-    while let Some(sender) = senders.join_next().await {
-        sender??;
-    }
+    let storing = async {
+        while let Some(sender) = senders.join_next().await {
+            sender??;
+        }
+        anyhow::Ok(())
+    };
+    progress::during(|| format!("storing {count} messages"), storing).await?;
+    progress::announce("fetching the ledger with a new orderer");
     let blocks = cluster.orderers[0].height(CHANNEL).await?;
 
     let consenters = usize::from(arguments.orderers);

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 
 use super::{Arguments, Settings, prepare, print_report, restart};
 use crate::bench::processes::{MemoryUsage, OTHERS, ProcessMonitor};
+use crate::bench::progress;
 use crate::bench::report::{format_memory, millis, percentile};
 use crate::local_orderers::{LocalOrderer, genesis_block};
 
@@ -70,15 +71,19 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let started_at = Instant::now();
     let orderers = cluster.orderers.iter();
     let joining = orderers.map(|orderer| join_all_channels(orderer, &blocks));
-    let mut joins: Vec<Duration> = try_join_all(joining).await?.into_iter().flatten().collect();
+    let joining = progress::during(
+        || format!("joining {count} channels"),
+        try_join_all(joining),
+    );
+    let mut joins: Vec<Duration> = joining.await?.into_iter().flatten().collect();
     joins.sort_unstable();
     let joined = started_at.elapsed();
     let election_time = wait_for_leaders(&cluster.orderers).await?;
 
-    sleep(Duration::from_secs(arguments.warmup)).await;
+    progress::wait("warming up", Duration::from_secs(arguments.warmup)).await;
     let monitored = ProcessMonitor::from_cluster(&cluster);
     let (before, started_at) = (monitored.cpu()?, Instant::now());
-    sleep(Duration::from_secs(arguments.seconds)).await;
+    progress::wait("measuring", Duration::from_secs(arguments.seconds)).await;
     let mut cores = monitored.cpu_since(&before)?;
     let idle_seconds = started_at.elapsed().as_secs_f64();
     for (_, used) in &mut cores {

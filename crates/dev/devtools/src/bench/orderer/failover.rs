@@ -10,6 +10,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::{Arguments, Settings, prepare, print_report};
+use crate::bench::progress;
 use crate::local_orderers::CHANNEL;
 use crate::local_orderers::failover::{ChainSummary, FailoverLoad};
 
@@ -53,7 +54,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
         kill_after: (messages / 4).max(1),
     };
     cluster.start().await?;
-    let outcome = load.run(&mut cluster, |_, _, _| ()).await?;
+    let describe = || format!("sending {messages} messages and killing the leader");
+    let outcome = progress::during(describe, load.run(&mut cluster, |_, _, _| ())).await?;
     let new_leader = cluster.leader().await?;
     // The most recently acknowledged messages may not be in a block yet.
     let deadline = Instant::now() + COMMIT_TIMEOUT;

@@ -21,13 +21,14 @@ use tokio::task::block_in_place;
 use crate::faults::support::consistency::{
     NodeDatabase, audit, audit_after_losses, wait_until_idle,
 };
-use crate::faults::support::ensure_contains;
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer, Settled};
+use crate::faults::support::{TIMEOUT, ensure_contains};
 
 const IN_FLIGHT: usize = 3;
 const PAYMENT_INTERVAL: Duration = Duration::from_millis(20);
 
+const INBOX: &str = "commit::inbox";
 const RENEWAL: &str = "lease::renewal";
 const RELEASE: &str = "lease::release";
 const ACQUISITION: &str = "lease::acquisition";
@@ -40,7 +41,7 @@ const PAYER_FLOWS: &[&str] = &[
     "commit::flow_end",
 ];
 const RECORDINGS: &[&str] = &["commit::in_flight_recording", "commit::final_recording"];
-const MESSAGES: &[&str] = &["commit::inbox", "commit::settlement"];
+const MESSAGES: &[&str] = &[INBOX, "commit::inbox_bypass", "commit::settlement"];
 const LEASE: &[&str] = &[ACQUISITION, RENEWAL, RELEASE];
 const NOTARY: &[&str] = &["commit::notary_decision", "mark::write", "mark::sync"];
 /// A worker commits its decision to the shared database, and then the response to its own.
@@ -78,6 +79,8 @@ const RESTORE: &[&str] = &[
     "restore::commit",
     "restore::finish",
 ];
+const ARCHIVE: &[&str] = &["archive::rename", "archive::pruning"];
+const ARCHIVE_IMPORT: &[&str] = &["archive::import"];
 
 fn failpoints(writes: &[&str]) -> Vec<String> {
     let both = |write: &&str| ["::before_", "::after_"].map(|side| write.replace("::", side));
@@ -104,7 +107,14 @@ fn every_failpoint_has_a_scenario() {
         FINISH,
         RESUME_WORKERS,
     ];
-    let others = [NOTARY_INIT, TIMELINE, BACKUP, RESTORE];
+    let others = [
+        NOTARY_INIT,
+        TIMELINE,
+        BACKUP,
+        RESTORE,
+        ARCHIVE,
+        ARCHIVE_IMPORT,
+    ];
     let writes = [&running[..], &recovering, &others].concat().concat();
     let mut covered = BTreeSet::from_iter(failpoints(&writes));
     // This one adds migrations and does not crash.
@@ -237,8 +247,9 @@ impl Scenario {
             // Commits serve as heartbeats, so a node renews its lease only while its flows wait.
             self.network.node("Notary").signal(Signal::STOP)?;
         }
-        // The first hits of a frequent write belong to the startup.
-        let hit = if LEASE.iter().copied().any(is_at) {
+        // The first hits of a frequent write belong to the startup. Only a peer's first message is
+        // certain to use the inbox.
+        let hit = if is_at(INBOX) || LEASE.iter().copied().any(is_at) {
             1
         } else {
             5
@@ -267,8 +278,21 @@ impl Scenario {
         let load = self.start_load().await?;
         // The copy must have a message in its inbox, or the recovery skips one of its commits.
         let victim = self.victim();
-        let armed = Armed::spawn(victim, victim.command(&[]), "commit::after_inbox", 3)?;
-        armed.wait_for_crash(victim).await?;
+        loop {
+            // Only the first message after a restart is certain to use the inbox. After a kill it
+            // may be a duplicate, which leaves no row.
+            victim.signal(Signal::TERM)?;
+            victim.wait_for_exit().await?;
+            let armed = Armed::spawn(victim, victim.command(&[]), "commit::after_inbox", 1)?;
+            armed.wait_for_crash(victim).await?;
+            let mut database = NodeDatabase::open(&victim.database).await?;
+            let length = database.inbox_length().await?;
+            database.close().await?;
+            if length > 0 {
+                break;
+            }
+            victim.start().await?;
+        }
         copy_sqlite(&file, &backup)?;
         self.restart(load).await?;
         wait_until_idle(&self.network).await?;
@@ -614,5 +638,48 @@ async fn repeated_restore_checks_the_configuration_from_the_backup() -> Result<(
     ensure_contains(&error, &["review the configuration"])?;
     ensure!(fs::read_dir(&moved)?.next().is_none());
     network.node("Notary").start().await?;
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archive_and_import_continue_after_crashes() -> Result<()> {
+    let _machine = machine::shared();
+    let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
+    let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
+    let directory = network.path().join("archives").display().to_string();
+    fs::create_dir(&directory)?;
+    let node = network.node("PartyA");
+    let client = node.client().await?;
+    for flow in ["cash.Issue", "cash.Exit"] {
+        let cash = serde_json::json!({ "amount": "1", "currency": "GBP" });
+        client.start_flow(flow, cash).await?.result(TIMEOUT).await?;
+    }
+    let output = block_in_place(|| node.run(&["archive", "--dry-run"]))?;
+    ensure_contains(&output, &["Can be pruned: 0 ", "Kept: 2 "])?;
+
+    let keep_nothing = "--keep-from=2200-01-01T00:00:00Z";
+    let archive = ["node", "archive", keep_nothing, "--to", &directory];
+    for failpoint in failpoints(ARCHIVE) {
+        crash(node, &archive, &failpoint).await?;
+    }
+    // The first run left a partial file, and only the last one pruned anything.
+    let mut files = Vec::new();
+    for entry in fs::read_dir(&directory)? {
+        files.push(entry?.path().display().to_string());
+    }
+    files.sort();
+    ensure!(files.len() == 4 && files[0].contains(".partial-"));
+    let mut verify = crate::quorate("node");
+    verify.args(["archive", "verify", &files[3]]);
+    ensure_contains(&run(&mut verify)?, &["2 transaction(s)", "PartyA"])?;
+    let error = refusal(|| node.run(&["archive", "import", &files[2]]))?;
+    ensure_contains(&error, &["has pruned nothing into"])?;
+
+    for failpoint in failpoints(ARCHIVE_IMPORT) {
+        crash(node, &["node", "archive", "import", &files[3]], &failpoint).await?;
+    }
+    let output = block_in_place(|| node.run(&archive[1..]))?;
+    ensure_contains(&output, &["Pruned: 2 ", "Kept: 0 "])?;
+    node.start().await?;
     network.finish().await
 }

@@ -329,7 +329,8 @@ async fn ping_witness_survey_and_recovery_pass_through_firewalls() -> Result<()>
     let (_keys, mut network, mut firewalls) = start_network(Engine::Sqlite).await?;
     let mut a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut b = Payer::new(&network, "PartyB", "PartyA", 1).await?;
-    let (mut settled_a, mut settled_b) = (vec![a.pay(0, 100).await?], vec![b.pay(0, 100).await?]);
+    // PartyB pays more than it has received, so that it spends, and thereby shares, its own issue.
+    let (mut settled_a, mut settled_b) = (vec![a.pay(0, 100).await?], vec![b.pay(0, 200).await?]);
     for label in ["Notary", "PartyA", "PartyB"] {
         let node = network.node(label);
         ensure_contains(&node.run(&["ping"])?, &["2 of 2 succeeded"])?;

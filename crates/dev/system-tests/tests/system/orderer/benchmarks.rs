@@ -25,6 +25,7 @@ async fn run(arguments: &[&str]) -> Value {
         .unwrap();
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {stderr}");
+    assert!(stderr.contains("... "), "{arguments:?} shows no progress");
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
@@ -118,5 +119,30 @@ async fn nodes_issue_and_pay_and_the_money_is_counted() {
             node["residentBytes"].as_u64().unwrap() <= MAX_LOADED_BYTES,
             "{node}"
         );
+    }
+}
+
+/// The benchmark fails if a payment fails or a balance is wrong.
+#[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
+async fn growth_bench_samples_each_window_and_conserves_money() {
+    for database in ["--database=sqlite", "--database=postgres"] {
+        let directory = tempfile::tempdir().unwrap();
+        let chart = directory.path().join("growth.svg");
+        let size = ["--payments=60", "--window=20", "--clients=8"];
+        let output = ["--chart", chart.to_str().unwrap()];
+        let report = bench(&[&["growth", database][..], &size, &output].concat()).await;
+        assert_eq!(report["conserved"], true);
+        let samples = report["samples"].as_array().unwrap();
+        let payments = Vec::from_iter(samples.iter().map(|sample| sample["payments"].clone()));
+        assert_eq!(payments, [20, 40, 60]);
+        let rate = |index: usize| samples[index]["perSecond"].as_f64().unwrap();
+        let ratio = report["throughputRatio"].as_f64().unwrap();
+        assert!((ratio - rate(2) / rate(1)).abs() < 1e-6, "{report}");
+        for (list, size) in [("databases", "bytes"), ("memory", "residentBytes")] {
+            let nodes = &samples[2][list].as_array().unwrap()[..5];
+            assert!(nodes.iter().all(|node| node[size].as_u64().unwrap() > 0));
+        }
+        assert!(std::fs::read_to_string(chart).unwrap().contains("PartyD"));
     }
 }

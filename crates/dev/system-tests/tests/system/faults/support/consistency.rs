@@ -101,6 +101,10 @@ impl NodeDatabase {
         Ok(row.try_get(0)?)
     }
 
+    pub(crate) async fn inbox_length(&mut self) -> Result<i64> {
+        self.query_integer("SELECT COUNT(*) FROM inbox").await
+    }
+
     pub(crate) async fn execute(&mut self, sql: &'static str) -> Result<u64> {
         let done = sqlx::query(sql).execute(&mut self.connection).await?;
         Ok(done.rows_affected())
@@ -349,13 +353,21 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
     let settled = check_payments(&ledgers, payments)?;
     let moves = all_transactions(&ledgers)
         .values()
-        .filter(|transaction| !transaction.wire().inputs().is_empty())
+        .filter(|transaction| !transaction.wire().inputs().is_empty() && !is_merge(transaction))
         .count();
     ensure!(
         moves == settled,
         "{moves} transactions moved cash, for {settled} payments"
     );
     Ok(())
+}
+
+/// Returns true if a party has merged its own small coins. Parties that pay each other spend the
+/// coins that they receive, and the timing decides whether that leaves enough dust to merge.
+fn is_merge(transaction: &SignedTransaction) -> bool {
+    let (inputs, outputs) = (transaction.wire().inputs(), transaction.wire().outputs());
+    let mut owners = outputs.iter().flat_map(|output| &output.participants);
+    outputs.len() < inputs.len() && owners.all(|key| transaction.is_signed_by(key))
 }
 
 /// Like [`audit`], for a network whose databases have lost commits. A payment that its client saw
