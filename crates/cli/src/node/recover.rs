@@ -33,7 +33,7 @@ pub(super) struct Arguments {
     /// Trust this member to say which transactions the node observes. May be repeated
     #[arg(long, value_name = "LEGAL_NAME")]
     observer_of: Vec<X500Name>,
-    /// Maximum time to spend on one member. The next run continues from there
+    /// Maximum time to spend on one member. What was recovered until then is kept
     #[arg(
         long,
         value_name = "SECONDS",

@@ -237,7 +237,10 @@ impl HostRequest {
     /// Returns true if this request to the node may read data that the flow has not committed yet,
     /// in which case the flow must checkpoint first.
     pub(crate) fn reads_store(&self) -> bool {
-        !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. } | Self::Ancestors(_))
+        !matches!(
+            self,
+            Self::Sign { .. } | Self::SignNotarisation { .. } | Self::Ancestors(_)
+        )
     }
 
     /// Returns true if this request to the node has an effect whose idempotency key is the flow ID

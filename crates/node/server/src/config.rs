@@ -688,12 +688,19 @@ fn flow_timeout(root: &Section<'_>) -> FlowTimeout {
 
 fn backchain_limits(root: &Section<'_>) -> BackchainLimits {
     let (section, defaults) = (root.section("backchain"), BackchainLimits::default());
-    let (count, staged) = (defaults.max_transactions, defaults.max_staged_bytes_per_peer);
+    let (count, staged) = (
+        defaults.max_transactions,
+        defaults.max_staged_bytes_per_peer,
+    );
     // The upper bounds keep a transfer within its limit on rounds.
     let limits = BackchainLimits {
         max_transactions: section.integer_or("maxTransactions", count, 100..=4_000_000),
         max_bytes: section.bytes_or("maxBytes", defaults.max_bytes, 1 << 20..=4 << 30),
-        max_staged_bytes_per_peer: section.bytes_or("maxStagedBytesPerPeer", staged, 1 << 20..=1 << 40),
+        max_staged_bytes_per_peer: section.bytes_or(
+            "maxStagedBytesPerPeer",
+            staged,
+            1 << 20..=1 << 40,
+        ),
     };
     section.finish();
     limits

@@ -265,7 +265,8 @@ where
     let received = receive_and_verify(ctx, session, |_| SignaturePolicy::AllButNotary).await?;
     let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
-    received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant)
+    received
+        .record_receipt(ctx, session, StatesToRecord::OnlyRelevant)
         .await?;
     record_in_flight(ctx, &transaction).await?;
     ctx.reach_stage(transaction.id(), Stage::InDoubt);

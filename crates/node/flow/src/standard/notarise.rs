@@ -243,7 +243,9 @@ async fn await_response(
     validating: bool,
 ) -> Result<Vec<u8>, FlowError> {
     if validating {
-        ServedBackchain::new(transaction).serve(ctx, session).await?;
+        ServedBackchain::new(transaction)
+            .serve(ctx, session)
+            .await?;
     }
     session.receive_bytes().await
 }
