@@ -642,6 +642,7 @@ async fn repeated_restore_checks_the_configuration_from_the_backup() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: crashes a process at six failpoints"]
 async fn archive_and_import_continue_after_crashes() -> Result<()> {
     let _machine = machine::shared();
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
