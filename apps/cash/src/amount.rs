@@ -12,6 +12,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The ISO 4217 currencies that do not have two decimal places, with their number of decimal
 /// places.
+///
+/// States store minor units, so a change to this table would change the value of existing cash.
+/// XPF therefore keeps two decimal places, although ISO 4217 gives it none.
 const NON_DEFAULT_DIGITS: [(&str, u32); 25] = [
     ("BHD", 3),
     ("BIF", 0),
@@ -396,6 +399,7 @@ mod tests {
             ("100.0", "JPY", 100),
             ("1.234", "KWD", 1_234),
             ("7", "XYZ", 700),
+            ("7", "XPF", 700),
             ("\"007\"", "GBP", 700),
             ("9007199254740993", "JPY", 9_007_199_254_740_993),
             ("\"92233720368547758.07\"", "GBP", i64::MAX),

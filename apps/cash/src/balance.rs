@@ -48,18 +48,35 @@ impl Flow for Balance {
             currencies::check_spendable(&ctx, currency).await?;
             criteria = criteria.and(equals(CURRENCY, currency.to_string()));
         }
-        let query = AggregateQuery {
-            criteria,
-            group_by: vec![Field::column(SCHEMA, CURRENCY), Field::SoftLock],
-            aggregates: vec![
-                Aggregate::Sum(Field::column(SCHEMA, AMOUNT)),
-                Aggregate::Count,
-            ],
+        let groups = match ctx.aggregate(by_currency(criteria.clone())).await {
+            // Any member can send cash in more currencies than a result may have groups.
+            Err(FlowError::Internal(_)) => {
+                let mut groups = Vec::new();
+                for letter in ('A'..='Z').map(String::from) {
+                    let initial = Criteria::column(SCHEMA, CURRENCY, Cmp::StartsWith, letter);
+                    let query = by_currency(criteria.clone().and(initial));
+                    groups.extend(ctx.aggregate(query).await?);
+                }
+                groups
+            }
+            groups => groups?,
         };
-        let groups = ctx.aggregate(query).await?;
         let currencies = groups.chunk_by(|a, b| a.key.first() == b.key.first());
         let balances: Option<_> = currencies.map(CurrencyBalance::from_groups).collect();
         balances.ok_or_else(|| failed("the vault returned a malformed cash balance"))
+    }
+}
+
+/// Returns the query for the sum and the number of the locked and the unlocked states of each
+/// currency.
+fn by_currency(criteria: Criteria) -> AggregateQuery {
+    AggregateQuery {
+        criteria,
+        group_by: vec![Field::column(SCHEMA, CURRENCY), Field::SoftLock],
+        aggregates: vec![
+            Aggregate::Sum(Field::column(SCHEMA, AMOUNT)),
+            Aggregate::Count,
+        ],
     }
 }
 

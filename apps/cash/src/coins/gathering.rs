@@ -31,8 +31,7 @@ impl Coins {
         wait: bool,
     ) -> Result<Self, FlowError> {
         let total = |shortage: &Shortage| shortage.available.saturating_add(shortage.locked);
-        let available = shortages.iter().map(|shortage| shortage.available);
-        let available = available.fold(0, i64::saturating_add);
+        let combined = combine(&shortages);
         let mut shortage = shortages.into_iter().max_by_key(total).unwrap_or_default();
         let notaries = notaries(ctx, None).await?;
         if notaries.len() < 2 {
@@ -47,7 +46,7 @@ impl Coins {
         let mut explained = filter;
         let mut remedy = "";
         if sum < i128::from(amount.quantity) {
-            shortage.available = available;
+            shortage = combined;
         } else if filter.notary.is_some() && !filter.may_change_notary {
             remedy = "; omit `notary`, or first move the cash with the flow quorate.ChangeNotary";
         } else {
@@ -91,8 +90,9 @@ impl Coins {
                 column: cash::AMOUNT.to_owned(),
                 at_least: missing.quantity,
                 max_states: MAX_COINS.saturating_sub(coins.states.len() as u32).max(1),
-                // A later round waits although it holds cash, because the flow that took the moved
-                // cash has all it needs. The timeout ends the rare case in which it has not.
+                // A later round waits although it holds cash, or it would fail while the change of
+                // the moved cash is on its way. Such flows hold less than they need, so they block
+                // each other only if the vault cannot pay all of them. The timeout ends that.
                 wait,
             };
             let selected = match ctx.select_states(request).await? {
@@ -150,6 +150,25 @@ impl Coins {
         }
         Ok(parts)
     }
+}
+
+/// Adds up the shortages under several notaries. A flow that holds cash under more than one may be
+/// counted twice if it is not named.
+fn combine(shortages: &[Shortage]) -> Shortage {
+    let mut sum = Shortage::default();
+    for shortage in shortages {
+        sum.available = sum.available.saturating_add(shortage.available);
+        sum.locked = sum.locked.saturating_add(shortage.locked);
+        sum.holder_count += shortage.holder_count;
+        for holder in &shortage.holders {
+            if sum.holders.contains(holder) {
+                sum.holder_count = sum.holder_count.saturating_sub(1);
+            } else {
+                sum.holders.push(*holder);
+            }
+        }
+    }
+    sum
 }
 
 /// Moves locked states to `notary`, and locks the new states. Returns none if another flow has

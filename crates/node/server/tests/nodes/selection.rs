@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use futures::future::join_all;
-use quorate_cash::{CashContract, IssuanceReference, Token, cash};
+use quorate_cash::{CashContract, Currency, IssuanceReference, Token, cash};
 use quorate_flow::standard::finalise;
 use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
+use quorate_ledger::limits::{MAX_COMMANDS, MAX_GROUPS};
 use quorate_ledger::vault::VaultQuery;
 use quorate_ledger::{Contract, SignedTransaction, TransactionBuilder, TransactionState};
 use quorate_rpc::Client;
@@ -32,7 +33,7 @@ impl App for DustApp {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<IssueDust>();
+        registry.flow::<IssueDust>().flow::<IssueCurrencies>();
     }
 }
 
@@ -59,16 +60,52 @@ impl Flow for IssueDust {
         for _ in 0..self.count {
             builder = builder.add_output(coin.clone());
         }
-        let wire = builder.build(ctx.entropy().await?).unwrap();
-        let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;
-        finalise(
-            &ctx,
-            &SignedTransaction::new(wire, signatures).unwrap(),
-            &[],
-        )
-        .await?;
-        Ok(())
+        sign_and_finalise(&ctx, builder).await
     }
+}
+
+/// Issues one minor unit of each currency, whatever its code.
+#[derive(Serialize, Deserialize)]
+struct IssueCurrencies {
+    currencies: Vec<Currency>,
+}
+
+impl Flow for IssueCurrencies {
+    const NAME: &'static str = "dust.IssueCurrencies";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let (me, notary) = (ctx.me(), ctx.notaries().await?.remove(0).identity);
+        let mut builder = TransactionBuilder::new(notary.clone());
+        for currency in self.currencies {
+            let token = Token {
+                currency,
+                issuer: me.clone(),
+                reference: IssuanceReference::default(),
+            };
+            let coin = token.held_by(&me, 1);
+            let coin = TransactionState::new(&coin, CashContract.code(), notary.clone());
+            builder = builder
+                .add_command(cash::issue_command(&token))
+                .add_output(coin);
+        }
+        sign_and_finalise(&ctx, builder).await
+    }
+}
+
+async fn sign_and_finalise(ctx: &Context, builder: TransactionBuilder) -> Result<(), FlowError> {
+    let wire = builder.build(ctx.entropy().await?).unwrap();
+    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    finalise(ctx, &SignedTransaction::new(wire, signatures).unwrap(), &[]).await?;
+    Ok(())
+}
+
+async fn start_with_dust_app(world: &TestNetwork) -> ActiveNode {
+    let mut apps = world.apps("PartyA");
+    apps.push(Arc::new(DustApp));
+    let directory = world.directory("PartyA");
+    let node = world.launch("PartyA", &directory, apps).await;
+    node.unwrap().wait_until_active().await.unwrap()
 }
 
 async fn coins(client: &Client) -> u64 {
@@ -146,12 +183,7 @@ async fn parallel_payments_from_one_coin_all_succeed() {
 async fn dust_is_merged_after_a_payment_and_before_one_that_needs_it() {
     let world = TestNetwork::new(with_timeout("0s")).await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
-    let mut apps = world.apps("PartyA");
-    apps.push(Arc::new(DustApp));
-    let a = world
-        .launch("PartyA", &world.directory("PartyA"), apps)
-        .await;
-    let a = a.unwrap().wait_until_active().await.unwrap();
+    let a = start_with_dust_app(&world).await;
     let client = a.client().await;
     run_ok(&client, "dust.Issue", json!({ "count": 540 })).await;
     let large = issue(&client, "2").await;
@@ -170,4 +202,61 @@ async fn dust_is_merged_after_a_payment_and_before_one_that_needs_it() {
     pay(&client, "5.40", "PartyB").await.unwrap();
     assert_eq!(coins(&client).await, 0);
     stop_all([a, b, notary]).await;
+}
+
+/// The recipient is offline at first, so the first two payments keep their coins.
+#[tokio::test(flavor = "multi_thread")]
+async fn parallel_payments_of_split_cash_all_succeed() {
+    let mut specs = with_timeout("1h");
+    specs.push(node_spec("OtherNotary").notary());
+    let world = TestNetwork::new(specs).await;
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    let mut payments = Vec::new();
+    for notary in ["Notary", "OtherNotary"] {
+        let coin = json!({ "amount": 30, "currency": "GBP", "notary": name(notary) });
+        run_ok(&client, "cash.Issue", coin).await;
+        let mut arguments = payment("5", "PartyB");
+        arguments["notary"] = json!(name(notary));
+        payments.push(start_flow(&client, "cash.Payment", arguments).await);
+    }
+    wait_until_queued(&client, "PartyB", 2).await;
+    let error = pay(&client, "61", "PartyB").await.unwrap_err();
+    assert_contains(&error, "0.00 GBP available, 60.00 GBP locked by flows");
+    for holder in &payments {
+        assert_contains(&error, &holder.id().to_string());
+    }
+
+    for amount in ["40", "5", "5"] {
+        payments.push(start_flow(&client, "cash.Payment", payment(amount, "PartyB")).await);
+    }
+    until_waiting(&a, 3).await;
+    let [b, first, second] = world.start_all(["PartyB", "Notary", "OtherNotary"]).await;
+    for flow in payments {
+        flow.result(TIMEOUT).await.unwrap();
+    }
+    assert_eq!(coins(&client).await, 0);
+    stop_all([a, b, first, second]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn balance_has_more_currencies_than_an_aggregate_has_groups() {
+    let world = TestNetwork::new(with_timeout("0s")).await;
+    let a = start_with_dust_app(&world).await;
+    let client = a.client().await;
+    let code = |number: usize| {
+        let digits = [number / (26 * 26), number / 26 % 26, number % 26];
+        String::from_iter(digits.map(|digit| char::from(b'A' + digit as u8)))
+    };
+    let mut codes = Vec::from_iter((0..MAX_GROUPS).map(code));
+    codes.push("ZZZ".to_owned());
+    for currencies in codes.chunks(MAX_COMMANDS) {
+        let arguments = json!({ "currencies": currencies });
+        run_ok(&client, "dust.IssueCurrencies", arguments).await;
+    }
+    let balances = run_ok(&client, "cash.Balance", json!({})).await;
+    let listed = balances.as_array().unwrap().iter();
+    let listed = Vec::from_iter(listed.map(|it| it["currency"].as_str().unwrap()));
+    assert_eq!(listed, codes);
+    a.stop().await;
 }

@@ -35,6 +35,10 @@ const MAX_BUFFERED_PER_PEER: usize = 256;
 /// Maximum size in bytes of the buffered messages of all peers.
 const MAX_BUFFERED_BYTES: usize = 8 * 1024 * 1024;
 
+/// Maximum size in bytes of the buffered messages of one peer, so that a single peer cannot force
+/// the others to use the inbox.
+const MAX_BUFFERED_BYTES_PER_PEER: usize = MAX_BUFFERED_BYTES / 4;
+
 /// The shortest time between two units that carry settlements, so that most database transactions
 /// need no statement for them.
 const SETTLEMENT_INTERVAL: Duration = Duration::from_millis(100);
@@ -57,6 +61,7 @@ struct InboundPeer {
     last: Option<(Epoch, u64, u64)>,
     /// In order, and without gaps.
     buffered: VecDeque<Arc<BufferedMessage>>,
+    buffered_bytes: usize,
     /// The newest witness that came with the buffered messages.
     witness: Option<Vec<u8>>,
     /// The inbox number of the last buffered message that has become durable.
@@ -112,6 +117,7 @@ impl WriteBehind {
             };
             if (peer.buffered.front()).is_some_and(|first| Arc::ptr_eq(first, stored)) {
                 peer.buffered.pop_front();
+                peer.buffered_bytes -= stored.message.envelope.len();
                 self.buffered_bytes -= stored.message.envelope.len();
                 peer.durable.send_replace(stored.number);
                 if peer.buffered.is_empty() {
@@ -161,6 +167,7 @@ impl Writer {
         if int(after.max(sequence).saturating_add(count)).is_err()
             || !messages.iter().zip(sequence + 1..).all(is_next)
             || peer.buffered.len() + messages.len() > MAX_BUFFERED_PER_PEER
+            || peer.buffered_bytes + bytes > MAX_BUFFERED_BYTES_PER_PEER
             || state.buffered_bytes + bytes > MAX_BUFFERED_BYTES
         {
             return None;
@@ -168,6 +175,7 @@ impl Writer {
         for (message, number) in messages.iter().cloned().zip(after + 1..) {
             (peer.buffered).push_back(Arc::new(BufferedMessage { message, number }));
         }
+        peer.buffered_bytes += bytes;
         state.buffered_bytes += bytes;
         peer.last = Some((epoch, sequence + count, after + count));
         if let Some(witness) = witness {

@@ -137,6 +137,30 @@ async fn only_the_next_messages_are_buffered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_peer_cannot_fill_the_buffer() {
+    let node = new_node(Sqlite).await;
+    let buffer_mebibyte = |sequence: u64| {
+        let mut message = received(1, sequence);
+        message.envelope = vec![0; 1024 * 1024].into();
+        node.writer.buffer(&[message], None, sequence - 1)
+    };
+    node.receive(1, &[1]).await;
+    buffer_mebibyte(2).unwrap();
+    buffer_mebibyte(3).unwrap();
+    assert!(buffer_mebibyte(4).is_none());
+
+    let mut others = [received(1, 1), received(1, 2)];
+    for message in &mut others {
+        message.peer = notary().name;
+    }
+    node.commit(UnitOfWork::receive(others[..1].to_vec())).await;
+    node.writer.buffer(&others[1..], None, 1).unwrap();
+
+    node.commit(consuming(&[2])).await;
+    buffer_mebibyte(4).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn shared_lease_buffers_nothing() {
     let db = database(Sqlite).await;
     let node = join(&db.store().await, "a").await;
