@@ -13,7 +13,7 @@ use quorate_flow::standard::NOTARISE;
 use quorate_flow::{
     Action, App, BackchainLimits, Checkpoint, Envelope, Event, Finality, Flow, FlowError, FlowId,
     FlowOutcome, FlowRegistry, FlowStart, FlowTimeout, HostError, HostRequest, InboxId, Limits,
-    LockTarget, Machine, NetworkView, Origin, Owner, Reply, RetryPolicy, SessionMessage,
+    LockQuery, LockTarget, Machine, NetworkView, Origin, Owner, Reply, RetryPolicy, SessionMessage,
     SignaturePolicy, StatesToRecord, StepCommit,
 };
 use quorate_flow::{Selected, Selection, SelectionRequest, Shortage};
@@ -666,11 +666,11 @@ impl Node {
                 }
                 Reply::Done
             }
-            HostRequest::Lock {
+            HostRequest::Lock(LockQuery {
                 criteria,
                 target,
                 max_states,
-            } => Reply::States(self.lock(flow, sequence, &criteria, &target, max_states)?),
+            }) => Reply::States(self.lock(flow, sequence, &criteria, &target, max_states)?),
             HostRequest::Select(request) => Reply::Selection(self.select(flow, sequence, &request)),
             HostRequest::Query(query) if query.page.size == 1 && query.sort.is_empty() => {
                 Reply::Page(self.first_page(&query.criteria))

@@ -22,8 +22,8 @@ pub(super) struct Arguments {
     /// Existing directory in which to create the archive file
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
-    /// Keep all history of this period, such as 30d, 6m or 1y. Members whose backups are younger
-    /// can recover without the archive
+    /// Keep all history of this period, such as 30d, 6m or 1y. Members can recover from a backup
+    /// made in this period without the archive
     #[arg(long, value_name = "PERIOD", default_value = "90d")]
     keep: Period,
     /// Keep all history from this time on, such as 2027-01-01T00:00:00Z, instead of a period
@@ -52,7 +52,8 @@ enum Command {
     },
 }
 
-/// `load` reads the node's configuration, which `verify` does not need.
+/// Runs the command. `load` reads the node's configuration, and is not called for `verify`, which
+/// works without a node.
 pub(super) async fn run(
     arguments: Arguments,
     load: impl FnOnce() -> Result<NodeConfiguration>,
@@ -88,11 +89,13 @@ async fn archive_history(
     let progress = Progress::new();
     let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
     if arguments.dry_run {
-        let (summary, flows) = archive::dry_run(&configuration, cutoff, &on_progress).await?;
+        let (summary, unfinished) = archive::dry_run(&configuration, cutoff, &on_progress).await?;
         drop(progress);
         print_summary("Can be pruned", &summary, cutoff);
-        if flows > 0 {
-            show!("At least {flows} flow(s) are unfinished. They must end before you archive.");
+        if unfinished > 0 {
+            show!(
+                "At least {unfinished} flow(s) are unfinished. They must end before you archive."
+            );
         }
         show!("This was a dry run, so nothing was written.");
         return Ok(());

@@ -487,6 +487,7 @@ impl ShellSession {
     async fn print_state_type_hint(&self, sink: &mut dyn Sink) -> Result<(), CommandError> {
         // One page provides enough examples. The hint is optional, so errors are ignored.
         let mut query = VaultQuery::default();
+        // Unlike the default request, this one does not count the whole vault.
         query.page = PageRequest::first(query.page.size);
         let Ok(page) = self.client.vault_query(query).await else {
             return Ok(());

@@ -16,13 +16,13 @@ mod load;
 mod machine_info;
 mod metrics;
 mod notary;
+mod options;
 mod orderer;
 mod processes;
 mod progress;
 mod report;
 mod slow_cash;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -38,11 +38,12 @@ use tokio::time::sleep;
 use self::load::LoadSpec;
 use self::machine_info::MachineInfo;
 use self::metrics::MetricsSnapshot;
+use self::options::{NetworkOptions, OutputOptions};
 use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
 pub use self::slow_cash::{SLOW_NODE_COMMAND, slow_cash};
 use crate::holdings;
-use crate::local_network::{Engine, LocalNetwork, Mode, NetworkSpec, NodeSpec};
+use crate::local_network::{LocalNetwork, Mode, NodeSpec, Program};
 use crate::process::{self, run_until_signal};
 
 /// How long the nodes stay idle before their idle memory usage is read.
@@ -73,9 +74,6 @@ enum Command {
 
 #[derive(Args)]
 struct NodeArguments {
-    /// Database engine of the nodes
-    #[arg(long, default_value = "sqlite")]
-    database: Engine,
     /// Measurement time per scenario, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=3600))]
     seconds: u64,
@@ -100,13 +98,10 @@ struct NodeArguments {
     /// Scenarios to measure
     #[arg(long, value_delimiter = ',', default_values = ["issue", "issue-and-pay", "payment"])]
     scenarios: Vec<Scenario>,
-    /// Create the network in this new or empty directory and keep it afterwards. PostgreSQL's files
-    /// go to TMPDIR
-    #[arg(long)]
-    dir: Option<PathBuf>,
-    /// Print the report as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    network: NetworkOptions,
+    #[command(flatten)]
+    output: OutputOptions,
 }
 
 /// The flow that PartyA runs during a benchmark.
@@ -145,7 +140,7 @@ pub async fn run(arguments: Arguments) -> Result<ExitCode> {
 
 async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     let print_line = |text: String| {
-        if !arguments.json {
+        if !arguments.output.json {
             println!("{text}");
         }
     };
@@ -155,21 +150,16 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         "--pin needs one CPU for each of the {instances} instance(s)"
     );
     let party_a = NodeSpec::in_mode("PartyA", Mode::HotHot, instances).with_default_intervals();
-    let plan = NetworkSpec {
-        program: match arguments.slow_contract {
-            true => slow_cash::program,
-            false => process::quorate,
-        },
-        directory: arguments.dir.clone(),
-        keep: false,
-        engine: arguments.database,
-        durable: true,
-        nodes: vec![
-            NodeSpec::single("Notary"),
-            party_a,
-            NodeSpec::single("PartyB"),
-        ],
+    let program: Program = match arguments.slow_contract {
+        true => slow_cash::program,
+        false => process::quorate,
     };
+    let nodes = vec![
+        NodeSpec::single("Notary"),
+        party_a,
+        NodeSpec::single("PartyB"),
+    ];
+    let plan = arguments.network.spec(program, nodes);
     progress::announce("starting the nodes");
     let mut network = LocalNetwork::prepare(&plan)?;
     let machine = MachineInfo::inspect(network.path())?;
@@ -183,7 +173,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     let settings = Settings {
         release: env!("CARGO_PKG_VERSION"),
         optimised: !cfg!(debug_assertions),
-        database: arguments.database.name(),
+        database: arguments.network.database.name(),
         in_flight: arguments.clients,
         connections: arguments.connections,
         instances: arguments.instances,
@@ -254,7 +244,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     balances.correct = a.states.is_disjoint(&b.states) && [a.quantity, b.quantity] == expected;
     print_line(report.balances.to_string());
     network.stop().await?;
-    if arguments.json {
+    if arguments.output.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     }
     let failed = report.scenarios.iter().any(|scenario| scenario.failed > 0);

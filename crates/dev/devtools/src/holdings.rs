@@ -76,7 +76,7 @@ pub(crate) async fn settle<const N: usize>(
 ) -> Result<[Holdings; N]> {
     let settled = async || {
         for (client, expected) in clients.into_iter().zip(expected) {
-            // The queries below report an error that persists.
+            // An error ends the wait. If it persists, `query_cash` below returns it.
             if (balance(client, currency).await).is_ok_and(|found| found != expected) {
                 return None;
             }

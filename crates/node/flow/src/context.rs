@@ -21,7 +21,9 @@ use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord
 use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
-use crate::journal::{FailoverWait, HostRequest, LockTarget, Reply, Request, SignaturePolicy};
+use crate::journal::{
+    FailoverWait, HostRequest, LockQuery, LockTarget, Reply, Request, SignaturePolicy,
+};
 use crate::journal::{Selection, SelectionRequest};
 use crate::state::SharedState;
 
@@ -441,11 +443,11 @@ impl Context {
         target: LockTarget,
         max_states: u32,
     ) -> Result<Vec<StateAndRef>, FlowError> {
-        let request = HostRequest::Lock {
+        let request = HostRequest::Lock(LockQuery {
             criteria,
             target,
             max_states,
-        };
+        });
         let reply = self.host_request(request).await?;
         expect_reply!(reply, Reply::States, "states")
     }

@@ -42,6 +42,17 @@ pub enum SignaturePolicy {
     AllBut(Vec<PublicKey>),
 }
 
+/// The arguments of [`HostRequest::Lock`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct LockQuery {
+    /// The criteria that vault states must match to be soft-locked.
+    pub criteria: Criteria,
+    /// The amount, number or exact set of states to lock.
+    pub target: LockTarget,
+    /// The maximum number of states to lock.
+    pub max_states: u32,
+}
+
 /// Specifies which vault states a flow soft-locks.
 #[derive(Debug, Clone, PartialEq)]
 pub enum LockTarget {
@@ -164,14 +175,7 @@ pub enum HostRequest {
     Aggregate(AggregateQuery),
     /// Soft-locks vault states until the flow finishes. The reply is [`Reply::States`] or
     /// [`FlowError::Insufficient`].
-    Lock {
-        /// The criteria that vault states must match to be soft-locked.
-        criteria: Criteria,
-        /// The amount, number or exact set of states to lock.
-        target: LockTarget,
-        /// The maximum number of states to lock.
-        max_states: u32,
-    },
+    Lock(LockQuery),
     /// Soft-locks states that cover an amount, and may wait for other flows to release them. The
     /// reply is [`Reply::Selection`].
     Select(SelectionRequest),
@@ -224,7 +228,7 @@ impl HostRequest {
             Self::States { .. } => "states",
             Self::Query(_) => "query",
             Self::Aggregate(_) => "aggregate",
-            Self::Lock { .. } => "lock",
+            Self::Lock(_) => "lock",
             Self::Select(_) => "select",
             Self::AvoidStates { .. } => "avoid-states",
             Self::MissingAttachments { .. } => "missing-attachments",
@@ -251,7 +255,7 @@ impl HostRequest {
     pub(crate) fn has_side_effect(&self) -> bool {
         matches!(
             self,
-            Self::SideEffect { .. } | Self::Lock { .. } | Self::Select(_)
+            Self::SideEffect { .. } | Self::Lock(_) | Self::Select(_)
         )
     }
 }
@@ -505,13 +509,9 @@ impl HostRequest {
             Self::States { refs } | Self::AvoidStates { refs } => fingerprint.texts(refs),
             Self::Query(query) => fingerprint.json(query),
             Self::Aggregate(query) => fingerprint.json(query),
-            Self::Lock {
-                criteria,
-                target,
-                max_states,
-            } => {
-                fingerprint.json(criteria).text(max_states);
-                match target {
+            Self::Lock(query) => {
+                fingerprint.json(&query.criteria).text(query.max_states);
+                match &query.target {
                     LockTarget::Sum {
                         schema,
                         column,

@@ -45,7 +45,9 @@ pub use header::API_VERSION;
 pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
 };
-pub use journal::{ENTRY_VERSION, HostRequest, LockTarget, Reply, SignaturePolicy, describe_entry};
+pub use journal::{
+    ENTRY_VERSION, HostRequest, LockQuery, LockTarget, Reply, SignaturePolicy, describe_entry,
+};
 pub use journal::{Selected, Selection, SelectionRequest, Shortage};
 pub use machine::{
     Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,

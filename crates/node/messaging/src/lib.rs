@@ -7,8 +7,8 @@
 //!
 //! It guarantees the following:
 //!
-//! * A message is acknowledged only after the receiver's [`Inbound::deliver`] has confirmed that it
-//!   is durable.
+//! * A message is acknowledged only after the receiver has confirmed that it is durable, through
+//!   the [`Durable`] future that [`Inbound::deliver`] returns.
 //! * The messages of one peer are delivered in queue order, at least once. A message may be
 //!   delivered again after a lost connection, and (sender, epoch, sequence) identifies the
 //!   duplicate.

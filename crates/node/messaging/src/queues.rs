@@ -41,15 +41,17 @@ pub struct Incoming {
     pub witness: Option<Vec<u8>>,
 }
 
-/// Resolves once a delivered batch is durable. It is polled only after those of the connection's
-/// earlier batches have resolved, and may be dropped before it completes.
+/// A future that resolves once a delivered batch is durable.
+///
+/// A connection polls these futures one at a time, in the order of their batches. It may drop one
+/// before it completes.
 pub type Durable<'a> = BoxFuture<'a, Result<(), DeliveryError>>;
 
 /// The durable destination of received messages.
 pub trait Inbound: Send + Sync + 'static {
     /// Takes an ordered batch of messages from one peer and epoch, and resolves once the next batch
     /// may follow. The messages are acknowledged to the sender only when the returned [`Durable`]
-    /// has resolved.
+    /// has resolved. The two steps let later batches be processed while this one is being stored.
     ///
     /// `from` is the legal name in the peer's TLS certificate. Calls for one peer never overlap,
     /// however many connections the peer opens, but calls for different peers run concurrently. The

@@ -500,7 +500,7 @@ pub struct VaultPage {
     /// or `skipTotal`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub total: Option<u64>,
-    /// The page number of the request.
+    /// The requested page number, starting at 1. A cursor does not advance it.
     pub number: u32,
     /// The maximum number of states per page.
     pub size: u32,

@@ -1,9 +1,9 @@
 //! `quorate node archive`: moves the history that no live state needs to a file, and back.
 //!
 //! [`archive`] plans, writes the file, reads it back, and only then prunes. It holds the node's
-//! exclusive lease throughout and refuses to run while a flow is unfinished, so nothing can come to
-//! need a transaction after it was planned. Every commit of [`archive`] and [`import`] leaves each
-//! stored transaction its whole backchain, so the node can start after an interruption.
+//! exclusive lease throughout and refuses to run while a flow is unfinished, so the plan cannot
+//! become outdated. After every commit of [`archive`] and [`import`], each stored transaction has
+//! its whole backchain, so the node can start after an interruption.
 //!
 //! The store decides what can be archived ([`Store::plan_archive`]), and `file` has the format. The
 //! functions block the calling thread on file I/O, so they are meant for commands.
@@ -33,8 +33,10 @@ use crate::lifecycle::restore::with_lease;
 use crate::lifecycle::{NodeOptions, OfflineNode, RecoveryError};
 use crate::recovery::OnProgress;
 
-/// The number of records, and their size in bytes, at which an import commits.
+/// The maximum number of records in one commit of an import.
 const MAX_IMPORT_RECORDS: usize = 500;
+
+/// The total size of records, in bytes, at which a commit of an import is full.
 const MAX_IMPORT_BYTES: u64 = 4 * 1024 * 1024;
 
 /// The reason why history was not archived, verified or imported.
@@ -94,7 +96,8 @@ impl From<CommitError> for ArchiveError {
 
 type Result<T> = std::result::Result<T, ArchiveError>;
 
-fn in_file<E: Into<FileError>>(path: &Path) -> impl Fn(E) -> ArchiveError {
+/// Returns a function for `map_err` that adds `path` to an error.
+fn file_error<E: Into<FileError>>(path: &Path) -> impl Fn(E) -> ArchiveError {
     move |error| ArchiveError::File {
         path: path.to_owned(),
         source: error.into(),
@@ -118,8 +121,8 @@ pub struct VerifiedArchive {
     pub checksum: SecureHash,
 }
 
-/// Returns what [`archive`] would prune, and the number of unfinished flows up to [`MAX_ROWS`].
-/// It writes nothing, and the node may be running.
+/// Returns what [`archive`] would prune, and the number of unfinished flows, which is counted only
+/// up to [`MAX_ROWS`]. It writes nothing, and the node may be running.
 ///
 /// # Errors
 /// Returns an error if the database fails or its schema is not current.
@@ -131,7 +134,7 @@ pub async fn dry_run(
     let options = configuration.database.store_options();
     if let DatabaseUrl::Sqlite { path } = &options.url {
         // Connecting would create the file.
-        fs::metadata(path).map_err(in_file(path))?;
+        fs::metadata(path).map_err(file_error(path))?;
     }
     let store = Store::connect(options, Vec::new()).await?;
     let planning = async {
@@ -149,7 +152,7 @@ pub async fn dry_run(
 ///
 /// # Errors
 /// Returns an error if the node is running, has an unfinished flow or is quarantined, or if the
-/// database or the file fails. History is pruned only from the moment that the file has its name.
+/// database or the file fails. Nothing is pruned before the file is complete and verified.
 pub async fn archive(
     options: NodeOptions,
     cutoff: Timestamp,
@@ -157,7 +160,7 @@ pub async fn archive(
     progress: OnProgress<'_>,
 ) -> Result<(ArchiveSummary, Option<VerifiedArchive>)> {
     // This also reports a missing directory before the long work starts.
-    let directory = fs::canonicalize(directory).map_err(in_file(directory))?;
+    let directory = fs::canonicalize(directory).map_err(file_error(directory))?;
     let header = ArchiveHeader {
         node: options.configuration.my_legal_name.to_string(),
         created_at: Timestamp::from_micros(options.clock.now_micros()),
@@ -179,7 +182,7 @@ pub async fn archive(
     .await
 }
 
-/// Writes, syncs and verifies the archive, and then gives it its name.
+/// Writes the archive to a temporary file, syncs and verifies it, and then renames it.
 async fn export(
     store: &Store,
     plan: &mut ArchivePlan,
@@ -187,15 +190,17 @@ async fn export(
     directory: &Path,
     progress: OnProgress<'_>,
 ) -> Result<VerifiedArchive> {
+    // Some file systems do not allow colons in names.
     let name = format!("{}.archive", header.created_at).replace(':', "");
     let partial = tempfile::Builder::new()
         .prefix(&format!("{name}.partial-"))
         .tempfile_in(directory)
-        .map_err(in_file(directory))?;
+        .map_err(file_error(directory))?;
     let (path, partial_path) = (directory.join(name), partial.path().to_owned());
-    let failed = in_file::<io::Error>(&partial_path);
+    let failed = file_error::<io::Error>(&partial_path);
     let mut encoder = Encoder::new(BufWriter::new(partial.as_file()), header).map_err(&failed)?;
     let (mut done, total) = (0, plan.summary().transactions);
+    // The plan lists children first, for pruning. An import needs parents first.
     for number in plan.batches().rev() {
         progress("Writing the archive", done, total);
         let batch = plan.batch(number).await?;
@@ -227,13 +232,14 @@ async fn export(
     }
     fail::fail_point!("archive::before_rename");
     let renamed = partial.persist_noclobber(&path).map_err(io::Error::from);
-    renamed.map_err(in_file(&path))?;
+    renamed.map_err(file_error(&path))?;
     let synced = File::open(directory).and_then(|directory| directory.sync_all());
-    synced.map_err(in_file(directory))?;
+    synced.map_err(file_error(directory))?;
     fail::fail_point!("archive::after_rename");
     Ok(VerifiedArchive { path, ..verified })
 }
 
+/// Deletes the planned history from the database, children first, in one commit per batch.
 async fn prune(
     store: &Store,
     writer: &Writer,
@@ -293,13 +299,13 @@ pub async fn verify(path: &Path, progress: OnProgress<'_>) -> Result<VerifiedArc
             checksum: decoder.checksum(),
         })
     };
-    read.await.map_err(in_file(path))
+    read.await.map_err(file_error(path))
 }
 
-type OpenArchive = (Decoder<BufReader<File>>, ArchiveHeader, u64);
+type FileDecoder = Decoder<BufReader<File>>;
 
-/// Also returns the file's size in bytes.
-fn open(path: &Path) -> std::result::Result<OpenArchive, FileError> {
+/// Opens an archive. Returns a decoder at the first record, the header, and the size in bytes.
+fn open(path: &Path) -> std::result::Result<(FileDecoder, ArchiveHeader, u64), FileError> {
     // Opening a pipe would block.
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() {
@@ -309,12 +315,13 @@ fn open(path: &Path) -> std::result::Result<OpenArchive, FileError> {
     Ok((decoder, header, metadata.len()))
 }
 
-/// Puts archives back into the stopped node that pruned them, and returns the number of
-/// transactions that had been pruned. It can be repeated.
+/// Puts archived history back into the stopped node that pruned it, and returns the number of
+/// restored transactions. It is idempotent.
 ///
 /// # Errors
 /// Returns an error if the node is running or quarantined, if the database has no record of an
-/// archive or lacks a later one, or if the database or a file fails.
+/// archive, if a backchain is in another archive that is not imported, or if the database or a file
+/// fails.
 pub async fn import(
     options: NodeOptions,
     archives: &[VerifiedArchive],
@@ -328,7 +335,8 @@ pub async fn import(
             let unknown = || ArchiveError::UnknownArchive(archive.path.clone());
             numbered.push((number.ok_or_else(unknown)?, archive));
         }
-        // A transaction is archived before its parents, or together with them.
+        // A transaction is archived before its parents, or together with them. Importing the newest
+        // archive first therefore restores parents before their children.
         numbered.sort_by_key(|(number, _)| *number);
         let mut imported = 0;
         for (_, archive) in numbered.into_iter().rev() {
@@ -339,6 +347,7 @@ pub async fn import(
     .await
 }
 
+/// Imports one archive in batches, and returns the number of restored transactions.
 async fn import_file(
     store: &Store,
     writer: &Writer,
@@ -346,31 +355,33 @@ async fn import_file(
     progress: OnProgress<'_>,
 ) -> Result<u64> {
     let path = archive.path.as_path();
-    // The file can be replaced or overwritten at any time after its verification. A first pass
-    // therefore derives from the verified checksum what the checksum must be after each batch.
-    let (mut decoder, _, size) = open(path).map_err(in_file(path))?;
+    // The file can be replaced or overwritten at any time after its verification. The first pass
+    // notes the running checksum after each batch, and checks that the last is the verified one.
+    // The second pass commits a batch only if its running checksum is unchanged.
+    let (mut decoder, _, size) = open(path).map_err(file_error(path))?;
     let (mut checksums, mut is_last) = (Vec::new(), false);
     while !is_last {
         // This task also renews the lease.
         tokio::task::yield_now().await;
         progress("Checking the archive (bytes)", decoder.position(), size);
-        is_last = read_batch(&mut decoder).map_err(in_file(path))?.1;
+        is_last = read_batch(&mut decoder).map_err(file_error(path))?.1;
         checksums.push(decoder.checksum());
     }
     if decoder.checksum() != archive.checksum {
-        return Err(in_file(path)(FileError::Changed));
+        return Err(file_error(path)(FileError::Changed));
     }
-    let (mut decoder, _, _) = open(path).map_err(in_file(path))?;
+    let (mut decoder, _, _) = open(path).map_err(file_error(path))?;
     let mut imported = 0;
     for checksum in checksums {
         progress("Importing (bytes)", decoder.position(), size);
-        let (batch, _) = read_batch(&mut decoder).map_err(in_file(path))?;
+        let (batch, _) = read_batch(&mut decoder).map_err(file_error(path))?;
         if decoder.checksum() != checksum {
-            return Err(in_file(path)(FileError::Changed));
+            return Err(file_error(path)(FileError::Changed));
         }
         check_parents(store, &batch.transactions).await?;
         let unit = UnitOfWork::import(batch);
         fail::fail_point!("archive::before_import");
+        // The removed rows are the tombstones of the restored transactions.
         imported += writer.commit(unit).await?.removed_rows;
         fail::fail_point!("archive::after_import");
     }
@@ -378,9 +389,7 @@ async fn import_file(
 }
 
 /// Reads the records for one commit. Also returns whether they are the last ones.
-fn read_batch(
-    decoder: &mut Decoder<BufReader<File>>,
-) -> std::result::Result<(Import, bool), FileError> {
+fn read_batch(decoder: &mut FileDecoder) -> std::result::Result<(Import, bool), FileError> {
     let (mut batch, start) = (Import::default(), decoder.position());
     while batch.transactions.len() + batch.attachments.len() < MAX_IMPORT_RECORDS
         && decoder.position() - start < MAX_IMPORT_BYTES
@@ -418,6 +427,7 @@ async fn with_stopped_node<T>(
 ) -> Result<T> {
     let opened = Box::pin(OfflineNode::open(options)).await;
     let node = opened.map_err(RecoveryError::from)?;
+    // No peer is queried, so close the P2P port. The store stays open.
     node.close().await;
     let store = &node.prepared.store;
     let result = async {

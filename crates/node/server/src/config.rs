@@ -75,6 +75,9 @@ pub const FILE_NAME: &str = "node.conf";
 /// in any order should discover each other quickly.
 const DEFAULT_NODE_INFO_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The default time for which coin selection waits for soft-locked states.
+const DEFAULT_SOFT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The maximum number of P2P addresses that a node may advertise.
 const MAX_ADVERTISED_ADDRESSES: usize = 16;
 
@@ -91,7 +94,7 @@ pub struct NodeConfiguration {
     /// The names of the built-in applications to install, or `None` if `builtInApps` is not set. In
     /// development mode, the default is all of them.
     pub built_in_apps: Option<Vec<String>>,
-    /// The settings of each application that has some, by application name.
+    /// The entries of the `apps` section: each application's own settings, by application name.
     pub app_settings: BTreeMap<String, serde_json::Value>,
     /// The addresses that the node info advertises to peers: `p2pAddress`, then
     /// `additionalP2PAddresses`.
@@ -508,7 +511,7 @@ fn decode(
     let soft_lock_timeout = root.duration_or(
         "softLockTimeout",
         "milliseconds",
-        Duration::from_secs(60),
+        DEFAULT_SOFT_LOCK_TIMEOUT,
         Duration::ZERO..=Duration::from_secs(86_400),
     );
     let backchain_limits = backchain_limits(root);
@@ -692,7 +695,7 @@ fn backchain_limits(root: &Section<'_>) -> BackchainLimits {
         defaults.max_transactions,
         defaults.max_staged_bytes_per_peer,
     );
-    // The upper bounds keep a transfer within its limit on rounds.
+    // A longer backchain could exceed `MAX_ROUNDS`, the fixed limit on the rounds of a transfer.
     let limits = BackchainLimits {
         max_transactions: section.integer_or("maxTransactions", count, 100..=4_000_000),
         max_bytes: section.bytes_or("maxBytes", defaults.max_bytes, 1 << 20..=4 << 30),

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
-/// The size of a panel's plot area, in pixels.
+/// The width of a panel's plot area, in pixels.
 const WIDTH: f64 = 560.0;
+/// The height of a panel's plot area, in pixels.
 const HEIGHT: f64 = 160.0;
 /// The space to the left of a plot area and between two of them, in pixels.
 const MARGIN: f64 = 70.0;

@@ -25,12 +25,11 @@ use serde_json::json;
 use super::chart::{self, Panel};
 use super::load::run_flow;
 use super::machine_info::MachineInfo;
+use super::options::{NetworkOptions, OutputOptions};
 use super::processes::{MemoryUsage, ProcessMonitor};
 use super::report::build_warning;
 use super::{SETTLE_TIMEOUT, progress};
-use crate::local_network::{
-    DatabaseLocation, Engine, LocalNetwork, LocalNode, NetworkSpec, NodeSpec,
-};
+use crate::local_network::{DatabaseLocation, LocalNetwork, LocalNode, NodeSpec};
 use crate::{holdings, process};
 
 const PARTIES: [&str; 4] = ["PartyA", "PartyB", "PartyC", "PartyD"];
@@ -46,9 +45,6 @@ const MAX_SAMPLES: u32 = 10_000;
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Database engine of the nodes
-    #[arg(long, default_value = "sqlite")]
-    database: Engine,
     /// Number of payments, a multiple of --window
     #[arg(long, default_value_t = 200_000,
           value_parser = clap::value_parser!(u32).range(2..=10_000_000))]
@@ -65,13 +61,10 @@ pub(super) struct Arguments {
     /// Write a chart of the samples to this SVG file
     #[arg(long, value_name = "FILE")]
     chart: Option<PathBuf>,
-    /// Create the network in this new or empty directory and keep it afterwards. PostgreSQL's files
-    /// go to TMPDIR
-    #[arg(long)]
-    dir: Option<PathBuf>,
-    /// Print the report as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    network: NetworkOptions,
+    #[command(flatten)]
+    output: OutputOptions,
 }
 
 #[derive(Serialize)]
@@ -142,14 +135,8 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     }
     progress::announce("starting the nodes");
     let nodes = ["Notary"].into_iter().chain(PARTIES);
-    let mut network = LocalNetwork::prepare(&NetworkSpec {
-        program: process::quorate,
-        directory: arguments.dir.clone(),
-        keep: false,
-        engine: arguments.database,
-        durable: true,
-        nodes: nodes.map(NodeSpec::single).collect(),
-    })?;
+    let nodes = nodes.map(NodeSpec::single).collect();
+    let mut network = LocalNetwork::prepare(&arguments.network.spec(process::quorate, nodes))?;
     let machine = MachineInfo::inspect(network.path())?;
     network.start().await?;
     let currency: Currency = "GBP".parse()?;
@@ -180,7 +167,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         machine,
         release: env!("CARGO_PKG_VERSION"),
         optimised: !cfg!(debug_assertions),
-        database: arguments.database.name(),
+        database: arguments.network.database.name(),
         in_flight: arguments.clients,
         seed: arguments.seed,
         throughput_ratio: compared.map(|(last, second)| last.per_second / second.per_second),
@@ -188,10 +175,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         balances,
         run,
     };
-    match arguments.json {
-        true => println!("{}", serde_json::to_string_pretty(&report)?),
-        false => println!("{report}"),
-    }
+    arguments.output.print(&report)?;
     if let Some(file) = &arguments.chart {
         fs::write(file, draw(&report.run.samples))
             .with_context(|| format!("cannot write {}", file.display()))?;
@@ -202,7 +186,8 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     })
 }
 
-/// Makes the payments in a closed loop, counts them in `completed`, and samples after each window.
+/// Makes the payments, with a constant number in flight, and takes a sample after each window.
+/// `completed` counts the payments for the progress display.
 async fn pay(
     arguments: &Arguments,
     network: &LocalNetwork,
@@ -342,6 +327,7 @@ impl fmt::Display for Report {
         if let Some(failure) = &run.first_failure {
             writeln!(f, "            first failure: {failure}")?;
         }
+        // The baseline is the second window, which starts after the payments of the first.
         if let Some((ratio, first)) = self.throughput_ratio.zip(run.samples.first()) {
             writeln!(
                 f,

@@ -29,6 +29,7 @@ use tokio::task::JoinSet;
 
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
+use super::options::OutputOptions;
 use super::progress;
 use super::report::{build_warning, millis, percentile};
 use crate::local_network::Engine;
@@ -51,9 +52,8 @@ pub(crate) struct Arguments {
     /// Number of concurrent requests
     #[arg(long, default_value_t = 512, value_parser = clap::value_parser!(u16).range(1..=8192))]
     clients: u16,
-    /// Print the report as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputOptions,
 }
 
 #[derive(Serialize)]
@@ -167,7 +167,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         commits_per_second: commits.count / seconds,
         mean_commit_millis: 1000.0 * commits.seconds / commits.count.max(1.0),
     };
-    if arguments.json {
+    if arguments.output.json {
         println!("{}", serde_json::to_string_pretty(&report)?);
     } else {
         print_report(&report);

@@ -36,6 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::limits::HardwareLimits;
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
+use super::options::OutputOptions;
 use super::processes::{MemoryUsage, ProcessMonitor};
 use super::progress;
 use super::report::{build_warning, format_memory, millis, percentile};
@@ -105,9 +106,8 @@ pub(super) struct Arguments {
     /// Create the cluster in this new or empty directory and keep it afterwards
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// Print the report as one JSON object
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    output: OutputOptions,
 }
 
 /// The hardware and the settings of an orderer benchmark.
@@ -226,19 +226,10 @@ async fn prepare(
         signers,
         committed_acks: committed,
     };
-    if !arguments.json {
+    if !arguments.output.json {
         println!("{}\n{}\n{settings}", settings.machine, settings.limits);
     }
     Ok((cluster, settings))
-}
-
-fn print_report(report: &(impl Serialize + fmt::Display), json: bool) -> Result<()> {
-    if json {
-        println!("{}", serde_json::to_string_pretty(report)?);
-    } else {
-        println!("{report}");
-    }
-    Ok(())
 }
 
 /// Stops or kills `orderers`, then starts them and waits until they serve. Returns the time at
@@ -361,7 +352,7 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
         idle,
         loaded,
     };
-    print_report(&report, arguments.json)?;
+    arguments.output.print(&report)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -17,7 +17,7 @@ use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
 use super::StepOutput;
 use crate::commit::{Finality, Recording, StatesToRecord};
-use crate::journal::{HostRequest, LockTarget, Reply};
+use crate::journal::{HostRequest, LockQuery, LockTarget, Reply};
 
 /// Maximum number of recordings that stay uncommitted across a request that reads the store.
 const MAX_RECORDINGS: usize = 16;
@@ -42,11 +42,11 @@ impl StepOutput {
             HostRequest::Transactions { ids, max_bytes } => {
                 self.transactions(ids, *max_bytes).map(Reply::Transactions)
             }
-            HostRequest::Lock {
+            HostRequest::Lock(LockQuery {
                 criteria,
                 target: LockTarget::References(refs),
                 ..
-            } if *criteria == Criteria::unconsumed() => {
+            }) if *criteria == Criteria::unconsumed() => {
                 self.lock(refs, sequence, me).map(Reply::States)
             }
             _ => None,

@@ -164,7 +164,7 @@ pub(crate) fn handle_request(
             })
         }
         HostRequest::Aggregate(_) => unreachable!("no simulated flow aggregates"),
-        HostRequest::Lock { target, .. } => Reply::States(store.lock(flow, sequence, target)?),
+        HostRequest::Lock(query) => Reply::States(store.lock(flow, sequence, &query.target)?),
         HostRequest::MissingAttachments { ids } => Reply::Attachments(
             ids.iter()
                 .filter(|id| !store.attachments.contains_key(*id))

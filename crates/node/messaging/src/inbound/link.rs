@@ -320,7 +320,8 @@ struct ReceiverLink<'a> {
     epoch: Option<Epoch>,
     sequence: u64,
     accepted_since_credit: u32,
-    /// In order, and at most [`MAX_WINDOW`].
+    /// The delivered batches that wait for their acknowledgement, oldest first. There are at most
+    /// [`MAX_WINDOW`].
     unacknowledged: VecDeque<DeliveredBatch<'a>>,
 }
 
@@ -435,7 +436,8 @@ impl ReceiverLink<'_> {
         Ok(received)
     }
 
-    /// Passes a batch of received messages on. If that fails, it rejects them to the peer.
+    /// Passes a batch to [`Inbound`](crate::Inbound), and queues it for acknowledgement. If the
+    /// delivery fails, it acknowledges the earlier batches and then rejects this one.
     async fn deliver(&mut self, batch: &mut Batch) -> Result<(), CloseReason> {
         let Some(last) = batch.messages.last().map(|message| message.sequence) else {
             return Ok(());
@@ -471,7 +473,8 @@ impl ReceiverLink<'_> {
         Ok(())
     }
 
-    /// Acknowledges the oldest batches as far as they are durable, and rejects one that has failed.
+    /// Acknowledges the oldest batches that are already durable, without waiting for the others. If
+    /// it reaches a failed batch, it rejects that batch and drops the later ones.
     async fn acknowledge_durable(&mut self) -> Result<(), CloseReason> {
         let mut durable = Vec::new();
         while (wait_for_oldest(&mut self.unacknowledged).now_or_never()).is_some()
@@ -487,6 +490,7 @@ impl ReceiverLink<'_> {
         self.accept(durable).await
     }
 
+    /// Sends the AMQP `accepted` outcome for `deliveries`, and replenishes the peer's link credit.
     async fn accept(&mut self, deliveries: Vec<DeliveryInfo>) -> Result<(), CloseReason> {
         if deliveries.is_empty() {
             return Ok(());

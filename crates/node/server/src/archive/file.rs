@@ -34,7 +34,7 @@ pub struct ArchiveHeader {
     pub cutoff: Timestamp,
 }
 
-/// The order of the variants is part of the format.
+/// The content of a frame after the header. The order of the variants is part of the format.
 #[derive(Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(super) enum Record {
     End,
@@ -68,6 +68,7 @@ pub enum FileError {
     Signatures(#[from] Box<SignaturesError>),
 }
 
+/// Writes an archive. The file is valid only after [`Encoder::finish`].
 pub(super) struct Encoder<W> {
     output: W,
     hasher: Hasher,
@@ -198,6 +199,7 @@ impl<R: Read> Decoder<R> {
     }
 }
 
+/// Returns whether the vault states name distinct outputs of the transaction, in ascending order.
 fn has_valid_states(archived: &ArchivedTransaction) -> bool {
     let (states, outputs) = (&archived.states, archived.transaction.wire().outputs());
     states.is_sorted_by(|a, b| a.index < b.index)

@@ -44,19 +44,20 @@ pub(super) fn decode(root: &Section<'_>) -> BTreeMap<String, serde_json::Value> 
     let mut settings = BTreeMap::new();
     for (app, _) in section.unknown_members() {
         if let Some(value) = section.value(app) {
-            record(&section, app, value);
+            record_settings(&section, app, value);
             settings.insert(app.clone(), value.to_json());
         }
     }
     settings
 }
 
-/// Lists each value under its full key, by which obfuscated values are redacted.
-fn record(section: &Section<'_>, key: &str, value: &Value) {
+/// Adds each leaf of `value` to the list of effective settings, under its full key. Obfuscated
+/// values are redacted by key, so they would be shown if the whole object were one setting.
+fn record_settings(section: &Section<'_>, key: &str, value: &Value) {
     match value.as_object() {
         Some(members) => {
             for (name, member) in members {
-                record(section, &format!("{key}.{name}"), member);
+                record_settings(section, &format!("{key}.{name}"), member);
             }
         }
         None => section.record_setting(key, value.to_json().to_string()),

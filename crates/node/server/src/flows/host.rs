@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_flow::{
-    Finality, FlowError, FlowId, HostError, HostRequest, Recording, Reply, SideEffect,
+    Finality, FlowError, FlowId, HostError, HostRequest, LockQuery, Recording, Reply, SideEffect,
     SignaturePolicy,
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
@@ -199,7 +199,7 @@ impl FlowHost {
         self
     }
 
-    /// Lets selections wait for locked states for at most `timeout`.
+    /// Lets coin selection wait up to `timeout` for soft-locked states. The default is not to wait.
     pub(crate) fn with_soft_lock_timeout(mut self, timeout: Duration) -> Self {
         self.selector = Selector::new(self.store.clone(), self.writer.clone(), timeout);
         self
@@ -341,18 +341,8 @@ impl FlowHost {
                 let groups = self.store.vault_aggregate(&query).await;
                 Ok(Reply::Groups(groups.map_err(query_error)?))
             }
-            HostRequest::Lock {
-                criteria,
-                target,
-                max_states,
-            } => {
-                let request = LockRequest {
-                    flow,
-                    seq: sequence,
-                    criteria,
-                    target,
-                    max_states,
-                };
+            HostRequest::Lock(query) => {
+                let request = lock_request(flow, sequence, query);
                 let states = self.selector.lock_states(request).await;
                 Ok(Reply::States(states.map_err(selection_error)?))
             }
@@ -436,30 +426,21 @@ impl FlowHost {
         Ok(Reply::Json(result.to_string()))
     }
 
-    /// Returns the attempt at a flow's soft lock request to make in the commit of the step before
-    /// it. If there is none or it fails, [`Self::handle_request`] serves the request as usual.
+    /// Converts a flow's next request into a soft lock that can join the commit of the flow's
+    /// current step, which saves a commit. If the result is `None` or the lock is not granted,
+    /// [`Self::handle_request`] serves the request after that commit.
     pub(crate) fn first_lock_attempt(
         &self,
         flow: FlowId,
-        seq: u32,
+        sequence: u32,
         request: HostRequest,
     ) -> Option<LockRequest> {
         match request {
-            HostRequest::Lock {
-                criteria,
-                target,
-                max_states,
-            } => {
-                let request = LockRequest {
-                    flow,
-                    seq,
-                    criteria,
-                    target,
-                    max_states,
-                };
+            HostRequest::Lock(query) => {
+                let request = lock_request(flow, sequence, query);
                 Some(self.selector.without_avoided(request))
             }
-            HostRequest::Select(request) => self.selector.first_attempt(flow, seq, &request),
+            HostRequest::Select(request) => self.selector.first_attempt(flow, sequence, &request),
             _ => None,
         }
     }
@@ -611,7 +592,9 @@ impl FlowHost {
     /// Verifies the signatures, backchain and contracts of a transaction.
     ///
     /// `dependencies` are verified first, in order. Each may refer to earlier dependencies and to
-    /// stored transactions. Nothing is loaded until all signatures and sizes have been checked.
+    /// stored transactions. `recorded` are transactions that the flow has recorded but not yet
+    /// committed, and count as stored. Nothing is loaded until all signatures and sizes have been
+    /// checked.
     async fn verify(
         &self,
         transaction: &SignedTransaction,
@@ -751,6 +734,17 @@ impl FlowHost {
     }
 }
 
+/// Adds the flow and its operation number, by which the store deduplicates a repeated request.
+fn lock_request(flow: FlowId, sequence: u32, query: LockQuery) -> LockRequest {
+    LockRequest {
+        flow,
+        seq: sequence,
+        criteria: query.criteria,
+        target: query.target,
+        max_states: query.max_states,
+    }
+}
+
 /// Returns the number of stored bytes that the verification of `tx` loads, given the sizes of the
 /// transactions and the total size of the attachments. Fails if either exceeds its limit.
 fn load_size(
@@ -780,7 +774,8 @@ fn store_error(error: quorate_storage::Error) -> HostError {
     HostError::Transient(error_chain(&error))
 }
 
-/// Fails an invalid vault query instead of retrying it.
+/// Converts the error of a vault query. An invalid query fails the request, because a retry cannot
+/// succeed.
 fn query_error(error: quorate_storage::Error) -> HostError {
     match error {
         quorate_storage::Error::Query(error) => {
@@ -807,7 +802,7 @@ fn selection_error(error: SelectionError) -> HostError {
     }
 }
 
-/// Returns the error for a request that this instance abandons. The next one repeats the request.
+/// Returns the error for a request that this instance abandons. The flow's next owner repeats it.
 pub(crate) fn stopping_error() -> HostError {
     HostError::Transient("the node is stopping".to_owned())
 }

@@ -34,7 +34,8 @@ const MAX_PAGE_BYTES: usize = 1024 * 1024;
 /// reveal a transaction that the notary may have no right to know.
 pub(crate) type Cursor = u128;
 
-/// The proof that a notary let a transaction spend its inputs. Its encoding is also stored.
+/// The proof that a notary let a transaction spend its inputs. Tombstones contain it, so its
+/// encoding is a stored format as well as a wire format.
 type Evidence = (FilteredTransaction, TransactionSignature);
 
 /// Asks a member for the next page of the final transactions that `notary` has signed.
@@ -170,7 +171,8 @@ fn decode_evidence(id: &TxId, bytes: &[u8]) -> Result<Evidence, quorate_storage:
     })
 }
 
-/// Returns `None` if `transaction` has no inputs or lacks the notary's signature.
+/// Returns the evidence that the notary signed `transaction`, or `None` if the transaction has no
+/// inputs or lacks that signature.
 fn evidence(transaction: &SignedTransaction) -> Option<Evidence> {
     let wire = transaction.wire();
     let notary = wire.notary().filter(|_| !wire.inputs().is_empty())?;

@@ -253,8 +253,10 @@ impl<'a> ActiveNode<'a> {
             () = only_connections_remain => None,
         };
         let peers = self.messaging.shutdown(grace.unwrap_or(STOP_TIMEOUT)).await;
-        let settling = timeout(grace.unwrap_or(STOP_TIMEOUT), self.router.settle());
-        // After a timeout, the next active instance resends accepted messages.
+        // Delete the messages that peers have accepted from the outbox. If that times out, the next
+        // active instance resends them, and the peers discard them as duplicates.
+        let settling = self.router.flush_settlements();
+        let settling = timeout(grace.unwrap_or(STOP_TIMEOUT), settling);
         let (_, core) = tokio::join!(settling, services.core.stop(STOP_TIMEOUT));
         // The writer exits only after all handles to it have been dropped. An open connection has
         // one.

@@ -3,8 +3,8 @@
 //! This is the only module that knows all components and connects them. `instance` builds a
 //! [`Node`], and `roles` alternates between `standby` and `active`, which starts and stops the
 //! services with the steps in `startup`. `membership` reads the leases of all instances, `placement`
-//! decides what this one does, and `ownership` adopts and releases its partitions. Start reading at
-//! [`Node::run`].
+//! decides what this one does, `ownership` adopts and releases its partitions, and `takeover`
+//! restores their flows. Start reading at [`Node::run`].
 
 mod active;
 mod backfill;

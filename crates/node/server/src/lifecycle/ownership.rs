@@ -124,7 +124,8 @@ impl<'a> Ownership<'a> {
 
     /// Stops all work in `set`, and then frees it for other instances.
     pub(super) async fn release(&mut self, set: PartitionSet) -> Result<(), NodeError> {
-        // A header that is still being read would be stale if `set` were adopted again.
+        // Wait for the background task of `takeover`. If `set` were released and adopted again,
+        // that task could restore a flow from a header that another instance has changed since.
         self.operations.flows.wait_until_restored().await;
         let remaining = self.owned.difference(set);
         if remaining.is_empty() {

@@ -122,7 +122,10 @@ pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
     with_lease(node, Some(reason), work).await
 }
 
-/// Like [`under_quarantine`]. Without a reason, it sets no quarantine, and its writer obeys one.
+/// Takes the lease of the node's own database, runs `work` with a writer, and releases the lease.
+///
+/// With a `quarantine_reason`, this is [`under_quarantine`]. Without one, it sets no quarantine,
+/// and the writer cannot commit to a quarantined database.
 pub(crate) async fn with_lease<T, E: From<RecoveryError>>(
     node: &OfflineNode,
     quarantine_reason: Option<&str>,

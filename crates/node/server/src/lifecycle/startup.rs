@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use quorate_flow::standard::NODE_INFOS;
-use quorate_flow::{Limits, Machine, Owner, RetryPolicy};
+use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_notary::{
@@ -63,6 +63,21 @@ pub(super) struct Startup<'a> {
     notary_position: OnceLock<PositionWatch>,
     /// Responds to status queries, once this node's notary has been built.
     notary_status: OnceLock<NotaryStatusServer>,
+}
+
+/// Returns a function that combines a snapshot and this node's settings into the view for flows.
+fn network_view_builder(
+    prepared: &PreparedNode,
+) -> impl Fn(&NetworkSnapshot) -> NetworkView + use<> {
+    let codes = prepared.applications.contract_codes();
+    let timeout = prepared.configuration.flow_timeout.clone();
+    let app_settings = prepared.configuration.app_settings.clone();
+    let backchain_limits = prepared.configuration.backchain_limits;
+    move |snapshot: &NetworkSnapshot| NetworkView {
+        app_settings: app_settings.clone(),
+        backchain_limits,
+        ..snapshot.network_view(codes.clone(), timeout.clone())
+    }
 }
 
 impl<'a> Startup<'a> {
@@ -146,13 +161,10 @@ impl<'a> Startup<'a> {
     pub(super) fn machine(&self, snapshot: &NetworkSnapshot, draining: bool) -> Machine {
         let configuration = &self.prepared.configuration;
         let applications = &self.prepared.applications;
-        let timeout = configuration.flow_timeout.clone();
-        let mut network_view = snapshot.network_view(applications.contract_codes(), timeout);
-        network_view.app_settings = configuration.app_settings.clone();
-        network_view.backchain_limits = configuration.backchain_limits;
+        let build_view = network_view_builder(self.prepared);
         let mut machine = Machine::new(
             Arc::clone(&applications.registry),
-            Arc::new(network_view),
+            Arc::new(build_view(snapshot)),
             self.owner(),
             Limits::default(),
             RetryPolicy {
@@ -353,10 +365,7 @@ impl<'a> Startup<'a> {
     ) {
         let (prepared, tasks, own_names) = (self.prepared, self.core, self.own_names());
         let mut network = prepared.network.clone();
-        let timeout = prepared.configuration.flow_timeout.clone();
-        let codes = prepared.applications.contract_codes();
-        let app_settings = prepared.configuration.app_settings.clone();
-        let backchain_limits = prepared.configuration.backchain_limits;
+        let build_view = network_view_builder(prepared);
         let (flows, messaging) = (flows.clone(), messaging.clone());
         let set_addresses = move |snapshot: &NetworkSnapshot| {
             let parties = snapshot.parties();
@@ -372,9 +381,7 @@ impl<'a> Startup<'a> {
             while let Some(Ok(())) = shutdown.run(network.changed()).await {
                 let snapshot = Arc::clone(&network.borrow_and_update());
                 set_addresses(&snapshot);
-                let mut network_view = snapshot.network_view(codes.clone(), timeout.clone());
-                network_view.app_settings = app_settings.clone();
-                network_view.backchain_limits = backchain_limits;
+                let mut network_view = build_view(&snapshot);
                 network_view.max_message_size =
                     network_view.max_message_size.min(max_message_bytes);
                 flows.set_network_view(Arc::new(network_view)).await;

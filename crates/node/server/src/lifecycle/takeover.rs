@@ -1,7 +1,9 @@
 //! Restores the unfinished flows of adopted partitions.
 //!
-//! A few flows are replayed before the partitions serve. Many flows are only listed by then, and a
-//! background task restores their headers. Each is replayed when its message or timer arrives.
+//! Up to [`MAX_REPLAYED_FLOWS`] flows are replayed before the partitions serve requests. If there
+//! are more, the driver first gets only a list of them, so that the outage stays short. A
+//! background task then restores their headers, and each flow is replayed when it receives a
+//! message or its timer fires.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,8 +16,8 @@ use quorate_storage::{Error, MAX_ROWS, Store};
 use crate::error::NodeError;
 use crate::flows::driver::DriverHandle;
 
-/// The maximum number of flows that are replayed during an adoption. That takes no noticeable time,
-/// and shows at once whether the installed applications can run them.
+/// The maximum number of flows that are replayed during an adoption. Replaying so few is quick, and
+/// shows at once whether the installed applications can run them.
 const MAX_REPLAYED_FLOWS: u32 = 100;
 
 /// The number of headers that are read and restored at a time. New work waits for at most one page.
@@ -58,6 +60,7 @@ pub(super) async fn take_over_flows(
     Ok(count)
 }
 
+/// Replays every unfinished flow of `set`, one page at a time.
 async fn replay_all(store: &Store, flows: &DriverHandle, set: PartitionSet) -> Result<(), Error> {
     let mut after = None;
     loop {
@@ -85,19 +88,22 @@ async fn replay(flows: &DriverHandle, checkpoints: Vec<Checkpoint>) {
     flows.restore(checkpoints).await;
 }
 
-/// Restores the flows `ids`. None of them can run before that, so what is read is never stale.
+/// Restores the flows `ids` from their headers. A flow cannot run until it is restored, so its
+/// header cannot change after it has been read.
 async fn restore_headers(store: &Store, flows: &DriverHandle, ids: &[FlowId]) -> Result<(), Error> {
     let started = Instant::now();
     for page in ids.chunks(HEADERS_PER_PAGE) {
-        let (mut headers, mut rest) = (Vec::new(), BTreeSet::from_iter(page.iter().copied()));
+        let mut headers = Vec::new();
+        let mut without_header = BTreeSet::from_iter(page.iter().copied());
         for (checkpoint, bytes) in read_with_retries(|| store.flow_headers(page)).await? {
             if let Some(header) = StoredHeader::decode(checkpoint, bytes as usize) {
-                rest.remove(&header.flow());
+                without_header.remove(&header.flow());
                 headers.push(header);
             }
         }
+        // A flow without a usable header is replayed now, which also reports damaged rows.
         let mut missing = Vec::new();
-        for flow in rest {
+        for flow in without_header {
             match read_with_retries(|| store.checkpoint(flow)).await? {
                 Some(checkpoint) => replay(flows, vec![checkpoint]).await,
                 None => missing.push(flow),
@@ -110,7 +116,8 @@ async fn restore_headers(store: &Store, flows: &DriverHandle, ids: &[FlowId]) ->
     Ok(())
 }
 
-/// Repeats `read` while the database is unavailable. The lease renewal limits the time for that.
+/// Repeats `read` while the database is unavailable. It needs no timeout, because an instance that
+/// cannot renew its lease stops this task.
 async fn read_with_retries<T, F>(read: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,

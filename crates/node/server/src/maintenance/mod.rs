@@ -1,5 +1,8 @@
-//! Database cleanup, on one active instance only. The expiry of finished flows, `staging` and
-//! `vacuum` always run. The other tasks run in the scheduled windows of maintenance mode.
+//! Database cleanup, on one active instance only.
+//!
+//! Three jobs always run: the expiry of finished flows, the deletion of staged backchains
+//! (`staging`), and vacuuming (`vacuum`). The other tasks run in the scheduled windows of
+//! maintenance mode.
 //!
 //! A window runs every task once, to completion. The configured duration only triggers a warning. A
 //! window that falls due while an earlier one is still running is skipped, not postponed. Tasks
@@ -166,7 +169,7 @@ impl TableCleaner {
     ) {
         let task = MaintenanceTask::FinishedFlows { retention };
         while !self.shutdown.is_requested() {
-            // A query must not delay a switch of instances while the database is unreachable.
+            // Cancel on shutdown, so that an unreachable database does not delay a failover.
             match self.shutdown.run(self.perform(task, &metrics)).await {
                 None | Some(Ok(0)) => {}
                 Some(Ok(removed)) => tracing::info!(removed, "deleted expired flow results"),

@@ -1,4 +1,4 @@
-//! Paces the vacuums of the node's tables.
+//! Schedules the vacuums of the node's tables. The store decides which tables need one.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use quorate_runtime::tasks::error_chain;
 
 use super::TableCleaner;
 
-/// The shortest pause between vacuums. A busy node keeps the dead rows of about this long.
+/// The shortest pause between vacuums. On a busy node, dead rows accumulate for about this long.
 const MIN_PAUSE: Duration = Duration::from_secs(2);
 
-/// The longest pause. It follows a vacuum that has waited for an unavailable database.
+/// The longest pause between vacuums. Without it, one vacuum that waited for an unavailable
+/// database would postpone the next for a long time.
 const MAX_PAUSE: Duration = Duration::from_secs(120);
 
 /// A pause is this many times as long as the vacuum before it. This limits the cost while

@@ -79,7 +79,8 @@ pub struct Exchange {
     pub client_tag: Option<ClientTag>,
 }
 
-/// Asks which of some exchanges the serving node has archived. It delivers them after an import.
+/// Asks which of the given exchanges the serving node has archived. That node cannot deliver them
+/// until its operator imports the archive.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
 pub struct FindArchived {
     /// The IDs of at most [`MAX_TRANSACTIONS`] transactions.

@@ -5,9 +5,12 @@
 //! notary service ([`inbox`]). The owner of a peer's partition sends its queue ([`outbox`]).
 //! Messages from the node to itself (loopback) take the same path without a connection.
 //!
-//! An instance with an exclusive lease usually bypasses the inbox. It dispatches a batch at once,
-//! while the writer [buffers](Writer::buffer) it, and acknowledges it after the commit that
-//! consumes it.
+//! An instance with an exclusive lease usually bypasses the inbox. The writer
+//! [buffers](Writer::buffer) the batch in memory, and the router dispatches it at once. The batch
+//! is acknowledged after the commit that consumes it or, after [`MAX_BUFFER_TIME`], stores it.
+//!
+//! A *settlement* deletes the outbox messages that a peer has accepted. It usually joins another
+//! commit ([`Writer::settle_later`]). A lost settlement only causes messages to be sent again.
 //!
 //! If the outcome of an inbox commit is unknown, this instance must stop. The resent batch would
 //! otherwise count as a duplicate and might never be dispatched.
@@ -90,8 +93,8 @@ pub(crate) struct MessageRouter {
     /// Notified when messages that this instance has stored could not be dispatched.
     dispatch_failed: Notify,
     gap_found: Notify,
-    /// Notified when a peer has accepted messages.
-    accepted: Notify,
+    /// Notified when accepted messages may still have to be deleted from the outbox.
+    settlement_pending: Notify,
     /// The signal through which the router stops all services of the active instance.
     shutdown: Shutdown,
 }
@@ -121,7 +124,7 @@ impl MessageRouter {
             opened: watch::Sender::new(false),
             dispatch_failed: Notify::new(),
             gap_found: Notify::new(),
-            accepted: Notify::new(),
+            settlement_pending: Notify::new(),
             shutdown: tasks.shutdown().clone(),
         });
         let this = router.clone();
@@ -183,30 +186,30 @@ impl MessageRouter {
             self.spans.finish_send_spans(&peer, u64::MAX);
             self.metrics.remove_peer_queue(peer.as_str());
         }
-        self.settle().await;
+        self.flush_settlements().await;
     }
 
     /// Deletes accepted messages from the outbox now, so that the next owner of their queue does
     /// not send them again. Cancellation-safe.
-    pub(crate) async fn settle(&self) {
+    pub(crate) async fn flush_settlements(&self) {
         if let Err(error) = self.writer.flush_settlements().await {
             let error = error_chain(&error);
             tracing::warn!(error, "cannot delete accepted messages from the outbox yet");
-            self.accepted.notify_one();
+            self.settlement_pending.notify_one();
         }
     }
 
     /// Deletes accepted messages from the outbox if no other commit does so in time.
     async fn settle_when_idle(&self) {
         loop {
-            self.accepted.notified().await;
+            self.settlement_pending.notified().await;
             let accepted_at = Instant::now();
             tokio::time::sleep(MAX_SETTLEMENT_DELAY).await;
             if self.writer.settled_at() > Some(accepted_at) {
-                // Check again, because that commit may fail.
-                self.accepted.notify_one();
+                // Another commit includes the settlement. Check again later, because it may fail.
+                self.settlement_pending.notify_one();
             } else {
-                self.settle().await;
+                self.flush_settlements().await;
             }
         }
     }
@@ -401,9 +404,15 @@ impl MessageRouter {
         outcome
     }
 
-    /// Waits until buffered messages are durable. If they cannot be stored as they were dispatched,
-    /// the instance stops serving, and the peer resends them.
-    async fn confirm(&self, buffered: BufferedBatch, deadline: Instant) -> Result<(), CommitError> {
+    /// Waits until buffered messages are durable, and writes them to the inbox at `deadline`.
+    ///
+    /// Flows already have these messages. If the commit is rejected or its outcome is unknown, the
+    /// instance therefore stops serving, and the peer resends them.
+    async fn wait_until_durable(
+        &self,
+        buffered: BufferedBatch,
+        deadline: Instant,
+    ) -> Result<(), CommitError> {
         let outcome = self.writer.wait_until_durable(buffered, deadline).await;
         if let Err(error @ (CommitError::Unknown(_) | CommitError::Rejected(_))) = &outcome {
             self.shutdown.fail(Arc::new(error.clone()));
@@ -414,6 +423,7 @@ impl MessageRouter {
     /// Logs why a peer's messages were not stored, and returns the error for that peer.
     fn delivery_error(&self, from: &X500Name, error: &CommitError) -> DeliveryError {
         let reason = error_chain(error);
+        // A mispredicted inbox id is this node's fault, so the peer's messages can be sent again.
         if let CommitError::Rejected(rejection) = error
             && !matches!(**rejection, RejectionError::Mispredicted { .. })
         {
@@ -461,7 +471,7 @@ impl OutboundQueue for MessageRouter {
     fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>> {
         self.writer.settle_later(peer, up_to);
         self.acknowledge(peer, up_to);
-        self.accepted.notify_one();
+        self.settlement_pending.notify_one();
         Box::pin(async { Ok(()) })
     }
 
@@ -529,7 +539,7 @@ impl Inbound for MessageRouter {
             };
             let durable = async move {
                 if let Some(buffered) = buffered {
-                    let stored = self.confirm(buffered, deadline).await;
+                    let stored = self.wait_until_durable(buffered, deadline).await;
                     stored.map_err(|error| self.delivery_error(&from, &error))?;
                 }
                 self.spans.finish_spans(receive_spans);

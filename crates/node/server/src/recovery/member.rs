@@ -2,9 +2,9 @@
 //! backchains. Memory is limited to one batch and one segment of its backchain, and time by the
 //! member timeout.
 //!
-//! A backchain is fetched newest first, but must be recorded oldest first. If it does not fit in
-//! memory, only the [`Frontier`] of each segment is kept on the way to the oldest one, and the
-//! newer segments are fetched a second time.
+//! A backchain is fetched newest first, but must be recorded oldest first. A *segment* is as much
+//! of it as fits in memory. On the way to the oldest segment, each newer one is dropped, and only
+//! its [`Frontier`] is kept. The newer segments are then fetched a second time and recorded.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -42,7 +42,8 @@ const MAX_UNRECOVERED: u64 = 10_000;
 /// transactions or [`MAX_DEPENDENCY_BYTES`], so this covers any backchain that a flow may transfer.
 const MAX_SEGMENTS: usize = 500;
 
-/// The maximum size of a [`Frontier`] that is kept. Fetching its segment again finds the rest.
+/// The maximum number of transactions that are kept of a [`Frontier`]. The others are found when
+/// its segment is fetched again.
 const MAX_FRONTIER: usize = 2_000;
 
 /// The reason why a pass over a member's list ended early.
@@ -92,9 +93,14 @@ type Frontier = BTreeMap<TxId, Option<Ticket>>;
 
 /// The result of fetching transactions with their backchain.
 enum Backchain {
-    /// The number of wanted transactions that are covered, which is at least one, and everything
-    /// that the member delivers of them and of their missing ancestors.
-    Fetched(usize, Fetched),
+    /// The backchain fits in memory.
+    Fetched {
+        /// How many of the wanted transactions, from the first, the member has responded to. It is
+        /// at least one.
+        covered: usize,
+        /// What the member has delivered of those transactions and of their missing ancestors.
+        fetched: Fetched,
+    },
     /// The backchain does not fit in memory. At least one transaction of the frontier is missing.
     TooLong(Frontier),
 }
@@ -291,8 +297,9 @@ impl<'a> MemberRecovery<'a> {
             let wanted: Vec<_> = batch.iter().map(|it| (it.tx, None)).collect();
             match self.fetch_with_backchain(wanted).await? {
                 Backchain::TooLong(_) if batch.len() > 1 => batch_size = 1,
+                // The next iteration fetches the same transaction, and lacks fewer ancestors.
                 Backchain::TooLong(frontier) => self.recover_frontier(writer, frontier).await?,
-                Backchain::Fetched(covered, fetched) => {
+                Backchain::Fetched { covered, fetched } => {
                     self.record(writer, &batch[..covered], fetched).await?;
                     rest = &rest[covered..];
                 }
@@ -319,7 +326,7 @@ impl<'a> MemberRecovery<'a> {
                     return Err(PassError::BackchainTooLarge);
                 }
                 Backchain::TooLong(older) => stack.push(older),
-                Backchain::Fetched(covered, fetched) => {
+                Backchain::Fetched { covered, fetched } => {
                     let cause = self.record(writer, &[], fetched).await?;
                     // A transaction that is still missing would be requested forever.
                     let mut requested: Frontier = wanted.into_iter().take(covered).collect();
@@ -388,9 +395,10 @@ impl<'a> MemberRecovery<'a> {
                 open.remove(id);
             }
             wanted = self.next_missing(&mut open).await?;
-            // This comes before the limits, so that a segment fits once its frontier is recorded.
+            // Check this before the limits. Otherwise a segment that exceeds them would still be
+            // too long after its frontier has been recorded, and would be fetched for ever.
             if wanted.is_empty() {
-                return Ok(Backchain::Fetched(covered, fetched));
+                return Ok(Backchain::Fetched { covered, fetched });
             }
             if fetched.transactions.len() > MAX_DEPENDENCIES + covered
                 || bytes > MAX_DEPENDENCY_BYTES

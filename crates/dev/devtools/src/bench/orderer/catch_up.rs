@@ -15,9 +15,7 @@ use serde::Serialize;
 use tempfile::NamedTempFile;
 use tokio::time::{sleep, timeout};
 
-use super::{
-    Arguments, POOL_SIZE, Settings, Workload, prepare, print_report, restart, start_senders,
-};
+use super::{Arguments, POOL_SIZE, Settings, Workload, prepare, restart, start_senders};
 use crate::bench::processes::ProcessMonitor;
 use crate::bench::progress;
 use crate::local_orderers::{CHANNEL, LocalOrderers};
@@ -129,7 +127,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         cpu,
         restarts,
     };
-    print_report(&report, arguments.json)?;
+    arguments.output.print(&report)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use serde::Serialize;
 use tokio::time::sleep;
 
-use super::{Arguments, Settings, prepare, print_report, restart};
+use super::{Arguments, Settings, prepare, restart};
 use crate::bench::processes::{MemoryUsage, OTHERS, ProcessMonitor};
 use crate::bench::progress;
 use crate::bench::report::{format_memory, millis, percentile};
@@ -137,7 +137,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         pages,
         restarts,
     };
-    print_report(&report, arguments.json)?;
+    arguments.output.print(&report)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,7 +9,7 @@ use anyhow::{Result, ensure};
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::{Arguments, Settings, prepare, print_report};
+use super::{Arguments, Settings, prepare};
 use crate::bench::progress;
 use crate::local_orderers::CHANNEL;
 use crate::local_orderers::failover::{ChainSummary, FailoverLoad};
@@ -77,7 +77,7 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
         unanswered: outcome.unacknowledged,
         lost,
     };
-    print_report(&report, arguments.json)?;
+    arguments.output.print(&report)?;
     Ok(ExitCode::SUCCESS)
 }
 

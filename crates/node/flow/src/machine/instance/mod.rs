@@ -477,7 +477,7 @@ impl FlowInstance {
     pub(super) fn pending_lock(&self) -> Option<(u32, HostRequest)> {
         let state = self.body.state()?;
         let (sequence, request) = state.host_request()?;
-        matches!(request, HostRequest::Lock { .. } | HostRequest::Select(_))
+        matches!(request, HostRequest::Lock(_) | HostRequest::Select(_))
             .then(|| (sequence, request.clone()))
     }
 

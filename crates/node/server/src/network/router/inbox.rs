@@ -96,7 +96,10 @@ impl InboxCursors {
     }
 
     /// Dispatches a peer's next messages before they are stored, if `buffer` takes them. `buffer`
-    /// is given the inbox number of the last dispatched message. Otherwise it returns `envelopes`.
+    /// is called with the inbox sequence number of the peer's last dispatched message.
+    ///
+    /// # Errors
+    /// Returns `envelopes` if nothing was dispatched. The caller must then write them to the inbox.
     pub(super) async fn dispatch_buffered(
         &self,
         peer: &X500Name,
@@ -104,8 +107,8 @@ impl InboxCursors {
         buffer: impl FnOnce(u64) -> Option<BufferedBatch>,
     ) -> Result<BufferedBatch, Vec<Envelope>> {
         let owned = self.owned.read().await;
-        // An adoption would not find a buffered message. Only an exclusive lease can buffer
-        // messages, and it adopts all partitions once.
+        // An adoption reads only the database, so it would miss a buffered message. Buffering
+        // requires an exclusive lease, which adopts all partitions once. Do not buffer before that.
         if *owned != PartitionSet::ALL {
             return Err(envelopes);
         }
