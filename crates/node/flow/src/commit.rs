@@ -229,7 +229,8 @@ pub struct StepCommit {
     /// The ledger transactions that the flow recorded in this step.
     pub recordings: Vec<Recording>,
     /// The outputs of `recordings` that the flow has soft-locked, each with the number of the
-    /// operation that locked it. No other flow may see them unlocked, unless this is the last step.
+    /// operation that locked it. The store writes the locks together with the states, so that no
+    /// other flow can select them. It ignores them if the flow ends in the same commit.
     pub locked: BTreeMap<StateRef, u32>,
     /// The exchanges of transactions with peers that the flow completed in this step.
     pub distributions: Vec<Distribution>,

@@ -22,9 +22,9 @@ use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{
-    FailoverWait, HostRequest, LockQuery, LockTarget, Reply, Request, SignaturePolicy,
+    FailoverWait, HostRequest, LockQuery, LockTarget, Reply, Request, Selection, SelectionRequest,
+    SignaturePolicy,
 };
-use crate::journal::{Selection, SelectionRequest};
 use crate::state::SharedState;
 
 /// Extracts the value of a flow operation's reply, or fails naming the `expected` type.
@@ -347,14 +347,14 @@ impl Context {
         dependencies: Vec<SignedTransaction>,
         signatures: SignaturePolicy,
     ) -> Result<(), FlowError> {
-        self.verify_after(Vec::new(), transaction, dependencies, signatures)
+        self.verify_with_staged(Vec::new(), transaction, dependencies, signatures)
             .await
     }
 
-    /// Like [`Self::verify_with`], given parents that are `verified` but not in the store.
-    pub(crate) async fn verify_after(
+    /// Like [`Self::verify_with`], with `staged` parents that are verified but not recorded yet.
+    pub(crate) async fn verify_with_staged(
         &self,
-        verified: Vec<SignedTransaction>,
+        staged: Vec<SignedTransaction>,
         transaction: &SignedTransaction,
         dependencies: Vec<SignedTransaction>,
         signatures: SignaturePolicy,
@@ -364,7 +364,7 @@ impl Context {
             transaction: transaction.clone(),
             dependencies,
             attachments,
-            recorded: verified,
+            recorded: staged,
             signatures,
         };
         self.perform(Request::Host(request)).await
@@ -453,7 +453,8 @@ impl Context {
     }
 
     /// Selects unconsumed, unlocked vault states that cover an amount, and soft-locks them until
-    /// this flow finishes. It finds them whenever any `max_states` states of one alternative do.
+    /// this flow finishes. It succeeds whenever up to `max_states` unlocked states of one
+    /// alternative cover the amount.
     ///
     /// Waiting flows are served in order of arrival. Declare a
     /// [`SelectionIndex`](quorate_ledger::schema::SelectionIndex), so that the cost does not grow

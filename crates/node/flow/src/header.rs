@@ -15,6 +15,9 @@ use crate::trace::FlowTrace;
 
 /// The API version with which this release starts flows. See
 /// [`Context::api_version`](crate::Context::api_version).
+///
+/// Version 1 requests a backchain level by level. Version 2 sends ancestors with an offer and the
+/// rest in pages.
 pub const API_VERSION: u32 = 2;
 
 fn first_api_version() -> u32 {

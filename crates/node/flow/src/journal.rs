@@ -239,7 +239,8 @@ impl HostRequest {
     }
 
     /// Returns true if this request to the node may read data that the flow has not committed yet,
-    /// in which case the flow must checkpoint first.
+    /// in which case the flow may have to checkpoint first. [`Self::Ancestors`] is exempt, because
+    /// it carries the flow's uncommitted transactions.
     pub(crate) fn reads_store(&self) -> bool {
         !matches!(
             self,
@@ -442,10 +443,12 @@ impl Request {
             }
             Self::Close(session) => fingerprint.bytes(session.as_bytes()),
             Self::Sleep(duration) => fingerprint.text(duration.as_micros()),
-            Self::Now | Self::Entropy | Self::Notaries | Self::Services | Self::Parameters => {
-                &mut fingerprint
-            }
-            Self::Round => &mut fingerprint,
+            Self::Now
+            | Self::Entropy
+            | Self::Notaries
+            | Self::Services
+            | Self::Parameters
+            | Self::Round => &mut fingerprint,
             Self::NodesOf(party) => fingerprint.text(party),
             Self::EnterSubFlow(flow) => fingerprint.text(flow),
             Self::Record { recordings, .. } => {

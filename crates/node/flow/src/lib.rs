@@ -46,9 +46,9 @@ pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
 };
 pub use journal::{
-    ENTRY_VERSION, HostRequest, LockQuery, LockTarget, Reply, SignaturePolicy, describe_entry,
+    ENTRY_VERSION, HostRequest, LockQuery, LockTarget, Reply, Selected, Selection,
+    SelectionRequest, Shortage, SignaturePolicy, describe_entry,
 };
-pub use journal::{Selected, Selection, SelectionRequest, Shortage};
 pub use machine::{
     Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,
     StoredHeader, TransientFailure,

@@ -155,6 +155,7 @@ struct StepOutput {
     progress: Option<String>,
     /// The random values that the flow has drawn. They are secret until the step is committed.
     entropy: Vec<SecureHash>,
+    /// See [`StepCommit::locked`].
     locked: BTreeMap<StateRef, u32>,
 }
 
@@ -244,6 +245,7 @@ impl FlowState {
         self.output.staged = staged;
     }
 
+    /// Adds a journal entry to the current step, unless the operation is part of a round.
     fn add_entry(&mut self, sequence: u32, kind: &str, tag: u64, reply: &Reply) {
         if !self.in_round {
             let entry = encode_entry(kind, tag, reply);
@@ -407,8 +409,8 @@ impl FlowState {
             );
             return self.record_misuse(message);
         }
-        // A round cannot commit once it has begun, so it must begin with nothing that it may read
-        // left uncommitted.
+        // A round reads staged data and transactions from the store, and must not commit halfway.
+        // Earlier writes of that kind are therefore committed before it begins.
         let begins_round = matches!(request, Some(Request::Round));
         let has_writes = self.output.staged.is_some() || !self.output.recordings.is_empty();
         let is_full = self.output.entries.len() >= MAX_ENTRIES_PER_STEP;
@@ -450,7 +452,10 @@ impl FlowState {
             return Poll::Ready(entry.reply);
         }
         self.in_round |= begins_round;
-        self.next_sequence += u32::from(!self.in_round);
+        // The operations of a round share one sequence number, which `end_round` advances.
+        if !self.in_round {
+            self.next_sequence += 1;
+        }
         *slot = Some(sequence);
         match self.perform(sequence, requested) {
             Ok(reply) => {

@@ -1,5 +1,5 @@
-//! The plain data with which flows and their node cooperate to transfer a backchain. The protocol
-//! is in [`standard`](crate::standard).
+//! The data that flows and their node exchange during a backchain transfer. The protocol between
+//! the peers is in [`standard`](crate::standard).
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;

@@ -176,28 +176,36 @@ impl Criteria {
     /// for consumed states restricted to unconsumed states.
     #[must_use]
     pub fn with_default_status(&self) -> Self {
-        let restrict_if_asking = |part: &Self| match part.asks_for_consumed(false) {
+        let restrict_if_asking = |part: &Self| match part.may_ask_for_consumed() {
             true => part.with_default_status(),
             false => part.clone(),
         };
         match self {
-            _ if !self.asks_for_consumed(false) => Self::unconsumed().and(self.clone()),
-            _ if self.asks_for_consumed(true) => self.clone(),
+            _ if !self.may_ask_for_consumed() => Self::unconsumed().and(self.clone()),
+            _ if self.always_asks_for_consumed() => self.clone(),
             Self::And(parts) => Self::And(parts.iter().map(restrict_if_asking).collect()),
             Self::Or(parts) => Self::Or(parts.iter().map(Self::with_default_status).collect()),
             _ => self.clone(),
         }
     }
 
-    /// Returns whether any alternative of the criteria asks for consumed states or, with `always`,
-    /// whether all of them do.
-    fn asks_for_consumed(&self, always: bool) -> bool {
-        let asks = |part: &Self| part.asks_for_consumed(always);
+    /// Returns whether at least one alternative of the criteria asks for consumed states.
+    fn may_ask_for_consumed(&self) -> bool {
+        match self {
+            Self::And(parts) | Self::Or(parts) => parts.iter().any(Self::may_ask_for_consumed),
+            single => single.always_asks_for_consumed(),
+        }
+    }
+
+    /// Returns whether every alternative of the criteria asks for consumed states.
+    fn always_asks_for_consumed(&self) -> bool {
         match self {
             Self::All | Self::Status(StateStatus::Consumed | StateStatus::All) => true,
             Self::Not(part) => **part == Self::unconsumed(),
-            Self::Or(parts) if always => !parts.is_empty() && parts.iter().all(asks),
-            Self::And(parts) | Self::Or(parts) => parts.iter().any(asks),
+            Self::And(parts) => parts.iter().any(Self::always_asks_for_consumed),
+            Self::Or(parts) => {
+                !parts.is_empty() && parts.iter().all(Self::always_asks_for_consumed)
+            }
             _ => false,
         }
     }
@@ -298,7 +306,7 @@ pub struct Sort {
     pub descending: bool,
 }
 
-/// The format of a page cursor. Its checksum covers this number, so that other formats are rejected.
+/// The format of a page cursor. The cursor's checksum covers it, so other formats are rejected.
 const CURSOR_VERSION: u8 = 1;
 const CURSOR_CHECKSUM_BYTES: usize = 8;
 

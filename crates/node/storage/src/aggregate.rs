@@ -5,6 +5,7 @@ use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field, Group, QueryError};
 
 use crate::Store;
+use crate::columns::wide_sum_columns;
 use crate::error::{Error, ErrorContext};
 use crate::filter::Filter;
 use crate::options::Engine;
@@ -22,7 +23,7 @@ const DEFAULT_CACHE: &str = "PRAGMA cache_size = -2000";
 enum Output<'a> {
     Count(usize),
     Value(usize, ColumnKind, &'a Field),
-    /// The sums of the upper and the lower 32 bits, in two columns.
+    /// The two [`wide_sum_columns`].
     Sum(usize),
     /// Like `Sum`, followed by the number of values.
     Average(usize),
@@ -77,16 +78,13 @@ impl SelectList<'_> {
             return Ok(Output::Count(first));
         };
         let (sql, kind) = self.field(field)?;
-        // SQLite's `SUM` fails beyond 64 bits. The sums of the halves fit for 2^31 states.
-        let halves = [">> 32", "& 4294967295"];
-        let halves = halves.map(|half| format!("CAST(SUM({sql} {half}) AS BIGINT)"));
         Ok(match (aggregate, kind) {
             (Aggregate::Sum(_), ColumnKind::BigInt) => {
-                self.columns.extend(halves);
+                self.columns.extend(wide_sum_columns(&sql));
                 Output::Sum(first)
             }
             (Aggregate::Avg(_), ColumnKind::BigInt) => {
-                self.columns.extend(halves);
+                self.columns.extend(wide_sum_columns(&sql));
                 self.columns.push(format!("COUNT({sql})"));
                 Output::Average(first)
             }
@@ -106,16 +104,14 @@ impl SelectList<'_> {
 
 impl Output<'_> {
     fn read(&self, row: &Row) -> Result<AggregateValue, Error> {
-        let sum = |first: usize| -> Result<Option<i128>, Error> {
-            let halves = row.opt_int(first)?.zip(row.opt_int(first + 1)?);
-            Ok(halves.map(|(upper, lower)| (i128::from(upper) << 32) + i128::from(lower)))
-        };
         let fits = |length: usize| length <= MAX_AGGREGATE_VALUE_LENGTH;
         Ok(match *self {
             Self::Count(column) => AggregateValue::Integer(row.count(column)?.into()),
-            Self::Sum(first) => sum(first)?.map_or(AggregateValue::Null, AggregateValue::Integer),
+            Self::Sum(first) => row
+                .wide_sum(first)?
+                .map_or(AggregateValue::Null, AggregateValue::Integer),
             Self::Average(first) => {
-                AggregateValue::average(sum(first)?.unwrap_or(0), row.count(first + 2)?)
+                AggregateValue::average(row.wide_sum(first)?.unwrap_or(0), row.count(first + 2)?)
             }
             Self::Value(column, kind, field) => match row.column_value(column, kind)? {
                 ColumnValue::Null => AggregateValue::Null,

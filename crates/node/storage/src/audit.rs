@@ -104,7 +104,8 @@ impl Store {
 
     /// Finds the oldest flows that finished before `before`, at most [`MAX_CLEANUP_ROWS`], and
     /// returns a request to delete them, which frees their client ids. It omits flows with an
-    /// unknown outcome, whose rows are the only record of the transactions that a client must check.
+    /// unknown outcome. Their rows are the only record of the transactions that a client must
+    /// check.
     pub async fn outdated_flows(&self, before: Timestamp) -> Result<Cleanup, Error> {
         let operation = "finding expired flow results";
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];

@@ -1,9 +1,9 @@
 //! Converts ids, times and states to bind parameters, and decodes them from result rows.
 
-use quorate_flow::FlowId;
+use quorate_flow::{FlowId, StatesToRecord};
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
-use quorate_ledger::{StateAndRef, StateRef, Timestamp, TransactionState, TxId};
+use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TransactionState, TxId};
 
 use crate::error::Error;
 use crate::sql::{Row, Value};
@@ -29,6 +29,24 @@ impl From<&X500Name> for Value {
 /// Builds the input rows of a multi-row SQL statement whose only input column is an id.
 pub(crate) fn id_rows(ids: impl IntoIterator<Item = impl Into<Value>>) -> Vec<Value> {
     ids.into_iter().map(Into::into).collect()
+}
+
+/// Returns the stored code for the outputs of a transaction that a vault keeps. A greater code
+/// means more outputs. [`Row::visibility`] decodes it.
+pub(crate) fn visibility_code(states: StatesToRecord) -> i64 {
+    match states {
+        StatesToRecord::None => 0,
+        StatesToRecord::OnlyRelevant => 1,
+        StatesToRecord::AllVisible => 2,
+    }
+}
+
+/// Returns the two SQL columns from which [`Row::wide_sum`] reads the sum of `expression`.
+///
+/// SQLite's `SUM` fails beyond 64 bits, so the upper and the lower 32 bits are summed separately.
+/// Those sums fit for 2^31 rows.
+pub(crate) fn wide_sum_columns(expression: &str) -> [String; 2] {
+    [">> 32", "& 4294967295"].map(|half| format!("CAST(SUM({expression} {half}) AS BIGINT)"))
 }
 
 impl Row {
@@ -66,6 +84,22 @@ impl Row {
         })
     }
 
+    /// Decodes [`wide_sum_columns`], starting at column `first`. Returns `None` if no value was
+    /// summed.
+    pub(crate) fn wide_sum(&self, first: usize) -> Result<Option<i128>, Error> {
+        let halves = self.opt_int(first)?.zip(self.opt_int(first + 1)?);
+        Ok(halves.map(|(upper, lower)| (i128::from(upper) << 32) + i128::from(lower)))
+    }
+
+    /// Decodes a [`visibility_code`].
+    pub(crate) fn visibility(&self, column: usize) -> Result<StatesToRecord, Error> {
+        Ok(match self.int(column)? {
+            0 => StatesToRecord::None,
+            1 => StatesToRecord::OnlyRelevant,
+            _ => StatesToRecord::AllVisible,
+        })
+    }
+
     pub(crate) fn timestamp(&self, column: usize) -> Result<Timestamp, Error> {
         self.int(column).map(Timestamp::from_micros)
     }
@@ -85,6 +119,11 @@ impl Row {
     pub(crate) fn tx_id(&self, column: usize) -> Result<TxId, Error> {
         let hash = self.array(column, "transaction id")?;
         Ok(TxId::new(SecureHash::from_bytes(hash)))
+    }
+
+    pub(crate) fn attachment_id(&self, column: usize) -> Result<AttachmentId, Error> {
+        let hash = self.array(column, "attachment id")?;
+        Ok(AttachmentId::new(SecureHash::from_bytes(hash)))
     }
 
     /// Decodes a state reference from the columns `tx_id` and `idx`, starting at column `first`.

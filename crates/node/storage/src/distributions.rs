@@ -71,11 +71,11 @@ impl Store {
                     tx: row.tx_id(1)?,
                     peer: peer.clone(),
                     direction: direction(row.int(2)?),
-                    visibility: visibility(row.int(3)?),
+                    visibility: row.visibility(3)?,
                     client_tag: row.optional(4, tag)?,
                 },
                 is_final: row.int(5)? != 0,
-                states: visibility(row.int(6)?),
+                states: row.visibility(6)?,
             })
         };
         rows.iter().map(decode).collect()
@@ -107,7 +107,7 @@ impl Store {
         let decode = |row: &Row| {
             let holding = Holding {
                 is_final: row.int(1)? != 0,
-                states: visibility(row.int(2)?),
+                states: row.visibility(2)?,
                 exchanged: row.opt_int(3)?.map(direction),
             };
             Ok((row.tx_id(0)?, holding))
@@ -174,14 +174,6 @@ fn direction(sent: i64) -> Direction {
     match sent {
         0 => Direction::Received,
         _ => Direction::Sent,
-    }
-}
-
-pub(crate) fn visibility(code: i64) -> StatesToRecord {
-    match code {
-        0 => StatesToRecord::None,
-        1 => StatesToRecord::OnlyRelevant,
-        _ => StatesToRecord::AllVisible,
     }
 }
 

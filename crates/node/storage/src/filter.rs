@@ -16,6 +16,10 @@ use crate::sql::Value;
 /// engines.
 const MAX_QUERY_PARAMETERS: usize = 30_000;
 
+/// Maximum number of conditions that are joined without further parentheses. SQLite limits the
+/// depth of an expression to 1,000, and each operator in a list adds a level.
+const MAX_LIST_LENGTH: usize = 100;
+
 const TRUE: &str = "1 = 1";
 const FALSE: &str = "1 = 0";
 
@@ -306,10 +310,9 @@ fn join(conditions: Vec<String>, operator: &str, empty: &str) -> String {
     if conditions.is_empty() {
         return empty.into();
     }
-    // SQLite limits the depth of an expression to 1,000, and each operator in a list adds a level.
-    if conditions.len() > 100 {
+    if conditions.len() > MAX_LIST_LENGTH {
         let lists = conditions
-            .chunks(100)
+            .chunks(MAX_LIST_LENGTH)
             .map(|list| join(list.to_vec(), operator, empty));
         return join(lists.collect(), operator, empty);
     }

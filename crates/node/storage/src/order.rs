@@ -99,6 +99,9 @@ impl Order {
         if position.len() != self.0.len() {
             return Err(QueryError::PageCursor);
         }
+        // The condition is built from the last key to the first. `on_tie` decides between states
+        // that are equal in all earlier keys.
+        //
         // A row value comparison cannot express nulls or mixed directions. The redundant `>=` lets
         // the database start an index scan at the position.
         let mut on_tie = "1 = 0".to_owned();

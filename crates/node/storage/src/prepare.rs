@@ -56,6 +56,7 @@ pub(crate) struct PreparedStep {
     pub(crate) progress: Option<String>,
     pub(crate) entries: Vec<(u32, Vec<u8>)>,
     pub(crate) staged: Option<quorate_flow::StagedWrites>,
+    /// See [`StepCommit::locked`](quorate_flow::StepCommit::locked).
     pub(crate) locked: BTreeMap<StateRef, u32>,
     pub(crate) outcome: Option<FlowOutcome>,
 }
@@ -190,6 +191,7 @@ impl PreparedUnit {
         recordings.extend(unit.recordings);
         let prepare = |recording| PreparedRecording::new(recording, relevance, schemas);
         prepared.recordings = recordings.into_iter().map(prepare).collect();
+        // An invalid request must not reject the unit. The flow's separate request reports it.
         let prepare = |request| PreparedLock::new(request, schemas).ok();
         prepared.lock = unit.lock.and_then(prepare).map(Arc::new);
         prepared.size = prepared.estimate_size();
@@ -287,8 +289,8 @@ pub(crate) struct PreparedLock {
     pub(crate) types: Vec<String>,
     /// The parts of a selection index that contain the matching states, if one applies.
     pub(crate) ranges: Option<IndexRanges>,
-    /// Whether a repetition of the request could name or select other states. It then gets the
-    /// states that it has already locked.
+    /// Whether the node chooses the states, not the flow. A repetition of such a request could
+    /// choose other states, so it gets those that it has already locked instead.
     pub(crate) is_selection: bool,
 }
 

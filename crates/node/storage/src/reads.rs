@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_flow::{
     Checkpoint, ClientId, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, PartitionSet,
 };
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::X500Name;
 use quorate_ledger::{
     AttachmentId, SignedTransaction, StateRef, Timestamp, TransactionState, TxId,
 };
@@ -536,7 +536,7 @@ impl Store {
         ];
         let decode = |row: &Row| {
             Ok(AttachmentRecord {
-                id: attachment_id(row)?,
+                id: row.attachment_id(0)?,
                 size: row.count(1)?,
                 uploader: row.text(2)?,
                 stored_at: row.timestamp(3)?,
@@ -569,7 +569,7 @@ impl Store {
         let rows = reader.fetch_batch(operation, &READ_ATTACHMENTS, &[], keys);
         let mut sizes = BTreeMap::new();
         for row in rows.await? {
-            sizes.insert(attachment_id(&row)?, row.count(1)?);
+            sizes.insert(row.attachment_id(0)?, row.count(1)?);
         }
         Ok(sizes)
     }
@@ -669,11 +669,6 @@ async fn read_outbox(
         messages,
         truncated: page.len() < rows.len(),
     })
-}
-
-fn attachment_id(row: &Row) -> Result<AttachmentId, Error> {
-    let hash = row.array(0, "attachment id")?;
-    Ok(AttachmentId::new(SecureHash::from_bytes(hash)))
 }
 
 pub(crate) fn decode_transaction(tx: TxId, bytes: &[u8]) -> Result<SignedTransaction, Error> {

@@ -5,6 +5,8 @@
 //! at a time searches the vault for all of them, on a read connection, whenever the vault or the
 //! queue changes. [`waiters`] divides the result, and each member locks its share by reference.
 //!
+//! Start reading at [`Selector::serve`].
+//!
 //! Only the writer grants locks, so nothing here affects their exclusivity, and nothing here is
 //! durable. After a restart, a flow repeats its request and its timeout starts again.
 
@@ -46,13 +48,14 @@ const MAX_CONCURRENT_SEARCHES: usize = 2;
 /// that a busy vault does not keep a connection searching for a selection that cannot be served.
 const MAX_SEARCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// Maximum number of grants that a selection that may not wait loses to other flows.
+/// Maximum number of times that other flows may lock a selection's granted states first, once the
+/// selection may no longer wait.
 const MAX_LOST_GRANTS: u32 = 100;
 
-/// The first waiter holds up its queue for at most the timeout divided by this number.
+/// A reservation (see [`Waiters`]) lasts for the timeout divided by this number.
 const RESERVATION_DIVISOR: u32 = 20;
 
-/// The number of selections between two that search for dust.
+/// The number of selections between two searches for *dust*: small states that are worth merging.
 const DUST_INTERVAL: u32 = 6;
 
 /// The minimum and maximum number of small states that are worth one merging transaction.
@@ -80,7 +83,9 @@ pub struct Selector {
     store: Store,
     writer: Writer,
     timeout: Duration,
+    /// The queues that have members, by [`Demand::key`].
     queues: Mutex<BTreeMap<String, Arc<Queue>>>,
+    /// Tickets order the selections by arrival.
     next_ticket: AtomicU64,
     waiting: AtomicUsize,
     searches: Semaphore,
@@ -88,7 +93,7 @@ pub struct Selector {
     selections_since_dust: AtomicU32,
 }
 
-/// The parts of a request that the selections of one queue have in common, and its amount.
+/// A [`SelectionRequest`] or a [`LockRequest`] in a common form.
 struct Demand<'a> {
     alternatives: &'a [Criteria],
     target: LockTarget,
@@ -96,6 +101,7 @@ struct Demand<'a> {
     max_states: u32,
 }
 
+/// The selections that wait for states with the same criteria.
 struct Queue {
     waiters: Mutex<Waiters>,
     waiters_changed: Notify,
@@ -103,18 +109,22 @@ struct Queue {
     searcher: tokio::sync::Mutex<Searcher>,
 }
 
+/// Determines when a queue searches the vault again.
 struct Searcher {
     own_commits: watch::Receiver<()>,
     foreign_commits: watch::Receiver<u64>,
     /// Whether a round is due. It stays set if a member is cancelled during its search.
     is_due: bool,
+    /// Whether the next search must also sum all unlocked states, which can be slow.
     needs_totals: bool,
+    /// The end of the pause after the last search. See [`MAX_SEARCH_PAUSE`].
     not_before: Instant,
+    /// The end of the current reservation, which makes another round due.
     reserved_until: Option<Instant>,
 }
 
-/// A selection's place in a queue, which it gives up when this is dropped.
-struct Place<'a> {
+/// A selection's membership of a queue. Dropping it removes the selection from the queue.
+struct QueueEntry<'a> {
     selector: &'a Selector,
     key: String,
     queue: Arc<Queue>,
@@ -195,11 +205,9 @@ impl Selector {
             amount: requested,
             max_states: request.max_states,
         };
-        match self
-            .serve(request.flow, request.seq, &demand, false)
-            .await?
-            .0
-        {
+        let (flow, seq, wait) = (request.flow, request.seq, false);
+        let (selection, _) = self.serve(flow, seq, &demand, wait).await?;
+        match selection {
             Selection::Locked(selected) => Ok(selected.states),
             Selection::Insufficient(shortages) => Err(LockError::Insufficient {
                 available: shortages.first().map_or(0, |it| it.available),
@@ -236,7 +244,8 @@ impl Selector {
         Ok(selection)
     }
 
-    /// Returns the selection, and the alternative that has provided its states if that is known.
+    /// Makes the bounded attempts, and then waits in a queue until it has locked a grant or is
+    /// refused. Also returns the alternative that the locked states match, if that is known.
     async fn serve<'a>(
         &self,
         flow: FlowId,
@@ -254,9 +263,12 @@ impl Selector {
             })
         };
         let mut has_attempted = false;
+        // A selection that can wait must not overtake those that are already waiting.
         if !(wait && self.is_contended(demand)) {
             for criteria in demand.alternatives {
                 let attempt = self.without_avoided(demand.request(flow, seq, criteria));
+                // Excluding the avoided states can exceed a limit on criteria. The search reports
+                // criteria that are invalid in themselves.
                 if attempt.criteria.validate().is_ok() {
                     match self.writer.lock_states(attempt).await {
                         Ok(states) => return Ok((locked(states, 0), Some(criteria))),
@@ -275,10 +287,10 @@ impl Selector {
         }
         let mut lost_grants = 0;
         let may_wait = || deadline.is_some_and(|deadline| Instant::now() < deadline);
-        let (place, mut verdict) = self.join(demand, ticket, flow, may_wait());
+        let (entry, mut verdict) = self.join(demand, ticket, flow, may_wait());
         loop {
             let (alternative, states, extra_change) =
-                match place.wait(verdict, demand, deadline).await? {
+                match entry.wait(verdict, demand, deadline).await? {
                     Verdict::Refuse(shortages) => {
                         return Ok((Selection::Insufficient(shortages), None));
                     }
@@ -301,17 +313,19 @@ impl Selector {
             if lost_grants == MAX_LOST_GRANTS {
                 return Err(SelectionError::Contended);
             }
-            verdict = lock(&place.queue.waiters).ask(ticket, flow, demand.amount, may_wait());
-            place.queue.waiters_changed.notify_one();
+            verdict = lock(&entry.queue.waiters).ask(ticket, flow, demand.amount, may_wait());
+            entry.queue.waiters_changed.notify_one();
         }
     }
 
     fn is_contended(&self, demand: &Demand<'_>) -> bool {
         let queues = lock(&self.queues);
-        let queue = (!queues.is_empty()).then(|| queues.get(&demand.key()));
-        queue
-            .flatten()
-            .is_some_and(|it| lock(&it.waiters).is_contended())
+        // Usually no selection is waiting, and computing the key would be wasted.
+        if queues.is_empty() {
+            return false;
+        }
+        let queue = queues.get(&demand.key());
+        queue.is_some_and(|it| lock(&it.waiters).is_contended())
     }
 
     /// Adds a selection to its queue and asks for its verdict.
@@ -321,7 +335,7 @@ impl Selector {
         ticket: u64,
         flow: FlowId,
         may_wait: bool,
-    ) -> (Place<'_>, oneshot::Receiver<Verdict>) {
+    ) -> (QueueEntry<'_>, oneshot::Receiver<Verdict>) {
         let key = demand.key();
         let mut queues = lock(&self.queues);
         let queue = queues.entry(key.clone()).or_insert_with(|| {
@@ -342,13 +356,13 @@ impl Selector {
         let verdict = lock(&queue.waiters).ask(ticket, flow, demand.amount, may_wait);
         queue.waiters_changed.notify_one();
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        let place = Place {
+        let entry = QueueEntry {
             selector: self,
             key,
             queue: Arc::clone(queue),
             ticket,
         };
-        (place, verdict)
+        (entry, verdict)
     }
 
     /// Waits for a change, then searches the vault and sends the verdicts that follow.
@@ -375,6 +389,7 @@ impl Selector {
         searcher.foreign_commits.mark_unchanged();
         lock(&queue.waiters).begin_round();
         let (started, avoided) = (Instant::now(), self.avoided());
+        // Enough for the largest selection, and for one state for each of many small ones.
         let limit = demand.state_limit() + avoided.len() + MAX_PARALLEL_FLOWS;
         let mut supplies = Vec::new();
         for criteria in demand.alternatives {
@@ -423,7 +438,7 @@ impl Selector {
     }
 }
 
-impl Place<'_> {
+impl QueueEntry<'_> {
     /// Waits for this selection's verdict. While no other member does, it searches for the queue.
     async fn wait(
         &self,
@@ -446,6 +461,7 @@ impl Place<'_> {
                     .await?;
             }
         };
+        // A timeout does not end the wait. It makes the next round grant or refuse the selection.
         let time_out = async {
             expiry(deadline).await;
             lock(&self.queue.waiters).time_out(self.ticket);
@@ -459,7 +475,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for QueueEntry<'_> {
     fn drop(&mut self) {
         let mut queues = lock(&self.selector.queues);
         let mut waiters = lock(&self.queue.waiters);
@@ -489,7 +505,7 @@ impl<'a> From<&'a SelectionRequest> for Demand<'a> {
 }
 
 impl Demand<'_> {
-    /// Returns the name of the queue. It covers everything but the amount.
+    /// Returns the key of the queue. It covers everything but the amount.
     fn key(&self) -> String {
         let column = match &self.target {
             LockTarget::Sum { schema, column, .. } => Some((schema, column)),

@@ -4,6 +4,8 @@
 //! application's [`SelectionIndex`] names. The keys are hashes of those values. They are columns of
 //! `vault_states`, so that consuming a state removes it from the indexes without another write.
 //! Hashes may collide, so every query also applies the criteria themselves.
+//!
+//! A subpool is the part of a pool that also shares the value of [`SelectionIndex::subpool`].
 
 use std::collections::BTreeSet;
 

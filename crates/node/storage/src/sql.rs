@@ -268,7 +268,7 @@ pub(crate) struct BoundStatement {
 enum Returning {
     /// One column of a single row, with the number of affected rows.
     Count,
-    /// Its rows. Its columns follow a [`PART_MARKER`], and are null in the rows of other statements.
+    /// The statement's rows. Its columns follow a [`PART_MARKER`], and are null in other rows.
     Rows,
 }
 
@@ -276,7 +276,7 @@ enum Returning {
 /// except in that statement's rows.
 const PART_MARKER: &str = "part_marker";
 
-/// Combines several statements into one for PostgreSQL. Their parameters are numbered consecutively.
+/// Combines several statements into one for PostgreSQL, and numbers their parameters consecutively.
 fn combined_sql(parts: &[BoundStatement], returning: Returning) -> SqlStr {
     type Texts = HashMap<(Returning, Vec<Arc<str>>), Arc<str>>;
     static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
@@ -301,7 +301,8 @@ fn combined_sql(parts: &[BoundStatement], returning: Returning) -> SqlStr {
             Returning::Count => {
                 comma_separated(numbers.map(|i| format!("(SELECT COUNT(*) FROM p{i})")))
             }
-            // UNION ALL would need the same columns in all parts.
+            // UNION ALL would need the same columns in all parts. Instead, each part is joined to
+            // its own number, which puts the columns of all parts side by side.
             Returning::Rows => numbers.fold(
                 format!("* FROM generate_series(0, {last}) AS parts (part)"),
                 |joined, i| {

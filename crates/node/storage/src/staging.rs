@@ -1,5 +1,6 @@
 //! The reads for backchain transfers: ancestors to send, and the staging area in which flows keep
-//! the data of long transfers. `apply/staging` writes it.
+//! the data of long transfers. `apply/staging` writes it, and defines the codes in
+//! `backchain_transfers.status`: 1 is receiving and 2 is finished.
 
 use std::collections::BTreeMap;
 
@@ -16,9 +17,10 @@ use crate::reads::decode_transaction;
 use crate::sql::{Row, batch, values};
 use crate::unit::{Cleanup, Outdated};
 
+// Follows first inputs in SQL, because a query per level would cost more than verifying the level.
 // In an encoded transaction with inputs, the 32 bytes from position 52 are the id of the first
-// input's transaction. In any other they match nothing. A query per level would cost more than
-// verifying the level.
+// input's transaction. In any other transaction they match no id. $1 is the size limit, $2 the peer
+// whose transactions are skipped, and $3 the depth.
 batch!(READ_ANCESTORS, 3, [tx: Bytes],
     "WITH RECURSIVE chain (tx_id, content, depth) AS (
         SELECT t.tx_id, CASE WHEN LENGTH(t.bytes) <= $1 THEN t.bytes END, 0
@@ -81,7 +83,8 @@ impl Store {
         rows.await?.iter().map(decode).collect()
     }
 
-    /// Returns how much of the staging area the transfers with `peer` use, as seen from `transfer`.
+    /// Returns the staged bytes of the transfers with `peer`, and the number of those transfers
+    /// that are ahead of `transfer`.
     pub async fn staging_usage(
         &self,
         peer: &X500Name,
@@ -106,8 +109,9 @@ impl Store {
         Ok(found.pop().unwrap_or_default())
     }
 
-    /// Returns a request to delete up to [`MAX_CLEANUP_ROWS`] staged entries of a transfer that has
-    /// finished or whose flow has. The request for the last entries also deletes the transfer.
+    /// Returns a request to delete up to [`MAX_CLEANUP_ROWS`] staged entries of one transfer that
+    /// has finished, or whose flow has finished or no longer exists. The request for the last
+    /// entries also deletes the transfer.
     pub async fn outdated_staging(&self) -> Result<Cleanup, Error> {
         let operation = "finding finished backchain transfers";
         let sql = "SELECT t.transfer_id, (

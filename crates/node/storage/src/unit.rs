@@ -309,7 +309,8 @@ pub struct RpcInvocation {
 pub type InvocationId = [u8; 16];
 
 /// A limited set of outdated rows to delete. The rows are found by a read, and are deleted only if
-/// they are still eligible at commit time.
+/// they are still eligible at commit time. Backfills and archiving use this type for their bounded
+/// writes too.
 #[derive(Debug)]
 pub struct Cleanup(pub(crate) Outdated);
 

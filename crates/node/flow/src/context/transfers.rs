@@ -16,8 +16,8 @@ impl Context {
     /// the journal already has that result, returns it, and the caller must skip the sequence.
     /// Otherwise the caller must perform the sequence and then call [`Self::end_round`].
     ///
-    /// A round is committed as a whole or runs again, so it need not be deterministic. That holds
-    /// only if it does not wait for a message or a timer once it has had an effect.
+    /// A round is committed as a whole or runs again, so it need not be deterministic. Waiting for
+    /// a message or a timer commits the step, so a round may wait only before its first effect.
     pub(crate) async fn begin_round(&self) -> Result<Option<Vec<u8>>, FlowError> {
         match self.operation(Request::Round).await? {
             Reply::Done => Ok(None),
@@ -79,7 +79,8 @@ impl Context {
 
     /// Records backchain transactions as final, as the last operation of a round.
     ///
-    /// Unlike [`Self::record`], it keeps holding their attachments, because a replay skips it.
+    /// Unlike [`Self::record`], it does not release the attachments that the flow holds. A replay
+    /// skips the round, and must end up holding the same attachments.
     pub(crate) async fn record_in_round(
         &self,
         transactions: Vec<SignedTransaction>,

@@ -18,7 +18,7 @@ pub struct SelectionRequest {
     pub column: String,
     /// The minimum sum of the column over the selected states.
     pub at_least: i64,
-    /// The maximum number of states to select.
+    /// The maximum number of states to select. The node selects at most 20,000.
     pub max_states: u32,
     /// Whether to wait, up to the node's `softLockTimeout`, if the amount exists but other flows
     /// have locked it.
@@ -38,7 +38,7 @@ pub enum Selection {
     Insufficient(Vec<Shortage>),
 }
 
-/// The states that a selection has soft-locked, with advice on the shape of the vault.
+/// The states that a selection has soft-locked, with advice on splitting and merging states.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Selected {
     /// The locked states, oldest first.
@@ -58,14 +58,14 @@ pub struct Selected {
 pub struct Shortage {
     /// The sum of all unlocked states.
     pub available: i64,
-    /// The sum of the `max_states` largest unlocked states that are not avoided, which one request
-    /// can select.
+    /// The largest amount that one request can select: the sum of the `max_states` largest unlocked
+    /// states that are not [avoided](crate::Context::avoid_states).
     pub selectable: i64,
     /// The sum of the states that other flows have locked.
     pub locked: i64,
-    /// Some of those flows, starting with the one that has locked the most.
+    /// Some of the flows that hold those locks, in descending order of their locked amounts.
     pub holders: Vec<FlowId>,
-    /// The number of all those flows.
+    /// The number of flows that hold those locks, including any that `holders` omits.
     pub holder_count: usize,
 }
 

@@ -24,7 +24,7 @@
 //! queue, so it also reaches a flow that is paused or not in memory. The other ends the peer's side,
 //! in case the session's first message is still on its way. In addition, a node replies to a
 //! message for a session that it does not know, so that the sending flow does not wait for ever.
-//! A responder that starts after the reset provokes that reply with a confirmation.
+//! A responder whose first message has waited sends a confirmation, in order to get that reply.
 //!
 //! # Partitions
 //!
@@ -253,7 +253,7 @@ impl Machine {
 
     /// Returns the number of unfinished flows, including those that are not restored yet.
     pub fn len(&self) -> usize {
-        self.flows.iter().len() + self.flows.expected()
+        self.flows.iter().len() + self.flows.expected_count()
     }
 
     /// Returns true if there are no unfinished flows.

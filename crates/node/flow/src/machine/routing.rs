@@ -195,8 +195,8 @@ impl Machine {
         let mut header = FlowHeader::new(me, trace);
         let mut session = SessionState::new(peer.clone(), class.clone(), false);
         session.peer_client_tag = delivery.client_tag;
-        // A confirmation only serves to find out whether the peer has lost the session. Unless the
-        // message has waited, the peer's session reset would tell.
+        // A confirmation only detects that the peer has lost the session. The peer's session reset
+        // reports that too, unless it has overtaken this message while the message waited.
         session.opened = !delivery.has_waited;
         header.sessions.insert(id, session);
         let start = FlowStart {

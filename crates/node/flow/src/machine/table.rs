@@ -96,7 +96,7 @@ impl FlowTable {
         Some(instance)
     }
 
-    /// Counts a stored flow that is inserted later.
+    /// Counts a stored flow against the limits before it is restored.
     pub(super) fn expect(&mut self, flow: FlowId, class: &str, origin: &Origin) {
         if !self.flows.contains_key(&flow) && !self.is_expected(flow) {
             let slot = Slot {
@@ -108,7 +108,7 @@ impl FlowTable {
         }
     }
 
-    /// Returns false if `flow` was not expected.
+    /// Stops counting an expected flow. Returns false if `flow` was not expected.
     pub(super) fn forget_expected(&mut self, flow: FlowId) -> bool {
         let Some(slot) = self.expected.remove(&flow) else {
             return false;
@@ -121,7 +121,7 @@ impl FlowTable {
         self.expected.contains_key(&flow)
     }
 
-    pub(super) fn expected(&self) -> usize {
+    pub(super) fn expected_count(&self) -> usize {
         self.expected.len()
     }
 

@@ -4,9 +4,10 @@
 //! its header alone ([`Event::RestoreHeader`](super::Event::RestoreHeader)). Such a flow is treated
 //! like an evicted one, so its journal is read only when it has to run.
 //!
-//! Meanwhile, a message is *parked* if it may belong to a flow that is not restored yet. The ID of
-//! a responder follows from the message. The flow that opened a session does not, so a reply in an
-//! unknown session is parked until some header lists the session or no flow is left to restore.
+//! Meanwhile, a message is *parked* if it may belong to a flow that is not restored yet. A message
+//! determines the ID of a responder flow, but not the ID of an initiating flow. A reply in an
+//! unknown session is therefore parked until some header lists the session or no flow is left to
+//! restore.
 
 use std::collections::BTreeMap;
 use std::{fmt, mem};
@@ -98,10 +99,11 @@ impl Machine {
 
     /// Returns true while an [expected](Self::expect_flow) flow is not restored yet.
     ///
-    /// Apart from [`len`](Self::len), queries and operator commands overlook such a flow. So does a
-    /// session reset, which the caller must hold back, with all later messages of that peer.
+    /// Apart from [`len`](Self::len), queries and operator commands do not find such a flow. A
+    /// session reset would miss it too, so the caller must hold back a reset and all later messages
+    /// of that peer.
     pub fn is_restoring(&self) -> bool {
-        self.flows.expected() > 0
+        self.flows.expected_count() > 0
     }
 
     /// Returns the number of messages that wait for flows to be restored. The caller must limit it,
@@ -110,7 +112,8 @@ impl Machine {
         self.parked.count
     }
 
-    /// Parks a message that no restored flow accepts. Returns it if no other flow can either.
+    /// Parks a message that belongs to no restored flow. Returns the message instead if it cannot
+    /// belong to an expected flow either.
     pub(super) fn park(&mut self, mut delivery: Delivery) -> Option<Delivery> {
         if !self.is_restoring() {
             return Some(delivery);

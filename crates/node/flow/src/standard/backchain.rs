@@ -32,9 +32,9 @@ pub use send::send_transaction;
 pub(super) use send::{ServedBackchain, offer};
 pub use walk::AncestorWalk;
 
-/// Maximum number of backchain transactions that are held in memory for one transaction, as ledger
-/// recovery and flows of API version 1 do. [`BackchainLimits`](crate::BackchainLimits) applies to
-/// other flows.
+/// Maximum number of backchain transactions that ledger recovery, or a flow of API version 1, holds
+/// in memory for one transaction. [`BackchainLimits`](crate::BackchainLimits) applies to other
+/// flows.
 pub const MAX_DEPENDENCIES: usize = 20_000;
 
 /// Maximum number of bytes that are held in memory for one transaction. The limit applies
@@ -51,6 +51,10 @@ const MAX_PAGE_TRANSACTIONS: usize = 500;
 const MAX_PAGE_BYTES: usize = 1024 * 1024;
 
 const WRONG_TYPE: &str = "received a different type of message";
+
+/// Maps transactions to their *origin*: the parent of the offered transaction through which they
+/// were first reached. If a transfer exceeds a limit, the error names the origin to avoid.
+type Origins = BTreeMap<TxId, TxId>;
 
 /// A message of the protocol that sends a transaction and its backchain to a peer. The order of the
 /// variants is part of the wire format.

@@ -3,7 +3,7 @@
 //! A flow must always see its own recordings. By default, it therefore commits them before a
 //! request that reads the store. The commit is left out in three cases:
 //!
-//! * The step alone has the result ([`StepOutput::reply_to`]).
+//! * The result follows from the step alone ([`StepOutput::reply_to`]).
 //! * The request carries the recordings that it needs ([`StepOutput::attach_to`]).
 //! * The recordings cannot affect the result ([`StepOutput::is_needed_by`]).
 //!
@@ -35,7 +35,7 @@ impl StepOutput {
         sequence: u32,
         me: &PublicKey,
     ) -> Option<Reply> {
-        if self.recordings.is_empty() || !self.is_small() {
+        if self.recordings.is_empty() || !self.is_within_limits() {
             return None;
         }
         match request {
@@ -56,15 +56,12 @@ impl StepOutput {
     /// Adds the step's final transactions to a request that can use them in place of stored ones.
     pub(super) fn attach_to(&self, request: &mut HostRequest) {
         if let HostRequest::Verify { recorded, .. } = request
-            && self.is_small()
+            && self.is_within_limits()
         {
             recorded.extend(self.finals().map(|it| it.transaction.clone()));
         }
         if let HostRequest::Ancestors(query) = request {
-            // The store may hold signatures that a partly signed copy lacks.
-            let finals = self.finals().map(|it| &it.transaction);
-            let complete = finals.filter(|it| it.missing_signers().is_empty());
-            query.recorded.extend(complete.cloned());
+            query.recorded.extend(self.fully_signed().cloned());
         }
     }
 
@@ -74,12 +71,13 @@ impl StepOutput {
         if self.recordings.is_empty() || !request.reads_store() {
             return false;
         }
-        if !self.is_small() {
+        if !self.is_within_limits() {
             return true;
         }
         let is_recorded = |id: TxId| self.recordings.iter().any(|it| it.transaction.id() == id);
         match request {
-            // A stored transaction is exempt from later changes of the network parameters.
+            // The request carries recorded parents. The transaction itself must be in the store,
+            // because only a stored one is exempt from later changes of the network parameters.
             HostRequest::Verify { transaction, .. } => is_recorded(transaction.id()),
             HostRequest::MissingTransactions { ids } | HostRequest::Transactions { ids, .. } => {
                 ids.iter().copied().any(is_recorded)
@@ -90,7 +88,7 @@ impl StepOutput {
     }
 
     /// Returns true if the recordings are within the limits and came without attachments.
-    fn is_small(&self) -> bool {
+    fn is_within_limits(&self) -> bool {
         let sizes = self.recordings.iter();
         let sizes = sizes.map(|recording| recording.transaction.encoded_len());
         self.attachments.is_empty()
@@ -103,6 +101,13 @@ impl StepOutput {
         recordings.filter(|recording| recording.finality == Finality::Final)
     }
 
+    /// Returns the final transactions that can stand in for their stored copies. The store may hold
+    /// signatures that a partly signed one lacks.
+    fn fully_signed(&self) -> impl Iterator<Item = &SignedTransaction> {
+        let transactions = self.finals().map(|recording| &recording.transaction);
+        transactions.filter(|it| it.missing_signers().is_empty())
+    }
+
     /// Loads transactions as the host would, or returns `None` if one of them needs the store.
     fn transactions(&self, ids: &[TxId], max_bytes: usize) -> Option<Vec<SignedTransaction>> {
         let (mut found, mut bytes) = (Vec::<SignedTransaction>::new(), 0);
@@ -110,10 +115,7 @@ impl StepOutput {
             if found.iter().any(|transaction| transaction.id() == *id) {
                 continue;
             }
-            // The store may hold signatures that a partly signed copy lacks.
-            let mut recorded = self.finals().map(|recording| &recording.transaction);
-            let transaction =
-                recorded.find(|it| it.id() == *id && it.missing_signers().is_empty())?;
+            let transaction = self.fully_signed().find(|it| it.id() == *id)?;
             bytes += transaction.encoded_len();
             if bytes > max_bytes && !found.is_empty() {
                 break;

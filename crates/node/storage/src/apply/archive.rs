@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_flow::{Finality, Recording, StatesToRecord};
 
 use super::Batch;
-use super::recordings::{NewState, insert_states, visibility};
+use super::recordings::{NewState, insert_states};
 use crate::archived::{Import, Pruning};
-use crate::columns::id_rows;
+use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
 use crate::prepare::PreparedRecording;
 use crate::sql::{batch, int, values};
@@ -47,7 +47,7 @@ batch!(RESTORE_ATTACHMENTS, 0, [id: Bytes, content: Bytes, uploader: Text, store
 batch!(DELETE_TOMBSTONES, 0, [tx: Bytes],
     "DELETE FROM archived_transactions WHERE tx_id IN (SELECT d.tx FROM {rows})");
 
-/// Returns the number of transactions that were deleted.
+/// Replaces transactions with tombstones. Returns the number of transactions that were deleted.
 pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u64, Error> {
     let operation = "pruning archived history";
     let sql = "INSERT INTO archives (id, checksum, created_at, file)
@@ -86,7 +86,7 @@ pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u6
     batch.write(operation, &DELETE_TRANSACTIONS, &[], ids).await
 }
 
-/// Returns the number of tombstones that were deleted.
+/// Restores pruned transactions. Returns the number of tombstones that were deleted.
 pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64, Error> {
     let operation = "importing archived history";
     let mut recordings = Vec::new();
@@ -114,7 +114,7 @@ pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64
         transactions.extend(values![
             &prepared.tx,
             prepared.bytes.as_slice(),
-            visibility(archived.visibility),
+            visibility_code(archived.visibility),
             archived.recorded_at.as_micros(),
         ]);
         for state in &archived.states {
@@ -150,6 +150,7 @@ pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64
     batch.defer_write(&RESTORE_ATTACHMENTS, &[], attachments);
     insert_states(batch, states);
     batch.flush_deferred().await?;
+    // `insert_states` has written the current time into the rows.
     batch.write(operation, &RESTORE_TIMES, &[], times).await?;
     batch.write(operation, &DELETE_TOMBSTONES, &[], ids).await
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_flow::{Direction, Distribution};
 
 use super::Batch;
-use super::recordings::visibility;
+use crate::columns::visibility_code;
 use crate::prepare::PreparedUnit;
 use crate::sql::{batch, values};
 
@@ -46,7 +46,7 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
             &record.peer,
             position,
             record.direction == Direction::Sent,
-            visibility(record.visibility),
+            visibility_code(record.visibility),
             record.client_tag.map(|tag| tag.as_bytes().to_vec()),
         ]);
     }

@@ -9,7 +9,7 @@ use super::{Batch, BatchError, WriteHandle};
 use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
-use crate::sql::{batch, int, values};
+use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
 batch!(INSERT_FLOWS, 2, [
@@ -198,8 +198,10 @@ fn write_flows(
         }
     }
     let fence = batch.fence;
-    let scalars = [fence.instance().into(), int(fence.generation())?.into()];
-    let finish_scalars = [&[batch.now()][..], &scalars, &[Vec::<u8>::new().into()]].concat();
+    let scalars: [Value; 2] = [fence.instance().into(), int(fence.generation())?.into()];
+    let [owner, generation] = scalars.clone();
+    let empty_checkpoint = Vec::<u8>::new().into();
+    let finish_scalars = [batch.now(), owner, generation, empty_checkpoint];
     batch.defer_write(&INSERT_FLOWS, &scalars, inserted);
     let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
     Ok(PendingSteps {

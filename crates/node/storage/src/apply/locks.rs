@@ -3,7 +3,7 @@
 //!
 //! Requests with the same condition share one read of the available states. States are assigned in
 //! memory in request order, and one statement writes all the locks. A request that can use a
-//! selection index chooses states by amount ([`by_amount`]), and any other the oldest first.
+//! selection index chooses states by amount ([`by_amount`]). Other requests take the oldest first.
 //!
 //! The work here delays every commit, so it is bounded, and a request may fail although the states
 //! exist. [`Selector`](crate::Selector) then searches for them outside the write transaction.
@@ -16,11 +16,11 @@ use std::sync::Arc;
 use quorate_flow::{FlowId, LockTarget};
 use quorate_ledger::{StateAndRef, StateRef};
 
-use self::by_amount::AmountPool;
+use self::by_amount::CandidatesByAmount;
 use super::{Batch, BatchError};
 use crate::columns::{decode_state, id_rows};
 use crate::error::Error;
-use crate::prepare::PreparedLock;
+use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::sql::{Row, batch, int, values};
 use crate::unit::LockError;
 
@@ -62,6 +62,23 @@ struct LockableState {
     is_held: bool,
 }
 
+/// Queues the locks that steps hold on states which they produce themselves. The caller must flush
+/// them before [`apply`] selects states.
+pub(super) fn write_step_locks(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
+    let steps = || units.iter().flat_map(|unit| &unit.steps);
+    // Nothing would release the locks of a flow that ends in this batch, even in a later step.
+    let last_steps = steps().filter(|step| step.outcome.is_some());
+    let ended: BTreeSet<FlowId> = last_steps.map(|step| step.flow).collect();
+    let mut rows = Vec::new();
+    for step in steps().filter(|step| !ended.contains(&step.flow)) {
+        for (state, seq) in &step.locked {
+            rows.extend(values![&state.tx, state.index, &step.flow, *seq]);
+        }
+    }
+    batch.defer_write(&WRITE_LOCKS, &[batch.now()], rows);
+}
+
+/// Grants or refuses each of `requests`, and returns the results in the same order.
 pub(super) async fn apply(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
@@ -100,13 +117,14 @@ pub(super) async fn apply(
                     .filter(|i| results[*i].is_none() && has_same_condition(&requests[*i])),
             );
         }
-        let mut pool = if first.by_reference_only {
-            StatePool::from_refs(first, &referenced)
+        let mut by_age = if first.by_reference_only {
+            CandidatesByAge::from_refs(first, &referenced)
         } else {
-            StatePool::new(first, group.len())
+            CandidatesByAge::new(first, group.len())
         };
         let ranges = first.ranges.as_ref();
-        let mut indexed = ranges.map(|ranges| AmountPool::new(first, ranges, group.len()));
+        let mut by_amount =
+            ranges.map(|ranges| CandidatesByAmount::new(first, ranges, group.len()));
         for index in group {
             let request = &requests[index];
             let duplicate = (0..index).find(|i| {
@@ -116,18 +134,14 @@ pub(super) async fn apply(
             let result = match duplicate {
                 Some(duplicate) => results[duplicate].clone().unwrap_or_else(|| Ok(Vec::new())),
                 None => {
-                    let result = match (&mut indexed, &request.target) {
-                        (
-                            Some(pool),
-                            LockTarget::Sum {
-                                at_least: amount @ 1..,
-                                ..
-                            },
-                        ) => {
-                            pool.select(batch, *amount, request.max_states, &taken)
+                    let result = match (&mut by_amount, &request.target) {
+                        (Some(by_amount), LockTarget::Sum { at_least, .. }) if *at_least > 0 => {
+                            let max_states = request.max_states;
+                            by_amount
+                                .select(batch, *at_least, max_states, &taken)
                                 .await?
                         }
-                        _ => pool.select(batch, request, &taken).await?,
+                        _ => by_age.select(batch, request, &taken).await?,
                     };
                     for candidate in result.iter().flatten() {
                         taken.insert(candidate.reference);
@@ -180,8 +194,8 @@ async fn unfinished_flows(
 }
 
 /// Returns the states already locked by these soft lock requests, because a flow repeats its
-/// request when it is replayed after a crash. Requests by state reference are skipped, since they
-/// identify their states anyway.
+/// request when it is replayed after a crash. A request in which the flow itself names the states
+/// is skipped, because its repetition names the same ones.
 async fn existing_locks(
     batch: &mut Batch<'_>,
     requests: &[Arc<PreparedLock>],
@@ -249,9 +263,9 @@ async fn read_referenced(
 
 /// The vault states that match one soft lock query condition, read lazily in pages.
 ///
-/// The pool walks about [`MAX_WALKED`] unconsumed states of the matching types in production
-/// order. For a request by reference, it reads the named states instead.
-struct StatePool<'a> {
+/// It scans about [`MAX_WALKED`] unconsumed states of the matching types in production order. For a
+/// request by reference, it reads the named states instead.
+struct CandidatesByAge<'a> {
     template: &'a PreparedLock,
     page_size: usize,
     candidates: Vec<LockableState>,
@@ -262,7 +276,7 @@ struct StatePool<'a> {
     is_exhausted: bool,
 }
 
-impl<'a> StatePool<'a> {
+impl<'a> CandidatesByAge<'a> {
     fn new(template: &'a PreparedLock, requests: usize) -> Self {
         let page_size =
             (requests * PAGE_PER_REQUEST).clamp(*PAGE_SIZE_RANGE.start(), *PAGE_SIZE_RANGE.end());
@@ -284,16 +298,17 @@ impl<'a> StatePool<'a> {
         request: &'a PreparedLock,
         referenced: &BTreeMap<StateRef, (LockableState, Option<FlowId>)>,
     ) -> Self {
-        let mut pool = Self::new(request, 1);
-        pool.is_exhausted = true;
+        let mut named = Self::new(request, 1);
+        named.is_exhausted = true;
         if let LockTarget::References(refs) = &request.target {
             let refs: BTreeSet<&StateRef> = refs.iter().collect();
             let found = refs.into_iter().filter_map(|state| referenced.get(state));
             let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
-            pool.candidates
+            named
+                .candidates
                 .extend(free.map(|(candidate, _)| candidate.clone()));
         }
-        pool
+        named
     }
 
     async fn read_page(&mut self, batch: &mut Batch<'_>) -> Result<(), BatchError> {
@@ -317,7 +332,8 @@ impl<'a> StatePool<'a> {
         let rows = rows.await?;
         for row in &rows {
             self.after = (row.int(3)?, row.int(1)?);
-            if row.int(6)? == 1 {
+            let matches_condition = row.int(6)? == 1;
+            if matches_condition {
                 self.add_row(row)?;
             }
         }

@@ -2,11 +2,13 @@
 //! for all units together.
 //!
 //! The order of the phases matters. Notary results produce outgoing messages, transactions must be
-//! recorded before soft lock requests select states, and a message must be received
-//! before a step consumes it. The units in one database transaction are independent of each other,
-//! so any order among them is correct. A round trip costs as much as most statements. The phases
-//! therefore first request their reads, which are sent together ([`Batch::defer_read`]), and then
-//! queue their writes, which are sent together too ([`Batch::defer_write`]).
+//! recorded before soft lock requests select states, and a message must be received before a step
+//! consumes it. The units in one database transaction are independent of each other, so any order
+//! among them is correct.
+//!
+//! A round trip costs as much as most statements. The phases therefore first queue their reads,
+//! which are sent together ([`Batch::defer_read`]), and then queue their writes, which are sent
+//! together too ([`Batch::defer_write`]).
 //!
 //! The writer is responsible for the database transaction itself and for the fence check. It holds
 //! the write turn, so no other instance writes at the same time.
@@ -23,7 +25,6 @@ mod partitions;
 mod queues;
 mod recordings;
 mod staging;
-mod step_locks;
 
 pub(crate) use distributions::POSITIONS_PER_MICROSECOND;
 pub(crate) use flows::unpack;
@@ -167,7 +168,8 @@ impl<'a> Batch<'a> {
     }
 
     /// Queues a statement that returns rows. All queued ones run when [`rows`](Self::rows) first
-    /// needs one of them, and none sees the changes of another.
+    /// needs one of them, and none sees the changes of another. The statement may write and use
+    /// `RETURNING`, but it might never run unless its rows are taken.
     fn defer_read(
         &mut self,
         statement: &BatchStatement,
@@ -241,12 +243,12 @@ pub(crate) async fn apply(
     partitions::apply(batch, units, &mut committed).await?;
     notary_repair::apply(batch, units).await?;
     let marks = queues::read_marks(batch, units);
-    let recording_reads = recordings::read(batch, units)?;
+    let recording_reads = recordings::queue_reads(batch, units)?;
     notary::apply(batch, units, &mut committed, &mut responses).await?;
     let outbox_numbers = queues::reserve_numbers(batch, units, &responses)?;
     let mut consumed = queues::consumed_ids(units)?;
     queues::receive(batch, units, marks, &mut consumed, &mut committed).await?;
-    let consumed = queues::consume(batch, units, consumed).await?;
+    let inbox_deletion = queues::consume(batch, units, consumed).await?;
     recordings::apply(batch, units, recording_reads, &mut committed).await?;
     let steps = flows::apply(batch, units)?;
     queues::send(batch, units, &responses, outbox_numbers, &mut committed).await?;
@@ -254,7 +256,7 @@ pub(crate) async fn apply(
     queues::settle(batch, units);
     distributions::apply(batch, units);
     staging::apply(batch, units)?;
-    step_locks::write_held(batch, units);
+    locks::write_step_locks(batch, units);
     write_attachments(batch, units);
     for (index, unit) in units.iter().enumerate() {
         check_settings(batch, index, unit).await?;
@@ -264,12 +266,11 @@ pub(crate) async fn apply(
     write_rpc_audit(batch, units);
     let flushed = batch.flush_deferred().await;
     flushed.map_err(|error| flows::classify_error(error, units))?;
-    consumed.check(batch)?;
+    inbox_deletion.check(batch)?;
     steps.check(batch)?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
-    let mut locked = lock_states(batch, &step_locks::all_requests(requests, units)).await?;
-    step_locks::move_results(&mut locked, units, &mut committed);
+    let locked = lock_states(batch, units, requests, &mut committed).await?;
     Ok((committed, locked))
 }
 
@@ -284,11 +285,17 @@ fn check_ownership(batch: &Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(),
     Ok(())
 }
 
-/// Grants the soft lock requests of the writer's own flows, and rejects the others.
+/// Grants the soft lock requests of the writer's own flows, and rejects the others. Returns the
+/// results of the `separate` requests, and stores those of the units' requests in `committed`.
 async fn lock_states(
     batch: &mut Batch<'_>,
-    requests: &[Arc<PreparedLock>],
+    units: &[Arc<PreparedUnit>],
+    separate: &[Arc<PreparedLock>],
+    committed: &mut [Committed],
 ) -> Result<Vec<Result<Vec<StateAndRef>, LockError>>, BatchError> {
+    // A separate request comes first, because it has usually failed once as part of a unit.
+    let of_units = units.iter().flat_map(|unit| &unit.lock);
+    let requests: Vec<Arc<PreparedLock>> = separate.iter().chain(of_units).cloned().collect();
     let owned = requests.iter().filter(|request| batch.owns(request.flow));
     let owned: Vec<_> = owned.cloned().collect();
     let mut results = locks::apply(batch, &owned).await?;
@@ -296,6 +303,12 @@ async fn lock_states(
         if !batch.owns(request.flow) {
             let rejection = Arc::new(RejectionError::NotOwner(request.flow));
             results.insert(index, Err(CommitError::Rejected(rejection).into()));
+        }
+    }
+    let mut unit_results = results.split_off(separate.len()).into_iter();
+    for (unit, committed) in units.iter().zip(committed) {
+        if unit.lock.is_some() {
+            committed.locked = unit_results.next().and_then(Result::ok);
         }
     }
     Ok(results)

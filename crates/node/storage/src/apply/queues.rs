@@ -80,7 +80,7 @@ fn incoming(unit: &PreparedUnit) -> impl Iterator<Item = (&Received, Option<u64>
     buffered.chain(unit.received.iter().map(|message| (message, None)))
 }
 
-/// Returns the messages that `units` consume.
+/// Returns the messages that `units` consume. Rejects a unit that consumes one a second time.
 pub(super) fn consumed_ids(units: &[Arc<PreparedUnit>]) -> Result<BTreeSet<&InboxId>, BatchError> {
     let mut ids = BTreeSet::new();
     for (index, unit) in units.iter().enumerate() {
@@ -99,6 +99,7 @@ fn incoming_queues(units: &[Arc<PreparedUnit>]) -> BTreeSet<(&X500Name, &Epoch)>
     queues.collect()
 }
 
+/// Queues the read of the deduplication marks that [`receive`] needs.
 pub(super) fn read_marks(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> ReadHandle {
     let queues = incoming_queues(units).into_iter();
     let keys = queues.flat_map(|(peer, epoch)| values![peer.as_str(), epoch]);
@@ -297,6 +298,7 @@ pub(super) struct OutboxNumbers<'a> {
     reserved: ReadHandle,
 }
 
+/// Queues the statement that reserves the outbox sequence numbers that [`send`] assigns.
 pub(super) fn reserve_numbers<'a>(
     batch: &mut Batch<'_>,
     units: &'a [Arc<PreparedUnit>],

@@ -10,20 +10,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::{Finality, StatesToRecord};
+use quorate_flow::Finality;
 use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, TxId};
 
 use super::{Batch, BatchError, ReadHandle};
-use crate::columns::id_rows;
+use crate::columns::{id_rows, visibility_code};
 use crate::error::Error;
 use crate::prepare::{PreparedOutput, PreparedRecording, PreparedUnit};
 use crate::selection_index::IndexEntry;
 use crate::sql::{Value, batch, int, values};
 use crate::unit::{Committed, RejectionError};
 
-// An archived transaction is absent, but keeps its visibility, so that its outputs are not produced
-// again.
+// An archived transaction has the status `ABSENT`, but keeps its visibility, so that its outputs
+// are not produced again.
 batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT d.tx, COALESCE(t.status, -1), COALESCE(t.visibility, a.visibility), t.bytes
      FROM {rows} LEFT JOIN transactions t ON t.tx_id = d.tx
@@ -75,14 +75,6 @@ const ABSENT: i64 = -1;
 const IN_FLIGHT: i64 = 0;
 const FINAL: i64 = 1;
 
-pub(super) fn visibility(states: StatesToRecord) -> i64 {
-    match states {
-        StatesToRecord::None => 0,
-        StatesToRecord::OnlyRelevant => 1,
-        StatesToRecord::AllVisible => 2,
-    }
-}
-
 /// A ledger transaction's database row, as it will be once the current write batch commits.
 struct TransactionRow {
     status: i64,
@@ -124,7 +116,9 @@ struct VaultReads {
     position_count: i64,
 }
 
-pub(super) fn read(
+/// Queues the reads that [`apply`] needs. It reserves as many positions in the stream of vault
+/// updates as the units could use, so the stream may have gaps.
+pub(super) fn queue_reads(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
 ) -> Result<RecordingReads, Error> {
@@ -134,7 +128,9 @@ pub(super) fn read(
         ids.extend(unit.recordings.iter().map(|recording| recording.tx));
         let recordings = unit.recordings.iter();
         for recording in recordings.filter(|recording| recording.finality == Finality::Final) {
-            producers.extend(recording.outputs.first().map(|_| recording.tx));
+            if !recording.outputs.is_empty() {
+                producers.insert(recording.tx);
+            }
             inputs.extend(&recording.inputs);
             // One position for the transaction, and one for each possible late consumption.
             position_count += 1 + recording.outputs.len();
@@ -242,7 +238,7 @@ fn merge<'a>(
     // States are recorded only when the transaction is final, so an in-flight recording does not
     // set their visibility.
     let (status, requested_visibility) = match is_final {
-        true => (FINAL, visibility(recording.states)),
+        true => (FINAL, visibility_code(recording.states)),
         false => (IN_FLIGHT, 0),
     };
     let existing = stored
@@ -337,7 +333,7 @@ async fn update_vault(
     let mut new: BTreeMap<StateRef, NewState<'_>> = BTreeMap::new();
     let mut updates: BTreeMap<i64, (usize, VaultUpdate)> = BTreeMap::new();
     let mut by_tx: BTreeMap<TxId, i64> = BTreeMap::new();
-    // The inputs that this batch does not produce, each with its consumer and that one's position.
+    // The inputs that this batch does not produce, with the consumer's id and position.
     let mut stored_inputs: BTreeMap<StateRef, (TxId, i64)> = BTreeMap::new();
     for (effect, position) in effects.iter().zip(first..) {
         let mut own_update = update(position, effect.tx);

@@ -25,6 +25,7 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
         let Some(staged) = &step.staged else {
             continue;
         };
+        // These codes are stored, and the queries in `crate::staging` test them.
         let status: i64 = match staged.status {
             TransferStatus::Sending => 0,
             TransferStatus::Receiving => 1,

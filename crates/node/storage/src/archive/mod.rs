@@ -21,7 +21,6 @@ pub use self::plan::{ArchiveBatch, ArchivePlan, ArchiveSummary};
 use crate::Store;
 use crate::archived::{ArchivedState, ArchivedTransaction, Import, Pruning};
 use crate::columns::id_rows;
-use crate::distributions::visibility;
 use crate::error::Error;
 use crate::reads::MAX_ROWS;
 use crate::sql::{BatchStatement, Row, batch, values};
@@ -145,7 +144,7 @@ impl Store {
         self.fetch_all(OPERATION, sql, parameters, decode).await
     }
 
-    /// Returns the proofs of spends that [`Pruning::transactions`] gave for `ids`.
+    /// Returns the proofs of spends in the tombstones of `ids`. See [`Pruning::transactions`].
     pub async fn archived_evidence(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, Vec<u8>>, Error> {
         let mut found = BTreeMap::new();
         for row in self.rows_by_id(&READ_EVIDENCE, ids).await? {
@@ -162,7 +161,7 @@ impl Store {
         ids: &[TxId],
     ) -> Result<BTreeMap<TxId, StatesToRecord>, Error> {
         let rows = self.rows_by_id(statement, ids).await?;
-        let decode = |row: &Row| Ok((row.tx_id(0)?, visibility(row.int(1)?)));
+        let decode = |row: &Row| Ok((row.tx_id(0)?, row.visibility(1)?));
         rows.iter().map(decode).collect()
     }
 

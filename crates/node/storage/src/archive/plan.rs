@@ -10,7 +10,6 @@
 use std::collections::BTreeSet;
 
 use quorate_flow::standard::dependencies_of;
-use quorate_identity::SecureHash;
 use quorate_ledger::{AttachmentId, Timestamp, TxId};
 use sqlx::ConnectOptions as _;
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode};
@@ -29,8 +28,14 @@ const MAX_BATCH_BYTES: u64 = 4 * 1024 * 1024;
 const READING: &str = "reading the history to archive";
 const PLANNING: &str = "planning the archive in a temporary file (set TMPDIR to move it)";
 
-/// `nodes.blockers` counts the children that are not planned yet, plus 1 for a pinned transaction.
-/// `nodes.size` is NULL until the transaction itself has been read. The cache has 32 MiB.
+/// The tables of the temporary database, whose cache has 32 MiB:
+///
+/// * `nodes` has the transactions that are not planned yet. `blockers` counts the children that are
+///   not planned yet, plus 1 for a pinned transaction. `size` is NULL until the transaction itself
+///   has been read. `items` counts the transaction and its attachments.
+/// * `edges` has the parents of the transactions that are not pinned.
+/// * `uses` has the attachments that each transaction names.
+/// * `planned` has the result, children first.
 const SCHEMA: &str = "
     PRAGMA cache_size = -32768;
     CREATE TABLE nodes (id BLOB PRIMARY KEY, blockers BIGINT, size BIGINT, items BIGINT,
@@ -41,7 +46,8 @@ const SCHEMA: &str = "
     CREATE TABLE planned (position INTEGER PRIMARY KEY, batch BIGINT, id BLOB UNIQUE);
     CREATE INDEX planned_batch ON planned (batch);";
 
-/// Assigns each attachment to the last batch that names it.
+/// Assigns each attachment to the last batch that names it. `needed` counts the transactions that
+/// name it and stay in the database.
 const PLAN_ATTACHMENTS: &str = "
     CREATE TABLE files (batch BIGINT, id BLOB, needed BIGINT, PRIMARY KEY (batch, id));
     INSERT INTO files SELECT MAX(p.batch), u.attachment, COUNT(*) - COUNT(p.batch)
@@ -104,8 +110,8 @@ pub struct ArchivePlan {
     batches: u32,
 }
 
-/// A stored transaction, before it is loaded.
-struct Listed {
+/// What the database knows about a stored transaction without decoding it.
+struct ListedTransaction {
     id: TxId,
     size: u64,
     states: i64,
@@ -179,7 +185,7 @@ impl ArchivePlan {
         };
         let (sql, mut unneeded) = ("SELECT id, needed FROM files WHERE batch = $1", Vec::new());
         for row in self.graph.fetch(PLANNING, sql, values![number]).await? {
-            batch.attachments.push(attachment_id(&row)?);
+            batch.attachments.push(row.attachment_id(0)?);
             if row.int(1)? == 0 {
                 unneeded.push(Value::from(row.bytes(0)?));
             }
@@ -189,12 +195,13 @@ impl ArchivePlan {
             let cutoff = values![self.cutoff.as_micros()];
             let rows = reader.fetch_batch(READING, &READ_PRUNABLE_ATTACHMENTS, &cutoff, unneeded);
             for row in rows.await? {
-                batch.prunable.push((attachment_id(&row)?, row.count(1)?));
+                batch.prunable.push((row.attachment_id(0)?, row.count(1)?));
             }
         }
         Ok(batch)
     }
 
+    /// Copies the graph of all stored transactions into the temporary database.
     async fn read_graph(&mut self, progress: &impl Fn(&str, u64, u64)) -> Result<(), Error> {
         let mut after = Vec::new();
         loop {
@@ -213,14 +220,19 @@ impl ArchivePlan {
                 rest = &rest[count..];
             }
             self.summary.kept += listed.len() as u64;
-            // Ids are hashes, so the last one gives the total. Counting rows could time out.
+            // Ids are uniformly distributed, so the last one shows which fraction has been read.
+            // Counting the rows could time out.
             let prefix = u16::from_be_bytes([after[0], after[1]]);
             let total = (self.summary.kept << 16) / (u64::from(prefix) + 1);
             progress("Reading transactions", self.summary.kept, total);
         }
     }
 
-    async fn list(&mut self, after: Vec<u8>) -> Result<Vec<Listed>, Error> {
+    /// Returns the next page of stored transactions, in order of their ids.
+    ///
+    /// The query's fourth column counts the vault states that were consumed before the cutoff by a
+    /// final or archived transaction. Any other vault state pins its transaction.
+    async fn list(&mut self, after: Vec<u8>) -> Result<Vec<ListedTransaction>, Error> {
         let sql = "SELECT t.tx_id, CAST(LENGTH(t.bytes) AS BIGINT),
                 (SELECT COUNT(*) FROM vault_states v WHERE v.tx_id = t.tx_id),
                 (SELECT COUNT(*) FROM vault_states v
@@ -234,21 +246,22 @@ impl ArchivePlan {
         let cutoff = self.cutoff.as_micros();
         let parameters = values![after, MAX_BATCH_ITEMS, cutoff];
         let decode = |row: &Row| {
-            let (states, finished_states) = (row.int(2)?, row.int(3)?);
+            let (states, archivable_states) = (row.int(2)?, row.int(3)?);
             let exchanged_at = row.opt_int(6)?.map(|seq| seq / POSITIONS_PER_MICROSECOND);
             let is_recent = row.int(5)? >= cutoff || exchanged_at >= Some(cutoff);
-            Ok(Listed {
+            Ok(ListedTransaction {
                 id: row.tx_id(0)?,
                 size: row.count(1)?,
                 states,
-                is_pinned: row.int(4)? == 0 || is_recent || finished_states < states,
+                is_pinned: row.int(4)? == 0 || is_recent || archivable_states < states,
             })
         };
         let rows = self.store.fetch_rows(READING, sql, parameters).await?;
         rows.iter().map(decode).collect()
     }
 
-    async fn add(&mut self, listed: &[Listed]) -> Result<(), Error> {
+    /// Loads transactions, and adds them and their edges to the graph.
+    async fn add(&mut self, listed: &[ListedTransaction]) -> Result<(), Error> {
         let ids: Vec<TxId> = listed.iter().map(|listed| listed.id).collect();
         let stored = self.store.transactions(&ids).await?;
         let [mut nodes, mut parents, mut edges, mut uses] = [const { Vec::<Value>::new() }; 4];
@@ -322,9 +335,4 @@ impl ArchivePlan {
             graph.execute(PLANNING, unblock, values![first]).await?;
         }
     }
-}
-
-fn attachment_id(row: &Row) -> Result<AttachmentId, Error> {
-    let hash = row.array(0, "attachment id")?;
-    Ok(AttachmentId::new(SecureHash::from_bytes(hash)))
 }

@@ -36,7 +36,8 @@ impl Store {
         );
         let mut reader = self.database().reader().await?;
         let rows = reader.fetch_dynamic("listing flows", sql, parameters);
-        // Flows have few distinct origins. Damage is reported when the whole row is read.
+        // Flows have few distinct origins, so each is parsed once. A damaged column gets a default
+        // here, and is reported when the whole row is read.
         let mut origins: HashMap<String, Origin> = HashMap::new();
         let mut flows = Vec::new();
         for row in rows.await? {

@@ -6,6 +6,7 @@ use quorate_ledger::vault::Criteria;
 
 use super::supply::{FreeState, Supply};
 use crate::Store;
+use crate::columns::wide_sum_columns;
 use crate::error::Error;
 use crate::filter::Filter;
 use crate::schemas::Schemas;
@@ -23,6 +24,7 @@ pub(super) struct Search {
     filter: Filter,
     /// The SQL expression for a state's amount.
     amount: String,
+    /// The parts of a selection index that contain the states, if one applies.
     ranges: Option<IndexRanges>,
 }
 
@@ -66,34 +68,27 @@ impl Search {
                 free.push(FreeState::new(row.state_ref(0)?, row.int(2)?));
             }
             let mut supply = Supply::new(free, limit);
+            let sum = wide_sum_columns(&self.amount).join(", ");
             if with_total && !supply.has_total() {
-                let rows = self
-                    .unlocked(schemas, connection, &self.sum(), None)
-                    .await?;
-                let sums = rows.iter().map(read_sum);
-                supply.set_total(sums.sum::<Result<i128, Error>>()?);
+                let mut total = 0;
+                for row in self.unlocked(schemas, connection, &sum, None).await? {
+                    total += row.wide_sum(0)?.unwrap_or(0);
+                }
+                supply.set_total(total);
             }
-            let columns = format!("{}, l.flow_id", self.sum());
+            let columns = format!("{sum}, l.flow_id");
             let is_locked = format!("l.flow_id IS NOT NULL AND {} > 0", self.amount);
             let scan = self
                 .filter
                 .scan(schemas, &columns, LOCKED_STATES, &is_locked);
-            let (sql, values) = (
-                scan + " GROUP BY l.flow_id",
-                self.filter.clone().into_values(),
-            );
+            let sql = scan + " GROUP BY l.flow_id";
+            let values = self.filter.clone().into_values();
             for row in connection.fetch_dynamic(OPERATION, sql, values).await? {
-                supply.add_locked(row.flow_id(2)?, read_sum(&row)?);
+                supply.add_locked(row.flow_id(2)?, row.wide_sum(0)?.unwrap_or(0));
             }
             Ok(supply)
         });
         supply.await
-    }
-
-    /// Returns two SQL columns for [`read_sum`]. A plain sum could overflow, which is an error.
-    fn sum(&self) -> String {
-        let amount = &self.amount;
-        format!("CAST(SUM({amount} >> 32) AS BIGINT), CAST(SUM({amount} & 4294967295) AS BIGINT)")
     }
 
     /// Selects `columns` from the unlocked states, once for each index range. With a `limit`, the
@@ -122,6 +117,7 @@ impl Search {
             let mut filter = filter.clone();
             let (column, key) = (ranges.column, filter.bind(*key));
             let mut sql = filter.scan(schemas, columns, "vault_states", "l.flow_id IS NULL");
+            // Unlike `status = 0`, this condition lets the planner use only a selection index.
             sql += &format!(" AND v.status < 1 AND v.{column} = {key}");
             if let Some(limit) = &limit {
                 sql += &format!(" ORDER BY v.quantity DESC LIMIT {limit}");
@@ -167,10 +163,4 @@ impl Search {
         let state = |row: &Row| Ok(FreeState::new(row.state_ref(0)?, row.int(2)?));
         rows.iter().map(state).collect()
     }
-}
-
-/// Reads the sum that [`Search::sum`] has put into the first two columns.
-fn read_sum(row: &Row) -> Result<i128, Error> {
-    let part = |column| row.opt_int(column).map(|it| i128::from(it.unwrap_or(0)));
-    Ok((part(0)? << 32) + part(1)?)
 }

@@ -1,4 +1,4 @@
-//! What the vault holds for one set of criteria, as a search has found it.
+//! The result of a search for one set of criteria, from which the waiters get their states.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +14,7 @@ const MAX_NAMED_HOLDERS: usize = 5;
 pub(super) struct FreeState {
     pub(super) reference: StateRef,
     pub(super) amount: i128,
+    /// See [`Selector::avoid`](super::Selector::avoid).
     is_avoided: bool,
 }
 
@@ -30,8 +31,9 @@ impl FreeState {
 /// The largest unlocked states, and the amounts that flows have locked.
 #[derive(Debug)]
 pub(super) struct Supply {
-    /// Largest first.
+    /// The *listed* states, largest first.
     free: Vec<FreeState>,
+    /// Whether the search stopped at its limit, so that smaller unlocked states may exist.
     is_truncated: bool,
     /// The sum of the unlocked states that are not in `free`, if it is known.
     unlisted: Option<i128>,
@@ -60,7 +62,7 @@ impl Supply {
 
     /// Sets the sum of all unlocked states.
     pub(super) fn set_total(&mut self, total: i128) {
-        self.unlisted = Some(total - self.largest(usize::MAX, true));
+        self.unlisted = Some(total - self.sum_of_largest(usize::MAX, true));
     }
 
     pub(super) fn add_locked(&mut self, flow: FlowId, amount: i128) {
@@ -98,7 +100,7 @@ impl Supply {
     }
 
     /// Returns the sum of the `count` largest listed states.
-    pub(super) fn largest(&self, count: usize, with_avoided: bool) -> i128 {
+    pub(super) fn sum_of_largest(&self, count: usize, with_avoided: bool) -> i128 {
         self.usable(with_avoided)
             .take(count)
             .map(|it| it.amount)
@@ -107,7 +109,7 @@ impl Supply {
 
     /// Returns the sum of all unlocked states, or a lower bound without [`Self::has_total`].
     pub(super) fn available(&self) -> i128 {
-        self.largest(usize::MAX, true) + self.unlisted.unwrap_or(0)
+        self.sum_of_largest(usize::MAX, true) + self.unlisted.unwrap_or(0)
     }
 
     pub(super) fn locked_by_others(&self, flow: FlowId) -> i128 {
@@ -125,7 +127,7 @@ impl Supply {
         max_states: usize,
         with_avoided: bool,
     ) -> Option<BTreeSet<StateRef>> {
-        if self.largest(max_states, with_avoided) < amount {
+        if self.sum_of_largest(max_states, with_avoided) < amount {
             return None;
         }
         let covering = self
@@ -150,7 +152,7 @@ impl Supply {
         let saturate = |amount| i64::try_from(amount).unwrap_or(i64::MAX);
         Shortage {
             available: saturate(self.available()),
-            selectable: saturate(self.largest(max_states, false)),
+            selectable: saturate(self.sum_of_largest(max_states, false)),
             locked: saturate(self.locked_by_others(flow)),
             holder_count: holders.len(),
             holders: Vec::from_iter(holders.iter().take(MAX_NAMED_HOLDERS).map(|(it, _)| **it)),

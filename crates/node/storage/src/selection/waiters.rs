@@ -1,4 +1,6 @@
 //! Decides, without I/O, which of the selections with the same criteria get which states.
+//!
+//! A *round* is one search of the vault and the decisions that follow from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,8 +22,8 @@ pub(super) const MAX_PARALLEL_FLOWS: usize = 256;
 /// Maximum number of additional states into which one flow splits its change.
 const MAX_EXTRA_CHANGE: usize = 15;
 
-/// After a reservation that did not end in a grant, the next begins only after this many times its
-/// length. A lock that is never released therefore stops the queue for a tenth of the time at most.
+/// The pause after a reservation that did not end in a grant, as a multiple of its length. A lock
+/// that is never released therefore blocks the queue for a tenth of the time at most.
 const RESERVATION_PAUSE: u32 = 9;
 
 /// The decision on a waiter.
@@ -29,6 +31,7 @@ const RESERVATION_PAUSE: u32 = 9;
 pub(super) enum Verdict {
     /// The waiter should lock these states. Another instance may lock them first.
     Grant {
+        /// The index of the criteria that the states match.
         alternative: usize,
         states: Vec<StateRef>,
         extra_change: u32,
@@ -40,6 +43,7 @@ struct Waiter {
     flow: FlowId,
     amount: i128,
     may_wait: bool,
+    /// Whether a round has found that other flows hold the states that the waiter needs.
     has_waited: bool,
     /// The last round that had begun when the waiter asked for a verdict.
     asked_in: u64,
@@ -50,11 +54,14 @@ struct Waiter {
 }
 
 enum Decision {
+    /// The index of the alternative, and its chosen states.
     Grant(usize, BTreeSet<StateRef>),
     /// Other flows hold the states.
     Wait,
-    /// The search does not suffice for a decision. The field says whether it lacks the totals.
-    SearchAgain(bool),
+    /// Earlier grants have used up the listed states. Another round follows each of those grants.
+    NeedsStates,
+    /// The decision depends on the sum of all unlocked states, which the search did not compute.
+    NeedsTotals,
     Refuse,
 }
 
@@ -149,6 +156,7 @@ impl Waiters {
         let mut tickets = std::mem::take(&mut self.undecided);
         for (ticket, waiter) in self.by_ticket.iter().take(FRONT_WAITERS) {
             tickets.insert(*ticket);
+            // The search may not have seen the locks of an earlier grant yet.
             if !waiter.granted.is_empty() {
                 for supply in &mut *supplies {
                     supply.assign(waiter.flow, &waiter.granted);
@@ -182,8 +190,8 @@ impl Waiters {
                     let shortages = supplies.iter().map(shortage).collect();
                     waiter.send(Verdict::Refuse(shortages));
                 }
-                decision @ (Decision::Refuse | Decision::SearchAgain(_)) => {
-                    needs_totals |= matches!(decision, Decision::SearchAgain(true));
+                decision @ (Decision::Refuse | Decision::NeedsStates | Decision::NeedsTotals) => {
+                    needs_totals |= matches!(decision, Decision::NeedsTotals);
                     self.undecided.insert(ticket);
                 }
             }
@@ -191,6 +199,7 @@ impl Waiters {
         waiting_amounts.sort_unstable();
         for (ticket, alternative, change) in grants {
             if let Some(waiter) = self.by_ticket.get_mut(&ticket) {
+                // Splitting the change helps only the waiters that half of it would cover.
                 let helped = waiting_amounts.partition_point(|amount| *amount <= change / 2);
                 waiter.send(Verdict::Grant {
                     alternative,
@@ -202,7 +211,8 @@ impl Waiters {
         needs_totals
     }
 
-    /// Returns true if the first waiter, which has `ticket`, may hold up the others.
+    /// Starts a reservation for the first waiter, which has `ticket`, if one is allowed. Returns
+    /// true if that waiter has a current reservation.
     fn reserve(&mut self, ticket: u64, now: Instant) -> bool {
         let pause = self.reservation_time * RESERVATION_PAUSE;
         self.reservation.take_if(|(_, end)| *end + pause <= now);
@@ -220,6 +230,8 @@ impl Waiter {
         }
     }
 
+    /// `is_reserved` is true if an earlier waiter has a reservation. A waiter that may not wait
+    /// ignores it.
     fn decide(&self, supplies: &[Supply], max_states: usize, is_reserved: bool) -> Decision {
         let grant = |with_avoided| {
             supplies.iter().enumerate().find_map(|(index, supply)| {
@@ -237,19 +249,20 @@ impl Waiter {
         {
             return grant;
         }
-        if suffices_later(&|supply| supply.largest(max_states, false)) {
+        if suffices_later(&|supply| supply.sum_of_largest(max_states, false)) {
             return Decision::Wait;
         }
         if !supplies.iter().all(|it| it.lists_largest(max_states)) {
-            // Earlier grants have used up the list. Another round follows each of them.
-            return Decision::SearchAgain(false);
+            return Decision::NeedsStates;
         }
+        // Avoided states are the last resort.
         if let Some(grant) = grant(true) {
             return grant;
         }
         if !supplies.iter().all(Supply::has_total) {
-            return Decision::SearchAgain(true);
+            return Decision::NeedsTotals;
         }
+        // Waiting does not help if the amount is unlocked but needs more than `max_states` states.
         let is_fragmented = supplies.iter().any(|it| it.available() >= self.amount);
         match !is_fragmented && suffices_later(&Supply::available) {
             true => Decision::Wait,
@@ -257,11 +270,12 @@ impl Waiter {
         }
     }
 
-    /// Returns this waiter's share of the states that `helped` other waiters lack.
+    /// Returns the number of additional states into which this waiter should split its change. The
+    /// `helped` waiters need one state each, and all flows that hold locks share that work.
     fn extra_change(&self, supply: &Supply, helped: usize) -> u32 {
         // The waiters of other instances are unknown, so a flow that had to wait for the last state
         // always adds one.
-        let took_last = self.has_waited && supply.largest(1, false) < self.amount;
+        let took_last = self.has_waited && supply.sum_of_largest(1, false) < self.amount;
         let holders = supply.holder_count().max(1);
         let lacking = helped.max(usize::from(took_last));
         let lacking = lacking.min(MAX_PARALLEL_FLOWS.saturating_sub(holders));

@@ -192,3 +192,18 @@ async fn locks_share_the_commit_of_a_step(#[values(Sqlite, Postgres)] engine: En
     assert_eq!(node.commit(too_much).await.locked, None);
     assert_eq!(amounts(&node.lock(lock_request(3, 1, sum(4))).await), [4]);
 }
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn flow_that_locks_and_ends_in_one_commit_leaves_no_lock(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let issued = transaction(&[], [coin(5, "USD", &us())]);
+    let mut first = start(flow(1), None);
+    first.recordings = recording(&issued, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
+    first.locked.insert(output(&issued, 0), 0);
+    let unit = steps(vec![first, end(flow(1), "null"), start(flow(2), None)]);
+    node.commit(unit).await;
+    assert_eq!(amounts(&node.lock(lock_request(2, 0, sum(5))).await), [5]);
+}

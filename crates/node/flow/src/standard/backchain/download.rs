@@ -25,7 +25,7 @@ use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::transfer::TransferStatus;
 
-/// The number of further ancestors that every request asks for.
+/// Minimum number of ancestors that a page request asks for beyond the transactions that it names.
 const MIN_READ_AHEAD: usize = 8;
 
 /// Maximum number of long backchains that a node receives from one peer at once. It limits the
@@ -74,18 +74,18 @@ impl Page {
     /// Returns the IDs that can be reached in that way but are not in the page.
     pub(super) fn keep_needed(&mut self, mut missing: BTreeSet<TxId>) -> Vec<TxId> {
         let by_id = self.transactions.iter().map(|it| (it.id(), it));
-        let mut unneeded: BTreeMap<TxId, &SignedTransaction> = by_id.collect();
+        let mut unreached: BTreeMap<TxId, &SignedTransaction> = by_id.collect();
         let mut stack = Vec::from_iter(self.requested.iter().copied());
         let mut wanted = Vec::new();
         while let Some(id) = stack.pop() {
             if missing.remove(&id) {
-                match unneeded.remove(&id) {
+                match unreached.remove(&id) {
                     Some(transaction) => stack.extend(dependencies_of(transaction)),
                     None => wanted.push(id),
                 }
             }
         }
-        let unneeded: BTreeSet<TxId> = unneeded.into_keys().collect();
+        let unneeded: BTreeSet<TxId> = unreached.into_keys().collect();
         self.transactions.retain(|it| !unneeded.contains(&it.id()));
         wanted
     }
@@ -98,6 +98,7 @@ struct Summary {
     is_verified: bool,
 }
 
+/// The progress of the receiver. Each round stores it in the journal.
 #[derive(Default, BorshSerialize, BorshDeserialize)]
 struct State {
     /// The number of chunks of [`Key::Wanted`]. The top chunk is the outstanding request.
@@ -111,13 +112,14 @@ struct State {
     transactions: u64,
     bytes: u64,
     /// The number of transactions in the last page that this node lacked.
-    useful: u32,
+    last_page_needed: u32,
     /// The attachments that the last page references and that this node lacks.
     attachments: Vec<AttachmentId>,
     /// Whether the transfer is one of the [`MAX_CONCURRENT_DOWNLOADS`].
     is_admitted: bool,
 }
 
+/// The receiving side of a paged transfer.
 pub(super) struct Download {
     ctx: Context,
     session: Session,
@@ -166,6 +168,7 @@ impl Download {
         }
     }
 
+    /// Admits the transfer if fewer than [`MAX_CONCURRENT_DOWNLOADS`] are ahead of it.
     async fn check_admission(&mut self) -> Result<(), FlowError> {
         self.state.is_admitted = self.staging.usage().await?.ahead < MAX_CONCURRENT_DOWNLOADS;
         self.ctx.progress(match self.state.is_admitted {
@@ -175,7 +178,8 @@ impl Download {
         Ok(())
     }
 
-    /// Requests the top of the wanted IDs, unless all of them have arrived meanwhile.
+    /// Requests the top chunk of the wanted IDs, after dropping those that have arrived meanwhile.
+    /// Sends nothing if none is left.
     async fn request_page(&mut self) -> Result<(), FlowError> {
         let mut wanted = BTreeSet::new();
         while wanted.len() < MAX_PAGE_TRANSACTIONS && self.state.wanted > 0 {
@@ -191,9 +195,9 @@ impl Download {
         let Some(ids) = wanted.rchunks(MAX_PAGE_TRANSACTIONS).next() else {
             return Ok(());
         };
-        // The sender cannot know where this node's history begins. Pages grow only while they are
-        // useful, so the transactions that are sent needlessly are in proportion to the others.
-        let read_ahead = MIN_READ_AHEAD.max(2 * self.state.useful as usize);
+        // The sender cannot know which ancestors this node already has. Pages grow only while this
+        // node needs their content, so the waste stays in proportion to the needed transactions.
+        let read_ahead = MIN_READ_AHEAD.max(2 * self.state.last_page_needed as usize);
         let limits = self.ctx.backchain_limits();
         let request = PageRequest {
             ids: ids.iter().copied().collect(),
@@ -223,6 +227,7 @@ impl Download {
         self.stage(&page.transactions, &wanted).await
     }
 
+    /// Counts a page against the limits on the whole transfer.
     fn charge(&mut self, transactions: &[SignedTransaction]) -> Result<(), FlowError> {
         let sizes = transactions.iter().map(SignedTransaction::encoded_len);
         self.state.bytes += sizes.sum::<usize>() as u64;
@@ -240,6 +245,7 @@ impl Download {
         )))
     }
 
+    /// Stages `transactions` for verification, and `wanted` for later requests.
     async fn stage(
         &mut self,
         transactions: &[SignedTransaction],
@@ -257,7 +263,7 @@ impl Download {
             .push(Key::Unverified, &mut self.state.unverified, &ids);
         self.staging
             .push(Key::Wanted, &mut self.state.wanted, wanted);
-        self.state.useful = ids.len() as u32;
+        self.state.last_page_needed = ids.len() as u32;
         let attachments: BTreeSet<_> = transactions.iter().flat_map(attachments_of).collect();
         if !attachments.is_empty() {
             let ids = attachments.into_iter().collect();
@@ -446,7 +452,7 @@ impl Download {
         }
         let verified = self.transactions(staged.into_keys().collect()).await?;
         self.ctx
-            .verify_after(verified, transaction, dependencies, policy)
+            .verify_with_staged(verified, transaction, dependencies, policy)
             .await
     }
 
@@ -534,7 +540,7 @@ mod tests {
             recorded: 4,
             transactions: 5,
             bytes: 6,
-            useful: 7,
+            last_page_needed: 7,
             attachments: Vec::new(),
             is_admitted: true,
         };

@@ -1,7 +1,7 @@
 //! Serves the pages of a backchain.
 //!
 //! The receiver may request only the *boundary* of what it has been sent: the parents that a page
-//! names but does not contain. That proves that it gets only ancestors of the offered transaction.
+//! names but does not contain. It therefore gets only ancestors of the offered transaction.
 //! The sender keeps no list of the transactions inside pages, so a later page may repeat some.
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::staging::{Key, Staging, round};
 use super::{
-    ExchangeMessage, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, PageRequest, dependencies_of,
+    ExchangeMessage, MAX_PAGE_BYTES, MAX_PAGE_TRANSACTIONS, Origins, PageRequest, dependencies_of,
     receive_message, send_message,
 };
 use crate::context::{Context, Session};
@@ -21,22 +21,22 @@ use crate::transfer::{AncestorQuery, TransferStatus};
 /// An upper bound on the bytes that the encoding of a page adds to its transactions.
 const PAGE_OVERHEAD_BYTES: usize = 8 + 4 * MAX_PAGE_TRANSACTIONS;
 
-/// Maps transactions to the parent of the offered transaction through which they were reached.
-type Origins = BTreeMap<TxId, TxId>;
-
+/// The progress of the sender. Each round stores it in the journal.
 #[derive(Default, BorshSerialize, BorshDeserialize)]
 struct State {
+    /// The number and size of the transactions in all pages so far.
     transactions: u64,
     bytes: u64,
     /// The parent with the largest share of the limits, and its lead over the others. This is the
     /// Boyer-Moore majority vote, so it is exact if one parent has more than half.
     largest: Option<(TxId, u64)>,
-    /// The result of the last round, if it received a message that is no page request.
+    /// The result of the last round, if it received a message that is not a page request.
     other_message: Option<ExchangeMessage>,
     /// The result of the last round, if it found an attachment.
     attachment_parent: Option<TxId>,
 }
 
+/// The sending side of a paged transfer.
 pub(super) struct PageServer {
     ctx: Context,
     session: Session,
@@ -110,7 +110,8 @@ impl PageServer {
         for transaction in &page {
             let id = transaction.id();
             let Some(&origin) = origins.get(&id) else {
-                let reason = format!("the node returned transaction {id}, which is no ancestor");
+                let reason =
+                    format!("the node returned transaction {id}, which is not an ancestor");
                 return Err(FlowError::NeedsOperator(reason));
             };
             self.charge(origin, transaction, &request)?;
@@ -121,6 +122,7 @@ impl PageServer {
                 self.staging.put(Key::Attachment(*attachment), &origin);
             }
         }
+        // What remains in `origins` after this loop is the boundary of the page.
         for id in page.iter().map(SignedTransaction::id) {
             origins.remove(&id);
             if request.ids.contains(&id) {

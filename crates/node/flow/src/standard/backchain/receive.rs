@@ -28,8 +28,9 @@ pub(in crate::standard) struct ResolvedOffer {
 }
 
 enum Backchain {
-    /// The transactions, in topological order.
+    /// The transactions are in memory, in topological order.
     Held(Vec<SignedTransaction>),
+    /// The offer lacked ancestors, which were fetched in pages.
     Staged(Box<Download>),
 }
 
@@ -77,7 +78,8 @@ pub(in crate::standard) async fn resolve_backchain(
     transaction: SignedTransaction,
     ancestors: Vec<SignedTransaction>,
 ) -> Result<ResolvedOffer, FlowError> {
-    // No journal of API version 1 contains an offer with ancestors.
+    // A flow of API version 1 must replay its old operations. If the offer has ancestors, it
+    // arrived after the upgrade, so the journal has no such operations.
     let backchain = if ctx.api_version() < 2 && ancestors.is_empty() {
         let resolved = Box::pin(legacy::resolve_backchain(ctx, session, &transaction));
         Backchain::Held(resolved.await?)
@@ -123,8 +125,8 @@ impl ResolvedOffer {
         }
     }
 
-    /// Records the verified backchain, and writes the distribution records for the transaction, of
-    /// which the sender keeps `visibility`.
+    /// Records the verified backchain, and writes the distribution records for the transaction.
+    /// `visibility` says which of its outputs the sender keeps in its vault.
     pub(in crate::standard) async fn record_receipt(
         self,
         ctx: &Context,
@@ -170,8 +172,8 @@ pub(in crate::standard) async fn accept(session: &Session) -> Result<(), FlowErr
     send_message(session, &ExchangeMessage::Accepted).await
 }
 
-/// Like [`accept`], for a transaction of which this node keeps `states`. The sender notes an
-/// observer, so that the observer can recover its vault.
+/// Like [`accept`], for a transaction of which this node keeps `states`. The sender records whether
+/// this node is an observer, so that an observer can recover its vault.
 pub(in crate::standard) async fn accept_keeping(
     session: &Session,
     states: StatesToRecord,

@@ -6,8 +6,8 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
 use super::{
-    ExchangeMessage, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, MAX_IDS_PER_REQUEST, WRONG_TYPE,
-    attachments_of, dependencies_of, receive_message, send_message,
+    ExchangeMessage, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, MAX_IDS_PER_REQUEST, Origins,
+    WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
 };
 use crate::commit::{Direction, StatesToRecord};
 use crate::context::{Context, Session};
@@ -61,6 +61,7 @@ pub(in crate::standard) async fn offer(
         }
         let message = ExchangeMessage::OfferWithAncestors(transaction.clone(), ancestors);
         match send_message(session, &message).await {
+            // The transaction may still fit into a message without its ancestors.
             Err(FlowError::TooLarge { .. }) => {}
             sent => return sent.map(|()| served),
         }
@@ -76,11 +77,11 @@ pub(in crate::standard) async fn offer(
 /// inputs, and needs to know which input is to blame.
 pub(in crate::standard) struct ServedBackchain {
     offered: TxId,
-    /// The transactions that the peer may request. Each is mapped to the parent of the offered
-    /// transaction through which it was first reached.
-    transactions: BTreeMap<TxId, TxId>,
-    /// The attachments that the peer may request, mapped in the same way.
+    /// The transactions that the peer may request.
+    transactions: Origins,
+    /// The attachments that the peer may request, each with its origin.
     attachments: BTreeMap<AttachmentId, TxId>,
+    /// The transactions that count against the limits. One that is loaded again counts once.
     counted: BTreeSet<TxId>,
     transaction_bytes: usize,
     attachment_bytes: usize,

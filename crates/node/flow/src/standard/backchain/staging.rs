@@ -1,4 +1,4 @@
-//! The durable state of one side of a transfer, which does not pass through the flow's journal.
+//! The durable state of one side of a transfer, which keeps a long backchain out of the journal.
 //!
 //! A transfer runs in *rounds* (see [`Context::begin_round`]). A round reads and writes a map of
 //! keys and values, and updates a small state. Its writes and its new state are committed together
@@ -66,7 +66,7 @@ pub(super) struct Staging {
     status: TransferStatus,
     /// The ID of the transfer, once the map is in the node's staging area.
     transfer: Option<TransferId>,
-    /// The map until then.
+    /// The map, until it moves to the staging area.
     held: Entries,
     /// The size of all writes to `held`, including replaced values.
     held_bytes: usize,
@@ -134,7 +134,9 @@ impl Staging {
         }
         if let Err(error) = result {
             self.finish();
-            let staged = self.transfer.map(|id| self.staged(id, Entries::new()));
+            let staged = self
+                .transfer
+                .map(|id| self.staged_writes(id, Entries::new()));
             self.ctx.end_round(Err(error.clone()), staged);
             return Err(error);
         }
@@ -152,6 +154,7 @@ impl Staging {
         self.status = TransferStatus::Finished;
     }
 
+    /// Applies the result of a finished or replayed round to the map in memory.
     fn advance(&mut self, transfer: Option<TransferId>, writes: Entries) {
         self.transfer = transfer;
         self.held_bytes += total_bytes(&writes);
@@ -161,7 +164,8 @@ impl Staging {
         }
     }
 
-    /// Returns the writes for the node's staging area, if they are within the peer's limit.
+    /// Returns the writes for the node's staging area, including the map that was held in memory.
+    /// Fails if they exceed the peer's limit.
     async fn prepare_writes(&mut self, writes: Entries) -> Result<StagedWrites, FlowError> {
         let transfer = match self.transfer {
             Some(transfer) => transfer,
@@ -172,7 +176,7 @@ impl Staging {
         };
         let mut entries = mem::take(&mut self.held);
         entries.extend(writes);
-        let staged = self.staged(transfer, entries);
+        let staged = self.staged_writes(transfer, entries);
         if staged.entries.is_empty() {
             return Ok(staged);
         }
@@ -189,7 +193,7 @@ impl Staging {
         Ok(staged)
     }
 
-    fn staged(&self, transfer: TransferId, entries: Entries) -> StagedWrites {
+    fn staged_writes(&self, transfer: TransferId, entries: Entries) -> StagedWrites {
         StagedWrites {
             transfer,
             peer: self.peer.clone(),
@@ -217,9 +221,10 @@ impl Staging {
         let (mut found, mut unknown) = (BTreeMap::new(), BTreeMap::new());
         for id in ids {
             let key = canonical::encode(&key(id));
-            match self.writes.get(&key).or_else(|| self.held.get(&key)) {
-                Some(value) => drop(found.insert(id, decode(value)?)),
-                None => drop(unknown.insert(key, id)),
+            if let Some(value) = self.writes.get(&key).or_else(|| self.held.get(&key)) {
+                found.insert(id, decode(value)?);
+            } else {
+                unknown.insert(key, id);
             }
         }
         if let Some(transfer) = self.transfer.filter(|_| !unknown.is_empty()) {

@@ -1,4 +1,4 @@
-//! The order and the limits with which a node collects ancestors for a flow.
+//! Collects the ancestors of transactions in breadth-first order, within the limits of a query.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -15,6 +15,7 @@ pub struct AncestorWalk {
     found: Vec<SignedTransaction>,
     remaining_ids: usize,
     remaining_bytes: usize,
+    /// Whether the peer has requested the result. It then gets a first transaction of any size.
     is_requested: bool,
 }
 

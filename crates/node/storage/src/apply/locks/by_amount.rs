@@ -18,22 +18,23 @@ const MAX_VISITED: u32 = 2_048;
 /// Maximum number of scans for a single covering state, per write batch and condition.
 const MAX_SCANS: usize = 8;
 
-/// The number of largest states that are read, beyond two for each request.
-const LARGEST_PAGE: usize = 32;
+/// The number of states that the scan for the largest ones reads in addition to a page.
+const EXTRA_LARGEST_STATES: usize = 32;
 
 /// The states that match one condition, read lazily by amount.
-pub(super) struct AmountPool<'a> {
+pub(super) struct CandidatesByAmount<'a> {
     template: &'a PreparedLock,
     ranges: &'a IndexRanges,
+    /// The number of states that a scan reads from each range: two for each request.
     page_size: usize,
     candidates: BTreeMap<StateRef, LockableState>,
     scans: usize,
-    /// A scan has found no further single state that covers this amount.
+    /// Another scan for a single state that covers this amount or more would find nothing new.
     exhausted_from: i64,
-    has_largest: bool,
+    has_read_largest: bool,
 }
 
-impl<'a> AmountPool<'a> {
+impl<'a> CandidatesByAmount<'a> {
     pub(super) fn new(
         template: &'a PreparedLock,
         ranges: &'a IndexRanges,
@@ -46,7 +47,7 @@ impl<'a> AmountPool<'a> {
             candidates: BTreeMap::new(),
             scans: 0,
             exhausted_from: i64::MAX,
-            has_largest: false,
+            has_read_largest: false,
         }
     }
 
@@ -69,8 +70,8 @@ impl<'a> AmountPool<'a> {
         if let Some(state) = self.best_fit(requested, taken).filter(|_| max_states > 0) {
             return Ok(Ok(vec![state.clone()]));
         }
-        if !std::mem::replace(&mut self.has_largest, true) {
-            self.scan(batch, 1, "DESC", self.page_size + LARGEST_PAGE)
+        if !std::mem::replace(&mut self.has_read_largest, true) {
+            self.scan(batch, 1, "DESC", self.page_size + EXTRA_LARGEST_STATES)
                 .await?;
         }
         let free = self.candidates.values();
