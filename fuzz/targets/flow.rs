@@ -2,8 +2,12 @@
 //!
 //! For `m`, each part is a peer's envelope or, as JSON, the host's reply to the latest request.
 //! For `j`, the parts are the header and the journal entries of a stored flow.
+//! For `r` and `s`, the flow receives or sends a backchain. See [`backchain`].
 
 #![no_main]
+
+#[path = "flow/backchain.rs"]
+mod backchain;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, LazyLock};
@@ -20,6 +24,8 @@ use quorate_identity::{KeyPair, Party, X500Name};
 use quorate_ledger::{Contract, MAX_MESSAGE_BYTES, Timestamp};
 use serde::{Deserialize, Serialize};
 
+use self::backchain::{Host, Receiver, Sender, transfer};
+
 const FLOW: [u8; 16] = [1; 16];
 const SEED: [u8; 32] = [1; 32];
 const START_SECONDS: i64 = 1_750_000_000;
@@ -27,6 +33,8 @@ const START_SECONDS: i64 = 1_750_000_000;
 fuzz_target!(|input: &[u8]| match input {
     [b'm', rest @ ..] => messages(&parts(rest)),
     [b'j', rest @ ..] => journal(&parts(rest)),
+    [b'r', rest @ ..] => transfer(Receiver::INITIATED_BY, &parts(rest)),
+    [b's', rest @ ..] => transfer(Sender::INITIATED_BY, &parts(rest)),
     _ => {}
 });
 
@@ -41,16 +49,7 @@ fn messages(parts: &[&[u8]]) {
     for (sequence, part) in (1..).zip(parts) {
         if let Ok(envelope) = Envelope::decode(part) {
             assert_eq!(envelope.encode(), *part);
-            let peer = envelope.sender.clone();
-            let inbox = InboxId { peer, sequence };
-            let envelope = Box::new(envelope);
-            node.inbox.insert(inbox.clone(), envelope.clone());
-            node.handle(Event::Deliver {
-                inbox,
-                partitions: envelope.partitions(),
-                envelope,
-                seed: [(sequence + 1) as u8; 32],
-            });
+            node.deliver(sequence, envelope);
         } else if let Ok(reply) = serde_json::from_slice(part)
             && let Some((flow, sequence)) = node.request.take()
         {
@@ -90,6 +89,8 @@ struct Node {
     now: Timestamp,
     inbox: BTreeMap<InboxId, Box<Envelope>>,
     request: Option<(FlowId, u32)>,
+    /// If set, it responds to requests instead of the input.
+    host: Option<Host>,
 }
 
 impl Node {
@@ -105,7 +106,21 @@ impl Node {
             now: Timestamp::from_seconds(START_SECONDS),
             inbox: BTreeMap::new(),
             request: None,
+            host: None,
         }
+    }
+
+    fn deliver(&mut self, sequence: u64, envelope: Envelope) {
+        let peer = envelope.sender.clone();
+        let inbox = InboxId { peer, sequence };
+        let envelope = Box::new(envelope);
+        self.inbox.insert(inbox.clone(), envelope.clone());
+        self.handle(Event::Deliver {
+            inbox,
+            partitions: envelope.partitions(),
+            envelope,
+            seed: [(sequence + 1) as u8; 32],
+        });
     }
 
     fn handle(&mut self, event: Event) {
@@ -113,8 +128,24 @@ impl Node {
         while let Some(event) = events.pop_front() {
             for action in self.machine.handle(self.now, event) {
                 match action {
-                    Action::Commit(step) => events.push_back(Event::Committed { flow: step.flow }),
-                    Action::Execute { flow, sequence, .. } => self.request = Some((flow, sequence)),
+                    Action::Commit(step) => {
+                        if let Some(host) = &mut self.host {
+                            host.commit(&step);
+                        }
+                        events.push_back(Event::Committed { flow: step.flow });
+                    }
+                    Action::Execute {
+                        flow,
+                        sequence,
+                        request,
+                    } => match &mut self.host {
+                        Some(host) => events.push_back(Event::HostResult {
+                            flow,
+                            sequence,
+                            result: Ok(host.execute(request)),
+                        }),
+                        None => self.request = Some((flow, sequence)),
+                    },
                     Action::Fetch { flow, inbox } => events.push_back(Event::Fetched {
                         flow,
                         result: Ok(self.inbox[&inbox].clone()),
@@ -235,5 +266,6 @@ impl App for Script {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<Self>().responder::<ReceiveFinality>();
+        registry.responder::<Sender>().responder::<Receiver>();
     }
 }

@@ -1,8 +1,12 @@
 //! The ledger's formats: transactions, tear-offs, notarisation messages and network files. Each
 //! value must have exactly one encoding, because its hash identifies it.
+//!
+//! The selectors `q`, `g`, `c` and `t` take text from RPC clients instead: a vault query, an
+//! aggregate query, the position in a forged page cursor, and a timestamp.
 
 #![no_main]
 
+use std::fmt::Debug;
 use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
@@ -11,11 +15,15 @@ use quorate_identity::{Certificate, CertificateAuthority};
 use quorate_ledger::network::{
     NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo, SignedParametersUpdate,
 };
+use quorate_ledger::schema::ColumnValue;
+use quorate_ledger::vault::{AggregateQuery, VaultQuery};
 use quorate_ledger::{
     Component, ContractRegistry, FilteredTransaction, LedgerTransaction, NotarisationMessage,
-    NotarisationPayload, NotarisationRequest, NotarisationResponse, SignedTransaction,
+    NotarisationPayload, NotarisationRequest, NotarisationResponse, SignedTransaction, Timestamp,
     TransactionState, WireTransaction,
 };
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 static ROOT: LazyLock<Certificate> =
     LazyLock::new(|| CertificateAuthority::development().root().clone());
@@ -70,9 +78,38 @@ fn check(selector: u8, bytes: &[u8]) -> Option<()> {
         b'p' => _ = decode!(NetworkParameters).event_horizon(),
         b'P' => drop(decode!(SignedNetworkParameters).verify(&ROOT, NOW)),
         b'U' => drop(decode!(SignedParametersUpdate).verify(&ROOT, NOW)),
+        b'q' => {
+            let query: VaultQuery = json(bytes)?;
+            query.validate().ok()?;
+            let _ = (query.criteria.with_default_status(), query.position());
+        }
+        b'g' => {
+            let query: AggregateQuery = json(bytes)?;
+            query.validate().ok()?;
+            let _ = query.criteria.with_default_status();
+        }
+        // A client can compute the checksum of a cursor, but the fuzzer cannot.
+        b'c' => {
+            let position: Vec<ColumnValue> = json(bytes)?;
+            let mut query = VaultQuery::default();
+            query.page.after = Some(query.cursor_after(&position));
+            assert_eq!(query.position().ok()?, Some(position));
+        }
+        b't' => {
+            let time: Timestamp = str::from_utf8(bytes).ok()?.parse().ok()?;
+            assert_eq!(time.to_string().parse(), Ok(time));
+        }
         _ => {}
     }
     Some(())
+}
+
+/// Parses JSON, and checks that the value survives a round trip.
+fn json<T: Serialize + DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) -> Option<T> {
+    let value: T = serde_json::from_slice(bytes).ok()?;
+    let text = serde_json::to_string(&value).unwrap();
+    assert_eq!(serde_json::from_str::<T>(&text).unwrap(), value);
+    Some(value)
 }
 
 fn transaction(wire: WireTransaction) {

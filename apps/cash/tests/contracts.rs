@@ -14,6 +14,7 @@ use quorate_ledger::{
     Command, ContractRegistry, ContractState, LedgerTransaction, StateRef, TransactionBuilder,
     TransactionState, TxId, UniqueId,
 };
+use quorate_testkit::tier;
 
 fn party(name: &str) -> Party {
     let seed = SecureHash::sha256(name.as_bytes());
@@ -568,7 +569,7 @@ fn sums(states: &[Cash]) -> BTreeMap<Token, i64> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(tier::scale(500, 2_000)))]
 
     /// In every accepted transaction, the issuer signed any creation or destruction of cash, and
     /// each owner signed for the cash consumed.

@@ -197,11 +197,13 @@ async fn subscriptions_resume_on_another_instance_in_hot_hot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the hot-hot variant is in the default tier"]
 async fn subscriptions_resume_on_another_instance_in_hot_warm() {
     subscriptions_resume_on_another_instance(Mode::HotWarm).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `graceful_shutdown_drains_flows`"]
 async fn draining_covers_the_flows_of_all_instances() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     let [one, two] = world.start_instances("PartyA").await;
@@ -226,6 +228,7 @@ async fn draining_covers_the_flows_of_all_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the hot-hot variant of the tests in `in_doubt`"]
 async fn resolver_leaves_transactions_to_flows_on_any_instance() {
     let world = TestNetwork::new(vec![hot_hot(), node_spec("Notary").notary()]).await;
     let notary = world.start("Notary").await;
@@ -256,6 +259,7 @@ async fn resolver_leaves_transactions_to_flows_on_any_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `peer_introduces_unknown_party`"]
 async fn learnt_and_revoked_nodes_apply_to_all_instances() {
     let world = TestNetwork::new(vec![hot_hot(), node_spec("PartyB"), node_spec("PartyC")]).await;
     let aside = tempfile::tempdir_in(world.directory("")).unwrap();
@@ -306,6 +310,7 @@ async fn learnt_and_revoked_nodes_apply_to_all_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `operator_accepts_proposed_parameters`"]
 async fn parameters_accepted_on_one_instance_apply_to_all() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     world.propose_parameters(Duration::from_secs(2)).await;

@@ -15,7 +15,7 @@ use quorate_identity::node_keys::{
 };
 use quorate_identity::{NodeKeys, PublicKey, SigningKey};
 use quorate_ledger::{
-    Contract, SignedTransaction, StateRef, TransactionBuilder, try_sign_transaction,
+    Contract, SignedTransaction, StateRef, TransactionBuilder, TxId, try_sign_transaction,
 };
 use quorate_node::recovery::{RecoveryOptions, recover_node};
 use quorate_rpc::Client;
@@ -29,7 +29,7 @@ use crate::ledger_recovery::recover;
 use crate::notary_recovery::commit;
 use crate::world::*;
 
-/// The timeout of a payment with a very long backchain.
+/// The timeout of a flow that creates or transfers a long backchain. The test runner has its own.
 const LONG_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The keys with which [`Extend`] signs for the payer and the notary, which saves the round trips.
@@ -115,7 +115,8 @@ async fn start_with_coin(world: &TestNetwork, length: u32) -> (ActiveNode, State
     let mut coin = json!(StateRef::new(issue(&client, "100").await, 0));
     for done in (0..length).step_by(500) {
         let arguments = json!({ "coin": coin, "count": (length - done).min(500) });
-        coin = run_ok(&client, Extend::NAME, arguments).await;
+        let flow = start_flow(&client, Extend::NAME, arguments).await;
+        coin = flow.result(LONG_TIMEOUT).await.unwrap();
     }
     (payer, serde_json::from_value(coin).unwrap())
 }
@@ -138,6 +139,13 @@ async fn rows(world: &TestNetwork, organisation: &str, table: &str) -> u64 {
 async fn messages(world: &TestNetwork) -> u64 {
     let sql = "SELECT last_sequence FROM outbox_peers WHERE peer LIKE '%PartyB%'";
     number(world, "PartyA", sql).await
+}
+
+/// Pays 100.00 GBP. On an overloaded machine, verifying the backchain can exceed [`TIMEOUT`].
+async fn pay_with_backchain(client: &Client, recipient: &str) -> TxId {
+    let flow = start_flow(client, "cash.Payment", payment("100", recipient)).await;
+    let paid = flow.result(LONG_TIMEOUT).await.unwrap();
+    paid["tx"].as_str().unwrap().parse().unwrap()
 }
 
 async fn wait_for_balance(client: &Client, pence: i64) {
@@ -184,11 +192,11 @@ async fn long_backchain_is_staged_recorded_and_swept() {
     let world = TestNetwork::new(specs).await;
     let [b, c, notary] = world.start_all(["PartyB", "PartyC", "Notary"]).await;
     let a = start_payer(&world, LENGTH).await;
-    pay(&a.client().await, "100", "PartyB").await.unwrap();
+    pay_with_backchain(&a.client().await, "PartyB").await;
     assert!(messages(&world).await < 10);
     let client = b.client().await;
     wait_for_balance(&client, 10_000).await;
-    pay(&client, "100", "PartyC").await.unwrap();
+    pay_with_backchain(&client, "PartyC").await;
     wait_for_balance(&c.client().await, 10_000).await;
     let recorded = rows(&world, "PartyC", "transactions").await;
     assert_eq!(recorded, u64::from(LENGTH) + 3);
@@ -216,7 +224,7 @@ async fn configured_limit_of_the_payee_makes_the_payer_choose_another_coin() {
     let a = start_payer(&world, 200).await;
     let client = a.client().await;
     let fresh = issue(&client, "100").await;
-    let paid = pay(&client, "100", "PartyB").await.unwrap();
+    let paid = pay_with_backchain(&client, "PartyB").await;
     let paid = client.transaction(paid).await.unwrap().signed;
     assert_eq!(paid.wire().inputs(), [StateRef::new(fresh, 0)]);
     assert_eq!(rows(&world, "PartyB", "transactions").await, 2);

@@ -106,6 +106,7 @@ async fn running_node_is_backed_up_and_restored_on_a_new_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `running_node_is_backed_up_and_restored_on_a_new_host`"]
 async fn backup_made_during_a_recovery_is_reset_again() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let (node, options) = (world.node_options("PartyA"), RecoveryOptions::default());

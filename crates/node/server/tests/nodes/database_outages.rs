@@ -114,6 +114,7 @@ async fn idle_node_reports_full_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a rarer outage, of a notary worker"]
 async fn notary_worker_retries_its_lease_on_the_shared_database() {
     let server = start_server(&["spent"]);
     let section = format!(

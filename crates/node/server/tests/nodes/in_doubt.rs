@@ -164,6 +164,7 @@ async fn unconsumed_states(client: &Client) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `killed_payment_is_resolved_when_the_notary_returns`"]
 async fn seller_learns_of_swaps_that_the_buyer_notarises_alone() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("PartyC"));

@@ -132,6 +132,7 @@ async fn handover_without_standby_is_reported() {
 /// When a process becomes active a second time, flows that an operator resumed keep running and the
 /// others stay paused.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `safe_start_pauses_existing_flows`"]
 async fn safe_start_pauses_flows_once_per_process() {
     let exclusion = lease_config(20_000, 40_000);
     let safe = node_spec("PartyA")

@@ -282,6 +282,7 @@ async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_d
 
 /// The payee's backup has the payment in flight, and the payer is down, so only the notary knows.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `payer_recovers_payments_and_ends_the_flow_in_its_backup`"]
 async fn in_flight_transaction_is_settled_with_the_notary() {
     let mut specs = two_parties_and_notary();
     specs[1] = node_spec("PartyB").on_postgres();
@@ -341,6 +342,7 @@ async fn transaction_is_recovered_while_its_initiator_waits_for_another_peer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `payer_recovers_payments_and_ends_the_flow_in_its_backup`"]
 async fn observer_recovers_other_states_only_from_a_named_member() {
     let mut specs = two_parties_and_notary();
     specs[0] = node_spec("PartyA").on_postgres();

@@ -38,7 +38,7 @@ fn restarts_leak_no_resources() {
 }
 
 async fn start_and_stop_repeatedly() {
-    let rounds: usize = tier::scale(15, 30);
+    let rounds: usize = tier::scale(10, 30);
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     let mut before = usize::MAX;
     for round in 0..rounds {

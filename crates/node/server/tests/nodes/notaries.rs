@@ -226,6 +226,7 @@ async fn clients_retry_overloaded_notary() {
 /// A database created before the notary service existed records the service's identity from then
 /// on.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a rarer way to set up a notary"]
 async fn existing_node_becomes_notary_service() {
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     world.start("PartyA").await.stop().await;

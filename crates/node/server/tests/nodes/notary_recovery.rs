@@ -396,6 +396,7 @@ async fn forged_evidence_spends_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `emptied_notary_recovers_and_refuses_the_double_spend`"]
 async fn silent_member_does_not_hide_a_late_signature() {
     let lost = LostPayment::new().await;
     assert!(lost.recover_with(Vec::new(), None).await);
@@ -405,6 +406,7 @@ async fn silent_member_does_not_hide_a_late_signature() {
 
 /// The missing member may hold the overridden transaction with the notary's signature.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `emptied_notary_recovers_and_refuses_the_double_spend`"]
 async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
     let lost = LostPayment::new().await;
     assert!(!lost.recover_with(Vec::new(), Some(0)).await);

@@ -90,6 +90,7 @@ async fn pay_and_check_vaults(world: TestNetwork) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the PostgreSQL variant is in the default tier"]
 async fn two_parties_pay_each_other_on_sqlite() {
     pay_and_check_vaults(TestNetwork::new(two_parties_and_notary()).await).await;
 }

@@ -110,6 +110,7 @@ async fn sequence_gap_reveals_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `sequence_gap_reveals_rollback`"]
 async fn invented_sequence_gap_is_only_counted() {
     let world = TestNetwork::new(vec![node_spec("PartyA").on_postgres(), node_spec("PartyB")]);
     let world = world.await;
@@ -240,6 +241,7 @@ async fn lose_commits_of_the_shared_database(member_is_late: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `restored_notary_does_not_serve_a_member_without_witness`"]
 async fn witness_protects_the_shared_database() {
     lose_commits_of_the_shared_database(false).await;
 }

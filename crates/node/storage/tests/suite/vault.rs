@@ -644,7 +644,7 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
     let strategy = queries(states.clone());
     let aggregates = aggregate_queries(states.clone());
     let model = Model { states };
-    for _ in 0..tier::scale(150, 250) {
+    for _ in 0..tier::scale(60, 250) {
         let mut random = strategy.new_tree(&mut runner).unwrap().current();
         let expected = model.evaluate(&random);
         let mut page = query(&node, &random).await;

@@ -232,6 +232,7 @@ fn count_pairs(log: &str, first: &str, second: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `removed_leader_follows_and_can_be_re_added`"]
 async fn re_added_consenter_learns_its_new_id() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let target = network.orderers[0].as_consenter();

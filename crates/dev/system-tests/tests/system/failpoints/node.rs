@@ -353,8 +353,12 @@ async fn sweep(engine: Engine, victim: &'static str, writes: &[&str]) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn notary_survives_crashes_around_a_decision() -> Result<()> {
-    sweep(Engine::Sqlite, "Notary", &NOTARY[..1]).await
+async fn notary_survives_a_crash_after_a_decision() -> Result<()> {
+    let _machine = machine::shared();
+    let mut scenario = Scenario::launch(Engine::Sqlite, "Notary").await?;
+    let failpoint = "commit::after_notary_decision";
+    scenario.crash_under_load(failpoint).await?;
+    scenario.network.finish().await
 }
 
 /// Defines a module with one test of [`sweep`] for each database engine.

@@ -105,6 +105,20 @@ pub(crate) fn key_store_config(dir: &Path, owner: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn payments_pass_through_firewalls() -> Result<()> {
+    let _machine = machine::shared();
+    let (_keys, network, firewalls) = start_network(Engine::Sqlite).await?;
+    let payer = Payer::new(&network, "PartyA", "PartyB", 2).await?;
+    let load = Load::at_rate(payer.clone(), 1, Duration::from_millis(200));
+    load.wait_for_payments(1).await?;
+    let settled = load.stop().await?;
+    audit(&network, &[(&payer, &settled)]).await?;
+    drop(firewalls);
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: kills and restarts six processes"]
 async fn payments_survive_firewall_kills_on_sqlite() -> Result<()> {
     kills(Engine::Sqlite, tier::scale(0, 100)).await
 }

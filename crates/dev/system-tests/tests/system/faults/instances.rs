@@ -321,6 +321,7 @@ async fn fail_each_instance(network: &mut Network, node: &str, traffic: Traffic)
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the default tier kills hot-cold and hot-hot instances"]
 async fn hot_warm_standby_takes_over_after_kill() -> Result<()> {
     let _machine = machine::shared();
     let plan = with_peers(NodeSpec::in_mode("PartyB", Mode::HotWarm, 2));

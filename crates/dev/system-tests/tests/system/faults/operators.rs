@@ -235,6 +235,7 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `node_runs_unprivileged_after_admin_migration`"]
 async fn unprivileged_database_user_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Postgres, &[NodeSpec::single("PartyB")])?;

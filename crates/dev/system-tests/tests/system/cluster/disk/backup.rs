@@ -154,6 +154,7 @@ async fn single_orderer_recovers_from_wal_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `restored_orderer_needs_no_join`"]
 async fn forked_backup_is_rejected() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let load = Load::start(&network, &ALL, 4, 52);

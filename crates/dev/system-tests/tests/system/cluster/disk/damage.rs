@@ -13,6 +13,7 @@ use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load};
 use crate::orderer_harness::CHANNEL;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `restored_orderer_needs_no_join`"]
 async fn corrupt_old_block_is_restored_from_backup() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let leader = network.leader(&ALL).await;

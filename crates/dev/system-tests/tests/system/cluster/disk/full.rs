@@ -68,6 +68,7 @@ async fn leader_with_full_wal_steps_down_and_recovers() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `leader_with_full_wal_steps_down_and_recovers`"]
 async fn full_ledger_fails_its_channel() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let all = [0, 1, 2];

@@ -97,6 +97,7 @@ async fn leader_repairs_rolled_back_disk() {
 /// leader that lacks acknowledged entries. The guide therefore says to delete the WAL, and the
 /// marker next to the ledgers tells the orderer that it is recovering.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `wiped_orderer_recovers_by_rejoining`"]
 async fn rolled_back_orderer_without_wal_does_not_vote() {
     let (mut network, load, leader) = start_loaded(&SETTINGS, 24, 100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -159,6 +160,7 @@ async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Submi
 
 /// Missing blocks are transferred in batches, and each batch must link to the previous one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: the default tier has the fault `LongAbsence` in `schedule`"]
 async fn lagging_consenter_fetches_missing_blocks() {
     let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
     // The log keeps the last blocks only.

@@ -168,6 +168,7 @@ async fn single_orderer_rotates_certificate() {
 
 /// The certificate files are replaced before the channel is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `certificates_rotate_under_load`"]
 async fn early_certificate_swap_is_reported() {
     let mut network = Network::start(1, 1, &SETTINGS).await;
     network.orderers[0].stop().await;

@@ -182,6 +182,7 @@ async fn unsafe_membership_changes_are_rejected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `added_consenter_counts_towards_quorum`"]
 async fn consenter_with_separate_listener_is_added_and_removed() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let old = [0, 1, 2];
@@ -582,6 +583,7 @@ async fn reconfiguration_does_not_affect_other_channels() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: waits for a channel to lose its leader"]
 async fn update_without_leader_fails_with_reason() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let operator = Operator::new(&network, 0);

@@ -343,6 +343,7 @@ async fn cluster_recovers_from_expired_tls_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `expired_identities_are_rejected_with_workarounds`"]
 async fn single_orderer_recovers_from_expired_certificates() {
     let mut network = Network::start_with(1, 1, &SETTINGS, |crypto| {
         renew_tls(crypto, 0..1, VALIDITY_DAYS);
