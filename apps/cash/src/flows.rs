@@ -162,7 +162,11 @@ impl Flow for Payment {
             match coins.top_up(&ctx, amount, filter).await {
                 Err(FlowError::Internal(_)) if rejected.is_some() => return Err(error),
                 Err(FlowError::Internal(shortfall)) => {
-                    return Err(FlowError::internal(format!("{shortfall}, and {error}")));
+                    return Err(FlowError::internal(format!(
+                        "{error}; if the backchain has too many transactions or bytes, both nodes \
+                         can also raise `backchain.maxTransactions` or `backchain.maxBytes`. \
+                         Without those outputs: {shortfall}"
+                    )));
                 }
                 result => result?,
             }

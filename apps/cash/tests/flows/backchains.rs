@@ -168,6 +168,20 @@ fn peer_cannot_stage_more_than_its_limit() {
 }
 
 #[test]
+fn payment_error_names_the_backchain_limit() {
+    let mut net = net();
+    let limits = BackchainLimits {
+        max_transactions: 100,
+        ..BackchainLimits::default()
+    };
+    net.limit_backchains("Bob", limits);
+    give(&mut net, &history(1, 150));
+    let error = failure(net.run::<Payment>("Alice", payment("1", "Bob")));
+    assert_contains(&error, "backchain.maxTransactions");
+    assert_contains(&error, "Without those outputs: not enough cash");
+}
+
+#[test]
 fn third_long_transfer_from_a_peer_waits_for_the_others() {
     let mut history = history(1, 500);
     let input = StateRef::new(history.last().unwrap().id(), 0);

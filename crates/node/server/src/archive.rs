@@ -64,8 +64,9 @@ pub enum ArchiveError {
     },
     /// The database has no record of the archive.
     #[error(
-        "this database has pruned nothing into {}; import only this node's unchanged archives, \
-         and only those that were made before the backup from which the database was restored",
+        "this database has pruned nothing into {}, so nothing was imported; repeat the command \
+         without that file. It belongs to another node, was changed, is newer than the backup \
+         from which the database was restored, or is from a run that stopped before it pruned",
         .0.display()
     )]
     UnknownArchive(PathBuf),

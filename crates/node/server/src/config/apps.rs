@@ -56,8 +56,9 @@ pub(super) fn decode(root: &Section<'_>) -> BTreeMap<String, serde_json::Value> 
 fn record_settings(section: &Section<'_>, key: &str, value: &Value) {
     match value.as_object() {
         Some(members) => {
+            let section = section.section(key);
             for (name, member) in members {
-                record_settings(section, &format!("{key}.{name}"), member);
+                record_settings(&section, name, member);
             }
         }
         None => section.record_setting(key, value.to_json().to_string()),

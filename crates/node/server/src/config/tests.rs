@@ -99,7 +99,9 @@ fn applications_validate_their_settings() {
     ];
     let valid = parse_valid(&minimal_with("apps.cash.additionalCurrencies = [BTC]"));
     valid.check_app_settings(&installed).unwrap();
-    assert_contains(&valid.describe(), "apps.cash.additionalCurrencies");
+    let listing = valid.describe();
+    assert_contains(&listing, r#"apps.cash.additionalCurrencies = ["BTC"]  # "#);
+    assert!(!listing.contains(r#"["BTC"]  # default"#), "{listing}");
     let standard = format!("apps.{}.size = 1", installed[1].name());
     for (extra, expected) in [
         ("apps.cash.additionalCurrencies = [btc]", "three letters"),

@@ -824,14 +824,15 @@ impl FlowDriver {
     }
 
     /// Reports a flow's commit to the state machine. `locked` is the result of the flow's next
-    /// request if that was a soft lock request which the commit has already granted.
+    /// request if that was a soft lock request which the commit has already granted. A flow does
+    /// not run during its commit, so it is still suspended on that request.
     fn resume_after_commit(&mut self, flow: FlowId, mut locked: Option<Vec<StateAndRef>>) {
         let now = self.now();
         for action in self.context.machine.handle(now, Event::Committed { flow }) {
             if let Action::Execute {
                 flow: requester,
                 sequence,
-                ref request,
+                request: ref request @ (HostRequest::Lock(_) | HostRequest::Select(_)),
             } = action
                 && let Some(states) = locked.take_if(|_| requester == flow)
             {
@@ -979,6 +980,8 @@ async fn commit_with_retries(
             Err(CommitError::Rejected(reason))
                 if has_lock && matches!(*reason, RejectionError::Database(_)) =>
             {
+                let reason = error_chain(reason.as_ref());
+                tracing::debug!(reason, "retrying a flow step without its soft lock request");
                 may_lock = false;
             }
             Err(CommitError::Transient(error)) if attempt < MAX_COMMIT_RETRIES => {

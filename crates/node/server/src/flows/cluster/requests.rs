@@ -265,7 +265,13 @@ impl ClusterFlows {
         };
         let mut reply = Reply::default();
         let (action, targets) = match request {
-            Request::ForceKill(flow) => (Kill, vec![*flow]),
+            Request::ForceKill(flow) => {
+                if flows.apply_action(*flow, Kill).await {
+                    self.wait_until_ended(*flow).await?;
+                    reply.applied = 1;
+                }
+                return Ok(reply);
+            }
             Request::Pause(flow) => (Pause, vec![*flow]),
             Request::Retry(flow) => {
                 flows.wait_until_restored().await;
@@ -282,7 +288,11 @@ impl ClusterFlows {
             }
             Request::Kill(flow) => {
                 match flows.kill_if_uncommitted(*flow).await {
-                    Ok(killed) => reply.applied = killed.into(),
+                    Ok(false) => {}
+                    Ok(true) => {
+                        self.wait_until_ended(*flow).await?;
+                        reply.applied = 1;
+                    }
                     Err(commitments) => reply.commitments = Some(commitments),
                 }
                 return Ok(reply);
@@ -319,6 +329,30 @@ impl ClusterFlows {
             reply.applied += u64::from(flows.apply_action(flow, action).await);
         }
         Ok(reply)
+    }
+
+    /// Waits until the kill of `flow` is committed. A crash before then lets the flow continue, so
+    /// an operator who repeated a payment after an earlier response would pay twice.
+    async fn wait_until_ended(&self, flow: FlowId) -> Result<(), ClusterError> {
+        let flows = &self.context.flows;
+        let removed = timeout(REQUEST_TIMEOUT, async {
+            loop {
+                let after = flows.changes().latest();
+                if flows.view(flow).await.is_none() {
+                    return;
+                }
+                // The driver also drops a flow without a change, for example when it stops.
+                let finish = flows.changes().wait_for_possible_finish(flow, after);
+                let _ = timeout(OWN_RESPONSE_INTERVAL, finish).await;
+            }
+        });
+        if removed.await.is_ok() {
+            let stored = self.context.store.flow(flow).await?;
+            if stored.is_none_or(|record| record.outcome.is_some()) {
+                return Ok(());
+            }
+        }
+        Err(ClusterError::NoResponse(Partition::of_flow(flow).into()))
     }
 
     fn peer_link(&self, peer: &X500Name) -> Option<PeerLink> {

@@ -587,6 +587,19 @@ async fn kill_during_release_reaches_the_next_owner() {
 }
 
 #[tokio::test]
+async fn kill_is_committed_before_the_response() {
+    let node = TestNode::new().await;
+    let cluster = node.start_cluster();
+    for (request, id) in [Request::Kill, Request::ForceKill].iter().zip(["a", "b"]) {
+        let flow = node.perform("away", id).await.flow;
+        assert_eq!(cluster.ask(request(flow)).await.unwrap().applied, 1);
+        assert!(node.flows.view(flow).await.is_none());
+        let stored = node.store.flow(flow).await.unwrap().unwrap();
+        assert_eq!(stored.status, FlowStatus::Killed);
+    }
+}
+
+#[tokio::test]
 async fn stopped_driver_does_not_report_a_flow_as_missing() {
     let node = TestNode::new().await;
     let cluster = node.start_cluster();
