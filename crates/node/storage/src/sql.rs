@@ -16,6 +16,8 @@
 //! settings and puts the password in a string. It also rejects computed columns and lacks arrays,
 //! which let PostgreSQL take any number of rows in one prepared statement.
 
+mod combined;
+
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
@@ -29,6 +31,7 @@ use sqlx::{
     SqlSafeStr, SqlStr, Sqlite, TypeInfo as _, ValueRef as _,
 };
 
+pub(crate) use self::combined::Combiner;
 use crate::error::{Error, ErrorContext};
 use crate::options::Engine;
 use crate::pool::ConnectionHandle;
@@ -263,75 +266,9 @@ pub(crate) struct BoundStatement {
     pub(crate) rows: Vec<Value>,
 }
 
-/// What a statement that combines several others returns for each of them.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Returning {
-    /// One column of a single row, with the number of affected rows.
-    Count,
-    /// The statement's rows. Its columns follow a [`PART_MARKER`], and are null in other rows.
-    Rows,
-}
-
 /// The name of the column that precedes each statement's columns in a combined result. It is null
 /// except in that statement's rows.
 const PART_MARKER: &str = "part_marker";
-
-/// Combines several statements into one for PostgreSQL, and numbers their parameters consecutively.
-fn combined_sql(parts: &[BoundStatement], returning: Returning) -> SqlStr {
-    type Texts = HashMap<(Returning, Vec<Arc<str>>), Arc<str>>;
-    static TEXTS: LazyLock<Mutex<Texts>> = LazyLock::new(Mutex::default);
-    let key = parts.iter().map(|part| part.statement.sql.clone());
-    let key = (returning, key.collect());
-    let mut texts = TEXTS.lock().unwrap_or_else(PoisonError::into_inner);
-    if texts.len() > STATEMENT_CACHE && !texts.contains_key(&key) {
-        texts.clear();
-    }
-    let text = texts.entry(key).or_insert_with(|| {
-        let (mut definitions, mut offset) = (Vec::new(), 0);
-        for (i, BoundStatement { statement, .. }) in parts.iter().enumerate() {
-            let text = shift_parameters(&statement.postgres_sql(), offset);
-            definitions.push(match returning {
-                Returning::Count => format!("p{i} AS ({text} RETURNING 1)"),
-                Returning::Rows => format!("p{i} AS MATERIALIZED ({text})"),
-            });
-            offset += statement.scalars + statement.columns.len();
-        }
-        let (numbers, last) = (0..parts.len(), parts.len() - 1);
-        let result = match returning {
-            Returning::Count => {
-                comma_separated(numbers.map(|i| format!("(SELECT COUNT(*) FROM p{i})")))
-            }
-            // UNION ALL would need the same columns in all parts. Instead, each part is joined to
-            // its own number, which puts the columns of all parts side by side.
-            Returning::Rows => numbers.fold(
-                format!("* FROM generate_series(0, {last}) AS parts (part)"),
-                |joined, i| {
-                    format!(
-                        "{joined} LEFT JOIN (SELECT true AS {PART_MARKER}, * FROM p{i}) AS r{i}
-                         ON parts.part = {i}"
-                    )
-                },
-            ),
-        };
-        format!("WITH {} SELECT {result}", definitions.join(", ")).into()
-    });
-    AssertSqlSafe(text.clone()).into_sql_str()
-}
-
-/// Returns `sql` with every parameter number increased by `offset`.
-fn shift_parameters(sql: &str, offset: usize) -> String {
-    let mut parts = sql.split('$');
-    let mut text = parts.next().unwrap_or_default().to_owned();
-    for part in parts {
-        let end = part.find(|c: char| !c.is_ascii_digit());
-        let (number, rest) = part.split_at(end.unwrap_or(part.len()));
-        match number.parse::<usize>() {
-            Ok(number) => text.push_str(&format!("${}{rest}", number + offset)),
-            Err(_) => text.push_str(&format!("${part}")),
-        }
-    }
-    text
-}
 
 /// Declares a static [`BatchStatement`]: `batch!(NAME, scalars, [column: Kind, …], "sql")`.
 macro_rules! batch {
@@ -534,80 +471,6 @@ impl Connection {
             changed += self.execute_with(sql, values).await.context(operation)?;
         }
         Ok(changed)
-    }
-
-    /// Runs independent writes and returns the number of rows affected by each. No write may depend
-    /// on the changes of another. On PostgreSQL, they are combined into one statement, because a
-    /// round trip costs as much as most writes.
-    pub(crate) async fn execute_combined(
-        &mut self,
-        operation: &'static str,
-        writes: Vec<BoundStatement>,
-    ) -> Result<Vec<u64>, Error> {
-        let count = writes.len();
-        if !self.can_combine(&writes) {
-            let mut changed = Vec::with_capacity(count);
-            for write in writes {
-                let result =
-                    self.execute_batch(operation, &write.statement, &write.scalars, write.rows);
-                changed.push(result.await?);
-            }
-            return Ok(changed);
-        }
-        let rows = self.run_combined(operation, writes, Returning::Count);
-        let changed = rows.await?.pop().ok_or(sqlx::Error::RowNotFound);
-        let changed = changed.context(operation)?;
-        (0..count).map(|column| changed.count(column)).collect()
-    }
-
-    /// Like [`execute_combined`](Self::execute_combined), for independent statements that return
-    /// rows. Returns the rows of each, unordered.
-    pub(crate) async fn fetch_combined(
-        &mut self,
-        operation: &'static str,
-        reads: Vec<BoundStatement>,
-    ) -> Result<Vec<Vec<Row>>, Error> {
-        let mut results: Vec<Vec<Row>> = reads.iter().map(|_| Vec::new()).collect();
-        if !self.can_combine(&reads) {
-            for (read, result) in reads.into_iter().zip(&mut results) {
-                let rows = self.fetch_batch(operation, &read.statement, &read.scalars, read.rows);
-                *result = rows.await?;
-            }
-            return Ok(results);
-        }
-        for mut row in self.run_combined(operation, reads, Returning::Rows).await? {
-            if let Some((part, marker)) = row.part() {
-                row.first_column = marker + 1;
-                results[part].push(row);
-            }
-        }
-        Ok(results)
-    }
-
-    fn can_combine(&self, parts: &[BoundStatement]) -> bool {
-        let fits_one_chunk = |part: &BoundStatement| {
-            part.rows.len() <= POSTGRES_CHUNK * part.statement.columns.len()
-        };
-        parts.len() > 1 && self.engine() == Engine::Postgres && parts.iter().all(fits_one_chunk)
-    }
-
-    async fn run_combined(
-        &mut self,
-        operation: &'static str,
-        parts: Vec<BoundStatement>,
-        returning: Returning,
-    ) -> Result<Vec<Row>, Error> {
-        let sql = combined_sql(&parts, returning);
-        let mut arguments = PgArguments::default();
-        for part in parts {
-            let (statement, rows) = (&part.statement, part.rows);
-            let row_count = rows.len() / statement.columns.len();
-            Chunks::new(Engine::Postgres, statement, &part.scalars, rows)
-                .add_arrays(row_count, &mut arguments)
-                .context(operation)?;
-        }
-        self.fetch_with(operation, sql, Parameters::Postgres(arguments))
-            .await
     }
 
     /// Runs the multi-row SQL query `batch` on the input `rows`, and returns its rows unordered.

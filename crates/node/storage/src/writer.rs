@@ -44,7 +44,7 @@ use crate::options::Engine;
 use crate::position::Position;
 use crate::prepare::{PreparedLock, PreparedUnit};
 use crate::progress::{FenceCheck, Progress};
-use crate::sql::{Connection, values};
+use crate::sql::{Combiner, Connection, values};
 use crate::turn::TurnMetrics;
 use crate::unit::{
     CommitError, Committed, LockError, LockRequest, RejectionError, Relevance, UnitOfWork,
@@ -297,6 +297,7 @@ struct Backend {
 
 struct Session {
     connection: Connection,
+    combiner: Combiner,
     backend: Option<Backend>,
     /// Whether the next database transaction has already been started, by `COMMIT AND CHAIN`, and
     /// is still empty.
@@ -638,7 +639,7 @@ impl WriterService {
         let mut session = self.session.take().expect("the caller opens the session");
         let started = Instant::now();
         let in_transaction = std::mem::take(&mut session.in_transaction);
-        let connection = &mut session.connection;
+        let (connection, combiner) = (&mut session.connection, &mut session.combiner);
         let work = async {
             let checked = self.progress.check_fence(connection, in_transaction);
             let (turn, owned) = match checked.await.map_err(AttemptError::NotCommitted)? {
@@ -656,7 +657,8 @@ impl WriterService {
                 }
             }
             let (schemas, fence) = (self.store.schemas(), &self.fence);
-            let mut batch = Batch::new(connection, schemas, fence, turn.now, turn.number, owned);
+            let (now, number) = (turn.now, turn.number);
+            let mut batch = Batch::new(connection, combiner, schemas, fence, now, number, owned);
             let results = apply::apply(&mut batch, &units, &locks).await;
             let results = results.map_err(AttemptError::Rejected)?;
             Ok((turn, partitions_after(owned, &units, &results.0), results))
@@ -813,6 +815,7 @@ impl WriterService {
         self.abandoned_backend = None;
         self.session = Some(Session {
             connection,
+            combiner: Combiner::default(),
             backend,
             in_transaction: false,
         });

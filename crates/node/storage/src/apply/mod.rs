@@ -38,7 +38,9 @@ use crate::error::{Error, ErrorClass};
 use crate::lease::Fence;
 use crate::prepare::{Outgoing, PreparedLock, PreparedUnit};
 use crate::schemas::Schemas;
-use crate::sql::{BatchStatement, BoundStatement, Connection, Row, Value, batch, int, values};
+use crate::sql::{
+    BatchStatement, BoundStatement, Combiner, Connection, Row, Value, batch, int, values,
+};
 use crate::unit::{CommitError, Committed, LockError, RejectionError};
 
 /// The reason why a batch of units of work was not written.
@@ -72,6 +74,7 @@ pub(crate) struct Batch<'a> {
     pub(crate) turn: u64,
     /// The partitions that the writer owned before this database transaction.
     pub(crate) partitions: PartitionSet,
+    combiner: &'a mut Combiner,
     deferred_reads: Vec<BoundStatement>,
     /// The rows of each deferred read that has run, in the order in which the reads were deferred.
     read_rows: Vec<Vec<Row>>,
@@ -91,6 +94,7 @@ struct ReadHandle(Option<usize>);
 impl<'a> Batch<'a> {
     pub(crate) fn new(
         connection: &'a mut Connection,
+        combiner: &'a mut Combiner,
         schemas: &'a Schemas,
         fence: &'a Fence,
         now: Timestamp,
@@ -104,6 +108,7 @@ impl<'a> Batch<'a> {
             now,
             turn,
             partitions,
+            combiner,
             deferred_reads: Vec::new(),
             read_rows: Vec::new(),
             deferred: Vec::new(),
@@ -155,7 +160,7 @@ impl<'a> Batch<'a> {
     async fn flush_deferred(&mut self) -> Result<(), Error> {
         let writes = std::mem::take(&mut self.deferred);
         if !writes.is_empty() {
-            let affected_rows = self.connection.execute_combined("writing a batch", writes);
+            let affected_rows = (self.combiner).execute(self.connection, "writing a batch", writes);
             self.affected_rows.extend(affected_rows.await?);
         }
         Ok(())
@@ -194,7 +199,7 @@ impl<'a> Batch<'a> {
         };
         if index >= self.read_rows.len() {
             let reads = std::mem::take(&mut self.deferred_reads);
-            let rows = self.connection.fetch_combined("reading for a batch", reads);
+            let rows = (self.combiner).fetch(self.connection, "reading for a batch", reads);
             self.read_rows.extend(rows.await?);
         }
         Ok(std::mem::take(&mut self.read_rows[index]))
