@@ -36,20 +36,20 @@ const ATTACHMENT: &[u8] = b"terms";
 /// Each transaction spends outputs of the two before it. Together they are too large for the
 /// journal, so the receiver needs the staging area.
 static HISTORY: LazyLock<Vec<SignedTransaction>> = LazyLock::new(|| {
-    let me = &NETWORK.me;
+    let (me, notary) = (&NETWORK.me, &NETWORK.parties[&name("Other")]);
     let state = TransactionState {
         state_type: "fuzz.State".to_owned(),
         contract: ContractRef {
             name: "fuzz.Contract".to_owned(),
             code: SecureHash::ZERO,
         },
-        notary: me.clone(),
+        notary: notary.clone(),
         participants: vec![me.owning_key.clone()],
         data: vec![0; 2_000],
     };
     let mut history: Vec<SignedTransaction> = Vec::new();
     for number in 0..LENGTH {
-        let mut builder = TransactionBuilder::new(me.clone())
+        let mut builder = TransactionBuilder::new(notary.clone())
             .add_output(state.clone())
             .add_output(state.clone())
             .add_command(Command::new("fuzz.Move", [me.owning_key.clone()]));
