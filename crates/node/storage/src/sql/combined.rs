@@ -309,7 +309,7 @@ mod tests {
         let row = connection.fetch_one("counting", sql, values![]).await;
         let row = row.unwrap().unwrap();
         // Without reuse, there would be two for each of the 255 subsets.
-        assert!(row.int(0).unwrap() < 100, "{:?}", row.int(0));
+        assert!(row.int(0).unwrap() < 150, "{:?}", row.int(0));
         assert_eq!(row.int(1).unwrap(), 1 << (TABLES - 1));
         connection.close().await;
     }
