@@ -101,10 +101,13 @@ async fn idle_node_waits_for_recovery_when_its_generation_goes_back() {
     world.sql("PartyA", RESTORE).await;
     wait_for_quarantine(a.operations, "quorate node recover").await;
     wait_for_quarantine(reports.operations, "quorate node recover").await;
-    let health = a
-        .control
-        .handle(ControlRequest::Check, &Clock::system())
-        .await;
+    // The probes report the quarantine while the instance is still stopping its services.
+    let clock = Clock::system();
+    let health = until("the instance has stopped serving", async || {
+        let health = a.control.handle(ControlRequest::Check, &clock).await;
+        (health.role != "stopping").then_some(health)
+    })
+    .await;
     assert_eq!((health.ok, health.role.as_str()), (false, "quarantined"));
     assert_contains(&health.message, "quorate node recover");
     assert!(!reports.send_control(ControlRequest::Check).await.ok);
