@@ -8,6 +8,7 @@ use quorate_ledger::StateRef;
 use quorate_node::NodeError;
 use quorate_node::config::Mode;
 use quorate_node::control::ControlRequest;
+use quorate_rpc::api::ClientId;
 use quorate_rpc::{Client, RunningFlow};
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, tier};
@@ -49,10 +50,14 @@ async fn pay_during(payer: &Client, payee: &Client, changes: impl Future<Output 
     for _ in 0..3 {
         issue(payer, "100").await;
     }
-    let pay_until_done = async || {
+    let pay_until_done = async |label: &str| {
         let mut paid = 0;
         while paid == 0 || !is_done.load(Ordering::Relaxed) {
-            pay(payer, "0.01", "PartyB").await.unwrap();
+            // Without a client id, a start cannot be retried if the connection closes during it.
+            let id = ClientId::new(format!("{label}-{paid}")).unwrap();
+            let flow =
+                payer.start_flow_with_client_id(id, "cash.Payment", payment("0.01", "PartyB"));
+            flow.await.unwrap().result(TIMEOUT).await.unwrap();
             paid += 1;
         }
         paid
@@ -62,9 +67,9 @@ async fn pay_during(payer: &Client, payee: &Client, changes: impl Future<Output 
         is_done.store(true, Ordering::Relaxed);
     };
     let (first, second, third, ()) = tokio::join!(
-        pay_until_done(),
-        pay_until_done(),
-        pay_until_done(),
+        pay_until_done("first"),
+        pay_until_done("second"),
+        pay_until_done("third"),
         changes
     );
     let paid = first + second + third;
