@@ -16,8 +16,7 @@ use quorate_fabric::proto::common::Status;
 use quorate_identity::SecureHash;
 use quorate_identity::mutual_tls::ClientTls;
 use quorate_runtime::{Clock, Entropy, Tasks};
-use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::grpc::{
     AtomicBroadcastClient, DeliverResponse, Destination, Link, SeekRequest, SeekTarget, dial,
@@ -32,10 +31,6 @@ pub const MAX_BLOCK_BYTES: usize = 100 * 1024 * 1024;
 
 /// The maximum size of a Broadcast response, in bytes.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
-
-/// How long a call may continue once its connection accepts no more requests. A request that is
-/// queued just as the connection closes can be left without a result.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NO_RESPONSE: &str = "the stream was closed without a response";
 
@@ -214,8 +209,6 @@ pub struct DeliverContext {
 pub struct DeliverClient {
     address: String,
     link: Link,
-    /// A channel without messages, which closes when the connection's driver exits.
-    driver_alive: watch::Receiver<()>,
     context: DeliverContext,
 }
 
@@ -236,7 +229,6 @@ impl DeliverClient {
                 reason: error.to_string(),
             })?;
         let shutdown = context.tasks.shutdown().clone();
-        let (alive, driver_alive) = watch::channel(());
         // The driver exits when the client, which holds the only link, is dropped. Its result can
         // be discarded because connection errors also surface on the streams.
         context.tasks.spawn("deliver", async move {
@@ -245,12 +237,10 @@ impl DeliverClient {
                 () = shutdown.requested() => {}
                 result = driver => drop(result),
             }
-            drop(alive);
         });
         Ok(Self {
             address: address.to_owned(),
             link,
-            driver_alive,
             context,
         })
     }
@@ -322,15 +312,7 @@ impl DeliverClient {
         &self,
         step: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, DeliverError> {
-        let closed = async {
-            let _ = self.driver_alive.clone().changed().await;
-            sleep(CLOSE_TIMEOUT).await;
-        };
-        let result = tokio::select! {
-            biased;
-            result = with_timeout(&self.address, self.context.timeout, step) => result?,
-            () = closed => return Err(self.call_failed("the connection was closed")),
-        };
+        let result = with_timeout(&self.address, self.context.timeout, step).await?;
         result
             .map_err(|error| self.call_failed(&format!("{:?}: {}", error.code(), error.message())))
     }

@@ -15,9 +15,10 @@ use quorate_runtime::Tasks;
 use rustls_pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use tokio_rustls::TlsConnector;
 use tonic::body::Body;
-use tonic::codegen::http;
+use tonic::codegen::{StdError, http};
 
 use super::read_ahead::ReadAheadStream;
 
@@ -29,6 +30,8 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long sent bytes may stay unacknowledged before the connection counts as dead. This detects a
 /// host that has lost power.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a request may wait for its response once the connection accepts no more requests.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The HTTP/2 receive window of one stream, in bytes.
 const STREAM_WINDOW: u32 = 2 * 1024 * 1024;
 /// The HTTP/2 receive window of a whole connection, in bytes.
@@ -80,15 +83,17 @@ pub struct Link {
     /// Details of the server's certificate, or `None` without TLS.
     pub server: Option<Arc<CertificateSummary>>,
     origin: http::Uri,
+    /// A channel without messages, which closes when the [`Driver`] ends or is dropped.
+    driver_alive: watch::Receiver<()>,
 }
 
 impl tower::Service<http::Request<Body>> for Link {
     type Response = http::Response<Incoming>;
-    type Error = hyper::Error;
-    type Future = BoxFuture<'static, Result<Self::Response, hyper::Error>>;
+    type Error = StdError;
+    type Future = BoxFuture<'static, Result<Self::Response, StdError>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        self.requests.poll_ready(cx)
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        self.requests.poll_ready(cx).map_err(Into::into)
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
@@ -100,7 +105,26 @@ impl tower::Service<http::Request<Body>> for Link {
                 *request.uri_mut() = absolute;
             }
         }
-        Box::pin(self.requests.send_request(request))
+        // The call keeps a sender, because the driver also ends when the last sender is dropped.
+        let (mut requests, driver_alive) = (self.requests.clone(), self.driver_alive.clone());
+        Box::pin(async move { unless_closed(requests.send_request(request), driver_alive).await })
+    }
+}
+
+/// Awaits a response, but fails soon after the driver has ended. A request that is queued just as
+/// the connection closes can otherwise be left without a result.
+async fn unless_closed<T>(
+    response: impl Future<Output = hyper::Result<T>>,
+    mut driver_alive: watch::Receiver<()>,
+) -> Result<T, StdError> {
+    let closed = async {
+        let _ = driver_alive.changed().await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        result = response => Ok(result?),
+        () = closed => Err(tonic::Status::unavailable("the connection was closed").into()),
     }
 }
 
@@ -188,7 +212,9 @@ pub async fn dial(
         .path_and_query("/")
         .build()
         .map_err(|error| to_error(error.to_string()))?;
+    let (alive, driver_alive) = watch::channel(());
     let driver = Box::pin(async move {
+        let _alive = alive;
         connection
             .await
             .map_err(|error| to_error(error_text(&error)))
@@ -197,6 +223,7 @@ pub async fn dial(
         requests,
         server,
         origin,
+        driver_alive,
     };
     Ok((link, driver))
 }
@@ -215,5 +242,23 @@ fn error_text(error: &(dyn std::error::Error + 'static)) -> String {
     match causes.find_map(|cause| cause.downcast_ref::<io::Error>()) {
         Some(error) => failure_text(error, &Default::default()),
         None => quorate_runtime::tasks::error_chain(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unanswered_request_fails_after_the_driver_ends() {
+        let (alive, driver_alive) = watch::channel(());
+        let response = std::future::pending::<hyper::Result<()>>();
+        let mut call = Box::pin(unless_closed(response, driver_alive));
+        assert!(timeout(10 * CLOSE_TIMEOUT, &mut call).await.is_err());
+        drop(alive);
+        let error = timeout(2 * CLOSE_TIMEOUT, call).await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("the connection was closed"));
     }
 }
