@@ -358,6 +358,8 @@ pub struct FlowView {
     pub origin: Origin,
     /// The current status of the flow.
     pub status: FlowStatus,
+    /// Whether a commit of the flow is in progress, so that `status` may not be durable yet.
+    pub is_committing: bool,
     /// The last progress step that the flow reported.
     pub progress: Option<String>,
     /// A description of the message, timer or request that the flow is waiting for.

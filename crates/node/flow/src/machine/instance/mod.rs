@@ -802,6 +802,7 @@ impl FlowInstance {
             client_id: self.start.client_id.clone(),
             origin: self.start.origin.clone(),
             status: self.status,
+            is_committing: self.commits.in_progress(),
             progress: self.progress.clone(),
             waiting_for: self.body.waiting_for(),
             started_at: self.start.started_at,

@@ -34,6 +34,9 @@ const MAX_LISTED_FLOWS: usize = 10_000;
 /// How often a request checks for a response from this instance, whose commits are not announced.
 const OWN_RESPONSE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// How often a request checks whether a pause is committed.
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
 /// A request to the owners of partitions. Instances of different releases exchange it as JSON, so
 /// a variant must not change.
 #[derive(Debug, Serialize, Deserialize)]
@@ -325,10 +328,39 @@ impl ClusterFlows {
                 return Ok(reply);
             }
         };
+        let mut applied = Vec::new();
         for flow in targets {
-            reply.applied += u64::from(flows.apply_action(flow, action).await);
+            if flows.apply_action(flow, action).await {
+                applied.push(flow);
+                reply.applied += 1;
+            }
+        }
+        // A retry has no commit of its own. If a crash loses it, the flow just stays stopped.
+        if matches!(action, Pause) {
+            for flow in applied {
+                self.wait_until_paused(flow).await?;
+            }
         }
         Ok(reply)
+    }
+
+    /// Waits until the pause of `flow` is committed, or the flow has finished. A crash before then
+    /// lets the flow continue.
+    async fn wait_until_paused(&self, flow: FlowId) -> Result<(), ClusterError> {
+        let settled = timeout(REQUEST_TIMEOUT, async {
+            loop {
+                let view = self.context.flows.view(flow).await?;
+                if !view.is_committing {
+                    return Some(view.status);
+                }
+                sleep(PAUSE_POLL_INTERVAL).await;
+            }
+        });
+        match settled.await {
+            Ok(Some(FlowStatus::Paused)) => Ok(()),
+            Ok(None) => self.wait_until_ended(flow).await,
+            _ => Err(ClusterError::NoResponse(Partition::of_flow(flow).into())),
+        }
     }
 
     /// Waits until the kill of `flow` is committed. A crash before then lets the flow continue, so

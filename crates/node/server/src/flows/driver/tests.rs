@@ -587,6 +587,18 @@ async fn kill_during_release_reaches_the_next_owner() {
 }
 
 #[tokio::test]
+async fn pause_is_committed_before_the_response() {
+    let node = TestNode::new().await;
+    let cluster = node.start_cluster();
+    for id in ["a", "b", "c", "d", "e"] {
+        let flow = node.perform("away", id).await.flow;
+        assert_eq!(cluster.ask(Request::Pause(flow)).await.unwrap().applied, 1);
+        let stored = node.store.flow(flow).await.unwrap().unwrap();
+        assert_eq!(stored.status, FlowStatus::Paused);
+    }
+}
+
+#[tokio::test]
 async fn kill_is_committed_before_the_response() {
     let node = TestNode::new().await;
     let cluster = node.start_cluster();
