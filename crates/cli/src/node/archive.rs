@@ -17,15 +17,18 @@ use quorate_runtime::Clock;
 use super::recover::with_node_options;
 use crate::progress::Progress;
 
+/// The period whose history is kept unless `--keep` or `--keep-from` is given.
+const DEFAULT_KEEP: Period = Period::Days(90);
+
 #[derive(Args)]
 pub(super) struct Arguments {
     /// Existing directory in which to create the archive file
     #[arg(long, value_name = "DIR")]
     to: Option<PathBuf>,
     /// Keep all history of this period, such as 30d, 6m or 1y. Members can recover from a backup
-    /// made in this period without the archive
-    #[arg(long, value_name = "PERIOD", default_value = "90d")]
-    keep: Period,
+    /// made in this period without the archive [default: 90d]
+    #[arg(long, value_name = "PERIOD")]
+    keep: Option<Period>,
     /// Keep all history from this time on, such as 2027-01-01T00:00:00Z, instead of a period
     #[arg(long, value_name = "TIME", conflicts_with = "keep")]
     keep_from: Option<Timestamp>,
@@ -59,10 +62,13 @@ pub(super) async fn run(
     load: impl FnOnce() -> Result<NodeConfiguration>,
     apps: Vec<Arc<dyn App>>,
 ) -> Result<ExitCode> {
+    let has_cutoff = arguments.keep.is_some() || arguments.keep_from.is_some();
     match &arguments.command {
         None => archive_history(&arguments, load()?, apps).await?,
-        Some(_) if arguments.dry_run || arguments.to.is_some() => {
-            bail!("--dry-run and --to cannot be used with `verify` or `import`")
+        Some(_) if arguments.dry_run || arguments.to.is_some() || has_cutoff => {
+            bail!(
+                "--dry-run, --to, --keep and --keep-from cannot be used with `verify` or `import`"
+            )
         }
         Some(Command::Verify { files }) => drop(verify(files).await?),
         Some(Command::Import { files }) => {
@@ -85,7 +91,8 @@ async fn archive_history(
     apps: Vec<Arc<dyn App>>,
 ) -> Result<()> {
     let now = Timestamp::from_micros(Clock::system().now_micros());
-    let cutoff = arguments.keep_from.unwrap_or(arguments.keep.before(now));
+    let keep = arguments.keep.unwrap_or(DEFAULT_KEEP);
+    let cutoff = arguments.keep_from.unwrap_or(keep.before(now));
     let progress = Progress::new();
     let on_progress = |stage: &str, done, total| progress.update(stage, done, total);
     if arguments.dry_run {
