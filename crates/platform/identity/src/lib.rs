@@ -24,6 +24,7 @@ pub mod party;
 pub mod path;
 pub mod pem;
 pub mod rpc_tls;
+mod sealing;
 pub mod signing;
 pub mod tls;
 pub mod x509;
@@ -38,6 +39,7 @@ pub use name::{NameError, X500Name};
 pub use node_keys::NodeKeys;
 pub use party::Party;
 pub use path::{PathError, validate_path};
+pub use sealing::{SealingKey, SealingKeyError, SealingKeyId};
 pub use signing::{RemoteError, RemoteSigner, SigningError, SigningKey};
 pub use tls::{
     Clock, PeerError, TlsParty, peer_name, server_name, tls_client_config, tls_server_config,
