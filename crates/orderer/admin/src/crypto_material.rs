@@ -127,6 +127,21 @@ pub fn extend(crypto_config: &str, base: &Path, now: OffsetDateTime) -> Result<C
     build_material(crypto_config, material, now)
 }
 
+/// Returns a CRL by which a CA revokes `certificate`. It takes effect in a channel once it is in the
+/// `crls` of the organisation's MSP there. All arguments and the result are PEM-encoded.
+///
+/// # Errors
+/// Returns an error if a certificate or the key cannot be parsed.
+pub fn revocation_list(
+    ca_certificate: &str,
+    ca_key: &str,
+    certificate: &str,
+    now: OffsetDateTime,
+) -> Result<String> {
+    let spec = yaml::Spec::default();
+    Ca::load("the CRL", &spec, now, ca_certificate.to_owned(), ca_key)?.revoke(certificate)
+}
+
 fn build_material(
     crypto_config: &str,
     mut material: CryptoMaterial,

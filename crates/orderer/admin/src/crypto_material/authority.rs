@@ -6,9 +6,10 @@ use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
 use quorate_identity::x509;
 use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, CustomExtension, DistinguishedName, DnType,
-    DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
-    PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SigningKey,
+    BasicConstraints, Certificate, CertificateParams, CertificateRevocationListParams,
+    CustomExtension, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyIdMethod, KeyPair, KeyUsagePurpose, PublicKeyData, RevokedCertParams, SanType, SerialNumber,
+    SignatureAlgorithm, SigningKey,
 };
 use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
@@ -164,6 +165,31 @@ impl Ca {
             params.subject_alt_names.push(SanType::IpAddress(address));
         }
         self.issue(name, params)
+    }
+
+    /// Returns a PEM-encoded CRL that lists only `certificate`.
+    pub(super) fn revoke(&self, certificate: &str) -> Result<String> {
+        let parse = |pem: &str| {
+            x509::Certificate::from_pem(pem.as_bytes()).map_err(certificate_error(&self.name))
+        };
+        let (ca, revoked) = (parse(&self.certificate)?, parse(certificate)?);
+        // Fabric applies a CRL only if it has the key identifier of the CA's certificate.
+        let key_id = ca.subject_key_id().unwrap_or_default().to_vec();
+        let params = CertificateRevocationListParams {
+            this_update: self.not_before,
+            next_update: self.not_before + VALIDITY,
+            crl_number: self.not_before.unix_timestamp().unsigned_abs().into(),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: SerialNumber::from_slice(revoked.serial()),
+                revocation_time: self.not_before,
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: KeyIdMethod::PreSpecified(key_id),
+        };
+        let list = params.signed_by(&self.issuer).and_then(|list| list.pem());
+        list.map_err(certificate_error(&self.name))
     }
 
     fn leaf_params(&self, name: &str, unit: Option<&str>) -> CertificateParams {
