@@ -17,6 +17,7 @@ use quorate_ledger::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::availability::Backoff;
 use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord};
 use crate::doubt::Stage;
 use crate::error::FlowError;
@@ -146,6 +147,11 @@ impl Context {
     /// Suspends the flow for `duration`. A crash and restart does not extend the sleep.
     pub async fn sleep(&self, duration: Duration) -> Result<(), FlowError> {
         self.perform(Request::Sleep(duration)).await
+    }
+
+    /// Suspends the flow until it may repeat a request to an overloaded notary.
+    pub(crate) async fn back_off(&self, backoff: Backoff) -> Result<(), FlowError> {
+        self.perform(Request::Backoff(backoff)).await
     }
 
     /// Returns 32 unpredictable bytes. A replay of the flow returns the same bytes.
@@ -611,9 +617,9 @@ impl Session {
 
     /// Returns a copy of this session that can fail over between the nodes that provide `service`.
     ///
-    /// A receive fails with [`FlowError::TimedOut`] if the configured timeout expires and the
-    /// service has another node to try. `attempt` is the number of previous timeouts. Late payloads
-    /// from the `earlier` sessions are also accepted.
+    /// A receive fails with [`FlowError::TimedOut`] if the configured timeout expires or the
+    /// peer is unavailable, and the service has another node to try. `attempt` is the number of
+    /// previous timeouts. Late payloads from the `earlier` sessions are also accepted.
     pub(crate) fn with_failover(
         &self,
         service: &X500Name,

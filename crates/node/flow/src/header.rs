@@ -17,8 +17,8 @@ use crate::trace::FlowTrace;
 /// [`Context::api_version`](crate::Context::api_version).
 ///
 /// Version 1 requests a backchain level by level. Version 2 sends ancestors with an offer and the
-/// rest in pages.
-pub const API_VERSION: u32 = 2;
+/// rest in pages. Version 3 allows for a notary worker that signs after reporting an overload.
+pub const API_VERSION: u32 = 3;
 
 fn first_api_version() -> u32 {
     1

@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub use self::selection::{Selected, Selection, SelectionRequest, Shortage};
+use crate::availability::Backoff;
 use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::SessionId;
@@ -376,6 +377,8 @@ pub(crate) enum Request {
     },
     Close(SessionId),
     Sleep(Duration),
+    /// The journal records it as a sleep for the delay that the notary has requested.
+    Backoff(Backoff),
     Now,
     Entropy,
     EnterSubFlow(&'static str),
@@ -407,7 +410,7 @@ impl Request {
             Self::Send { .. } => "send",
             Self::Receive { .. } => "receive",
             Self::Close(_) => "close",
-            Self::Sleep(_) => "sleep",
+            Self::Sleep(_) | Self::Backoff(_) => "sleep",
             Self::Now => "now",
             Self::Entropy => "entropy",
             Self::EnterSubFlow(_) => "enter",
@@ -443,6 +446,7 @@ impl Request {
             }
             Self::Close(session) => fingerprint.bytes(session.as_bytes()),
             Self::Sleep(duration) => fingerprint.text(duration.as_micros()),
+            Self::Backoff(backoff) => fingerprint.text(backoff.requested().as_micros()),
             Self::Now
             | Self::Entropy
             | Self::Notaries

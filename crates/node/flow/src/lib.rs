@@ -15,6 +15,7 @@
 //! compose the flows in [`standard`]. To understand how flows are executed, start with [`Machine`].
 
 mod arguments;
+mod availability;
 mod commit;
 mod context;
 mod doubt;

@@ -17,6 +17,7 @@ use std::{future, iter, mem};
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{Attachment, AttachmentId, ContractRef, StateRef, Timestamp};
 
+use crate::availability::{Availability, Backoff};
 use crate::commit::{Distribution, InboxId, Recording, StepCommit};
 use crate::error::FlowError;
 use crate::header::FlowHeader;
@@ -58,6 +59,7 @@ impl SharedState {
         Self(Arc::new(Mutex::new(FlowState {
             flow,
             network,
+            availability: Arc::default(),
             now,
             seed,
             replay,
@@ -104,8 +106,11 @@ enum WaitCondition {
         until: Option<Timestamp>,
         /// Sessions with the service nodes tried earlier, whose late replies are also accepted.
         earlier: Vec<SessionId>,
+        /// The number of earlier failovers, if this wait can fail over.
+        attempt: Option<u32>,
     },
     Time(Timestamp),
+    Backoff(Timestamp, Backoff),
     Host(Box<HostRequest>),
 }
 
@@ -114,7 +119,7 @@ impl PendingOperation {
     fn deadline(&self) -> Option<Timestamp> {
         match self.condition {
             WaitCondition::Message { until, .. } => until,
-            WaitCondition::Time(until) => Some(until),
+            WaitCondition::Time(until) | WaitCondition::Backoff(until, _) => Some(until),
             WaitCondition::Host(_) => None,
         }
     }
@@ -163,6 +168,8 @@ struct StepOutput {
 pub(crate) struct FlowState {
     flow: FlowId,
     network: Arc<NetworkView>,
+    /// The availability of notary workers at the start of the current poll.
+    availability: Arc<Availability>,
     now: Timestamp,
     /// A secret for this run of the flow's code, from which the flow's random bytes are derived.
     seed: [u8; 32],
@@ -254,7 +261,8 @@ impl FlowState {
     }
 
     /// Prepares the flow's state for polling its future at time `now`. Call it before every poll.
-    pub(crate) fn prepare_poll(&mut self, now: Timestamp) {
+    pub(crate) fn prepare_poll(&mut self, now: Timestamp, availability: &Arc<Availability>) {
+        self.availability = Arc::clone(availability);
         self.now = self.now.max(now);
         self.yield_requested = false;
     }
@@ -321,21 +329,51 @@ impl FlowState {
                 None => "a message".to_owned(),
             },
             WaitCondition::Time(until) => format!("a timer at {until}"),
+            WaitCondition::Backoff(until, _) => {
+                format!("an overloaded notary, which is retried by {until}")
+            }
             WaitCondition::Host(_) => format!("the node to complete '{}'", pending.kind),
         })
     }
 
+    /// Returns when a wait expires. A change in the availability of notary workers can make this
+    /// earlier than its deadline.
+    fn expiry(&self, pending: &PendingOperation, availability: &Availability) -> Option<Timestamp> {
+        match &pending.condition {
+            WaitCondition::Backoff(until, backoff) => {
+                Some(availability.end_of_backoff(backoff, *until))
+            }
+            WaitCondition::Message {
+                session,
+                attempt: Some(attempt),
+                ..
+            } => match self.sessions.peer(*session) {
+                Some(peer) if availability.ends_wait(peer, *attempt, &self.network) => {
+                    Some(Timestamp::EPOCH)
+                }
+                _ => pending.deadline(),
+            },
+            _ => pending.deadline(),
+        }
+    }
+
     /// Supplies the reply to a pending receive or sleep if its message has arrived or if
     /// `has_expired` is true for its deadline.
-    pub(crate) fn check_ready(&mut self, has_expired: impl Fn(Timestamp) -> bool) -> Readiness {
+    pub(crate) fn check_ready(
+        &mut self,
+        availability: &Availability,
+        has_expired: impl Fn(Timestamp) -> bool,
+    ) -> Readiness {
         let Some(pending) = &self.pending else {
             return Readiness::Busy;
         };
-        let until = pending.deadline();
+        let until = self.expiry(pending, availability);
         let has_expired = until.is_some_and(has_expired);
         let reply = match &pending.condition {
             WaitCondition::Host(_) => return Readiness::Busy,
-            WaitCondition::Time(_) => has_expired.then_some(Reply::Done),
+            WaitCondition::Time(_) | WaitCondition::Backoff(..) => {
+                has_expired.then_some(Reply::Done)
+            }
             WaitCondition::Message {
                 session,
                 timeout,
@@ -506,7 +544,7 @@ impl FlowState {
                 if self.network.party(&peer).is_none() {
                     return Ok(unknown_party(&peer));
                 }
-                let nodes = self.network.nodes_of(&peer);
+                let nodes = self.availability.candidates(self.network.nodes_of(&peer));
                 Reply::Session(self.sessions.open(self.flow, flow, &nodes))
             }
             // An oversized message could be queued, but never delivered.
@@ -546,6 +584,7 @@ impl FlowState {
                     timeout,
                     until,
                     earlier,
+                    attempt,
                 });
             }
             Request::Close(session) => {
@@ -556,6 +595,11 @@ impl FlowState {
                 let restored = self.take_restored_deadline(sequence);
                 let until = restored.unwrap_or(self.deadline(duration));
                 return Err(WaitCondition::Time(until));
+            }
+            Request::Backoff(backoff) => {
+                let restored = self.take_restored_deadline(sequence);
+                let until = restored.unwrap_or(self.deadline(backoff.delay()));
+                return Err(WaitCondition::Backoff(until, backoff));
             }
             Request::Now => Reply::Time(self.now),
             Request::Entropy => {

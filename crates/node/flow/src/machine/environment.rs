@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quorate_ledger::Timestamp;
 
 use super::interface::{Action, Limits, RetryPolicy};
+use crate::availability::Availability;
 use crate::commit::InboxId;
 use crate::ids::{FlowId, PartitionSet, SessionId};
 use crate::network::NetworkView;
@@ -17,6 +18,7 @@ use crate::session::SenderInfo;
 pub(super) struct Environment {
     pub(super) registry: Arc<FlowRegistry>,
     pub(super) network: Arc<NetworkView>,
+    pub(super) availability: Arc<Availability>,
     pub(super) sender: Arc<SenderInfo>,
     pub(super) limits: Limits,
     pub(super) retries: RetryPolicy,

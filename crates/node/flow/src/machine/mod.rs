@@ -53,10 +53,10 @@ mod routing;
 mod table;
 mod takeover;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use quorate_identity::HmacKey;
+use quorate_identity::{HmacKey, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 
 use crate::commit::{Checkpoint, FlowStatus};
@@ -121,6 +121,7 @@ impl Machine {
                 }),
                 registry,
                 network,
+                availability: Arc::default(),
                 limits,
                 retries,
                 routes: BTreeMap::new(),
@@ -143,6 +144,27 @@ impl Machine {
             instance.set_network(&network);
         }
         self.env.network = network;
+    }
+
+    /// Replaces the set of notary workers that are known to be unavailable.
+    ///
+    /// While a notary has an available worker, flows neither choose the others nor wait for them.
+    /// Flows that are backing off retry when a notary has an available worker again. Both take
+    /// effect at [`Self::next_wakeup`].
+    pub fn set_unavailable_workers(&mut self, now: Timestamp, workers: BTreeSet<X500Name>) {
+        let availability = Arc::make_mut(&mut self.env.availability);
+        let affected = availability.update(workers, &self.env.network, now);
+        let waiting = self.flows.iter();
+        let waiting = waiting.filter(|flow| flow.awaits_worker(|worker| affected.contains(worker)));
+        for flow in waiting.map(FlowInstance::id).collect::<Vec<_>>() {
+            self.flows.update(flow, |instance| instance.wake_early(now));
+        }
+    }
+
+    /// Returns true if a flow is waiting for one of these notary workers, or to retry one of them.
+    pub fn awaits_any_worker(&self, workers: &[X500Name]) -> bool {
+        let mut flows = self.flows.iter();
+        flows.any(|flow| flow.awaits_worker(|worker| workers.contains(worker)))
     }
 
     /// Sets the key from which flows derive the [`ClientTag`] of their client ID. Flows that start

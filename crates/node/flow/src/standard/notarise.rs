@@ -1,5 +1,6 @@
 //! The client side of notarisation, and the responder flow of a validating notary.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_identity::{Party, X500Name};
@@ -8,6 +9,7 @@ use quorate_ledger::{
     NotaryError, RequestDigest, RequestSignature, SignedTransaction, TransactionSignature,
 };
 
+use crate::availability::Backoff;
 use crate::commit::{Finality, StatesToRecord};
 use crate::context::{Context, Responder, Session};
 use crate::doubt::Stage;
@@ -24,10 +26,6 @@ pub const NOTARISE: &str = "quorate.Notarise";
 /// backchain before it responds.
 pub const VALIDATING_NOTARISE: &str = "quorate.NotariseValidating";
 
-/// The maximum delay before retrying an overloaded notary, regardless of the delay that the notary
-/// requests.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-
 /// Maximum number of timed-out sessions with other notary nodes that stay open during failover. The
 /// first response from any session is used.
 const MAX_EARLIER_SESSIONS: usize = 8;
@@ -36,8 +34,8 @@ const MAX_EARLIER_SESSIONS: usize = 8;
 /// signatures.
 ///
 /// There is no overall timeout, because the request is durable and idempotent. If several nodes
-/// provide the notary service, the flow fails over from one to the next according to
-/// [`FlowTimeout`](crate::FlowTimeout).
+/// provide the notary service, the flow fails over from one to the next as soon as a node is
+/// unavailable, and otherwise according to [`FlowTimeout`](crate::FlowTimeout).
 pub async fn notarise(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -70,11 +68,13 @@ async fn request_until_decided(
     let validating = is_validating(ctx, &notary).await?;
     let request = NotarisationRequest::for_transaction(wire);
     let signature = ctx.sign_notarisation(request).await?;
-    let mut attempt = 0;
+    let (mut attempt, mut refusals) = (0, 0);
+    let mut workers = BTreeSet::new();
     let mut earlier: Vec<Session> = Vec::new();
     loop {
         let (session, digest) =
             send_request(ctx, transaction, &signature, &notary.name, validating).await?;
+        workers.insert(session.counterparty().clone());
         let session = match timeout {
             Some(timeout) => session.with_timeout(timeout),
             None => {
@@ -112,14 +112,16 @@ async fn request_until_decided(
             Ok(signatures) => return Ok(signatures),
             Err(NotaryError::Overloaded { retry_after_millis }) => {
                 session.close().await?;
-                let delay = Duration::from_millis(retry_after_millis).min(MAX_RETRY_DELAY);
-                ctx.sleep(delay).await?;
+                let requested = Duration::from_millis(retry_after_millis);
+                let backoff = Backoff::new(notary.name.clone(), requested, refusals);
+                ctx.back_off(backoff).await?;
+                refusals = refusals.saturating_add(1);
             }
             // Only a conflict binds all workers. After any other refusal, a worker that received
             // the request earlier may still sign, so the transaction stays in flight until a probe
-            // shows its outcome.
+            // shows its outcome. A worker that reported an overload may have logged the request.
             Err(error)
-                if attempt > 0
+                if (attempt > 0 || (workers.len() > 1 && ctx.api_version() >= 3))
                     && error.is_final()
                     && !matches!(error, NotaryError::Conflict { .. }) =>
             {

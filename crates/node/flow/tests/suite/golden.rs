@@ -314,9 +314,10 @@ fn checkpoint_format_is_stable_and_resumes() {
     };
     let mut file = serde_json::to_string_pretty(&stored).expect("plain data");
     file.push('\n');
-    golden("checkpoint-v1-api-2.json", &file);
+    golden("checkpoint-v1-api-3.json", &file);
 
     let second = SessionId::opened_by(&name("Me"), flow, 1);
+    assert_resumes("checkpoint-v1-api-3.json", flow, second);
     assert_resumes("checkpoint-v1-api-2.json", flow, second);
     // A release without API versions wrote this file.
     assert_resumes("checkpoint-v1-partitioned.json", flow, second);

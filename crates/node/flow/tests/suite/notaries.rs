@@ -5,12 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::harness::{Harness, Op, key, name, only_request, transaction};
-use quorate_flow::{Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit};
+use crate::takeover::restore_header;
+use quorate_flow::{
+    Action, Event, FlowId, HostRequest, Reply, SessionId, SessionMessage, StepCommit,
+};
 use quorate_identity::X500Name;
 use quorate_ledger::{
     ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationRequest,
     NotarisationResponse, NotaryError, RequestDigest, SignedRefusal, StateRef, sign_transaction,
 };
+use quorate_testkit::assert_contains;
 
 /// Sets the nodes that provide the notary service.
 fn set_notary_workers(harness: &mut Harness, nodes: &[&str]) {
@@ -206,5 +210,206 @@ fn only_the_notarys_refusal_of_this_request_is_final() {
         let result = result_of(&response, failovers);
         let is_inconclusive = result.contains("error: General") && result.contains(reason);
         assert!(is_inconclusive, "{response:?}: {result}");
+    }
+}
+
+const WORKERS: [&str; 2] = ["You", "Other"];
+
+/// The delay that a worker of a cluster without a quorum requests.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Reports the unavailable workers, and runs the flows that are due.
+fn set_unavailable(harness: &mut Harness, workers: &[&str]) -> Vec<Action> {
+    let workers = workers.iter().map(|worker| name(worker)).collect();
+    (harness.machine).set_unavailable_workers(harness.now, workers);
+    harness.run_event(Event::Tick)
+}
+
+fn last_request(harness: &Harness) -> (X500Name, SessionId) {
+    let mut requests = harness.steps.iter().rev().flat_map(notary_requests);
+    requests.next().expect("a request was sent")
+}
+
+/// Responds to the most recent request.
+fn respond(harness: &mut Harness, response: &NotarisationResponse) {
+    let (from, session) = last_request(harness);
+    let body = SessionMessage::Data {
+        payload: response.encode(),
+        last: true,
+    };
+    harness.run_delivery(from.organisation(), session, false, 0, body);
+}
+
+fn report_overload(harness: &mut Harness) {
+    let retry_after_millis = RETRY_AFTER.as_millis() as u64;
+    let error = NotaryError::Overloaded { retry_after_millis };
+    respond(harness, &NotarisationResponse::Refused(error));
+}
+
+/// Refuses every request for at least `duration`, and leaves the flow in a backoff.
+fn stay_overloaded(harness: &mut Harness, duration: Duration) {
+    let end = harness.now + duration;
+    report_overload(harness);
+    while harness.now < end {
+        expire_timeout(harness);
+        report_overload(harness);
+    }
+}
+
+fn restart(harness: Harness) -> Harness {
+    let mut harness = harness.restarted();
+    set_notary_workers(&mut harness, &WORKERS);
+    harness
+}
+
+#[test]
+fn flow_leaves_unavailable_worker_at_once_and_replays() {
+    let (mut harness, flow) = start_notarisation(&WORKERS);
+    assert_eq!(last_request(&harness).0, name("Other"));
+    assert!(harness.machine.awaits_any_worker(&WORKERS.map(name)));
+    assert!(!harness.machine.awaits_any_worker(&[name("Unrelated")]));
+    // A worker that is only slow keeps its timeout.
+    let timeout = harness.machine.next_wakeup();
+    set_unavailable(&mut harness, &["You"]);
+    assert_eq!(harness.machine.next_wakeup(), timeout);
+
+    set_unavailable(&mut harness, &["Other"]);
+    let requests = all_notary_requests(&harness);
+    assert_eq!((requests.len(), &requests[1].0), (2, &name("You")));
+    let mut harness = restart(harness);
+    assert_eq!(harness.run_restore(flow), []);
+    assert_eq!(all_notary_requests(&harness), []);
+    complete(&mut harness, flow, &requests[0]);
+}
+
+#[test]
+fn requests_skip_unavailable_worker() {
+    let (mut harness, _) = start_notarisation(&WORKERS);
+    set_unavailable(&mut harness, &["Other"]);
+    stay_overloaded(&mut harness, 4 * RETRY_AFTER);
+    let requests = all_notary_requests(&harness);
+    let workers: Vec<_> = requests.iter().map(|(to, _)| to.organisation()).collect();
+    assert_eq!(workers, ["Other", "You", "You", "You", "You", "You"]);
+}
+
+#[test]
+fn total_outage_causes_no_failover_until_a_worker_returns() {
+    let (mut harness, flow) = start_notarisation(&WORKERS);
+    let (steps, timeout) = (harness.steps.len(), harness.machine.next_wakeup());
+    set_unavailable(&mut harness, &WORKERS);
+    assert_eq!(harness.machine.next_wakeup(), timeout);
+    assert_eq!(harness.steps.len(), steps);
+    set_unavailable(&mut harness, &["Other"]);
+    let request = last_request(&harness);
+    assert_eq!(request.0, name("You"));
+    complete(&mut harness, flow, &request);
+}
+
+#[test]
+fn flapping_workers_cause_a_limited_number_of_failovers() {
+    let (mut harness, _) = start_notarisation(&WORKERS);
+    for worker in WORKERS.iter().cycle().take(300) {
+        set_unavailable(&mut harness, &[*worker]);
+    }
+    assert_eq!(all_notary_requests(&harness).len(), 101);
+}
+
+/// The worker fails before or after the new owner of the flow restores its header.
+#[test]
+fn flow_that_is_not_in_memory_fails_over() {
+    for fails_before in [true, false] {
+        let (harness, flow) = start_notarisation(&WORKERS);
+        let mut harness = restart(harness);
+        let start = &harness.stored[&flow].start;
+        (harness.machine).expect_flow(flow, &start.class, &start.origin);
+        if fails_before {
+            set_unavailable(&mut harness, &["Other"]);
+        }
+        assert_eq!(restore_header(&mut harness, flow), []);
+        assert!(harness.machine.awaits_any_worker(&WORKERS.map(name)));
+        let actions = set_unavailable(&mut harness, &["Other"]);
+        assert_eq!(actions, [Action::Load { flow }]);
+        harness.run_restore(flow);
+        assert_eq!(last_request(&harness).0, name("You"));
+    }
+}
+
+#[test]
+fn overloaded_notary_is_retried_quickly_and_then_rarely() {
+    let (mut harness, flow) = start_notarisation(&WORKERS);
+    for _ in 0..12 {
+        let (refused_by, _) = last_request(&harness);
+        report_overload(&mut harness);
+        assert_eq!(expire_timeout(&mut harness), RETRY_AFTER);
+        assert_ne!(last_request(&harness).0, refused_by);
+    }
+    stay_overloaded(&mut harness, Duration::from_secs(3600));
+    let requests = all_notary_requests(&harness).len();
+    assert!(requests < 100, "{requests}");
+    // A restart changes neither the wait nor the next one.
+    let due = harness.machine.next_wakeup();
+    let mut harness = restart(harness);
+    harness.run_restore(flow);
+    assert_eq!(harness.machine.next_wakeup(), due);
+    expire_timeout(&mut harness);
+    report_overload(&mut harness);
+    assert_eq!(expire_timeout(&mut harness), Duration::from_secs(60));
+}
+
+#[test]
+fn recovery_of_the_notary_ends_and_restarts_the_backoff() {
+    let (mut harness, flow) = start_notarisation(&WORKERS);
+    set_unavailable(&mut harness, &WORKERS);
+    stay_overloaded(&mut harness, Duration::from_secs(600));
+    assert!(harness.machine.awaits_any_worker(&WORKERS.map(name)));
+    let before = all_notary_requests(&harness).len();
+    harness.run_timers(Duration::from_secs(1));
+    assert_eq!(all_notary_requests(&harness).len(), before);
+    set_unavailable(&mut harness, &["You"]);
+    assert_eq!(all_notary_requests(&harness).len(), before + 1);
+    for factor in [1, 1, 2, 4] {
+        report_overload(&mut harness);
+        assert_eq!(expire_timeout(&mut harness), factor * RETRY_AFTER);
+    }
+    let request = last_request(&harness);
+    complete(&mut harness, flow, &request);
+}
+
+/// Earlier releases slept for the requested delay, so their journals contain that operation.
+#[test]
+fn backoff_is_journalled_as_a_sleep_for_the_requested_delay() {
+    let mut sleeper = Harness::new();
+    let flow = sleeper.run_flow(1, &[Op::Sleep(RETRY_AFTER), Op::Sleep(RETRY_AFTER)]);
+    expire_timeout(&mut sleeper);
+    let sleep = &sleeper.stored[&flow].entries[0].1;
+
+    let (mut harness, flow) = start_notarisation(&WORKERS);
+    stay_overloaded(&mut harness, Duration::from_secs(60));
+    let entries = harness.stored[&flow].entries.iter();
+    let sleeps = entries.filter(|(_, entry)| entry == sleep).count();
+    assert_eq!(sleeps, all_notary_requests(&harness).len() - 1);
+}
+
+/// A worker of a cluster also reports an overload if its request is in the log but not yet decided.
+#[test]
+fn refusal_after_another_workers_overload_is_not_final() {
+    let refusal = signed_refusal("Notary", "Me", NotaryError::TransactionInvalid("no".into()));
+    for (workers, api_version, expected) in [
+        (&WORKERS[..], 3, "may sign"),
+        (&WORKERS[..], 2, "error: TransactionInvalid"),
+        (&WORKERS[..1], 3, "error: TransactionInvalid"),
+    ] {
+        let (mut harness, flow) = start_notarisation(workers);
+        report_overload(&mut harness);
+        let mut harness = harness.restarted();
+        set_notary_workers(&mut harness, workers);
+        let header = &mut harness.stored.get_mut(&flow).unwrap().header;
+        let mut fields: serde_json::Value = serde_json::from_slice(header).unwrap();
+        fields["api_version"] = api_version.into();
+        *header = serde_json::to_vec(&fields).unwrap();
+        harness.run_restore(flow);
+        expire_timeout(&mut harness);
+        respond(&mut harness, &refusal);
+        assert_contains(&harness.result(flow).concat(), expected);
     }
 }

@@ -20,7 +20,7 @@ fn take_over(harness: Harness) -> Harness {
     harness
 }
 
-fn restore_header(harness: &mut Harness, flow: FlowId) -> Vec<Action> {
+pub(crate) fn restore_header(harness: &mut Harness, flow: FlowId) -> Vec<Action> {
     let mut checkpoint = harness.stored[&flow].clone();
     checkpoint.entries.clear();
     let stored = Box::new(StoredHeader::decode(checkpoint, 0).unwrap());

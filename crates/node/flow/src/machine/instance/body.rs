@@ -8,7 +8,6 @@ use std::sync::{Arc, MutexGuard};
 use std::task::{Context, Poll, Waker};
 
 use quorate_identity::X500Name;
-use quorate_ledger::Timestamp;
 
 use crate::commit::{FlowStart, Origin};
 use crate::error::FlowError;
@@ -133,11 +132,11 @@ impl FlowBody {
     }
 
     /// Runs the flow until it suspends or finishes. Returns `None` if it is not in memory.
-    pub(super) fn poll(&mut self, now: Timestamp) -> Option<Polled> {
+    pub(super) fn poll(&mut self, env: &Environment) -> Option<Polled> {
         let Residency::Loaded { state, future, .. } = &mut self.0 else {
             return None;
         };
-        state.lock().prepare_poll(now);
+        state.lock().prepare_poll(env.now, &env.availability);
         let mut context = Context::from_waker(Waker::noop());
         let polled = catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut context)));
         let remaining = state.lock().unreplayed();

@@ -24,7 +24,7 @@ use super::held::{self, Delivery, DeliveryQueue};
 use super::interface::{Action, FlowView, TransientFailure};
 use super::takeover::StoredHeader;
 use crate::commit::{Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
-use crate::doubt::UnknownOutcome;
+use crate::doubt::{Stage, UnknownOutcome};
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
 use crate::ids::{FlowId, SessionId};
@@ -163,6 +163,9 @@ impl FlowInstance {
             FlowStatus::Suspended => {
                 instance.body = FlowBody::evicted(wait);
                 instance.timer = deadline;
+                if instance.awaits_worker(|it| env.availability.is_replaceable(it, &env.network)) {
+                    instance.wake_early(env.now);
+                }
             }
             FlowStatus::Paused => {}
             _ => instance.request_load(env),
@@ -275,7 +278,7 @@ impl FlowInstance {
     /// Runs the flow until it suspends or finishes, and commits a checkpoint if necessary.
     fn advance(&mut self, env: &mut Environment) {
         self.timer = None;
-        match self.body.poll(env.now) {
+        match self.body.poll(env) {
             None => {}
             Some(Polled::Suspended) => self.suspend(env),
             Some(Polled::Finished(result)) => self.finish(result, env),
@@ -489,6 +492,27 @@ impl FlowInstance {
         }
     }
 
+    /// Returns true if the flow may be waiting for a notary worker that matches `predicate`. A flow
+    /// that is committing does not count, because it checks its wait after the commit.
+    pub(super) fn awaits_worker(&self, predicate: impl Fn(&X500Name) -> bool) -> bool {
+        let is_waiting = self.timer.is_some() && self.status == FlowStatus::Suspended;
+        // Use the header, because an evicted flow has no other state in memory.
+        let Some(header) = self.commits.header().filter(|_| is_waiting) else {
+            return false;
+        };
+        let is_request = |session: &SessionState| {
+            let flows = [standard::NOTARISE, standard::VALIDATING_NOTARISE];
+            session.initiator && flows.contains(&session.flow.as_str()) && predicate(&session.peer)
+        };
+        header.transactions.values().any(|it| *it == Stage::InDoubt)
+            && header.sessions.values().any(is_request)
+    }
+
+    /// Makes a waiting flow check at the next tick whether its wait has ended.
+    pub(super) fn wake_early(&mut self, now: Timestamp) {
+        self.timer = self.timer.map(|at| at.min(now));
+    }
+
     /// Resumes a suspended flow if its message has arrived or its deadline has passed.
     fn resume_if_due(&mut self, env: &mut Environment) {
         if self.body.is_evicted() && !self.loads.is_wanted() {
@@ -501,7 +525,7 @@ impl FlowInstance {
         let readiness = self
             .body
             .state()
-            .map(|mut state| state.check_ready(has_expired));
+            .map(|mut state| state.check_ready(&env.availability, has_expired));
         let flow = self.id;
         match readiness {
             None | Some(Readiness::Busy) => {}
