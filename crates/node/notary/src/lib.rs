@@ -15,6 +15,7 @@
 //! [`NotaryHandle::notarise`]. Start reading at [`Service`].
 
 mod check;
+pub mod cluster;
 mod metrics;
 mod queue;
 mod responses;
@@ -28,5 +29,6 @@ pub use service::{
     BATCH_INPUT_STATES, BATCH_SIZE, Directory, ETA_THRESHOLD, Options, QUEUE_SIZE, Service, Sink,
 };
 pub use uniqueness::{
-    Batch, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessError, UniquenessProvider,
+    Batch, Conditions, LocalDatabaseProvider, SharedDatabaseProvider, UniquenessError,
+    UniquenessProvider,
 };

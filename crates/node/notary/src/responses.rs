@@ -13,6 +13,9 @@ use quorate_storage::NotaryResult;
 use crate::metrics::NotaryMetrics;
 use crate::queue::ReturnAddress;
 
+/// How long a client waits before it repeats a request that the provider could not decide.
+const UNDECIDED_RETRY_MILLIS: u64 = 250;
+
 /// The identity and signing key of the notary service.
 #[derive(Debug, Clone)]
 pub struct Identity {
@@ -94,7 +97,10 @@ impl BatchResponder {
         for (status, digest) in requests {
             let response = self.unsigned_response(status, results, &batch_signatures);
             if let (Some(error), Some(digest)) = (response.error(), digest)
-                && !matches!(error, NotaryError::General(_))
+                && !matches!(
+                    error,
+                    NotaryError::General(_) | NotaryError::Overloaded { .. }
+                )
             {
                 positions.push(responses.len());
                 refusals.push((*digest, error.clone()));
@@ -118,7 +124,10 @@ impl BatchResponder {
         let index = match status {
             RequestStatus::Rejected(error) => return NotarisationResponse::Refused(error.clone()),
             RequestStatus::Invalid(index, error)
-                if results.get(*index) != Some(&NotaryResult::Committed) =>
+                if !matches!(
+                    results.get(*index),
+                    Some(NotaryResult::Committed | NotaryResult::Undecided)
+                ) =>
             {
                 return NotarisationResponse::Refused(error.clone());
             }
@@ -130,6 +139,9 @@ impl BatchResponder {
         else {
             return NotarisationResponse::Refused(undecided());
         };
+        let retry = NotaryError::Overloaded {
+            retry_after_millis: UNDECIDED_RETRY_MILLIS,
+        };
         let error = match (result, window) {
             (NotaryResult::Committed, _) => match batch_signatures.get(tx) {
                 Some(signature) => return NotarisationResponse::Signed(vec![signature.clone()]),
@@ -139,11 +151,15 @@ impl BatchResponder {
                 tx: *tx,
                 consumed: consumed.clone(),
             },
+            // A cluster decides with the log's time, which can be ahead of this worker's. The
+            // refusal would contradict itself.
+            (NotaryResult::OutsideTimeWindow, Some(window)) if window.contains(self.now) => retry,
             (NotaryResult::OutsideTimeWindow, Some(window)) => NotaryError::TimeWindowInvalid {
                 window: *window,
                 now: self.now,
             },
             (NotaryResult::OutsideTimeWindow, None) => undecided(),
+            (NotaryResult::Undecided, _) => retry,
         };
         NotarisationResponse::Refused(error)
     }

@@ -19,7 +19,7 @@ use crate::queue::{
     DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, Ticket, queue,
 };
 use crate::responses::{BatchResponder, Identity, RequestStatus};
-use crate::uniqueness::{Batch, UniquenessError, UniquenessProvider};
+use crate::uniqueness::{Batch, Conditions, UniquenessError, UniquenessProvider};
 
 /// The default maximum number of requests in a notary batch (Corda's `notary.jpa.maxBatchSize`).
 pub const BATCH_SIZE: usize = 500;
@@ -381,6 +381,7 @@ impl Service {
         let now = Timestamp::from_micros(self.clock.now_micros());
         let mut entries: Vec<NotaryEntry> = Vec::new();
         let mut transactions = Vec::new();
+        let mut conditions = Vec::new();
         let mut consumed = Vec::new();
         let mut sessions = Vec::new();
         let mut callers = Vec::new();
@@ -392,6 +393,10 @@ impl Service {
                     entry.within_time_window &= request.invalid.is_none();
                     let index = entries.len();
                     transactions.push((entry.tx, checked.window));
+                    conditions.push(Conditions {
+                        window: checked.window,
+                        is_valid: request.invalid.is_none(),
+                    });
                     entries.push(entry);
                     match request.invalid.clone() {
                         None => RequestStatus::InBatch(index),
@@ -424,6 +429,7 @@ impl Service {
         };
         let batch = || Batch {
             entries: entries.clone(),
+            conditions: conditions.clone(),
             consumed: consumed.clone(),
             respond: Arc::clone(&respond),
             respond_may_block: self.identity.key.is_remote(),
@@ -507,6 +513,7 @@ impl Service {
                 NotaryResult::Committed => self.metrics.commits.inc(),
                 NotaryResult::Conflict(_) => self.metrics.conflicts.inc(),
                 NotaryResult::OutsideTimeWindow => self.metrics.rejections.inc(),
+                NotaryResult::Undecided => self.metrics.overloads.inc(),
             }
         }
         for request in requests {

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use quorate_flow::InboxId;
+use quorate_ledger::TimeWindow;
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{
     CommitError, NotaryCommit, NotaryEntry, NotaryResult, Queued, RejectionError, ResponseBuilder,
@@ -14,6 +15,9 @@ use quorate_storage::{
 pub struct Batch {
     /// The validated notarisation requests of the batch.
     pub entries: Vec<NotaryEntry>,
+    /// For each entry, what its `within_time_window` was computed from. A provider that does not
+    /// rely on this node's clock uses these instead.
+    pub conditions: Vec<Conditions>,
     /// The inbox messages that carried the notarisation requests. They are deleted when the
     /// responses are committed.
     pub consumed: Vec<InboxId>,
@@ -22,6 +26,15 @@ pub struct Batch {
     /// True if `respond` waits for an HSM. It must then not run inside a database transaction,
     /// where it would block the writers of all instances.
     pub respond_may_block: bool,
+}
+
+/// What a transaction needs for its first commit, besides unspent states.
+#[derive(Debug, Clone, Copy)]
+pub struct Conditions {
+    /// The period in which the transaction may be notarised.
+    pub window: Option<TimeWindow>,
+    /// False if a validating notary has found the transaction invalid.
+    pub is_valid: bool,
 }
 
 /// The error for a notary batch that was not confirmed as committed. No result of it may be used.
@@ -55,15 +68,15 @@ fn is_signing_failure(error: &CommitError) -> bool {
 /// consumed them. A transaction that was committed earlier succeeds again. The results and
 /// responses are durable when the returned future resolves.
 ///
-/// A provider can keep the consumed states in the node's own database. A replicated provider would
-/// order each batch first and then apply it on every member.
+/// A provider keeps the consumed states in one database, or replicates them through a log
+/// ([`crate::cluster`]).
 pub trait UniquenessProvider: Send + Sync + 'static {
     /// Commits a batch of notarisation requests. Returns the results in request order and the
     /// responses that were added to the outbox.
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>>;
 }
 
-type BatchResult = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
+pub(crate) type BatchResult = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
 
 /// A uniqueness provider that keeps consumed states in a database shared by all workers of a
 /// notary, separate from each worker's own database.
@@ -99,8 +112,18 @@ impl UniquenessProvider for SharedDatabaseProvider {
 
 /// Commits the decisions through `states`, and then the signed responses through `messages`.
 /// The requests stay in the inbox until the second commit, so a crash in between only repeats them.
-async fn decide_then_respond(states: &Writer, messages: &Writer, batch: Batch) -> BatchResult {
-    let results = decide(states, batch.entries).await?;
+async fn decide_then_respond(states: &Writer, messages: &Writer, mut batch: Batch) -> BatchResult {
+    let results = decide(states, std::mem::take(&mut batch.entries)).await?;
+    respond(messages, batch, results).await
+}
+
+/// Signs the responses to durable decisions, and queues them in the commit that consumes the
+/// requests.
+pub(crate) async fn respond(
+    messages: &Writer,
+    batch: Batch,
+    results: Vec<NotaryResult>,
+) -> BatchResult {
     let outgoing = if batch.respond_may_block {
         let (respond, results) = (batch.respond, results.clone());
         let signed = blocking("signing a notary batch", move || respond(&results)).await;

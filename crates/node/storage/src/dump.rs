@@ -247,7 +247,7 @@ async fn dump(
 }
 
 /// Raises the idle timeout of the open transaction, because the stream may be on a slow disk.
-async fn allow_slow_stream(
+pub(crate) async fn allow_slow_stream(
     connection: &mut Connection,
     operation: &'static str,
 ) -> Result<(), Error> {

@@ -122,6 +122,12 @@ pub enum Error {
         /// The evidence of the rollback, or the recovery that is in progress.
         reason: String,
     },
+    /// The notary's spent states have been sealed, so no instance may use the database.
+    #[error("`quorate notary migrate` has permanently sealed this notary's spent states")]
+    NotarySealed,
+    /// The spent states cannot be exported, because they can still change.
+    #[error("the database has no seal; it may have failed over to a replica that lacks commits")]
+    NotaryNotSealed,
     /// The database records another identity as its owner.
     #[error("the database belongs to {database}, not to {ours}")]
     OtherOwner {

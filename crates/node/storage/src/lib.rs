@@ -40,12 +40,15 @@ mod prepare;
 mod progress;
 mod queue_reads;
 mod reads;
+mod replica;
 mod replication;
 mod rollback;
 mod schemas;
+mod seal;
 mod selection;
 mod selection_index;
 mod servers;
+mod spends;
 mod spent;
 mod sql;
 mod staging;
@@ -80,14 +83,19 @@ pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,
     MAX_ROWS, OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,
 };
+pub use replica::StoredReplica;
 pub use replication::Replication;
 pub use rollback::Protection;
 pub use selection::{SelectionError, Selector};
+pub use spends::{
+    HistoryHead, HistoryPage, NotarisedTransaction, NotaryResult, ReplicaCommit, ReplicaUpdate,
+    Spends, SpentIndex,
+};
 pub use spent::{DoubleSpend, SpentState};
 pub use unit::{
     Cleanup, CommitError, Committed, Epoch, InvocationId, LockError, LockRequest, NewAttachment,
-    NotaryCommit, NotaryEntry, NotaryRepair, NotaryResult, Queued, ReceiveOutcome, Received,
-    RejectionError, Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
+    NotaryCommit, NotaryEntry, NotaryRepair, Queued, ReceiveOutcome, Received, RejectionError,
+    Relevance, ResponseBuilder, RpcInvocation, SignedSpends, UnitOfWork,
 };
 pub use unit::{InstanceRequest, RequestId};
 pub use vault::MAX_UPDATES;

@@ -44,7 +44,7 @@ struct CoreMigration {
 
 /// The migrations of the node's own tables, oldest first. One that is compatible with an earlier
 /// release must not alter `leases`, because that would block the renewals of running instances.
-const CORE_VERSIONS: [CoreMigration; 7] = [
+const CORE_VERSIONS: [CoreMigration; 8] = [
     CoreMigration {
         description: "core node tables",
         sql: include_str!("migrations/0001-core.sql"),
@@ -78,6 +78,11 @@ const CORE_VERSIONS: [CoreMigration; 7] = [
     CoreMigration {
         description: "tables and indexes for a large ledger",
         sql: include_str!("migrations/0007-growth.sql"),
+        oldest_compatible: 7,
+    },
+    CoreMigration {
+        description: "replica of a notary cluster",
+        sql: include_str!("migrations/0008-notary-replica.sql"),
         oldest_compatible: 7,
     },
 ];

@@ -15,6 +15,7 @@ use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 use crate::filter::Filter;
 use crate::schemas::Schemas;
 use crate::selection_index::{IndexEntry, IndexRanges};
+use crate::spends::ReplicaCommit;
 use crate::sql::Value;
 use crate::unit::{
     Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received,
@@ -117,6 +118,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) instance_requests: Vec<InstanceRequest>,
     pub(crate) notary: Option<NotaryCommit>,
     pub(crate) notary_repair: Option<NotaryRepair>,
+    pub(crate) notary_replica: Option<ReplicaCommit>,
+    pub(crate) seal_notary: bool,
     pub(crate) rpc_audit: Vec<RpcInvocation>,
     pub(crate) cleanup: Option<Cleanup>,
     pub(crate) restored: bool,
@@ -148,6 +151,8 @@ impl PreparedUnit {
             instance_requests: unit.instance_requests,
             notary: unit.notary,
             notary_repair: unit.notary_repair,
+            notary_replica: unit.notary_replica,
+            seal_notary: unit.seal_notary,
             rpc_audit: unit.rpc_audit,
             cleanup: unit.cleanup,
             restored: unit.restored,

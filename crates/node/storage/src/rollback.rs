@@ -26,6 +26,7 @@ use crate::mark::{Durability, Mark};
 use crate::options::Engine;
 use crate::position::{Position, Rollback};
 use crate::replication::read_replication;
+use crate::spends::SEALED_SETTING;
 use crate::sql::{Connection, values};
 
 const CHECKING: &str = "checking for a rollback";
@@ -118,6 +119,7 @@ struct Inspection {
     latest: Option<Position>,
     /// The value of the setting that names the owner.
     owner: Option<String>,
+    is_sealed: bool,
 }
 
 impl Store {
@@ -150,15 +152,32 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`Error::Quarantined`] after a rollback, and [`Error::OtherOwner`] if the database
-    /// belongs to another identity. Such a database is not written to.
+    /// belongs to another identity. Such a database is not written to. Returns
+    /// [`Error::NotarySealed`] if the database is intact but sealed.
     pub async fn verify(&self) -> Result<(), Error> {
+        self.verify_with(self.is_command()).await
+    }
+
+    /// Like [`verify`](Self::verify), but a command too detects the failovers that are described at
+    /// [`Protection::holds_spent_states`].
+    pub async fn verify_as_instance(&self) -> Result<(), Error> {
+        self.verify_with(false).await
+    }
+
+    fn is_command(&self) -> bool {
+        self.guard().is_some_and(|it| it.protection.is_command)
+    }
+
+    async fn verify_with(&self, is_command: bool) -> Result<(), Error> {
         let mut connection = self.database().control().await?;
         // Read the mark before the query, because the writer may raise it past what the query sees.
         // Read it after connecting, which may have waited for a failover.
         let mark = self.mark_position();
         let inspection = self.require(&mut connection, mark.as_ref(), MARK).await?;
         let database = &inspection.database;
-        self.check_timeline(&mut connection, database).await?;
+        if !is_command {
+            self.record_timeline(&mut connection, database).await?;
+        }
         drop(connection);
         if let (Some(guard), Some(latest)) = (&self.guard, &inspection.latest) {
             let durability = lock(&guard.uncovered).unwrap_or(Durability::Deferred);
@@ -292,6 +311,7 @@ impl Store {
         }
         let (Some(rollback), Some(evidence)) = (&inspection.rollback, evidence) else {
             return match inspection.quarantine {
+                _ if inspection.is_sealed => Err(Error::NotarySealed),
                 Some(reason) => Err(Error::Quarantined { reason }),
                 None => Ok(inspection),
             };
@@ -311,7 +331,8 @@ impl Store {
         fail::fail_point!("quarantine::before_detection");
         connection.execute(operation, sql, parameters).await?;
         fail::fail_point!("quarantine::after_detection");
-        let reason = inspection.quarantine.unwrap_or(reason);
+        let earlier = inspection.quarantine.filter(|_| !inspection.is_sealed);
+        let reason = earlier.unwrap_or(reason);
         Err(Error::Quarantined { reason })
     }
 
@@ -324,12 +345,13 @@ impl Store {
         let sql = "SELECT s.database_id, s.valid_from, s.quarantine,
                        (SELECT last_batch FROM lease_history WHERE term = $1),
                        (SELECT value FROM settings WHERE name = $2),
-                       h.term, h.generation, h.started_at, h.last_batch, h.resource
+                       h.term, h.generation, h.started_at, h.last_batch, h.resource,
+                       (SELECT value FROM settings WHERE name = $3)
                    FROM database_state s LEFT JOIN lease_history h
                        ON h.term = (SELECT term FROM write_turn WHERE singleton = 1)
                    WHERE s.singleton = 1";
         let term = evidence.map(|evidence| evidence.term.to_vec());
-        let parameters = values![term, self.expected_owner().0];
+        let parameters = values![term, self.expected_owner().0, SEALED_SETTING];
         let row = match connection.fetch_one(CHECKING, sql, parameters).await {
             Ok(Some(row)) => row,
             Ok(None) => return Ok(None),
@@ -356,6 +378,7 @@ impl Store {
                 .and_then(|evidence| compare(evidence, &database, valid_from, last_batch)),
             latest,
             owner: row.opt_text(4)?,
+            is_sealed: row.opt_text(10)?.is_some(),
         }))
     }
 
@@ -366,10 +389,20 @@ impl Store {
         connection: &mut Connection,
         database: &[u8; 16],
     ) -> Result<(), Error> {
+        match self.is_command() {
+            true => Ok(()),
+            false => self.record_timeline(connection, database).await,
+        }
+    }
+
+    async fn record_timeline(
+        &self,
+        connection: &mut Connection,
+        database: &[u8; 16],
+    ) -> Result<(), Error> {
         let protection = self.guard().map(|guard| &guard.protection);
-        let applies = |ours: &&Protection| {
-            ours.holds_spent_states && !ours.is_command && self.engine() == Engine::Postgres
-        };
+        let applies =
+            |ours: &&Protection| ours.holds_spent_states && self.engine() == Engine::Postgres;
         let Some(protection) = protection.filter(applies) else {
             return Ok(());
         };

@@ -12,7 +12,7 @@ use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 
 /// Table names that are reserved for the node and that applications cannot use.
-const CORE_TABLES: [&str; 35] = [
+const CORE_TABLES: [&str; 38] = [
     "archived_transactions",
     "archives",
     "attachments",
@@ -31,6 +31,9 @@ const CORE_TABLES: [&str; 35] = [
     "journal",
     "lease_history",
     "leases",
+    "notary_history",
+    "notary_log_configuration",
+    "notary_replica",
     "notary_rivals",
     "notary_states",
     "notary_transactions",

@@ -11,11 +11,12 @@ use quorate_flow::{
 };
 use quorate_identity::{PublicKey, SigningError, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
-use quorate_ledger::{AttachmentId, ConsumingTx, StateAndRef, StateRef, Timestamp, TxId};
+use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TxId};
 
 use crate::archived::{Import, Pruning};
 use crate::backfill::BackfillPage;
 use crate::error::Error;
+use crate::spends::{NotaryResult, ReplicaCommit};
 
 /// Identifies one incarnation of a sender's message queue. Sequence numbers are comparable only
 /// within one epoch.
@@ -99,6 +100,13 @@ pub struct UnitOfWork {
     pub notary: Option<NotaryCommit>,
     /// A step in rebuilding the notary's spent states after a rollback.
     pub notary_repair: Option<NotaryRepair>,
+    /// A change to the replica of a notary cluster's worker. After the first one, the database
+    /// rejects [`notary`](Self::notary) and [`notary_repair`](Self::notary_repair).
+    pub notary_replica: Option<ReplicaCommit>,
+    /// Whether to seal the notary's spent states for a migration to a notary cluster. From then on,
+    /// the database rejects every decision, and [`Store::verify`](crate::Store::verify) fails. This
+    /// cannot be undone. The unit is rejected if the database is quarantined.
+    pub seal_notary: bool,
     /// RPC calls to record in the audit log before they are executed.
     pub rpc_audit: Vec<RpcInvocation>,
     /// Outdated rows to delete or replace, as found by methods such as
@@ -380,18 +388,6 @@ pub struct NotaryEntry {
     pub within_time_window: bool,
 }
 
-/// The notary's decision on a notarisation request.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum NotaryResult {
-    /// The inputs are recorded as spent by this transaction, either by this request or by an
-    /// earlier one.
-    Committed,
-    /// Other transactions have spent some of the input or reference states. Nothing was written.
-    Conflict(BTreeMap<StateRef, ConsumingTx>),
-    /// The current time is outside the transaction's time window. Nothing was written.
-    OutsideTimeWindow,
-}
-
 /// Builds the notary's response messages from its decisions, in the same order.
 ///
 /// The callback runs inside the database transaction, so a response is queued if and only if its
@@ -604,6 +600,24 @@ pub enum RejectionError {
     /// rolled back, so no input state of that batch was recorded as spent.
     #[error("cannot build the notary's responses")]
     ResponseFailed(#[source] SigningError),
+    /// The notary's replica does not have the version in [`ReplicaCommit::version`].
+    #[error("the notary's replica has changed since it was read; read it again")]
+    ReplicaChanged,
+    /// The unit would change the spent states of a replica other than through its log.
+    #[error(
+        "the database belongs to a worker of a notary cluster, so only the cluster's channel can \
+         change its spent states; restore the notary.ordering block in node.conf"
+    )]
+    NotaryReplicated,
+    /// The unit would use spent states that were sealed for a migration to a notary cluster.
+    #[error(
+        "`quorate notary migrate` has permanently sealed this database of spent states; start \
+         the workers of the notary cluster instead"
+    )]
+    NotarySealed,
+    /// The unit would seal spent states that may be incomplete.
+    #[error("a quarantined database cannot be sealed; recover the notary first")]
+    SealQuarantined,
     /// The database rejected a SQL statement of the commit, for example for violating a constraint.
     #[error("the database rejected a statement")]
     Database(#[source] Error),

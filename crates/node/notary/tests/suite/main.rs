@@ -9,6 +9,9 @@
 )]
 
 mod batches;
+mod checker;
+mod cluster;
+mod history;
 mod instances;
 mod model;
 mod overload;

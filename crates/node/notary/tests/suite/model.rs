@@ -1,18 +1,17 @@
 //! Compares the notary with a minimal reference model, using random overlapping requests and
 //! restarts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
-use quorate_ledger::{
-    ConsumingTx, NotarisationResponse, NotaryError, StateRef, TimeWindow, TxId, WireTransaction,
-};
+use quorate_ledger::{NotarisationResponse, NotaryError, StateRef, TimeWindow, WireTransaction};
 use quorate_notary::Options;
 use quorate_storage::Engine;
 use quorate_testkit::postgres::Postgres;
 use quorate_testkit::tier;
 
+use crate::history::{Decision, Model};
 use crate::support::*;
 
 /// One step of a test case.
@@ -57,40 +56,17 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
     prop::collection::vec(event, 1..60)
 }
 
-/// The reference model: a notary without a database, batches or crashes.
-#[derive(Default)]
-struct Model {
-    done: BTreeSet<TxId>,
-    spent: BTreeMap<StateRef, TxId>,
-}
-
-impl Model {
-    /// Returns the error with which the transaction is rejected, or `None` if it is notarised.
-    fn decide(&mut self, wire: &WireTransaction) -> Option<NotaryError> {
-        let tx = wire.id();
-        if self.done.contains(&tx) {
-            return None;
-        }
-        let inputs = wire.inputs().iter().map(|state| (*state, false));
-        let references = wire.references().iter().map(|state| (*state, true));
-        let consumed: BTreeMap<StateRef, ConsumingTx> = inputs
-            .chain(references)
-            .filter_map(|(state, as_reference)| {
-                let tx = *self.spent.get(&state)?;
-                Some((state, ConsumingTx::new(tx, as_reference)))
-            })
-            .collect();
-        if !consumed.is_empty() {
-            return Some(NotaryError::Conflict { tx, consumed });
-        }
-        let now = at(NOON);
-        if let Some(window) = wire.time_window().filter(|window| !window.contains(now)) {
-            return Some(NotaryError::TimeWindowInvalid { window, now });
-        }
-        self.done.insert(tx);
-        self.spent
-            .extend(wire.inputs().iter().map(|state| (*state, tx)));
-        None
+/// Returns the error with which the model rejects the transaction, or `None` if it is notarised.
+fn expected_error(model: &mut Model, wire: &WireTransaction) -> Option<NotaryError> {
+    let (tx, window, now) = (wire.id(), wire.time_window(), at(NOON));
+    let is_within_window = window.is_none_or(|window| window.contains(now));
+    match model.decide(&wire.into(), is_within_window) {
+        Decision::Signed => None,
+        Decision::Conflict(consumed) => Some(NotaryError::Conflict { tx, consumed }),
+        Decision::OutsideTimeWindow => Some(NotaryError::TimeWindowInvalid {
+            window: window.unwrap(),
+            now,
+        }),
     }
 }
 
@@ -153,7 +129,7 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
             }
         };
         let session = service.submit_tx(&wire).await;
-        expected.push((session, wire.id(), model.decide(&wire)));
+        expected.push((session, wire.id(), expected_error(&mut model, &wire)));
     }
     service.gate.open();
     if let Some((last, ..)) = expected.last() {

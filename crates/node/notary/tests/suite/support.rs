@@ -35,7 +35,7 @@ pub(crate) const NOON: i64 = 1_700_000_000_000_000;
 /// A temporary database.
 pub(crate) struct TestDatabase {
     pub(crate) options: quorate_storage::Options,
-    _directory: tempfile::TempDir,
+    directory: tempfile::TempDir,
     _server: Option<Arc<Postgres>>,
 }
 
@@ -62,12 +62,22 @@ pub(crate) async fn database(engine: Engine) -> TestDatabase {
     options.readers = 2;
     TestDatabase {
         options,
-        _directory: directory,
+        directory,
         _server: server,
     }
 }
 
 impl TestDatabase {
+    /// Copies a closed SQLite database.
+    pub(crate) async fn copy(&self) -> Self {
+        let copy = database(Engine::Sqlite).await;
+        for file in std::fs::read_dir(self.directory.path()).unwrap() {
+            let file = file.unwrap();
+            std::fs::copy(file.path(), copy.directory.path().join(file.file_name())).unwrap();
+        }
+        copy
+    }
+
     /// Migrates the database and takes the lease `resource`.
     pub(crate) async fn acquire(&self, resource: &str) -> (Store, Fence) {
         let store = Store::connect(self.options.clone(), Vec::new()).await;

@@ -64,6 +64,7 @@ fn tx(worker: usize, round: u64, kind: &str) -> TxId {
 
 fn batch(entries: Vec<NotaryEntry>) -> Batch {
     Batch {
+        conditions: Vec::new(),
         entries,
         consumed: Vec::new(),
         respond: Arc::new(|_| Ok(Vec::new())),

@@ -245,6 +245,8 @@ pub(crate) async fn apply(
     record_restore(batch, units).await?;
     lift_quarantine(batch, units).await?;
     pause_flows(batch, units).await?;
+    notary::seal(batch, units).await?;
+    notary::apply_replica(batch, units).await?;
     partitions::apply(batch, units, &mut committed).await?;
     notary_repair::apply(batch, units).await?;
     let marks = queues::read_marks(batch, units);

@@ -41,7 +41,11 @@ pub(super) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
 ) -> Result<(), BatchError> {
-    for repair in units.iter().filter_map(|unit| unit.notary_repair.as_ref()) {
+    for (index, unit) in units.iter().enumerate() {
+        let Some(repair) = &unit.notary_repair else {
+            continue;
+        };
+        super::notary::check_database_provider(batch, index).await?;
         match repair {
             NotaryRepair::Import(spends) => import(batch, spends).await?,
             NotaryRepair::ReleaseOverridden(first_byte) => {

@@ -268,7 +268,7 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
     quorate_storage::lease::release(&node.store, fence)
         .await
         .unwrap();
-    // Revert migration 7, and then all others but the first.
+    // Revert migrations 7 and 8, and then all others but the first.
     db.run_sql(
         "DROP INDEX flows_finished; DROP INDEX vault_unconsumed_order; DROP INDEX vault_unconsumed;
          CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx)
@@ -278,7 +278,9 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
          ALTER TABLE vault_states DROP COLUMN subpool_key;
          ALTER TABLE vault_states DROP COLUMN quantity;
          DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
-         DROP TABLE archives; DROP TABLE archived_transactions",
+         DROP TABLE archives; DROP TABLE archived_transactions;
+         DROP TABLE notary_replica; DROP TABLE notary_log_configuration; DROP TABLE notary_history;
+         DELETE FROM settings WHERE name = 'oldestCompatible quorate 8'",
     )
     .await;
     db.run_sql(
@@ -320,7 +322,8 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
             "quorate 4",
             "quorate 5",
             "quorate 6",
-            "quorate 7"
+            "quorate 7",
+            "quorate 8"
         ]
     );
     migrate::check_current(&node.store).await.unwrap();

@@ -22,6 +22,7 @@ mod notary;
 mod outage;
 mod queues;
 mod rates;
+mod replica;
 mod rollback;
 mod selection;
 mod shared_leases;

@@ -48,6 +48,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
         "quorate 5",
         "quorate 6",
         "quorate 7",
+        "quorate 8",
     ];
     let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
     assert_eq!(schema_error(error), not_current(&pending));
@@ -60,7 +61,10 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
-    assert!(done == [9] || done == [9, 0] || done == [0, 9], "{done:?}");
+    assert!(
+        done == [10] || done == [10, 0] || done == [0, 10],
+        "{done:?}"
+    );
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");

@@ -40,6 +40,7 @@ fn request(entries: Vec<NotaryEntry>) -> UnitOfWork {
             NotaryResult::Committed => 1,
             NotaryResult::Conflict(_) => 2,
             NotaryResult::OutsideTimeWindow => 3,
+            NotaryResult::Undecided => 4,
         };
         let response = |result| envelope(&them(), number(result));
         Ok(results.iter().map(response).collect())

@@ -1,0 +1,108 @@
+//! Confirms this worker's clock against those of the other workers, through the log.
+//!
+//! The worker writes a *probe*, a record that asks for replies. A record whose base includes the
+//! probe was stamped after the probe was sent and before it is received. As in NTP, that round trip
+//! bounds the difference between the two clocks.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use quorate_ledger::Timestamp;
+use quorate_runtime::Clock;
+
+/// The largest difference from another worker's clock that still confirms this worker's.
+pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
+
+/// How long a confirmation is valid.
+const VALIDITY: Duration = Duration::from_secs(5);
+
+/// A larger difference between elapsed wall time and monotonic time means that the clock was set.
+const MAX_DRIFT: Duration = Duration::from_millis(100);
+
+/// The wall time and the monotonic time at one moment.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reading {
+    pub(super) wall: Timestamp,
+    monotonic: Duration,
+}
+
+impl Reading {
+    pub(super) fn now(clock: &Clock) -> Self {
+        Self {
+            wall: Timestamp::from_micros(clock.now_micros()),
+            monotonic: clock.monotonic(),
+        }
+    }
+
+    /// Returns the time since `earlier`, or `None` if the clock has been set since.
+    fn since(self, earlier: Self) -> Option<Duration> {
+        let elapsed = self.monotonic.saturating_sub(earlier.monotonic);
+        let wall_micros = self
+            .wall
+            .as_micros()
+            .saturating_sub(earlier.wall.as_micros());
+        let drift = i128::from(wall_micros).abs_diff(elapsed.as_micros() as i128);
+        (drift <= MAX_DRIFT.as_micros()).then_some(elapsed)
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ClockCheck {
+    /// The block with the last probe, and when the probe was first sent.
+    probe: Option<(u64, Reading)>,
+    confirmed_at: Option<Reading>,
+    /// The workers whose last record was stamped later than this worker's clock allows.
+    ahead: BTreeSet<String>,
+}
+
+impl ClockCheck {
+    pub(super) fn on_probe(&mut self, block: u64, sent: Reading) {
+        self.probe = Some((block, sent));
+    }
+
+    /// Handles a record of another `worker`, which has the base block `base` and the time `stamp`.
+    pub(super) fn on_record(&mut self, worker: &str, base: u64, stamp: Timestamp, now: Reading) {
+        if stamp.since(now.wall) <= CLOCK_TOLERANCE {
+            self.ahead.remove(worker);
+        } else if self.ahead.insert(worker.to_owned()) {
+            // This machine may have been paused, which stops both of its clocks. A clock that
+            // stays ahead must not cancel the confirmations of a third worker again.
+            (self.probe, self.confirmed_at) = (None, None);
+        }
+        if let Some((block, sent)) = self.probe
+            && base >= block
+            && now.since(sent).is_some()
+            && stamp.since(sent.wall) <= CLOCK_TOLERANCE
+            && now.wall.since(stamp) <= CLOCK_TOLERANCE
+        {
+            self.confirmed_at = Some(now);
+        }
+    }
+
+    pub(super) fn is_confirmed(&self, now: Reading) -> bool {
+        let age = self.confirmed_at.and_then(|at| now.since(at));
+        age.is_some_and(|age| age <= VALIDITY)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_that_jumps_ahead_cancels_the_confirmation_once() {
+        let (clock, _manual) = Clock::manual(1_000_000_000);
+        let now = Reading::now(&clock);
+        let later = now.wall + Duration::from_secs(600);
+        let mut check = ClockCheck::default();
+        check.on_probe(1, now);
+        check.on_record("B", 1, now.wall, now);
+        assert!(check.is_confirmed(now));
+        check.on_record("B", 2, later, now);
+        assert!(!check.is_confirmed(now));
+        check.on_probe(3, now);
+        check.on_record("C", 3, now.wall, now);
+        check.on_record("B", 3, later, now);
+        assert!(check.is_confirmed(now));
+    }
+}

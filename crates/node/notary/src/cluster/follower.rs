@@ -1,0 +1,283 @@
+//! Follows the log and applies its blocks to the worker's database.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures::stream::BoxStream;
+use futures::{FutureExt as _, StreamExt as _};
+use quorate_runtime::tasks::{error_chain, lock};
+use quorate_storage::{HistoryHead, ReplicaCommit, ReplicaUpdate, SpentIndex, UnitOfWork};
+
+use super::log::{LogBlock, LogError, LogPosition};
+use super::record::Record;
+use super::replica::{Block, Checkpoint, Outcome};
+use super::view::{NotServing, Shared, View};
+
+/// The maximum number of blocks in one database commit.
+const MAX_COMMIT_BLOCKS: usize = 1_000;
+
+/// The size of records, in bytes, at which no more blocks are added to a commit.
+const MAX_COMMIT_BYTES: usize = 1024 * 1024;
+
+/// The delay before the follower reloads its state after a database failure.
+const RELOAD_DELAY: Duration = Duration::from_millis(500);
+
+/// Applies the log until the worker halts.
+pub(super) async fn run(shared: &Shared) {
+    loop {
+        let Err(failure) = follow(shared).await;
+        let is_permanent = matches!(failure, NotServing::Halted(_) | NotServing::Stopping);
+        // The database may have been rolled back, so nothing that the worker knew still holds.
+        shared.update(|view| {
+            *view = View {
+                failure: Some(failure),
+                block: view.block,
+                history: view.history,
+                ..View::default()
+            };
+        });
+        if is_permanent {
+            return;
+        }
+        tokio::time::sleep(RELOAD_DELAY).await;
+    }
+}
+
+async fn follow(shared: &Shared) -> Result<Infallible, NotServing> {
+    let mut follower = Follower::load(shared).await?;
+    let mut stream = shared.context.log.follow(follower.position());
+    shared.update(|view| {
+        view.failure = None;
+        follower.show_position(view);
+    });
+    loop {
+        let mut download = Download::default();
+        let received = download.receive(&mut stream, shared).await;
+        // The blocks before a faulty one are valid.
+        follower.commit(download).await?;
+        received?;
+    }
+}
+
+fn halted(reason: impl ToString) -> NotServing {
+    NotServing::Halted(reason.to_string())
+}
+
+/// Consecutive blocks that are committed together.
+#[derive(Default)]
+struct Download {
+    blocks: Vec<Block>,
+    /// The log's configuration as of the last block.
+    configuration: Option<Arc<[u8]>>,
+    bytes: usize,
+}
+
+impl Download {
+    /// Waits for one block, and adds those that are ready behind it.
+    async fn receive(
+        &mut self,
+        stream: &mut BoxStream<'static, Result<LogBlock, LogError>>,
+        shared: &Shared,
+    ) -> Result<(), NotServing> {
+        let mut next = Some(stream.next().await);
+        while let Some(item) = next {
+            // The stream ends without an error only when the process shuts down.
+            let block = item.ok_or(NotServing::Stopping)?;
+            self.add(block.map_err(halted)?, shared)?;
+            if self.blocks.len() >= MAX_COMMIT_BLOCKS || self.bytes >= MAX_COMMIT_BYTES {
+                break;
+            }
+            next = stream.next().now_or_never();
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, block: LogBlock, shared: &Shared) -> Result<(), NotServing> {
+        let (number, hash) = (block.position.block, block.position.hash);
+        let mut records = Vec::new();
+        for sealed in &block.records {
+            self.bytes += sealed.len();
+            match Record::open(sealed, &shared.options.keys) {
+                // Its worker had applied a block that did not exist yet in this chain.
+                Ok(record) if record.base.block >= number => {
+                    return Err(halted(LogError::Fork { block: number }));
+                }
+                Ok(record) => records.push(record),
+                Err(error) if shared.options.skip_unreadable_blocks.contains(&number) => {
+                    tracing::warn!(block = number, %error, "skipping an unreadable record");
+                }
+                Err(error) => {
+                    let reason = format!("cannot read a record in block {number}: {error}");
+                    return Err(halted(reason));
+                }
+            }
+        }
+        self.blocks.push(Block {
+            number,
+            hash,
+            records,
+        });
+        self.configuration = Some(block.position.configuration);
+        Ok(())
+    }
+}
+
+/// The replica's state as it is stored in the database.
+struct Follower<'a> {
+    shared: &'a Shared,
+    version: u64,
+    checkpoint: Checkpoint,
+    configuration: Option<Arc<[u8]>>,
+}
+
+impl<'a> Follower<'a> {
+    async fn load(shared: &'a Shared) -> Result<Self, NotServing> {
+        const RESTORE: &str = "stop the worker and run `quorate notary snapshot restore`";
+        let stored = shared.context.store.notary_replica().await;
+        let stored = stored.map_err(|error| NotServing::Database(error_chain(&error)))?;
+        let checkpoint = match &stored.checkpoint {
+            Some(bytes) => Checkpoint::decode(bytes)
+                .map_err(|error| halted(format!("cannot read its checkpoint: {error}")))?,
+            None => Checkpoint::initial(HistoryHead::EMPTY),
+        };
+        if checkpoint.history() != stored.head {
+            return Err(halted(format!(
+                "the restore of a snapshot is unfinished; {RESTORE} again"
+            )));
+        }
+        if stored.has_spent_states && stored.head == HistoryHead::EMPTY {
+            return Err(halted(
+                "its database has spent states that are not from the channel; use `quorate notary \
+                 migrate`, and give the worker a new database",
+            ));
+        }
+        if let Some(expected) = shared.options.initial_digest
+            && expected != checkpoint.initial_digest()
+        {
+            return Err(halted(format!(
+                "its database lacks the spent states from before the migration (initial digest \
+                 {expected}); {RESTORE}"
+            )));
+        }
+        Ok(Self {
+            shared,
+            version: stored.version,
+            checkpoint,
+            configuration: stored.configuration,
+        })
+    }
+
+    fn position(&self) -> Option<LogPosition> {
+        let (block, hash) = self.checkpoint.position()?;
+        Some(LogPosition {
+            block,
+            hash,
+            configuration: self.configuration.clone().unwrap_or_default(),
+        })
+    }
+
+    /// Decides the blocks and stores the result in one database transaction, then publishes it.
+    async fn commit(&mut self, download: Download) -> Result<(), NotServing> {
+        let Some(configuration) = download.configuration else {
+            return Ok(());
+        };
+        let first = self.checkpoint.block().map_or(0, |block| block + 1);
+        let mut numbers = download.blocks.iter().zip(first..);
+        if let Some((_, missing)) = numbers.find(|(block, number)| block.number != *number) {
+            return Err(halted(format!(
+                "the channel's client skipped block {missing}"
+            )));
+        }
+        let blocks = Arc::new(download.blocks);
+        let records = || blocks.iter().flat_map(|block| &block.records);
+        let entries = || records().flat_map(|record| &record.entries);
+        let states = entries().flat_map(|entry| entry.inputs.iter().chain(&entry.references));
+        let is_new = self.configuration.as_ref() != Some(&configuration);
+        let new_configuration = is_new.then(|| Arc::clone(&configuration));
+        // The writer calls `update` again if it retries, so the last result is the committed one.
+        let result = Arc::new(Mutex::new(None));
+        let update = {
+            let (before, blocks, result) =
+                (self.checkpoint.clone(), blocks.clone(), result.clone());
+            move |mut index: SpentIndex| {
+                let mut checkpoint = before.clone();
+                let (mut outcomes, mut pages) = (Vec::new(), Vec::new());
+                for block in blocks.iter() {
+                    let (block_outcomes, page) = checkpoint.apply(block, &mut index);
+                    outcomes.extend(block_outcomes);
+                    pages.extend(page);
+                }
+                let update = ReplicaUpdate {
+                    pages,
+                    checkpoint: Some(checkpoint.encode()),
+                    configuration: new_configuration.clone(),
+                };
+                *lock(&result) = Some((checkpoint, outcomes));
+                update
+            }
+        };
+        let mut unit = UnitOfWork::new();
+        unit.notary_replica = Some(ReplicaCommit {
+            version: self.version,
+            transactions: entries().map(|entry| entry.tx).collect(),
+            states: BTreeSet::from_iter(states.copied()),
+            update: Arc::new(update),
+        });
+        let committed = self.shared.context.writer.commit(unit).await;
+        committed.map_err(|error| NotServing::Database(error_chain(&error)))?;
+        let (checkpoint, outcomes) = lock(&result)
+            .take()
+            .expect("the commit has called `update`");
+        self.version += 1;
+        self.checkpoint = checkpoint;
+        self.configuration = Some(configuration);
+        self.shared.update(|view| {
+            self.show_position(view);
+            let mut outcomes = outcomes.into_iter();
+            for block in blocks.iter() {
+                for (record, outcome) in block.records.iter().zip(&mut outcomes) {
+                    self.show_record(view, block.number, record, outcome);
+                }
+            }
+        });
+        Ok(())
+    }
+
+    fn show_position(&self, view: &mut View) {
+        view.block = self.checkpoint.block();
+        view.history = Some(self.checkpoint.history());
+        view.dispute = self.checkpoint.dispute(&self.shared.name);
+    }
+
+    fn show_record(&self, view: &mut View, block: u64, record: &Record, outcome: Outcome) {
+        let is_applied = outcome != Outcome::Stale;
+        if !is_applied {
+            self.shared.metrics.stale.inc();
+        }
+        if let Some(pending) = view.pending.as_mut().filter(|it| it.id == record.id) {
+            if is_applied {
+                view.first_own_block.get_or_insert(block);
+                view.reply_wanted
+                    .take_if(|asked| *asked <= record.base.block);
+                if record.wants_reply {
+                    view.clock.on_probe(block, pending.sent);
+                }
+            }
+            if is_applied || pending.outcome.is_none() {
+                pending.outcome = Some(outcome);
+            }
+        } else if let Outcome::Applied { agrees, .. } = outcome
+            && record.worker != self.shared.name
+        {
+            let (base, now) = (record.base.block, self.shared.now());
+            view.is_confirmed |= agrees && view.first_own_block.is_some_and(|own| own <= base);
+            view.clock.on_record(&record.worker, base, record.time, now);
+            view.has_clock_problem &= !view.clock.is_confirmed(now);
+            if record.wants_reply {
+                view.reply_wanted = Some(block);
+            }
+        }
+    }
+}

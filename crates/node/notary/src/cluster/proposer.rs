@@ -1,0 +1,238 @@
+//! Appends a worker's records to the log, one at a time, and resends each until it is applied.
+
+use std::time::Duration;
+
+use quorate_storage::NotaryResult;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::clock_check::CLOCK_TOLERANCE;
+use super::record::{Entry, Record, RecordId};
+use super::replica::Outcome;
+use super::view::{NotServing, Pending, Shared, View};
+
+/// How long an idle worker waits between records. Each costs a block on every orderer's disk.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a record may take to be applied before it is sent to another orderer.
+const RESEND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The delay before a record is resent after an orderer has rejected it.
+const REJECTION_DELAY: Duration = Duration::from_millis(100);
+
+/// How long a record is resent before its requests are declined. It outlasts a leader election.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The interval between clock probes while requests have time windows.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often an idle worker updates its status with the log's height.
+const STATUS_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Requests for one record, and the channel for their results.
+pub(super) type Proposal = (Vec<Entry>, oneshot::Sender<Vec<NotaryResult>>);
+
+/// The channel on which a caller of `Worker::barrier` waits.
+pub(super) type Barrier = oneshot::Sender<Result<(), NotServing>>;
+
+pub(super) struct Proposer<'a> {
+    shared: &'a Shared,
+    view: watch::Receiver<View>,
+    next_heartbeat: Instant,
+    next_probe: Instant,
+    /// The dispute about which this worker has already asked the others.
+    announced_dispute: Option<String>,
+}
+
+impl<'a> Proposer<'a> {
+    pub(super) fn new(shared: &'a Shared) -> Self {
+        Self {
+            shared,
+            view: shared.view(),
+            next_heartbeat: Instant::now(),
+            next_probe: Instant::now(),
+            announced_dispute: None,
+        }
+    }
+
+    /// Serves proposals and barriers, and writes heartbeats in between, for ever.
+    pub(super) async fn run(
+        mut self,
+        mut proposals: mpsc::Receiver<Proposal>,
+        mut barriers: mpsc::Receiver<Barrier>,
+    ) {
+        let mut waiting = Vec::new();
+        let limit = barriers.max_capacity();
+        loop {
+            tokio::select! {
+                Some((entries, reply)) = proposals.recv() => {
+                    let _ = reply.send(self.decide(entries).await);
+                }
+                1.. = barriers.recv_many(&mut waiting, limit) => {
+                    let result = self.append_if_serving(Vec::new(), false).await.map(drop);
+                    for barrier in waiting.drain(..) {
+                        let _ = barrier.send(result.clone());
+                    }
+                }
+                _ = self.view.changed() => {}
+                () = sleep(STATUS_INTERVAL) => self.shared.update(|_| {}),
+            }
+            self.heartbeat_if_due().await;
+        }
+    }
+
+    async fn heartbeat_if_due(&mut self) {
+        let (is_due, wants_reply, dispute) = {
+            let view = self.view.borrow_and_update();
+            if view.base(self.shared.context.log.height()).is_err() {
+                return;
+            }
+            let needs_support = view.first_own_block.is_none()
+                || view.dispute.is_some() && view.dispute != self.announced_dispute;
+            let is_due = needs_support
+                || view.reply_wanted.is_some()
+                || view.append_failure.is_some()
+                || Instant::now() >= self.next_heartbeat;
+            // If every reply were a probe, two workers with different clocks would never stop.
+            let needs_probe = view.has_clock_problem && Instant::now() >= self.next_probe;
+            let wants_reply = needs_support || needs_probe;
+            (is_due, wants_reply, view.dispute.clone())
+        };
+        if is_due && self.append(Vec::new(), wants_reply).await.is_ok() {
+            self.announced_dispute = dispute;
+        }
+    }
+
+    /// Returns a result for each entry, which is [`NotaryResult::Undecided`] after any failure.
+    async fn decide(&mut self, entries: Vec<Entry>) -> Vec<NotaryResult> {
+        let has_windows = entries.iter().any(|entry| entry.window.is_some());
+        if has_windows {
+            self.confirm_clock().await;
+        }
+        let wants_reply = has_windows && Instant::now() >= self.next_probe;
+        let count = entries.len();
+        let results = self.append_if_serving(entries, wants_reply).await;
+        results.unwrap_or_else(|_| vec![NotaryResult::Undecided; count])
+    }
+
+    /// Waits briefly for a confirmation of the clock, unless there is one or the last try failed.
+    async fn confirm_clock(&mut self) {
+        let shared = self.shared;
+        let is_confirmed = |view: &View| view.clock.is_confirmed(shared.now());
+        let is_settled = |view: &View| view.has_clock_problem || is_confirmed(view);
+        if is_settled(&self.view.borrow()) {
+            return;
+        }
+        if self.append_if_serving(Vec::new(), true).await.is_ok() {
+            let _ = timeout(CLOCK_TOLERANCE, self.view.wait_for(is_confirmed)).await;
+            shared.update(|view| view.has_clock_problem = !is_confirmed(view));
+        }
+    }
+
+    async fn append_if_serving(
+        &mut self,
+        entries: Vec<Entry>,
+        wants_reply: bool,
+    ) -> Result<Vec<NotaryResult>, NotServing> {
+        self.shared.check_serving()?;
+        let results = self.append(entries, wants_reply).await?;
+        // The same blocks may have revealed a divergence.
+        self.shared.check_serving()?;
+        Ok(results)
+    }
+
+    /// Appends a record and returns its results. After an error, the record may still be applied.
+    async fn append(
+        &mut self,
+        entries: Vec<Entry>,
+        wants_reply: bool,
+    ) -> Result<Vec<NotaryResult>, NotServing> {
+        let shared = self.shared;
+        let id: RecordId = shared.context.entropy.bytes();
+        let (sent, outcome) = (shared.now(), None);
+        shared.update(|view| view.pending = Some(Pending { id, sent, outcome }));
+        let deadline = Instant::now() + APPEND_TIMEOUT;
+        let mut failure: Option<String> = None;
+        let mut is_retry = self.view.borrow().append_failure.is_some();
+        loop {
+            let record = {
+                let view = self.view.borrow_and_update();
+                let base = view.base(shared.context.log.height())?;
+                // A reload of the database resets the view.
+                let pending = view.pending.as_ref().ok_or(NotServing::CatchingUp)?;
+                if let Some(Outcome::Applied { results, .. }) = &pending.outcome {
+                    let results = results.clone();
+                    drop(view);
+                    self.on_applied(wants_reply);
+                    return Ok(results);
+                }
+                let now = shared.now();
+                Record {
+                    id,
+                    worker: shared.name.clone(),
+                    base,
+                    time: now.wall,
+                    is_time_confirmed: view.clock.is_confirmed(now),
+                    wants_reply,
+                    entries: entries.clone(),
+                }
+            };
+            if Instant::now() >= deadline {
+                let silence = || format!("no record was ordered within {APPEND_TIMEOUT:?}");
+                let reason = failure.unwrap_or_else(silence);
+                shared.update(|view| view.append_failure = Some(reason.clone()));
+                return Err(NotServing::NoQuorum(reason));
+            }
+            if is_retry {
+                shared.metrics.resends.inc();
+            }
+            failure = self.send(&record, is_retry).await.or(failure);
+            is_retry = !self.clear_stale_outcome();
+        }
+    }
+
+    /// Sends one copy of the pending record, and waits until it has an outcome or should be resent.
+    /// Returns the log's error, if there was one.
+    async fn send(&mut self, record: &Record, is_retry: bool) -> Option<String> {
+        let sealed = record.seal(&self.shared.options.keys);
+        let sent = self.shared.context.log.append(sealed, is_retry);
+        let rejected = async {
+            let Err(error) = sent.await else {
+                return std::future::pending().await;
+            };
+            sleep(REJECTION_DELAY).await;
+            error.to_string()
+        };
+        let has_outcome = |view: &View| view.pending.as_ref().is_none_or(|it| it.outcome.is_some());
+        tokio::select! {
+            _ = self.view.wait_for(has_outcome) => None,
+            () = sleep(RESEND_INTERVAL) => None,
+            error = rejected => Some(error),
+        }
+    }
+
+    /// Returns whether a copy of the pending record was ordered, but skipped as stale.
+    fn clear_stale_outcome(&self) -> bool {
+        let mut was_stale = false;
+        self.shared.update(|view| {
+            if let Some(pending) = &mut view.pending {
+                was_stale = pending
+                    .outcome
+                    .take_if(|it| *it == Outcome::Stale)
+                    .is_some();
+            }
+        });
+        was_stale
+    }
+
+    fn on_applied(&mut self, was_probe: bool) {
+        self.next_heartbeat = Instant::now() + HEARTBEAT_INTERVAL;
+        if was_probe {
+            self.next_probe = Instant::now() + PROBE_INTERVAL;
+        }
+        self.shared.update(|view| {
+            view.pending = None;
+            view.append_failure = None;
+        });
+    }
+}

@@ -1,0 +1,334 @@
+//! The deterministic state machine that every worker applies to the log. It reads no clock.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::SecureHash;
+use quorate_ledger::{TimeWindow, Timestamp};
+use quorate_storage::{
+    HistoryHead, HistoryPage, NotarisedTransaction, NotaryResult, Spends, SpentIndex,
+};
+
+use super::record::{Base, Entry, Record, RecordError, decode, encode};
+
+const CHECKPOINT_VERSION: u8 = 1;
+
+// All workers must apply the same values, so changing one of the next three needs a new record
+// version.
+
+/// The maximum number of blocks between a record's base and the block that contains the record.
+pub(super) const MAX_RECORD_AGE: u64 = 100;
+
+/// A longer time between two records of a worker makes all records in flight stale.
+///
+/// With [`MAX_RECORD_AGE`], this limits a record's delay to 50 minutes while any worker writes.
+/// Nodes give up a transaction that is not notarised one hour after its time window.
+const MAX_TIME_GAP: Duration = Duration::from_secs(30);
+
+/// The number of blocks after which a silent worker, and so its clock, is forgotten.
+const MEMBER_RETENTION: u64 = 10_000;
+
+/// A replica's state after some block, apart from the spent states themselves.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub struct Checkpoint {
+    /// The number and hash of the last applied block.
+    position: Option<(u64, [u8; 32])>,
+    initial_digest: SecureHash,
+    history: HistoryHead,
+    /// The blocks that changed the digest, as far back as a record's base may be.
+    recent: VecDeque<Base>,
+    /// The last block in which a worker first appeared, or its time jumped.
+    last_gap: u64,
+    members: BTreeMap<String, Member>,
+}
+
+/// What the log shows about one worker.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+struct Member {
+    /// The block with the worker's last applied record.
+    block: u64,
+    time: Timestamp,
+    confirmed_time: Option<Timestamp>,
+    agreement: Agreement,
+}
+
+/// How a worker's digest compares with this replica's. It never affects a decision.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+enum Agreement {
+    /// The digests were equal after this block.
+    UpTo(u64),
+    /// The digests have differed in every record, the first time after this block.
+    DiffersSince(u64),
+}
+
+impl Agreement {
+    /// Returns whether the digests are known to have been equal after `block`.
+    fn covers(self, block: u64) -> bool {
+        matches!(self, Self::UpTo(last) if last >= block)
+    }
+}
+
+/// A block with its records decrypted.
+pub(super) struct Block {
+    pub(super) number: u64,
+    pub(super) hash: [u8; 32],
+    pub(super) records: Vec<Record>,
+}
+
+/// The effect of one record.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The record was skipped, because it is a duplicate or was delayed.
+    Stale,
+    Applied {
+        /// Whether the digest in the record equals this replica's.
+        agrees: bool,
+        results: Vec<NotaryResult>,
+    },
+}
+
+impl Checkpoint {
+    /// Returns the state before block 0. `history` is empty unless the notary was migrated.
+    pub fn initial(history: HistoryHead) -> Self {
+        Self {
+            position: None,
+            initial_digest: history.digest,
+            history,
+            recent: VecDeque::new(),
+            last_gap: 0,
+            members: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the versioned encoding for databases and snapshots.
+    pub fn encode(&self) -> Vec<u8> {
+        encode(&(CHECKPOINT_VERSION, self))
+    }
+
+    /// Decodes the result of [`Self::encode`].
+    ///
+    /// # Errors
+    /// Returns an error if the bytes are malformed or of a later version.
+    pub fn decode(bytes: &[u8]) -> Result<Self, RecordError> {
+        match bytes.split_first() {
+            Some((&CHECKPOINT_VERSION, rest)) => decode(rest),
+            Some((&version, _)) => Err(RecordError::UnknownVersion(version)),
+            None => Err(RecordError::Malformed),
+        }
+    }
+
+    /// Returns the number of the last applied block, if any.
+    pub fn block(&self) -> Option<u64> {
+        self.position.map(|(block, _)| block)
+    }
+
+    /// Returns the length and running digest of the history of spends.
+    pub fn history(&self) -> HistoryHead {
+        self.history
+    }
+
+    /// Returns the digest of the spends that precede the log.
+    pub fn initial_digest(&self) -> SecureHash {
+        self.initial_digest
+    }
+
+    pub(super) fn position(&self) -> Option<(u64, [u8; 32])> {
+        self.position
+    }
+
+    /// Applies the next block. Returns the outcome of each record, and the page with the new spends.
+    /// `index` must cover every transaction and state that the block names.
+    pub(super) fn apply(
+        &mut self,
+        block: &Block,
+        index: &mut SpentIndex,
+    ) -> (Vec<Outcome>, Option<HistoryPage>) {
+        let mut spends = Spends::default();
+        let mut outcomes = Vec::new();
+        for record in &block.records {
+            if self.is_stale(record, block.number) {
+                outcomes.push(Outcome::Stale);
+                continue;
+            }
+            let agrees = self.update_member(record, block.number);
+            let now = self.log_time();
+            let decide = |entry| decide(entry, record, now, index, &mut spends);
+            let results = record.entries.iter().map(decide).collect();
+            outcomes.push(Outcome::Applied { agrees, results });
+        }
+        let page = (!spends.transactions.is_empty()).then(|| {
+            self.history = self.history.after(&spends);
+            self.recent.push_back(Base {
+                block: block.number,
+                digest: self.history.digest,
+            });
+            let head = self.history;
+            HistoryPage { head, spends }
+        });
+        self.position = Some((block.number, block.hash));
+        self.forget_before(block.number);
+        (outcomes, page)
+    }
+
+    /// A worker has one record in flight at a time. A record that predates the worker's last one is
+    /// therefore a copy or was abandoned, and must not take effect after a later response.
+    fn is_stale(&self, record: &Record, block: u64) -> bool {
+        let own_last = self.members.get(&record.worker).map(|member| member.block);
+        let oldest_base = block.saturating_sub(MAX_RECORD_AGE).max(self.last_gap);
+        record.base.block < oldest_base.max(own_last.unwrap_or(0))
+    }
+
+    /// Records a worker's time and digest. Returns whether the digest equals this replica's.
+    fn update_member(&mut self, record: &Record, block: u64) -> bool {
+        let Record { base, time, .. } = *record;
+        let previous = self.members.get(&record.worker);
+        // A clock that is set back can lower the log's time. A record in flight could then commit a
+        // transaction that was refused as expired.
+        let has_jumped = |it: &Member| time < it.time || time.since(it.time) > MAX_TIME_GAP;
+        if previous.is_none_or(has_jumped) {
+            self.last_gap = block;
+        }
+        let agrees = self.digest_after(base.block) == base.digest;
+        let agreement = match previous.map(|member| member.agreement) {
+            _ if agrees => Agreement::UpTo(base.block),
+            Some(earlier @ Agreement::DiffersSince(_)) => earlier,
+            _ => Agreement::DiffersSince(base.block),
+        };
+        let confirmed_time = match record.is_time_confirmed {
+            true => Some(time),
+            // If all clocks were ahead and have been corrected, the log's time must follow them.
+            false => previous.and_then(|member| member.confirmed_time.filter(|it| *it <= time)),
+        };
+        let member = Member {
+            block,
+            time,
+            confirmed_time,
+            agreement,
+        };
+        self.members.insert(record.worker.clone(), member);
+        agrees
+    }
+
+    fn digest_after(&self, block: u64) -> SecureHash {
+        let change = self.recent.iter().rfind(|change| change.block <= block);
+        change.map_or(self.initial_digest, |change| change.digest)
+    }
+
+    /// Returns the latest time that two workers vouch for, so that one fast clock cannot advance it.
+    ///
+    /// After one worker has refused a transaction as expired, this time has passed the window. A
+    /// delayed record of another worker then cannot commit the transaction either.
+    fn log_time(&self) -> Option<Timestamp> {
+        let mut times = Vec::from_iter(self.members.values().map(|member| member.time));
+        times.sort_unstable();
+        let second_highest = times.iter().rev().nth(1).copied();
+        let confirmed = self.members.values().map(|member| member.confirmed_time);
+        confirmed.max().flatten().max(second_highest)
+    }
+
+    fn forget_before(&mut self, block: u64) {
+        let oldest_base = block.saturating_sub(MAX_RECORD_AGE);
+        while self.recent.get(1).is_some_and(|it| it.block <= oldest_base) {
+            self.recent.pop_front();
+        }
+        // Silence alone does not settle a dispute. Two workers must have shared this digest since.
+        let agreements = Vec::from_iter(self.members.values().map(|member| member.agreement));
+        let is_outvoted = |since| agreements.iter().filter(|it| it.covers(since)).count() >= 2;
+        self.members.retain(|_, member| {
+            block.saturating_sub(member.block) <= MEMBER_RETENTION
+                || matches!(member.agreement, Agreement::DiffersSince(since) if !is_outvoted(since))
+        });
+    }
+
+    /// Describes the divergence that keeps the worker `own` from signing, if there is one.
+    ///
+    /// The worker may sign if more workers share its digest than dispute it. The log keeps a wrong
+    /// digest for ever, so without this vote no replica could ever pass that record again.
+    pub(super) fn dispute(&self, own: &str) -> Option<String> {
+        let others = || self.members.iter().filter(|(name, _)| *name != own);
+        let (names, blocks): (Vec<&str>, Vec<u64>) = others()
+            .filter_map(|(name, member)| match member.agreement {
+                Agreement::DiffersSince(block) => Some((name.as_str(), block)),
+                Agreement::UpTo(_) => None,
+            })
+            .unzip();
+        let disputed = *blocks.iter().max()?;
+        let supporters = 1 + others()
+            .filter(|(_, it)| it.agreement.covers(disputed))
+            .count();
+        (supporters <= names.len()).then(|| {
+            let names = names.join("; ");
+            format!("its digest after block {disputed} differs from that of {names}")
+        })
+    }
+}
+
+fn decide(
+    entry: &Entry,
+    record: &Record,
+    now: Option<Timestamp>,
+    index: &mut SpentIndex,
+    spends: &mut Spends,
+) -> NotaryResult {
+    // The log's time may be far behind unless this record has just advanced it.
+    let now = now.filter(|_| record.is_time_confirmed);
+    let is_in_time = |window: TimeWindow| now.is_some_and(|now| window.contains(now));
+    let may_commit = entry.is_valid && entry.window.is_none_or(is_in_time);
+    let result = index.decide(entry.tx, &entry.inputs, &entry.references, may_commit);
+    if result == NotaryResult::OutsideTimeWindow && entry.is_valid && now.is_none() {
+        return NotaryResult::Undecided;
+    }
+    if result == NotaryResult::Committed
+        && let Some(states) = index.record(entry.tx, &entry.inputs)
+    {
+        let states = states.into_iter().map(|state| (state, entry.tx));
+        spends.states.extend(states);
+        spends.transactions.push(NotarisedTransaction {
+            tx: entry.tx,
+            requester: entry.requester.clone(),
+            request_signature: entry.request_signature.clone(),
+            committed_at: record.time,
+        });
+    }
+    result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Applies a heartbeat of `worker` in the next block.
+    fn heartbeat(checkpoint: &mut Checkpoint, worker: &str, digest: SecureHash) {
+        let block = checkpoint.block().unwrap_or(0);
+        let record = Record {
+            id: [0; 16],
+            worker: worker.to_owned(),
+            base: Base { block, digest },
+            time: Timestamp::EPOCH,
+            is_time_confirmed: false,
+            wants_reply: false,
+            entries: Vec::new(),
+        };
+        let block = Block {
+            number: block + 1,
+            hash: [0; 32],
+            records: vec![record],
+        };
+        checkpoint.apply(&block, &mut SpentIndex::default());
+    }
+
+    #[test]
+    fn silent_dissenters_are_forgotten_only_after_they_were_outvoted() {
+        for (running, is_disputed) in [(&["A"][..], true), (&["A", "B"], false)] {
+            let mut checkpoint = Checkpoint::initial(HistoryHead::EMPTY);
+            for removed in ["X", "Y"] {
+                heartbeat(&mut checkpoint, removed, SecureHash::ALL_ONES);
+            }
+            for worker in running.iter().cycle().take(MEMBER_RETENTION as usize + 1) {
+                heartbeat(&mut checkpoint, worker, SecureHash::ZERO);
+            }
+            assert_eq!(checkpoint.dispute("A").is_some(), is_disputed);
+        }
+    }
+}

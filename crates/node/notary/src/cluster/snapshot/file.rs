@@ -1,0 +1,198 @@
+//! The format of a snapshot file.
+//!
+//! A file is [`MAGIC`] followed by frames. A frame is a length as a little-endian `u32`, and then a
+//! [`Frame`] in Borsh, sealed with the record keys. The first frame is `Start`, the last is `End`,
+//! and the others are the pages of the history, in order.
+//!
+//! Each seal is bound to the SHA-256 hash of all earlier bytes of the file. A frame therefore
+//! cannot be moved, dropped, or copied from another file.
+
+use std::borrow::Cow;
+use std::io::{self, Read, Write};
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::SecureHash;
+use quorate_identity::hash::Hasher;
+use quorate_storage::Spends;
+
+use crate::cluster::{RecordError, RecordKeys};
+
+/// The first bytes of a snapshot. The last one is the version of the format.
+const MAGIC: [u8; 8] = *b"QRTSNAP\x01";
+
+/// The maximum size of a frame in bytes. A page is at most about twice as large as its block.
+const MAX_FRAME_BYTES: usize = 256 * 1024 * 1024;
+
+/// The content of a frame. The order of the variants is part of the format.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub(super) enum Frame<'a> {
+    /// Has no content. Its random nonce identifies the file.
+    Start,
+    Page(Cow<'a, Spends>),
+    End {
+        checkpoint: Vec<u8>,
+        configuration: Option<Vec<u8>>,
+    },
+}
+
+/// The reason why a snapshot file cannot be written or used.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum FileError {
+    /// The file system failed.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// A snapshot never replaces a file.
+    #[error("it already exists; choose another name")]
+    Exists,
+    /// The file does not start like a snapshot of this format.
+    #[error("it is not a snapshot, or a later release wrote it")]
+    UnknownFormat,
+    /// No record key opens the first frame.
+    #[error(
+        "it belongs to another notary or channel, its record key is missing from \
+         notary.ordering.recordKeys, or it is damaged"
+    )]
+    CannotOpen(#[source] RecordError),
+    /// The file is truncated or has been changed.
+    #[error("it is damaged at byte {offset}: {reason}; use another copy")]
+    Damaged {
+        /// The position of the damaged frame in the file.
+        offset: u64,
+        /// What is wrong with the frame.
+        reason: &'static str,
+    },
+    /// The checkpoint in the file is authentic, but this release cannot decode it.
+    #[error("its checkpoint cannot be read; use the release that wrote it, or a later one")]
+    Checkpoint(#[source] RecordError),
+    /// The file was replaced between its verification and its use.
+    #[error("it has changed since it was verified; run the command again")]
+    Changed,
+}
+
+/// Returns the purpose under which the frame after the hashed bytes is sealed.
+fn purpose(earlier_bytes: &Hasher) -> String {
+    format!("snapshot {}", earlier_bytes.hash())
+}
+
+/// Writes frames.
+pub(super) struct Encoder<W> {
+    output: W,
+    keys: RecordKeys,
+    hasher: Hasher,
+}
+
+impl<W: Write> Encoder<W> {
+    /// Writes everything before the first page.
+    pub(super) fn new(output: W, keys: RecordKeys) -> io::Result<Self> {
+        let mut encoder = Self {
+            output,
+            keys,
+            hasher: Hasher::default(),
+        };
+        encoder.write(&MAGIC)?;
+        encoder.write_frame(&Frame::Start)?;
+        Ok(encoder)
+    }
+
+    pub(super) fn write_frame(&mut self, frame: &Frame<'_>) -> io::Result<()> {
+        let plaintext = borsh::to_vec(frame)?;
+        let sealed = self.keys.seal(&purpose(&self.hasher), plaintext);
+        if sealed.len() > MAX_FRAME_BYTES {
+            let reason = format!("a page of the history exceeds {MAX_FRAME_BYTES} bytes");
+            return Err(io::Error::other(reason));
+        }
+        self.write(&(sealed.len() as u32).to_le_bytes())?;
+        self.write(&sealed)
+    }
+
+    pub(super) fn into_parts(self) -> (W, RecordKeys) {
+        (self.output, self.keys)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.hasher.update(bytes);
+        self.output.write_all(bytes)
+    }
+}
+
+/// Reads and authenticates frames.
+pub(super) struct Decoder<'a, R> {
+    input: R,
+    keys: &'a RecordKeys,
+    hasher: Hasher,
+    position: u64,
+    frame_start: u64,
+}
+
+impl<'a, R: Read> Decoder<'a, R> {
+    /// Reads everything before the first page. Also returns a hash that identifies the file.
+    pub(super) fn new(input: R, keys: &'a RecordKeys) -> Result<(Self, SecureHash), FileError> {
+        let mut decoder = Self {
+            input,
+            keys,
+            hasher: Hasher::default(),
+            position: 0,
+            frame_start: 0,
+        };
+        if decoder.read_up_to(MAGIC.len())? != MAGIC {
+            return Err(FileError::UnknownFormat);
+        }
+        // Only `Start` is ever sealed at this position.
+        let (purpose, sealed) = decoder.read_sealed()?;
+        keys.open(&purpose, &sealed)
+            .map_err(FileError::CannotOpen)?;
+        let id = decoder.hasher.hash();
+        Ok((decoder, id))
+    }
+
+    /// Returns the next frame. Do not call it again after `End`.
+    pub(super) fn read_frame(&mut self) -> Result<Frame<'static>, FileError> {
+        let (purpose, sealed) = self.read_sealed()?;
+        let opened = self.keys.open(&purpose, &sealed);
+        let plaintext = opened.map_err(|_| self.damaged("a frame fails authentication"))?;
+        let frame = borsh::from_slice::<Frame<'static>>(&plaintext);
+        let frame = frame.map_err(|_| self.damaged("a frame cannot be decoded"))?;
+        if matches!(frame, Frame::End { .. }) && !self.read_up_to(1)?.is_empty() {
+            return Err(self.damaged("data follows the last frame"));
+        }
+        Ok(frame)
+    }
+
+    /// Returns the number of bytes that have been read.
+    pub(super) fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// Returns the error for a fault in the latest frame.
+    pub(super) fn damaged(&self, reason: &'static str) -> FileError {
+        let offset = self.frame_start;
+        FileError::Damaged { offset, reason }
+    }
+
+    fn read_sealed(&mut self) -> Result<(String, Vec<u8>), FileError> {
+        self.frame_start = self.position;
+        let purpose = purpose(&self.hasher);
+        let length = u32::try_from_slice(&self.read_exactly(size_of::<u32>())?)? as usize;
+        if length > MAX_FRAME_BYTES {
+            return Err(self.damaged("a frame is too large"));
+        }
+        Ok((purpose, self.read_exactly(length)?))
+    }
+
+    fn read_exactly(&mut self, length: usize) -> Result<Vec<u8>, FileError> {
+        let bytes = self.read_up_to(length)?;
+        match bytes.len() == length {
+            true => Ok(bytes),
+            false => Err(self.damaged("the file is truncated")),
+        }
+    }
+
+    fn read_up_to(&mut self, length: usize) -> io::Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        let mut limited = self.input.by_ref().take(length as u64);
+        self.position += limited.read_to_end(&mut bytes)? as u64;
+        self.hasher.update(&bytes);
+        Ok(bytes)
+    }
+}

@@ -1,0 +1,297 @@
+//! The state that a worker's follower and proposer share, and the status that follows from it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use prometheus::{IntCounter, IntGauge};
+use quorate_identity::{SecureHash, X500Name};
+use quorate_runtime::{Clock, Entropy, Metrics};
+use quorate_storage::{HistoryHead, Store, Writer};
+use tokio::sync::watch;
+
+use super::clock_check::{CLOCK_TOLERANCE, ClockCheck, Reading};
+use super::log::Log;
+use super::record::{Base, RecordId, RecordKeys};
+use super::replica::{MAX_RECORD_AGE, Outcome};
+
+/// A worker that is more blocks behind writes nothing, because its records would be stale.
+const MAX_LAG: u64 = MAX_RECORD_AGE / 2;
+
+/// The settings of a notary worker.
+pub struct WorkerOptions {
+    /// The worker's legal name, which must be unique in the cluster.
+    pub name: X500Name,
+    /// The keys that encrypt records.
+    pub keys: RecordKeys,
+    /// The digest of the spends that precede the log, if the notary was migrated from a database.
+    /// The worker then starts only from a snapshot that includes them.
+    pub initial_digest: Option<SecureHash>,
+    /// The blocks whose unreadable records are skipped. All workers need the same list.
+    pub skip_unreadable_blocks: BTreeSet<u64>,
+}
+
+/// The services that a notary worker uses.
+pub struct WorkerContext {
+    /// The log that the workers share.
+    pub log: Arc<dyn Log>,
+    /// The worker's own database.
+    pub store: Store,
+    /// The writer of that database.
+    pub writer: Writer,
+    /// The clock with which the worker stamps its records.
+    pub clock: Clock,
+    /// The source of record ids.
+    pub entropy: Entropy,
+    /// The registry for the worker's metrics.
+    pub metrics: Metrics,
+}
+
+/// What a notary worker has applied, and whether it signs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WorkerStatus {
+    /// Why the worker signs nothing, or `None` if it signs.
+    pub not_serving: Option<NotServing>,
+    /// The last block that the worker has applied.
+    pub block: Option<u64>,
+    /// The number of blocks in the log, as far as known.
+    pub log_height: u64,
+    /// The length and running digest of the worker's history of spends.
+    pub history: HistoryHead,
+    /// Why the worker declines transactions with time windows, if it does.
+    pub clock_problem: Option<String>,
+}
+
+/// The reason why a notary worker signs nothing.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotServing {
+    /// The worker is behind the log.
+    #[error("the worker is catching up with the channel")]
+    CatchingUp,
+    /// No other worker has shown the same digest since this worker started.
+    #[error("no other worker has confirmed this worker's digest yet; start a second worker")]
+    Unconfirmed,
+    /// The worker's records are not being ordered.
+    #[error("the ordering service is unreachable or has no quorum: {0}")]
+    NoQuorum(String),
+    /// The worker's own database has failed. The worker keeps retrying.
+    #[error("the worker cannot use its database: {0}")]
+    Database(String),
+    /// Other workers have recorded other spends.
+    #[error(
+        "the worker has diverged: {0}; compare `quorate notary status` on all workers, and wipe \
+         the database of the worker that differs"
+    )]
+    Diverged(String),
+    /// The worker has stopped following the log, until an operator fixes the cause and restarts it.
+    #[error("the worker has halted: {0}")]
+    Halted(String),
+    /// The worker is shutting down.
+    #[error("the worker is stopping")]
+    Stopping,
+}
+
+/// The record whose outcome the proposer awaits.
+pub(super) struct Pending {
+    pub(super) id: RecordId,
+    /// When the first copy was sent.
+    pub(super) sent: Reading,
+    pub(super) outcome: Option<Outcome>,
+}
+
+#[derive(Default)]
+pub(super) struct View {
+    /// Why the follower is not running.
+    pub(super) failure: Option<NotServing>,
+    /// The last applied block and the history after it. The history is `None` until it is loaded.
+    pub(super) block: Option<u64>,
+    pub(super) history: Option<HistoryHead>,
+    /// The log's height when it first became known. A worker with a wrong key halts before it gets
+    /// there, and so before it writes a record that would halt the others.
+    pub(super) start_height: u64,
+    /// Why the log's height is not known yet.
+    pub(super) read_problem: Option<String>,
+    /// The block of this worker's first applied record since it loaded its database.
+    pub(super) first_own_block: Option<u64>,
+    /// Whether another worker has since shown the same digest. Until then, a worker that has lost
+    /// its database cannot know that the log has not lost blocks too.
+    pub(super) is_confirmed: bool,
+    pub(super) dispute: Option<String>,
+    /// Why the last record was not ordered in time.
+    pub(super) append_failure: Option<String>,
+    /// The block of another worker's record that wants a reply and has none yet.
+    pub(super) reply_wanted: Option<u64>,
+    pub(super) pending: Option<Pending>,
+    pub(super) clock: ClockCheck,
+    /// Whether a time window was declined since the clock was last confirmed.
+    pub(super) has_clock_problem: bool,
+}
+
+impl View {
+    /// Returns the base for a new record, or the reason why the worker must not write one.
+    pub(super) fn base(&self, height: u64) -> Result<Base, NotServing> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        if self.start_height == 0 {
+            let cause = (self.read_problem.as_deref()).unwrap_or("no orderer has responded");
+            return Err(NotServing::NoQuorum(cause.to_owned()));
+        }
+        let needed = self.start_height.max(height.saturating_sub(MAX_LAG)) - 1;
+        match (self.block, self.history) {
+            (Some(block), Some(HistoryHead { digest, .. })) if block >= needed => {
+                Ok(Base { block, digest })
+            }
+            _ => Err(NotServing::CatchingUp),
+        }
+    }
+
+    fn status(&self, height: u64) -> WorkerStatus {
+        let not_serving = (self.base(height).err())
+            .or_else(|| self.dispute.clone().map(NotServing::Diverged))
+            .or_else(|| self.append_failure.clone().map(NotServing::NoQuorum))
+            .or_else(|| (!self.is_confirmed).then_some(NotServing::Unconfirmed));
+        WorkerStatus {
+            not_serving,
+            block: self.block,
+            log_height: height,
+            history: self.history.unwrap_or(HistoryHead::EMPTY),
+            clock_problem: self.has_clock_problem.then(|| {
+                format!(
+                    "no other running worker has a clock within {CLOCK_TOLERANCE:?} of this \
+                     worker's; synchronise the clocks"
+                )
+            }),
+        }
+    }
+}
+
+pub(super) struct WorkerMetrics {
+    lag: IntGauge,
+    applied: IntGauge,
+    serving: IntGauge,
+    clock_problem: IntGauge,
+    pub(super) resends: IntCounter,
+    pub(super) stale: IntCounter,
+}
+
+impl WorkerMetrics {
+    fn new(metrics: &Metrics) -> Self {
+        Self {
+            lag: metrics.gauge(
+                "quorate_notary_log_lag_blocks",
+                "Blocks of the ordering channel that this worker has not applied yet.",
+            ),
+            applied: metrics.gauge(
+                "quorate_notary_log_applied_block",
+                "The number of the last block that this worker has applied.",
+            ),
+            serving: metrics.gauge(
+                "quorate_notary_serving",
+                "1 if this worker of a notary cluster signs, otherwise 0.",
+            ),
+            clock_problem: metrics.gauge(
+                "quorate_notary_clock_problem",
+                "1 if this worker declines time windows because no other confirms its clock.",
+            ),
+            resends: metrics.counter(
+                "quorate_notary_log_resends_total",
+                "Records that this worker sent again because they were not ordered in time.",
+            ),
+            stale: metrics.counter(
+                "quorate_notary_log_stale_records_total",
+                "Duplicate or delayed records that this worker has skipped.",
+            ),
+        }
+    }
+}
+
+/// A worker's settings, services and current view.
+pub(super) struct Shared {
+    pub(super) options: WorkerOptions,
+    /// `options.name`, as it appears in records.
+    pub(super) name: String,
+    pub(super) context: WorkerContext,
+    pub(super) metrics: WorkerMetrics,
+    view: watch::Sender<View>,
+    status: watch::Sender<WorkerStatus>,
+}
+
+impl Shared {
+    pub(super) fn new(options: WorkerOptions, context: WorkerContext) -> Self {
+        Self {
+            name: options.name.to_string(),
+            metrics: WorkerMetrics::new(&context.metrics),
+            options,
+            context,
+            view: watch::Sender::default(),
+            status: watch::Sender::new(View::default().status(0)),
+        }
+    }
+
+    pub(super) fn view(&self) -> watch::Receiver<View> {
+        self.view.subscribe()
+    }
+
+    pub(super) fn status(&self) -> watch::Receiver<WorkerStatus> {
+        self.status.subscribe()
+    }
+
+    pub(super) fn check_serving(&self) -> Result<(), NotServing> {
+        self.status.borrow().not_serving.clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn now(&self) -> Reading {
+        Reading::now(&self.context.clock)
+    }
+
+    /// Changes the view, and publishes the resulting status.
+    pub(super) fn update(&self, change: impl FnOnce(&mut View)) {
+        self.view.send_modify(|view| {
+            change(view);
+            let height = self.context.log.height();
+            if view.start_height == 0 {
+                view.start_height = height;
+                view.read_problem = self.context.log.read_problem();
+            }
+            self.publish(view.status(height));
+        });
+    }
+
+    fn publish(&self, status: WorkerStatus) {
+        let applied = status.block.map_or(0, |block| block + 1);
+        let lag = status.log_height.saturating_sub(applied);
+        self.metrics.lag.set(lag as i64);
+        self.metrics.applied.set(status.block.unwrap_or(0) as i64);
+        self.metrics
+            .serving
+            .set(status.not_serving.is_none().into());
+        (self.metrics.clock_problem).set(status.clock_problem.is_some().into());
+        self.status.send_if_modified(|old| {
+            let kind = |it: &WorkerStatus| it.not_serving.as_ref().map(std::mem::discriminant);
+            if kind(old) != kind(&status) {
+                log_change(&status);
+            }
+            if let (None, Some(problem)) = (&old.clock_problem, &status.clock_problem) {
+                tracing::warn!(problem, "declining transactions with time windows");
+            }
+            std::mem::replace(old, status) != *old
+        });
+    }
+}
+
+fn log_change(status: &WorkerStatus) {
+    const STOPPED: &str = "the notary worker is not signing";
+    let block = status.block;
+    match &status.not_serving {
+        None => tracing::info!(block, "the notary worker is signing"),
+        Some(
+            reason @ (NotServing::CatchingUp | NotServing::Unconfirmed | NotServing::Stopping),
+        ) => {
+            tracing::info!(block, %reason, "{STOPPED}");
+        }
+        Some(reason @ (NotServing::NoQuorum(_) | NotServing::Database(_))) => {
+            tracing::warn!(block, %reason, "{STOPPED}");
+        }
+        Some(reason) => tracing::error!(block, %reason, "{STOPPED}"),
+    }
+}

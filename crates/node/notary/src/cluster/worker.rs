@@ -1,0 +1,124 @@
+//! The handle of a running notary worker.
+
+use std::pin::Pin;
+use std::sync::Arc;
+
+use quorate_runtime::Tasks;
+use quorate_storage::NotaryResult;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::follower;
+use super::log::MAX_RECORD_BYTES;
+use super::proposer::{Barrier, Proposal, Proposer};
+use super::record::Entry;
+use super::view::{NotServing, Shared, WorkerContext, WorkerOptions, WorkerStatus};
+use crate::uniqueness::{Batch, BatchResult, UniquenessProvider, respond};
+
+/// The maximum size of a record's entries, in bytes. The rest is for its header and encryption.
+const MAX_ENTRY_BYTES: usize = MAX_RECORD_BYTES - 64 * 1024;
+
+/// The maximum number of barriers that one record serves.
+const MAX_BARRIERS: usize = 256;
+
+/// One worker of a notary cluster. As a [`UniquenessProvider`], it decides requests through the log.
+/// It is cheap to clone.
+#[derive(Clone)]
+pub struct Worker {
+    shared: Arc<Shared>,
+    proposals: mpsc::Sender<Proposal>,
+    barriers: mpsc::Sender<Barrier>,
+}
+
+impl Worker {
+    /// Starts following the log. The worker runs until `tasks` shut down. Failures do not stop it,
+    /// but appear in its [status](Self::status).
+    pub fn start(options: WorkerOptions, context: WorkerContext, tasks: &Tasks) -> Self {
+        let (proposals, proposal_queue) = mpsc::channel(1);
+        let (barriers, barrier_queue) = mpsc::channel(MAX_BARRIERS);
+        let worker = Self {
+            shared: Arc::new(Shared::new(options, context)),
+            proposals,
+            barriers,
+        };
+        let (shared, shutdown) = (Arc::clone(&worker.shared), tasks.shutdown().clone());
+        tasks.spawn_essential("notary worker", async move {
+            let proposer = Proposer::new(&shared).run(proposal_queue, barrier_queue);
+            let both = futures::future::join(follower::run(&shared), proposer);
+            shutdown.run(both).await;
+            shared.update(|view| view.failure = Some(NotServing::Stopping));
+        });
+        worker
+    }
+
+    /// Returns a receiver of the worker's status, which changes with every block.
+    pub fn status(&self) -> watch::Receiver<WorkerStatus> {
+        self.shared.status()
+    }
+
+    /// Returns once the database contains every decision that any worker made before the call.
+    /// Cancellation-safe.
+    ///
+    /// # Errors
+    /// Returns the reason if the worker does not sign. Its database must then not be trusted.
+    pub async fn barrier(&self) -> Result<(), NotServing> {
+        self.shared.check_serving()?;
+        let (reply, result) = oneshot::channel();
+        self.barriers
+            .send(reply)
+            .await
+            .map_err(|_| NotServing::Stopping)?;
+        result.await.map_err(|_| NotServing::Stopping)?
+    }
+
+    /// Decides entries in order, in as many records as their size requires.
+    async fn decide(&self, entries: Vec<Entry>) -> Vec<NotaryResult> {
+        let mut results = Vec::with_capacity(entries.len());
+        let (mut record, mut bytes) = (Vec::new(), 0);
+        for entry in entries {
+            let size = borsh::object_length(&entry).expect("measuring does not fail");
+            if bytes + size > MAX_ENTRY_BYTES {
+                results.extend(self.propose(std::mem::take(&mut record)).await);
+                bytes = 0;
+            }
+            bytes += size;
+            record.push(entry);
+        }
+        results.extend(self.propose(record).await);
+        results
+    }
+
+    async fn propose(&self, entries: Vec<Entry>) -> Vec<NotaryResult> {
+        let count = entries.len();
+        let (reply, results) = oneshot::channel();
+        if count > 0
+            && self.shared.check_serving().is_ok()
+            && self.proposals.send((entries, reply)).await.is_ok()
+            && let Ok(results) = results.await
+        {
+            return results;
+        }
+        vec![NotaryResult::Undecided; count]
+    }
+}
+
+impl UniquenessProvider for Worker {
+    fn commit(&self, mut batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>> {
+        Box::pin(async move {
+            let requests = std::mem::take(&mut batch.entries).into_iter();
+            let entries = requests
+                .zip(&batch.conditions)
+                .map(|(entry, conditions)| Entry {
+                    tx: entry.tx,
+                    inputs: entry.inputs,
+                    references: entry.references,
+                    requester: entry.requester.to_string(),
+                    request_signature: entry.request_signature,
+                    window: conditions.window,
+                    is_valid: conditions.is_valid,
+                })
+                .collect();
+            let results = self.decide(entries).await;
+            respond(&self.shared.context.writer, batch, results).await
+        })
+    }
+}
