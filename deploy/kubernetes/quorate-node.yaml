@@ -111,7 +111,7 @@ spec:
           # Allow time for schema migrations and for restoring flows from their checkpoints.
           startupProbe:
             httpGet:
-              path: "/healthz?exclude=lease&exclude=quarantine&exclude=database&exclude=notary-database"
+              path: "/healthz?exclude=lease&exclude=quarantine&exclude=database&exclude=notary-database&exclude=notary-log"
               port: operations
             periodSeconds: 5
             failureThreshold: 60
@@ -120,7 +120,7 @@ spec:
           # a quarantine.
           livenessProbe:
             httpGet:
-              path: "/healthz?exclude=lease&exclude=quarantine&exclude=database&exclude=notary-database"
+              path: "/healthz?exclude=lease&exclude=quarantine&exclude=database&exclude=notary-database&exclude=notary-log"
               port: operations
             periodSeconds: 5
             timeoutSeconds: 6

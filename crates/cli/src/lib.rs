@@ -64,7 +64,7 @@ struct Arguments {
 enum Command {
     /// Run, configure or control an organisation's ledger node
     Node(node::Arguments),
-    /// Initialise or recover a notary's database of spent states
+    /// Generate and operate a notary cluster, or initialise or recover a notary's database
     Notary(notary::Arguments),
     /// Run a firewall between a node and its peers: a float, a bridge, or both
     Firewall(firewall::Arguments),

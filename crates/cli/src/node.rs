@@ -320,6 +320,7 @@ async fn serve(
             health: health.clone(),
             readiness: readiness.clone(),
             tasks: tasks.clone(),
+            notary_log: Some(Arc::new(quorate_notary_cluster::connect)),
         });
         prepared.await.map(Ok)
     };

@@ -25,7 +25,7 @@ pub(super) struct NodeLocation {
     config_file: Option<PathBuf>,
     /// Enable development mode, overriding the configuration
     #[arg(long, global = true)]
-    dev_mode: bool,
+    pub(super) dev_mode: bool,
     /// Seed with which configuration values were obfuscated
     #[arg(long, global = true, env = SEED_VARIABLE, hide_env_values = true)]
     config_obfuscation_seed: Option<String>,

@@ -51,6 +51,8 @@ impl From<ControlResponse> for NodeHealth {
         let has_failure = response.report.get("failure").is_some();
         match response.role.as_str() {
             "active" if has_failure => Self::Blocked(response.message),
+            // Nor can it restore a notary cluster's quorum, or repair a halted worker.
+            "active" if response.notary_worker.is_some() => Self::Blocked(response.message),
             "starting" | "stopping" => Self::Transitioning,
             "standby" | control::QUARANTINED => Self::Blocked(response.message),
             _ => Self::Failed(response.message),
@@ -120,4 +122,23 @@ fn display_name(
 fn is_permission_denied(error: &anyhow::Error) -> bool {
     let unreachable = error.downcast_ref::<control::UnreachableError>();
     unreachable.is_some_and(|error| error.source.kind() == io::ErrorKind::PermissionDenied)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn notary_worker_that_does_not_sign_is_not_restarted() {
+        let mut response = json!({ "ok": false, "message": "why", "role": "active", "report": {} });
+        let health = |response: &serde_json::Value| {
+            NodeHealth::from(serde_json::from_value::<ControlResponse>(response.clone()).unwrap())
+        };
+        assert_eq!(health(&response), NodeHealth::Failed("why".to_owned()));
+        response["notaryWorker"] =
+            json!({ "serving": false, "logHeight": 0, "pages": 0, "digest": "" });
+        assert_eq!(health(&response), NodeHealth::Blocked("why".to_owned()));
+    }
 }

@@ -1,5 +1,10 @@
 //! `quorate notary`: initialises, recovers and resumes a notary's database of spent states.
 
+mod cluster;
+mod migrate;
+mod snapshot;
+mod status;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -27,13 +32,32 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     location: NodeLocation,
     #[command(subcommand)]
-    command: Command,
+    command: AnyCommand,
+}
+
+#[derive(Subcommand)]
+enum AnyCommand {
+    #[command(flatten)]
+    Node(Command),
+    #[command(flatten)]
+    Cluster(cluster::Command),
 }
 
 #[derive(Subcommand)]
 enum Command {
+    /// Show whether a running worker of a notary cluster signs, its position and its digest
+    Status {
+        /// Print the status as JSON
+        #[arg(long)]
+        json: bool,
+    },
     /// Bind the database of spent states to the key of a notary that has never signed
     Init,
+    /// Permanently stop a database notary, and export its spent states for a notary cluster
+    Migrate(migrate::Arguments),
+    /// Create, verify or restore a snapshot of a notary cluster's worker
+    #[command(subcommand)]
+    Snapshot(snapshot::Command),
     /// Quarantine the notary and rebuild its spent states from the transactions that members hold
     Recover {
         /// Count what is missing, and write nothing
@@ -53,10 +77,19 @@ enum Command {
 }
 
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
+    let command = match arguments.command {
+        AnyCommand::Node(command) => command,
+        AnyCommand::Cluster(command) => {
+            return cluster::run(command, arguments.location.dev_mode).await;
+        }
+    };
+    if let Command::Status { json } = command {
+        return status::run(&arguments.location, json).await;
+    }
     let configuration = arguments
         .location
         .load_configuration(OnUnknownKeys::default())?;
-    with_node_options(configuration, apps, async |node| match arguments.command {
+    with_node_options(configuration, apps, async |node| match command {
         Command::Init => {
             let unasked = notary::initialise(node, false).await?;
             for member in &unasked {
@@ -80,6 +113,9 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             }
             Ok(ExitCode::SUCCESS)
         }
+        Command::Migrate(arguments) => migrate::run(arguments, node).await,
+        Command::Snapshot(command) => snapshot::run(command, node).await,
+        Command::Status { .. } => unreachable!("the status needs no configuration"),
         Command::Recover { dry_run } => recover(node, dry_run).await,
         Command::Resume {
             accept_missing_members: missing_members,
@@ -135,8 +171,10 @@ pub(super) async fn initialise_new(report: &BootstrapReport, apps: &[Arc<dyn App
             continue;
         };
         let configuration = NodeConfiguration::load(&node.directory, None, &load_options())?;
-        // Workers share one database. In development mode, a notary initialises itself.
-        if handled.contains(&notary) || configuration.dev_mode {
+        // Workers share one database. A notary in development mode initialises itself, and a
+        // notary cluster needs no initialisation.
+        let is_cluster = configuration.notary_ordering().is_some();
+        if handled.contains(&notary) || configuration.dev_mode || is_cluster {
             continue;
         }
         handled.push(notary);

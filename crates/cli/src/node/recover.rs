@@ -60,6 +60,7 @@ pub(super) async fn with_node_options<T>(
         health: Health::new(),
         readiness: Readiness::new(),
         tasks: tasks.clone(),
+        notary_log: Some(Arc::new(quorate_notary_cluster::connect)),
     };
     let result = Box::pin(command(options)).await;
     tasks.stop(STOP_TIMEOUT).await;

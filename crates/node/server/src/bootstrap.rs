@@ -33,6 +33,7 @@ use crate::network::map::{
 
 mod authority;
 mod error;
+mod migration;
 mod parameters;
 mod plan;
 mod report;
@@ -113,7 +114,8 @@ pub fn bootstrap(
         .filter_map(|(name, found)| Some((*name, found.root()?)));
     let ca = NetworkCa::select(&plan, roots, &work_dir, now.into(), entropy)?;
     let mut warnings = ca.warnings();
-    let services = services(&plan, &existing)?;
+    let mut services = services(&plan, &existing)?;
+    migration::inherit_services(&plan, &existing, &ca, now.into(), &mut services)?;
     let parameters = ExistingParameters::read(&plan, &ca, now.into(), &mut warnings)?;
     check_no_identity_lost(&plan, &existing, &services, &parameters)?;
     check_no_identity_replaced(&plan, &existing, ca.root(), now.into())?;
@@ -182,7 +184,7 @@ pub fn bootstrap(
     }
     let proposal = options.proposal.as_ref();
     let parameters = parameters.finish(desired, proposal, &ca, &mut warnings)?;
-    distribute(&nodes, &parameters)?;
+    distribute(&nodes, &plan.retired, &parameters)?;
     for warning in &warnings {
         tracing::warn!("network bootstrapper: {warning}");
     }
@@ -206,7 +208,7 @@ fn read_existing_keys(
     now: UnixTime,
 ) -> Result<ExistingKeys<'_>, BootstrapError> {
     let mut existing = BTreeMap::new();
-    for node in &plan.nodes {
+    for node in plan.nodes.iter().chain(&plan.retired) {
         let found = node.with_certificates_dir(|dir| {
             let found = dir.read()?;
             if let DirectoryContents::Keys(keys) = &found {
@@ -458,14 +460,16 @@ fn publish_node_info(
 }
 
 /// Writes the network parameters and all node infos into every node's directory. Running nodes pick
-/// up the files.
+/// up the files. The node infos of `retired` nodes are empty, which revokes them.
 fn distribute(
     nodes: &[BootstrappedNode],
+    retired: &[PlannedNode],
     parameters: &FinalParameters,
 ) -> Result<(), BootstrapError> {
     let infos: Vec<_> = nodes
         .iter()
         .map(|node| (node_info_file(&node.name), node.info.signed.encode()))
+        .chain((retired.iter()).map(|node| (node_info_file(node.name()), Vec::new())))
         .collect();
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();

@@ -26,6 +26,7 @@ mod firewall;
 mod foreign;
 mod maintenance;
 mod notary;
+mod ordering;
 mod rpc;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,6 +60,7 @@ pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration}
 pub use firewall::ExternalBridge;
 pub use maintenance::EventsToRecord;
 pub use notary::NotaryConfiguration;
+pub use ordering::OrderingConfiguration;
 pub use rpc::{RpcSettings, RpcTls};
 
 use crate::flows::monitor::FlowMonitorOptions;
@@ -247,13 +249,20 @@ impl NodeConfiguration {
         self.notary.as_ref()?.service_legal_name.as_ref()
     }
 
+    /// Returns the ordering channel's settings, if this node is a worker of a notary cluster.
+    pub fn notary_ordering(&self) -> Option<&OrderingConfiguration> {
+        self.notary.as_ref()?.ordering.as_ref()
+    }
+
     /// Returns whether `database` is the one in which this node records spent states as a notary.
-    /// A worker's own database may also be the shared one.
+    /// A worker's own database may also be the shared one. The replica in a notary cluster does not
+    /// count, because the ordering channel can rebuild it.
     pub(crate) fn holds_spent_states(&self, database: &quorate_storage::Options) -> bool {
         self.notary.as_ref().is_some_and(|notary| {
             let shared = notary.shared_database.as_ref();
             let spent = shared.unwrap_or(&self.database).store_options();
-            spent.url.to_string() == database.url.to_string()
+            notary.ordering.is_none()
+                && spent.url.to_string() == database.url.to_string()
                 && spent.postgres_schema() == database.postgres_schema()
         })
     }
@@ -505,6 +514,13 @@ fn decode(
     let maintenance = maintenance::decode_mode(&enterprise);
     let crypto_services = crypto_service::decode(root, &enterprise, report, base, options);
     let mode = mutual_exclusion.as_ref().map(|settings| settings.mode);
+    if mode == Some(Mode::HotHot) && notary.as_ref().is_some_and(|it| it.ordering.is_some()) {
+        root.report_problem(
+            "highAvailability",
+            "a worker of a notary cluster (notary.ordering) cannot run hot-hot; remove the mode, \
+             and add workers with `quorate notary cluster add-worker` instead",
+        );
+    }
     let pause_all_flows = pause_all_flows(root, &enterprise, mode);
     enterprise.finish();
     let flow_timeout = flow_timeout(root);

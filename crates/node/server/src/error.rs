@@ -147,6 +147,30 @@ pub enum NodeError {
         /// The legal name of the other node that provides the notary.
         other: X500Name,
     },
+    /// The keys that encrypt a notary cluster's records cannot be loaded.
+    #[error(
+        "cannot load the record keys in {} (notary.ordering.recordKeys): {reason}; copy the file \
+         from another worker",
+        .path.display()
+    )]
+    RecordKeys {
+        /// The file of record keys.
+        path: PathBuf,
+        /// What is wrong with the file.
+        reason: String,
+    },
+    /// The client for a notary cluster's ordering channel cannot be created.
+    #[error("cannot use the ordering channel in notary.ordering")]
+    NotaryLog(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// A worker of a notary cluster signs nothing at present.
+    #[error("this notary worker does not sign")]
+    NotaryNotServing(#[source] quorate_notary::cluster::NotServing),
+    /// A notary without `notary.ordering` was given the database of a cluster's worker.
+    #[error(
+        "the database holds a notary cluster's replica of the spent states, so deciding requests \
+         from it alone would allow double spends; restore notary.ordering in node.conf"
+    )]
+    NotaryReplica,
     /// A failover of the notary's database could lose spent states.
     #[error(
         "the notary's database {database} has standbys or replication slots but no synchronous \
@@ -179,6 +203,19 @@ pub enum NodeError {
         /// The legal name of the notary.
         notary: X500Name,
     },
+    /// The notary has been migrated to a notary cluster.
+    #[error(
+        "`quorate notary migrate` has permanently sealed this notary's spent states, so this node \
+         never signs again; start the workers of the notary cluster instead"
+    )]
+    NotarySealed,
+    /// A worker of a database notary is configured for a cluster that lacks its spent states.
+    #[error(
+        "this node has been a worker of a database notary, so a cluster without its spent states \
+         would allow double spends; run `quorate notary migrate` with the previous node.conf, and \
+         set notary.ordering.initialDigest"
+    )]
+    NotaryNotMigrated,
     /// Another instance holds the lease, and this instance is configured to exit instead of
     /// waiting.
     #[error(
@@ -282,6 +319,7 @@ impl FailureReason {
             StoreError::Quarantined { .. } => Self::QUARANTINED,
             StoreError::OtherOwner { .. } => Self::permanent("other-identity"),
             StoreError::Mark { .. } => Self::transient("high-water-mark"),
+            StoreError::NotarySealed => Self::permanent("notary-sealed"),
             StoreError::MarkCorrupt { .. } => Self::permanent("high-water-mark"),
             _ => Self::transient("database"),
         }
@@ -320,7 +358,12 @@ impl NodeError {
             Self::NotaryMismatch { .. } | Self::NotaryDatabaseNotShared { .. } => {
                 FailureReason::permanent("notary-database")
             }
+            Self::NotaryReplica => FailureReason::permanent("notary-database"),
+            Self::RecordKeys { .. } | Self::NotaryLog(_) => FailureReason::permanent("notary-log"),
+            Self::NotaryNotServing(_) => FailureReason::transient("notary-not-serving"),
             Self::NotaryNotInitialised { .. } => FailureReason::transient("notary-not-initialised"),
+            Self::NotarySealed => FailureReason::permanent("notary-sealed"),
+            Self::NotaryNotMigrated => FailureReason::permanent("notary-database"),
             Self::RestoreIncomplete { .. } => FailureReason::permanent("restore-incomplete"),
             Self::InstanceMismatch { .. } => FailureReason::permanent("instance-mismatch"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),

@@ -2,7 +2,8 @@
 //!
 //! [`Node`] is one process that runs a node. It prepares itself and waits for the lease. While it
 //! holds the lease, it runs the flow driver, the message router, the notary and the RPC servers.
-//! The crate knows nothing about the ordering service or Fabric.
+//! The crate knows nothing about the ordering service or Fabric. A worker of a notary cluster gets
+//! its channel from a [`LogConnector`].
 //!
 //! Each module imports only modules below it in this table.
 //!
@@ -47,7 +48,7 @@ pub use flows::applications::AppError;
 pub use flows::monitor::FlowMonitorOptions;
 pub use flows::system::NotaryHealthCheck;
 pub use lifecycle::{
-    LifecycleEvent, ListenAddresses, Node, NodeOptions, OfflineNode, RecoveryError, control,
-    mark_restored, wait_for_databases, write_node_info,
+    LifecycleEvent, ListenAddresses, LogConnector, Node, NodeOptions, OfflineNode, RecoveryError,
+    control, mark_restored, wait_for_databases, write_node_info,
 };
 pub use support_bundle::write_support_bundle;

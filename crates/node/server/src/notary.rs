@@ -1,5 +1,5 @@
-//! The operator's commands for a notary's database of spent states: [`initialise`], [`recover`]
-//! and [`resume`].
+//! The operator's commands for a notary's database of spent states: [`initialise`], [`recover`],
+//! [`resume`] and [`migrate()`].
 //!
 //! They run in the command's own process, and work alike on a notary's own database and on one that
 //! workers share. A recovery quarantines the database and rebuilds the spent states from the signed
@@ -7,7 +7,9 @@
 //! stays until the operator resumes the notary. Start reading at [`recover`].
 
 mod collect;
+mod migrate;
 mod report;
+pub mod snapshot;
 
 use std::sync::Arc;
 
@@ -17,12 +19,15 @@ use quorate_storage::lease::{self, Candidate, Policy};
 use quorate_storage::{CommitError, NotaryRepair, Relevance, Store, UnitOfWork, Writer};
 
 use self::collect::{Collector, MAX_CONCURRENT_MEMBERS};
+pub use self::migrate::{MigrationError, migrate};
 pub use self::report::{MemberReport, RecoveryReport};
 use self::report::{STARTED_SETTING, member_setting};
 use crate::error::NodeError;
 use crate::lifecycle::restore::{
     check_marks, finish, finish_with, is_reset, reset_once, under_quarantine,
 };
+pub use crate::lifecycle::seal::SEAL_FILE;
+use crate::lifecycle::seal::check_not_migrated;
 use crate::lifecycle::{NodeOptions, OfflineNode, RecoveryError, SpentStates};
 use crate::network::peer_queries::PendingQueries;
 
@@ -40,6 +45,14 @@ pub enum NotaryCommandError {
     /// The node's configuration has no `notary` section.
     #[error("this node is not a notary: its node.conf has no notary section")]
     NotANotary,
+    /// The node is a worker of a notary cluster, whose spent states come from the ordering channel.
+    #[error(
+        "this command does not apply to a worker of a notary cluster (notary.ordering), which \
+         rebuilds its spent states from the ordering channel; start the worker, and check it with \
+         `quorate notary status`. If the channel was pruned, run `quorate notary snapshot \
+         restore` first"
+    )]
+    ClusterWorker,
     /// The database is already bound to the notary's key.
     #[error("the database is already initialised for this notary; start the notary")]
     AlreadyInitialised,
@@ -299,10 +312,17 @@ async fn with_notary<T>(
     if options.configuration.notary.is_none() {
         return Err(NotaryCommandError::NotANotary);
     }
+    if options.configuration.notary_ordering().is_some() {
+        return Err(NotaryCommandError::ClusterWorker);
+    }
+    check_not_migrated(&options.configuration)?;
     let node = Box::pin(OfflineNode::open(options)).await?;
     let spent = node.prepared.spent_states();
     let spent = spent.ok_or(NotaryCommandError::NotANotary)?;
-    let result = Box::pin(work(&node, &spent)).await;
+    let result = match spent.check_not_replica().await {
+        Ok(()) => Box::pin(work(&node, &spent)).await,
+        Err(error) => Err(error.into()),
+    };
     node.close().await;
     spent.store.close().await;
     node.prepared.store.close().await;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{IssueError, KeyStoreError, X500Name};
+use quorate_identity::{IssueError, KeyStoreError, SecureHash, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::NetworkError;
 
@@ -119,6 +119,44 @@ pub enum BootstrapError {
         first: X500Name,
         /// The legal name of the second of the two conflicting notary workers.
         second: X500Name,
+    },
+    /// Two workers of one notary cluster follow different channels.
+    #[error(
+        "{first} and {second} provide the notary service {service}, but have different genesis \
+         blocks, and two channels would allow double spends; give both the same file at \
+         notary.ordering.genesisBlock"
+    )]
+    NotaryChannelNotShared {
+        /// The legal name of the notary that both workers provide.
+        service: X500Name,
+        /// The legal name of the first of the two conflicting notary workers.
+        first: X500Name,
+        /// The legal name of the second of the two conflicting notary workers.
+        second: X500Name,
+    },
+    /// A notary has both cluster workers and database nodes, and the latter may still sign.
+    #[error(
+        "the notary {notary} has both cluster workers and a database notary, which would allow \
+         double spends; run `quorate notary migrate` on the database notary, and copy the file \
+         notary-sealed from its base directory to {}",
+        .directory.display()
+    )]
+    NotaryNotSealed {
+        /// The legal name of the notary.
+        notary: X500Name,
+        /// The directory of one of the database notary's nodes.
+        directory: PathBuf,
+    },
+    /// A worker would not start from the spent states of the notary that its cluster replaces.
+    #[error(
+        "{worker} replaces a database notary and needs its spent states; set \
+         notary.ordering.initialDigest = \"{digest}\" in the node.conf of every worker"
+    )]
+    InitialDigestMismatch {
+        /// The legal name of the worker.
+        worker: X500Name,
+        /// The initial digest that `quorate notary migrate` recorded.
+        digest: SecureHash,
     },
     /// A notary service has the same legal name as a node.
     #[error(

@@ -39,7 +39,7 @@ impl ExistingParameters {
         let mut newest: Option<(SignedNetworkParameters, NetworkParameters)> = None;
         let mut diverged = false;
         let mut proposed: Option<ParametersProposal> = None;
-        for node in &plan.nodes {
+        for node in plan.nodes.iter().chain(&plan.retired) {
             let path = node.directory.join(PARAMETERS_UPDATE_FILE);
             if let Ok(found) = ParametersProposal::read(&path, ca.root(), now)
                 && proposed

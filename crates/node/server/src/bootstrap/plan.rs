@@ -22,6 +22,8 @@ pub const MAX_NODES: usize = 1_000;
 /// The nodes found in the network directory, checked for conflicts and sorted by legal name.
 pub(super) struct NetworkPlan {
     pub(super) nodes: Vec<PlannedNode>,
+    /// The nodes of sealed database notaries that a cluster replaces. They are only read.
+    pub(super) retired: Vec<PlannedNode>,
 }
 
 /// A node that the bootstrapper will create or update.
@@ -158,9 +160,7 @@ impl NetworkPlan {
             }
             insert(&mut nodes, node)?;
         }
-        let plan = Self {
-            nodes: nodes.into_values().collect(),
-        };
+        let plan = super::migration::retire(nodes.into_values().collect())?;
         plan.check_ports()?;
         plan.check_notaries()?;
         Ok(plan)
@@ -220,6 +220,19 @@ impl NetworkPlan {
                     first: other.name().clone(),
                     second: node.name().clone(),
                 });
+            }
+            if let (Some(first), Some(second)) = (other.ordering(), node.ordering()) {
+                // The genesis block identifies the channel, whose name need not be unique. The
+                // operator may add it to all workers later.
+                let [first, second] = [first, second].map(|it| fs::read(&it.genesis_block).ok());
+                if first != second {
+                    return Err(BootstrapError::NotaryChannelNotShared {
+                        service: service.clone(),
+                        first: other.name().clone(),
+                        second: node.name().clone(),
+                    });
+                }
+                continue;
             }
             // Do not compare the URLs, because workers may use different names for one server.
             if !(uses_shared_database(other) && uses_shared_database(node)) {

@@ -8,6 +8,7 @@ use quorate_notary::{BATCH_INPUT_STATES, BATCH_SIZE, ETA_THRESHOLD, Options, QUE
 use quorate_runtime::config::Section;
 
 use super::database::DatabaseConfiguration;
+use super::ordering::OrderingConfiguration;
 
 /// The settings of a node's notary service.
 #[derive(Debug, Clone)]
@@ -20,6 +21,9 @@ pub struct NotaryConfiguration {
     /// The database in which the notary's workers record spent states. If `None`, the node's own
     /// database is used.
     pub shared_database: Option<DatabaseConfiguration>,
+    /// The ordering channel that decides requests, if this node is a worker of a notary cluster.
+    /// Its own database then holds a replica of the spent states.
+    pub ordering: Option<OrderingConfiguration>,
     /// Whether the notary serves although its database has only asynchronous standbys, whose
     /// promotion can lose spent states.
     pub accept_asynchronous_replication: bool,
@@ -88,7 +92,21 @@ pub(super) fn decode(
         );
     }
     let shared_database = shared_database(&jpa, base, dev_mode);
-    if shared_database.is_some() && service_legal_name.is_none() {
+    let ordering = super::ordering::decode(&section, base);
+    if ordering.is_some() && shared_database.is_some() {
+        section.report_problem(
+            "ordering",
+            "cannot be combined with notary.jpa.dataSourceProperties, because each worker of a \
+             notary cluster keeps spent states in its own database; remove one of them. To move \
+             an existing notary to a cluster, run `quorate notary migrate` first",
+        );
+    } else if ordering.is_some() && !section.has("serviceLegalName") {
+        section.report_problem(
+            "serviceLegalName",
+            "is missing: the workers of a notary cluster need a service name, and it must be \
+             the same on all of them",
+        );
+    } else if shared_database.is_some() && service_legal_name.is_none() {
         section.report_problem(
             "serviceLegalName",
             "is missing: notary workers that share a database need a service name, and it \
@@ -101,6 +119,7 @@ pub(super) fn decode(
         service,
         service_legal_name,
         shared_database,
+        ordering,
         accept_asynchronous_replication,
     })
 }
@@ -131,8 +150,9 @@ fn shared_database(
 /// Rejects unsupported uniqueness providers, whether they are selected by Corda class name or by
 /// section.
 fn check_provider(section: &Section<'_>) {
-    const RAFT: &str = "a Raft notary is not supported yet; remove this key to store spent states \
-         in the node's database, and run the node hot-cold";
+    const RAFT: &str = "Corda's Raft notary is replaced by notary.ordering, whose workers share a \
+         Raft ordering channel; remove this key, and create the workers and orderers with \
+         `quorate notary cluster generate`";
     const BFT: &str = "a BFT-SMaRt notary is not supported; remove this key to store spent states \
          in the node's database, and run the node hot-cold";
     const MYSQL: &str = "a MySQL notary is not supported; use notary { validating = … } on a node \

@@ -517,7 +517,7 @@ fn invalid_values_are_rejected_with_remedy() {
         (
             "notary { validating = false, raft {} }",
             "notary.raft",
-            "Raft",
+            "notary.ordering",
         ),
         (
             "notary { validating = false, jpa.dataSourceProperties.jdbcUrl = \
@@ -534,7 +534,7 @@ fn invalid_values_are_rejected_with_remedy() {
             "notary { validating = false, className = \
              net.corda.notary.experimental.raft.RaftNotaryService }",
             "notary.className",
-            "Raft",
+            "quorate notary cluster generate",
         ),
         (
             "notary { validating = false, serviceLegalName = \"L=London, C=GB, O=PartyA\" }",
@@ -915,6 +915,52 @@ fn files_load_from_base_directory() {
     write("include \"common\"");
     let url = load().unwrap().database.url.to_string();
     assert!(url.ends_with("/persistence.db"), "{url}");
+}
+
+fn worker_with(ordering: &str, extra: &str) -> String {
+    format!(
+        "notary {{ validating = false, serviceLegalName = \"O=Notary, L=Zurich, C=CH\"\n\
+         ordering {{ orderers = [\"one:7050\", \"two:7050\"]\n{ordering} }} }}\n{extra}"
+    )
+}
+
+#[test]
+fn ordering_has_defaults_and_absolute_paths() {
+    let text = minimal_with(&worker_with("skipUnreadableBlocks = [7, 3]", ""));
+    let config = NodeConfiguration::parse(&text, "node.conf", Path::new("worker"), &options(&[]));
+    let config = config.unwrap();
+    let ordering = config.notary_ordering().unwrap();
+    assert_eq!(ordering.orderers, ["one:7050", "two:7050"]);
+    assert_eq!(ordering.channel, "notary");
+    assert_eq!(ordering.skip_unreadable_blocks, [3, 7].into());
+    let expected = std::path::absolute("worker/ordering/tls/client.key").unwrap();
+    assert_eq!(ordering.tls_private_key, expected);
+    assert!(!config.holds_spent_states(&config.database.store_options()));
+}
+
+#[test]
+fn invalid_ordering_is_rejected() {
+    for (ordering, key, expected) in [
+        ("orderers = []", "orderers", "names no orderer"),
+        ("orderers = [\"one:1\", two]", "orderers", "port"),
+        ("channel = \"\"", "channel", "is empty"),
+        ("initialDigest = AB", "initialDigest", "hexadecimal"),
+        (
+            "skipUnreadableBlocks = [-1]",
+            "skipUnreadableBlocks",
+            "digit",
+        ),
+        ("tls.privateKy = x", "tls.privateKy", "privateKey"),
+    ] {
+        let key = format!("notary.ordering.{key}");
+        assert_rejected(&worker_with(ordering, ""), &key, expected);
+    }
+    let shared = "notary.jpa.dataSourceProperties.jdbcUrl = \"jdbc:postgresql://db/notary\"";
+    assert_rejected(&worker_with("", shared), "notary.ordering", "own database");
+    let hot = worker_with("", "highAvailability.mode = hot-hot");
+    assert_rejected(&hot, "highAvailability", "add-worker");
+    let unnamed = "notary { validating = false, ordering.orderers = [\"one:7050\"] }";
+    assert_rejected(unnamed, "notary.serviceLegalName", "is missing");
 }
 
 #[test]

@@ -407,6 +407,13 @@ impl FlowDriver {
             DriverCommand::SetNetworkView(network_view) => {
                 self.context.machine.set_network_view(network_view)
             }
+            DriverCommand::SetUnavailableWorkers(workers) => {
+                let now = self.now();
+                self.context.machine.set_unavailable_workers(now, workers);
+            }
+            DriverCommand::AwaitsAnyWorker(workers, reply) => {
+                let _ = reply.send(self.context.machine.awaits_any_worker(&workers));
+            }
             DriverCommand::Snapshot(reply) => {
                 // Only this task appends to the change log, so the position matches the views.
                 let latest = self.channel.flows.changes.latest();

@@ -15,6 +15,7 @@ pub(crate) mod in_flight;
 mod load_budget;
 pub(crate) mod monitor;
 pub(crate) mod node_info_exchange;
+pub(crate) mod notary_availability;
 pub(crate) mod notary_evidence;
 pub(crate) mod notary_status;
 pub(crate) mod system;

@@ -4,18 +4,23 @@
 //! database that was rolled back. [`ask_notary`] is the client and [`NotaryStatusServer`]
 //! the server.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use quorate_identity::{Party, SigningKey, X500Name};
 pub(crate) use quorate_ledger::NotaryStatus;
 use quorate_ledger::{
     HashedTxId, NotaryStatusRequest, SignedNotaryStatus, StateRef, TxId, try_sign_batch,
 };
+use quorate_notary::cluster::Worker;
 use quorate_runtime::Entropy;
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{NotaryCommit, Store, UnitOfWork, Writer};
+use tokio::time::timeout;
 
 use crate::network::map::NetworkSnapshot;
 use crate::network::peer_queries::{PeerClient, PeerQuery, QueryFailure, QueryRouter};
@@ -26,6 +31,9 @@ const MAX_PAGE_SIZE: usize = 200;
 
 /// How long to wait for one worker's response to one query.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a query runs before the next worker is asked in parallel.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
 #[derive(BorshSerialize, BorshDeserialize)]
 struct StatusQuery(NotaryStatusRequest);
@@ -66,48 +74,104 @@ pub(crate) async fn ask_notary(
         .chain(transaction_pages.map(|page| (&[][..], page)))
         .collect();
     for (states, transactions) in pages {
-        let request = NotaryStatusRequest {
+        let request = &NotaryStatusRequest {
             nonce: Entropy::system().bytes(),
             states: states.to_vec(),
             transactions: transactions.to_vec(),
         };
-        let page = ask_any_worker(client, &mut workers, notary, request).await?;
+        let ask = |worker: X500Name| async move {
+            let query = client.ask(&worker, StatusQuery(request.clone()), QUERY_TIMEOUT);
+            let signed = query.await.map_err(|error| error_chain(&error))?;
+            let status = signed.verify(&notary.owning_key, request);
+            status.ok_or_else(|| "the response is not signed by the notary".to_owned())
+        };
+        let page = ask_any_worker(&mut workers, ask).await;
+        let page = page.map_err(|failures| NotaryStatusError {
+            notary: notary.name.clone(),
+            failures,
+        })?;
         status.spent.extend(page.spent);
         status.signatures.extend(page.signatures);
     }
     Ok(status)
 }
 
-/// Tries each worker once. The worker that responds is left at the front of `workers`.
-async fn ask_any_worker(
-    client: &PeerClient,
+/// Tries each worker once. The next worker is asked as soon as a query fails or is slow. The worker
+/// that responds is left at the front of `workers`.
+async fn ask_any_worker<T, E: Display, F: Future<Output = Result<T, E>>>(
     workers: &mut [X500Name],
-    notary: &Party,
-    request: NotaryStatusRequest,
-) -> Result<NotaryStatus, NotaryStatusError> {
+    ask: impl Fn(X500Name) -> F,
+) -> Result<T, Vec<String>> {
     let mut failures = Vec::new();
-    for _ in 0..workers.len() {
-        let query = StatusQuery(request.clone());
-        let reason = match client.ask(&workers[0], query, QUERY_TIMEOUT).await {
-            Ok(signed) => match signed.verify(&notary.owning_key, &request) {
-                Some(status) => return Ok(status),
-                None => "the response is not signed by the notary".to_owned(),
-            },
-            Err(error) => error_chain(&error),
-        };
-        failures.push(format!("{}: {reason}", workers[0]));
-        workers.rotate_left(1);
+    let (mut untried, mut queries) = (0..workers.len(), FuturesUnordered::new());
+    loop {
+        if let Some(index) = untried.next() {
+            let query = ask(workers[index].clone());
+            queries.push(async move { (index, query.await) });
+        }
+        match timeout(HEDGE_DELAY, queries.next()).await {
+            Ok(Some((index, Ok(response)))) => {
+                workers.rotate_left(index);
+                return Ok(response);
+            }
+            Ok(Some((index, Err(reason)))) => {
+                failures.push(format!("{}: {reason}", workers[index]));
+            }
+            Ok(None) => return Err(failures),
+            Err(_) => {}
+        }
     }
-    let notary = notary.name.clone();
-    Err(NotaryStatusError { notary, failures })
+}
+
+/// What confirms that the spent states in a database may be signed.
+#[derive(Clone)]
+pub(crate) enum Barrier {
+    /// This worker's writer for the database that decides requests.
+    Database(Writer),
+    /// The worker that keeps the database up to date with an ordering channel.
+    Cluster(Worker),
+}
+
+impl Barrier {
+    /// Waits until the database has every decision that any worker has made so far.
+    async fn before_read(&self) -> Result<(), QueryFailure> {
+        match self {
+            Self::Database(_) => Ok(()),
+            Self::Cluster(worker) => worker.barrier().await.map_err(|reason| {
+                // The reason may describe the database or the orderers, so the peer gets none.
+                tracing::debug!(%reason, "refusing a notary status query");
+                QueryFailure::refused("this notary worker does not sign at present")
+            }),
+        }
+    }
+
+    /// Fails unless the rows that were read are durable and still valid.
+    async fn after_read(&self) -> Result<(), QueryFailure> {
+        match self {
+            // The rows may not be replicated or covered by the high-water mark yet, and the
+            // database may have been rolled back. An empty batch of decisions rules out all three.
+            Self::Database(writer) => {
+                let mut unit = UnitOfWork::new();
+                unit.notary = Some(NotaryCommit {
+                    entries: Vec::new(),
+                    build_responses: Arc::new(|_| Ok(Vec::new())),
+                });
+                let confirmed = writer.commit(unit).await;
+                confirmed.map(drop).map_err(QueryFailure::internal)
+            }
+            // Since the first barrier, the database may have been rolled back, or the worker's
+            // digest disputed.
+            Self::Cluster(_) => self.before_read().await,
+        }
+    }
 }
 
 /// Responds to status queries on a notary's worker.
 #[derive(Clone)]
 pub(crate) struct NotaryStatusServer {
-    /// The database of spent states, and this worker's writer for it.
+    /// The database of spent states.
     pub(crate) store: Store,
-    pub(crate) writer: Writer,
+    pub(crate) barrier: Barrier,
     pub(crate) key: SigningKey,
 }
 
@@ -125,17 +189,10 @@ impl NotaryStatusServer {
                 "a query may name at most {MAX_PAGE_SIZE} states and as many transactions"
             )));
         }
+        self.barrier.before_read().await?;
         let consumers = self.store.consumers(&request.states).await?;
         let committed = Vec::from_iter(self.store.notarised(&request.transactions).await?);
-        // The rows may not be replicated or covered by the high-water mark yet, and the database
-        // may have been rolled back. An empty batch of decisions rules out all three.
-        let mut barrier = UnitOfWork::new();
-        barrier.notary = Some(NotaryCommit {
-            entries: Vec::new(),
-            build_responses: Arc::new(|_| Ok(Vec::new())),
-        });
-        let confirmed = self.writer.commit(barrier).await;
-        confirmed.map_err(QueryFailure::internal)?;
+        self.barrier.after_read().await?;
         let key = self.key;
         let sign = move || {
             let signatures = try_sign_batch(&key, &committed)?;
@@ -152,5 +209,33 @@ impl NotaryStatusServer {
         signed
             .map_err(QueryFailure::internal)?
             .map_err(QueryFailure::internal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn frozen_worker_delays_one_query_by_the_hedge_delay() {
+        let name = |name| X500Name::new(name, "Oslo", "NO").unwrap();
+        let mut workers = ["Frozen", "Down", "Up"].map(name);
+        let ask = |worker: X500Name| async move {
+            if worker.organisation() == "Frozen" {
+                sleep(QUERY_TIMEOUT).await;
+            }
+            (worker.organisation() == "Up")
+                .then_some(())
+                .ok_or("failed")
+        };
+        let start = Instant::now();
+        for _ in 0..2 {
+            assert_eq!(ask_any_worker(&mut workers, ask).await, Ok(()));
+            assert_eq!(start.elapsed(), HEDGE_DELAY);
+        }
+        let failures = ask_any_worker(&mut workers[1..], ask).await.unwrap_err();
+        assert_eq!(failures.len(), 2);
     }
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_messaging::Handle as Messaging;
+use quorate_notary::cluster::WorkerStatus;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
 use quorate_storage::{CommitError, Fence, WriteHealth};
@@ -107,6 +108,8 @@ pub(super) struct ServiceStatus {
     /// Shows whether the database accepts writes.
     pub(super) writes: WriteHealth,
     pub(super) keys: KeyHealth,
+    /// Set if the node is a worker of a notary cluster.
+    pub(super) notary_worker: Option<watch::Receiver<WorkerStatus>>,
     /// `true` while the node is in draining mode and starts no new flows.
     pub(super) draining: watch::Receiver<bool>,
 }
@@ -171,6 +174,7 @@ impl<'a> ActiveNode<'a> {
         startup.follow_network(&flows, &messaging, max_message_bytes, flow_snapshot);
         router.open(messaging.clone());
         startup.start_flow_monitor(&flows);
+        startup.start_failure_detector(&flows);
 
         let is_audited = prepared.configuration.events_to_record.includes_rpc();
         let audit = is_audited.then(|| {
@@ -215,6 +219,7 @@ impl<'a> ActiveNode<'a> {
             flows,
             writes: writer.health().clone(),
             keys: KeyHealth::start(&prepared.keys, &prepared.clock, &services.core),
+            notary_worker: startup.notary_worker.get().cloned(),
             draining: draining_rx,
         };
         let granted = writer.partitions();

@@ -39,7 +39,10 @@ impl Compatibility {
                 true => "validating",
                 false => "non-validating",
             };
-            format!("the {kind} notary {}", describe_identity(identity))
+            let ordering = notary.ordering.as_ref();
+            let channel = ordering.map(|ordering| format!(" on the channel {}", ordering.channel));
+            let (identity, channel) = (describe_identity(identity), channel.unwrap_or_default());
+            format!("the {kind} notary {identity}{channel}")
         });
         let schemas = applications.schemas.iter();
         let schemas = schemas.map(|schema| (schema.name.to_owned(), schema.versions.len()));

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
+use quorate_notary::cluster::WorkerStatus;
 use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
 use quorate_runtime::tasks::{error_chain, lock};
@@ -24,6 +25,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, Semaphore, watch};
 
+pub use super::cluster_worker::NotaryWorkerStatus;
 pub use super::instances::InstanceStatus;
 use super::instances::{Instances, InstancesError};
 pub use super::ping::PingResult;
@@ -138,6 +140,8 @@ pub enum ControlRequest {
     },
     /// Returns the results of the health checks, and the metrics.
     Diagnostics,
+    /// Returns the status of a notary cluster's worker. Only an active instance has one.
+    NotaryWorker,
 }
 
 /// The data that the operations endpoint serves, which may be disabled.
@@ -171,6 +175,10 @@ pub struct ControlResponse {
     /// The result of [`ControlRequest::Instances`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instances: Vec<InstanceStatus>,
+    /// The result of [`ControlRequest::NotaryWorker`]. [`ControlRequest::Check`] sets it if the
+    /// only failure is that the worker does not sign, which a restart would not change.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub notary_worker: Option<NotaryWorkerStatus>,
 }
 
 /// The node process could not be reached through its control socket.
@@ -221,6 +229,11 @@ enum RequestError {
     StillStarting,
     #[error("cannot ping: this instance is {0}; run the command on an active instance")]
     CannotPing(String),
+    #[error("this node is not a worker of a notary cluster: its node.conf has no notary.ordering")]
+    NotWorker,
+    /// This worker of a notary cluster does not sign. Holds the reason.
+    #[error("{0}")]
+    NotSigning(String),
     #[error("the network map has no such {0}; see `run networkMapSnapshot` in the shell")]
     NoTarget(&'static str),
     /// This instance cannot serve or become active. Holds the reason from its readiness report.
@@ -252,6 +265,7 @@ struct Inner {
     serving: Mutex<Option<(Arc<ClusterFlows>, WriteHealth)>>,
     report: watch::Sender<ReadinessReport>,
     pinger: Mutex<Option<Pinger>>,
+    notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
 }
@@ -267,6 +281,7 @@ impl NodeControl {
                 handover: Notify::new(),
                 serving: Mutex::new(None),
                 pinger: Mutex::new(None),
+                notary_worker: Mutex::new(None),
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
                 report: watch::Sender::new(ReadinessReport::new(false, "starting")),
@@ -304,6 +319,10 @@ impl NodeControl {
         *lock(&self.inner.pinger) = Some(pinger);
     }
 
+    pub(crate) fn set_notary_worker(&self, status: watch::Receiver<WorkerStatus>) {
+        *lock(&self.inner.notary_worker) = Some(status);
+    }
+
     pub(crate) fn set_monitoring(&self, health: &Health, metrics: &Metrics) {
         let _ = self.inner.monitoring.set((health.clone(), metrics.clone()));
     }
@@ -315,6 +334,7 @@ impl NodeControl {
     pub(crate) fn clear_serving(&self) {
         *lock(&self.inner.pinger) = None;
         *lock(&self.inner.serving) = None;
+        *lock(&self.inner.notary_worker) = None;
     }
 
     /// Returns the reason why this standby could not take over now, if one is known.
@@ -353,6 +373,7 @@ impl NodeControl {
     /// Executes a control request and returns the response.
     pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
         let (mut pings, mut diagnostics, mut instances) = (Vec::new(), None, Vec::new());
+        let mut notary_worker = None;
         let outcome = match request {
             ControlRequest::Status => Ok(String::new()),
             ControlRequest::Promote { force } => self.promote(force),
@@ -370,7 +391,15 @@ impl NodeControl {
                 self.change_instances(|all| all.set_drained(instance.as_deref(), drained))
                     .await
             }
-            ControlRequest::Check => self.check(clock).await,
+            ControlRequest::Check => self.check(clock).await.and_then(|summary| {
+                notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
+                let failure = notary_worker.as_ref().and_then(|it| it.reason.clone());
+                failure.map_or(Ok(summary), |reason| Err(RequestError::NotSigning(reason)))
+            }),
+            ControlRequest::NotaryWorker => self.notary_worker().map(|status| {
+                notary_worker = Some(status);
+                String::new()
+            }),
             ControlRequest::Ping { name, notaries } => {
                 let pinged = self.ping(name.as_deref(), notaries, clock).await;
                 pinged
@@ -397,6 +426,21 @@ impl NodeControl {
             pings,
             diagnostics,
             instances,
+            notary_worker,
+        }
+    }
+
+    fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {
+        if let Some(worker) = lock(&self.inner.notary_worker).as_ref() {
+            return Ok(NotaryWorkerStatus::from(&*worker.borrow()));
+        }
+        match (
+            self.role(),
+            self.quarantine().or_else(|| self.standby_failure()),
+        ) {
+            (_, Some(failure)) => Err(RequestError::CannotTakeOver(failure)),
+            (role, None) if role == "active" => Err(RequestError::NotWorker),
+            (role, None) => Err(RequestError::InTransition(role)),
         }
     }
 
@@ -668,6 +712,7 @@ async fn serve_connection(
             pings: Vec::new(),
             diagnostics: None,
             instances: Vec::new(),
+            notary_worker: None,
         },
     };
     let mut text = serde_json::to_vec(&response)?;

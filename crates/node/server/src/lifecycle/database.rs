@@ -100,10 +100,14 @@ pub(super) struct ReplicationCheck {
 }
 
 impl ReplicationCheck {
-    /// Returns `None` if the node is not a notary, is in development mode, or accepts the risk.
+    /// Returns `None` if the node is not a notary, is in development mode, or accepts the risk. A
+    /// worker of a notary cluster has no such risk.
     pub(super) fn new(prepared: &PreparedNode) -> Option<Self> {
         let notary = prepared.configuration.notary.as_ref()?;
-        if prepared.configuration.dev_mode || notary.accept_asynchronous_replication {
+        if prepared.configuration.dev_mode
+            || notary.accept_asynchronous_replication
+            || notary.ordering.is_some()
+        {
             return None;
         }
         let shared = prepared.notary_database.as_ref();

@@ -17,6 +17,7 @@ use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_storage::lease::Holder;
 use quorate_storage::{Store, migrate};
 
+use super::cluster_worker::LogConnector;
 use super::control::{NodeControl, RESTORE_MARKER};
 use super::database::follow_promotions;
 use super::notary::SharedNotaryDatabase;
@@ -53,6 +54,9 @@ pub struct NodeOptions {
     pub readiness: Readiness,
     /// The task group that owns the node's background tasks.
     pub tasks: Tasks,
+    /// Connects a worker of a notary cluster to its ordering channel. Only [`Node::run`] calls it,
+    /// and only if `notary.ordering` is set.
+    pub notary_log: Option<LogConnector>,
 }
 
 /// A node instance whose keys and network map are loaded and whose database is open, ready to run.
@@ -62,6 +66,7 @@ pub struct Node {
     pub(crate) readiness: Readiness,
     pub(crate) holder: Holder,
     pub(crate) control: NodeControl,
+    pub(crate) notary_log: Option<LogConnector>,
 }
 
 /// Writes the node's signed node info file, for distribution to other nodes, and returns its path.
@@ -182,6 +187,7 @@ impl Node {
                 applications,
                 store,
                 notary_database,
+                notary_cluster: None,
                 network,
                 agreement,
                 introducer,
@@ -194,6 +200,7 @@ impl Node {
             readiness: options.readiness,
             holder,
             control: NodeControl::new(exclusion.enabled),
+            notary_log: options.notary_log,
         })
     }
 

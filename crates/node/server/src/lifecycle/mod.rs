@@ -8,6 +8,7 @@
 
 mod active;
 mod backfill;
+mod cluster_worker;
 mod compatibility;
 pub mod control;
 mod database;
@@ -27,12 +28,14 @@ mod reporting;
 pub(crate) mod restore;
 mod roles;
 mod rpc_servers;
+pub(crate) mod seal;
 mod settings;
 mod spent_states;
 mod standby;
 mod startup;
 mod takeover;
 
+pub use cluster_worker::LogConnector;
 pub use database::wait_for_databases;
 pub use instance::{Node, NodeOptions, write_node_info};
 pub use offline::OfflineNode;

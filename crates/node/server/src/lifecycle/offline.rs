@@ -22,6 +22,7 @@ use super::instance::{Node, NodeOptions};
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
 use crate::flows::node_info_exchange::StoredNodeInfos;
+use crate::flows::notary_availability;
 use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use crate::network::witness;
 
@@ -55,6 +56,7 @@ impl OfflineNode {
         (node_infos.load(&prepared.store, &prepared.introducer)).await?;
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
+        notary_availability::serve(&mut router, || false);
         let server = QueryServer::new(prepared.network.clone(), router);
         let handle = bind(&prepared)?
             .with_queries(server.clone())

@@ -12,6 +12,7 @@ use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::Store;
 use tokio::sync::watch;
 
+use super::cluster_worker::NotaryCluster;
 use super::notary::SharedNotaryDatabase;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::config::NodeConfiguration;
@@ -40,6 +41,8 @@ pub(crate) struct PreparedNode {
     pub(crate) store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
     pub(crate) notary_database: Option<SharedNotaryDatabase>,
+    /// The ordering channel and record keys of a notary cluster's worker. A command has none.
+    pub(super) notary_cluster: Option<NotaryCluster>,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) agreement: AgreementFollower,
     /// Submits node infos received from peers to the network map.

@@ -12,6 +12,7 @@ use quorate_storage::{Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
 
 use super::prepared::{IDENTITY_SETTING, PreparedNode};
+use super::seal::{SealFile, check_not_migrated};
 use crate::error::NodeError;
 use crate::keys::describe_identity;
 
@@ -19,7 +20,7 @@ use crate::keys::describe_identity;
 const NODE_MARK: &str = "high-water-mark";
 
 /// The high-water mark of the notary workers' shared database, in the base directory.
-const NOTARY_MARK: &str = "notary-high-water-mark";
+pub(super) const NOTARY_MARK: &str = "notary-high-water-mark";
 
 /// How often the high-water marks are synced to disk.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);
@@ -77,8 +78,14 @@ impl PreparedNode {
     /// Checks that each database is this node's, has lost no known commit and is not quarantined.
     /// Raises the high-water marks to the latest commits. Cancellation-safe.
     pub(super) async fn verify_databases(&self) -> Result<(), NodeError> {
+        check_not_migrated(&self.configuration)?;
         for (database, store) in self.databases() {
             let verified = store.verify().await;
+            if matches!(verified, Err(StoreError::NotarySealed))
+                && let Err(error) = SealFile::of(&self.configuration.base_directory).create()
+            {
+                tracing::warn!(%error, "cannot record the notary's seal in the base directory");
+            }
             verified.map_err(|error| self.describe(database, error))?;
         }
         Ok(())
@@ -129,6 +136,7 @@ impl PreparedNode {
         match timeout(CHECK_TIMEOUT, self.verify_databases()).await {
             Ok(Err(
                 cause @ (NodeError::Quarantined { .. }
+                | NodeError::NotarySealed
                 | NodeError::IdentityMismatch { .. }
                 | NodeError::NotaryMismatch { .. }),
             )) => Arc::new(cause),
@@ -173,6 +181,7 @@ impl PreparedNode {
             (StoreError::OtherOwner { database, ours }, Database::SharedNotary) => {
                 NodeError::NotaryMismatch { database, ours }
             }
+            (StoreError::NotarySealed, _) => NodeError::NotarySealed,
             (error @ StoreError::Mark { .. }, _) => NodeError::Mark(error),
             (error, Database::Own) => NodeError::Store(error),
             (error, Database::SharedNotary) => NodeError::NotaryStore(error),

@@ -9,7 +9,7 @@ use quorate_storage::Store;
 use tokio::time::{Instant, timeout};
 
 use super::active::{ServiceStatus, ServiceTasks};
-use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, QUARANTINED};
+use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, NotaryWorkerStatus, QUARANTINED};
 use super::instance::Node;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
@@ -26,6 +26,9 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The name of the health check for the notary workers' shared database.
 const NOTARY_DATABASE: &str = "notary-database";
+
+/// The name of the health check that fails while a worker of a notary cluster does not sign.
+const NOTARY_LOG: &str = "notary-log";
 
 /// The `/readyz` field that gives the number of partitions that this instance serves.
 const PARTITIONS_KEY: &str = "partitions";
@@ -205,6 +208,13 @@ impl Reporter {
         if let Some(notary_database) = &prepared.notary_database {
             self.register_ping(NOTARY_DATABASE, &notary_database.store);
         }
+        if let Some(worker) = status.notary_worker.clone() {
+            self.control.set_notary_worker(worker.clone());
+            self.health.register(NOTARY_LOG, move || {
+                let failure = NotaryWorkerStatus::from(&*worker.borrow()).reason;
+                async move { failure.map_or(Ok(()), |reason| Err(reason.into())) }
+            });
+        }
         let flows = status.flows.clone();
         self.health.register("flows", move || {
             let flows = flows.clone();
@@ -221,7 +231,7 @@ impl Reporter {
     /// Undoes [`attach`](Self::attach).
     pub(super) fn detach(&self) {
         self.control.clear_serving();
-        for component in ["database", "flows", NOTARY_DATABASE] {
+        for component in ["database", "flows", NOTARY_DATABASE, NOTARY_LOG] {
             self.health.deregister(component);
         }
     }

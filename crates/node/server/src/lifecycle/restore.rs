@@ -3,7 +3,8 @@
 //! A command runs its work in [`under_quarantine`], calls [`reset_once`] first and [`finish`] last.
 //! If it is interrupted, the database stays quarantined until the command is run again. Recovery is
 //! never automatic: if the node was started on an old copy by mistake, peers must keep their
-//! messages until the latest copy is back.
+//! messages until the latest copy is back. The exception is a worker of a notary cluster, whose
+//! database holds nothing that the channel and the clients cannot supply again (`cluster_worker`).
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
 
 use super::instance::NodeOptions;
 use super::offline::OfflineNode;
-use super::prepared::LEASE_RESOURCE;
+use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use crate::error::NodeError;
 use crate::flows::dispatch::is_notarisation;
@@ -95,7 +96,7 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
     result
 }
 
-/// Opens a node whose own database holds no spent states of a notary.
+/// Opens a node whose own database holds no spent states, other than a notary cluster's replica.
 pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
     let configuration = &options.configuration;
     if configuration.holds_spent_states(&configuration.database.store_options()) {
@@ -103,7 +104,10 @@ pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNo
     }
     let node = OfflineNode::open(options).await?;
     // Two different URLs can name the same database.
-    if !node.prepared.store.spent_states(None, 1).await?.is_empty() {
+    let store = &node.prepared.store;
+    let is_replica = node.prepared.configuration.notary_ordering().is_some()
+        && store.notary_replica().await?.version > 0;
+    if !is_replica && !store.spent_states(None, 1).await?.is_empty() {
         node.close().await;
         return Err(RecoveryError::Notary);
     }
@@ -223,14 +227,18 @@ async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> std::co
 
 /// Returns the legal names of all other nodes in the network map.
 pub(crate) fn other_members(node: &OfflineNode) -> Vec<X500Name> {
-    let own = &node.prepared.configuration.my_legal_name;
-    let network = node.prepared.network.borrow();
+    members_besides(&node.prepared)
+}
+
+fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {
+    let own = &prepared.configuration.my_legal_name;
+    let network = prepared.network.borrow();
     let names = network.nodes().map(|info| info.identities[0].name());
     names.filter(|name| *name != own).cloned().collect()
 }
 
 /// Returns whether an interrupted recovery has already done the work of [`reset_once`].
-pub(crate) async fn is_reset(store: &Store) -> Result<bool, RecoveryError> {
+pub(crate) async fn is_reset(store: &Store) -> Result<bool, quorate_storage::Error> {
     Ok(store.setting(RESET_SETTING).await?.is_some() && !store.has_unrecorded_rollback().await?)
 }
 
@@ -238,22 +246,30 @@ pub(crate) async fn is_reset(store: &Store) -> Result<bool, RecoveryError> {
 /// ends all unfinished flows, which releases their soft locks. Does nothing if an interrupted
 /// recovery got this far. Returns the number of flows that it ended.
 pub(crate) async fn reset_once(node: &OfflineNode, writer: &Writer) -> Result<u64, RecoveryError> {
-    let store = &node.prepared.store;
+    reset(&node.prepared, writer).await
+}
+
+/// Implements [`reset_once`] for a command or an instance, which have different error types.
+pub(super) async fn reset<E>(prepared: &PreparedNode, writer: &Writer) -> Result<u64, E>
+where
+    E: From<quorate_storage::Error> + From<CommitError>,
+{
+    let store = &prepared.store;
     if is_reset(store).await? {
         return Ok(0);
     }
     // This comes first, because peers would drop messages of the old epochs as duplicates.
     let mut unit = UnitOfWork::restored();
     unit.settings.push((RESET_SETTING.to_owned(), None));
-    let own = &node.prepared.configuration.my_legal_name;
-    let members = other_members(node).into_iter();
+    let own = &prepared.configuration.my_legal_name;
+    let members = members_besides(prepared).into_iter();
     let resets = members.map(|member| Envelope::reset(own.clone(), member));
     unit.outgoing.extend(resets);
     fail::fail_point!("recovery::before_reset");
     writer.commit(unit).await?;
     fail::fail_point!("recovery::after_reset");
-    let ended = end_flows(store, writer).await?;
-    reject_initiations(store, writer).await?;
+    let ended = end_flows::<E>(store, writer).await?;
+    reject_initiations::<E>(store, writer).await?;
     let unit = UnitOfWork::setting(RESET_SETTING, Some("done".to_owned()));
     fail::fail_point!("recovery::before_reset_record");
     writer.commit(unit).await?;
@@ -270,9 +286,17 @@ pub(crate) async fn finish(node: &OfflineNode, writer: &Writer) -> Result<(), Re
 pub(crate) async fn finish_with(
     node: &OfflineNode,
     writer: &Writer,
-    mut unit: UnitOfWork,
+    unit: UnitOfWork,
 ) -> Result<(), RecoveryError> {
     node.close().await;
+    Ok(lift_quarantine(writer, unit).await?)
+}
+
+/// Ends a recovery, and commits `unit` in the same database transaction.
+pub(super) async fn lift_quarantine(
+    writer: &Writer,
+    mut unit: UnitOfWork,
+) -> Result<(), CommitError> {
     unit.lift_quarantine = true;
     unit.settings.push((RESET_SETTING.to_owned(), None));
     fail::fail_point!("recovery::before_finish");
@@ -283,7 +307,10 @@ pub(crate) async fn finish_with(
 
 /// Ends every unfinished flow. If it were resumed, it could repeat work that it did after the
 /// backup, for example select other coins and pay again.
-async fn end_flows(store: &Store, writer: &Writer) -> Result<u64, RecoveryError> {
+async fn end_flows<E>(store: &Store, writer: &Writer) -> Result<u64, E>
+where
+    E: From<quorate_storage::Error> + From<CommitError>,
+{
     let (mut ended, mut after) = (0, None);
     loop {
         let page = store
@@ -323,7 +350,10 @@ fn last_step(flow: Checkpoint) -> StepCommit {
 
 /// Fails every session whose first message is in the inbox. The node may have responded to such a
 /// session after the backup, and must not respond twice.
-async fn reject_initiations(store: &Store, writer: &Writer) -> Result<(), RecoveryError> {
+async fn reject_initiations<E>(store: &Store, writer: &Writer) -> Result<(), E>
+where
+    E: From<quorate_storage::Error> + From<CommitError>,
+{
     let mut after = None;
     loop {
         let page = store.inbox(after.as_ref(), PAGE_SIZE).await?;

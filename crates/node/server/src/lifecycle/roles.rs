@@ -86,6 +86,8 @@ impl Node {
             serve_read_only(&self.prepared, &reporter, tasks, &mut on_event).await
         } else {
             self.prepared.protect_databases(tasks).await?;
+            let connector = self.notary_log.take();
+            self.prepared.join_notary_cluster(connector, tasks).await?;
             self.control.register_check(&self.health);
             if let Some(broker) = self.prepared.broker.clone() {
                 self.health.register("broker", move || {
@@ -179,6 +181,14 @@ impl Roles<'_> {
                 until: Instant::now() + delay,
                 failure,
             };
+            if let Some(reset) = self.reset_worker(&fence).await {
+                if let Err(failure) = reset {
+                    let reason = failure.message_with_code();
+                    tracing::warn!(reason, "cannot reset the worker's database; retrying");
+                    released = Some(backoff(FAILURE_BACKOFF, Some(Arc::new(failure))));
+                }
+                continue;
+            }
             let reason = match self.be_active(&fence, membership, on_event).await? {
                 StopReason::Shutdown => return Ok(()),
                 StopReason::Placement if fence.is_shared() => "it is drained".into(),
@@ -200,6 +210,26 @@ impl Roles<'_> {
             };
             on_event(LifecycleEvent::SteppedDown { reason });
         }
+    }
+
+    /// Resets the database of a notary cluster's worker if it has lost commits, and releases the
+    /// lease, because a reset voids the lease term. Returns `None` if no reset is due.
+    async fn reset_worker(&self, fence: &Fence) -> Option<Result<(), NodeError>> {
+        let prepared = self.prepared;
+        prepared.notary_cluster.as_ref()?;
+        // Activation checks the database again, and handles every failure of this check.
+        let due = timeout(CHECK_TIMEOUT, prepared.due_worker_reset()).await;
+        let reason = due.ok()?.ok()??;
+        self.reporter.publish_role("starting");
+        let settings = &prepared.configuration.mutual_exclusion;
+        let resetting = prepared.reset_worker(fence, &reason);
+        let result = tokio::select! {
+            () = self.tasks.shutdown().requested() => Ok(()),
+            failure = renew_until_lost(&prepared.store, fence, settings, || None) => Err(failure),
+            result = self.reporter.report_if_hanging("starting", None, resetting) => result,
+        };
+        self.release_lease(fence).await;
+        Some(result)
     }
 
     /// Starts the services under the fencing token `fence`, runs them until the instance must stop

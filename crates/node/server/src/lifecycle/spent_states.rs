@@ -58,12 +58,27 @@ impl SpentStates<'_> {
         UnitOfWork::setting(NOTARY_SETTING, Some(describe_identity(self.notary)))
     }
 
+    /// Fails if the database is a cluster's replica, which the database provider must not use.
+    pub(crate) async fn check_not_replica(&self) -> Result<(), NodeError> {
+        let replica = self.store.notary_replica().await;
+        match replica.map_err(|error| self.error(error))?.version {
+            0 => Ok(()),
+            _ => Err(NodeError::NotaryReplica),
+        }
+    }
+
     /// Fails unless the database is bound, or the notary may bind it by itself. That is so in
-    /// development mode, where the high-water mark alone reveals an emptied database.
+    /// development mode, where the high-water mark alone reveals an emptied database. A worker of a
+    /// notary cluster needs no binding, because it rebuilds an empty database from the channel.
     pub(super) async fn check_bound(&self) -> Result<(), NodeError> {
-        if self.prepared.configuration.dev_mode || self.is_bound().await? {
+        let configuration = &self.prepared.configuration;
+        if configuration.dev_mode
+            || configuration.notary_ordering().is_some()
+            || self.is_bound().await?
+        {
             return Ok(());
         }
+        self.check_not_replica().await?;
         let notary = self.notary.name().clone();
         Err(NodeError::NotaryNotInitialised { notary })
     }
@@ -75,6 +90,7 @@ impl SpentStates<'_> {
         spent_writer: &Writer,
         writer: &Writer,
     ) -> Result<(), NodeError> {
+        self.check_not_replica().await?;
         self.check_bound().await?;
         spent_writer.commit(self.binding()).await?;
         let incarnation = self.store.incarnation().await;

@@ -2,7 +2,7 @@
 //!
 //! A standby accepts no peer or client connections. It renews a released lease, so that the other
 //! instances know that it could take over. An instance whose database is quarantined waits like a
-//! standby, but leaves the lease alone.
+//! standby, but leaves the lease alone, unless it is a notary worker that resets its database.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::control::{FAILURE_KEY, HANDED_OVER_KEY, Promotion, TAKEOVER_IN_KEY};
 use super::database::ReplicationCheck;
-use super::membership::Membership;
+use super::membership::{Membership, Profile};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use super::reporting::{LifecycleEvent, Reporter};
 use crate::config::{Mode, MutualExclusion, WhenHeld};
@@ -250,7 +250,13 @@ impl<'a> Standby<'a> {
     /// Fails if the state of the databases or the broker forbids this instance to become active.
     async fn check_databases(&mut self) -> Result<(), NodeError> {
         let (prepared, started) = (self.prepared, Instant::now());
-        prepared.verify_databases().await?;
+        match prepared.verify_databases().await {
+            Err(error) if error.is_quarantine() && self.may_reset().await? => {
+                // The reset takes a new lease term, which is no reason to exit.
+                self.interrupted = None;
+            }
+            verified => verified?,
+        }
         if let Some(spent) = prepared.spent_states() {
             spent.check_bound().await?;
         }
@@ -265,6 +271,18 @@ impl<'a> Standby<'a> {
         }
         self.checked_at = Some(started);
         Ok(())
+    }
+
+    /// Returns whether this instance competes for the lease of a quarantined database, in order to
+    /// reset it. It never takes the lease from a recovery command.
+    async fn may_reset(&mut self) -> Result<bool, NodeError> {
+        if self.prepared.due_worker_reset().await?.is_none() {
+            return Ok(false);
+        }
+        let is_command = |Member { lease, expires_in }: &Member| {
+            !lease.released && !expires_in.is_zero() && Profile::of(lease).is_none()
+        };
+        Ok(!self.membership.observe().await?.iter().any(is_command))
     }
 
     /// Fails if another instance holds the lease that this instance last held in `generation`.

@@ -10,6 +10,7 @@ use quorate_flow::standard::NODE_INFOS;
 use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
+use quorate_notary::cluster::WorkerStatus;
 use quorate_notary::{
     LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
     UniquenessProvider,
@@ -30,8 +31,9 @@ use crate::flows::host::FlowHost;
 use crate::flows::in_flight::InFlightResolver;
 use crate::flows::monitor::FlowMonitor;
 use crate::flows::node_info_exchange::NodeInfoExchange;
+use crate::flows::notary_availability::{self, FailureDetector};
 use crate::flows::notary_evidence;
-use crate::flows::notary_status::NotaryStatusServer;
+use crate::flows::notary_status::{Barrier, NotaryStatusServer};
 use crate::flows::system::SystemFlows;
 use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
 use crate::metrics::{
@@ -59,6 +61,8 @@ pub(super) struct Startup<'a> {
     pub(super) peers: PeerClient,
     /// This node's notary service, once it has been built.
     pub(super) notary: OnceLock<NotaryHandle>,
+    /// The status of this node as a worker of a notary cluster, once its notary has been built.
+    pub(super) notary_worker: OnceLock<watch::Receiver<WorkerStatus>>,
     /// The position of the notary workers' shared database, once its writer exists.
     notary_position: OnceLock<PositionWatch>,
     /// Responds to status queries, once this node's notary has been built.
@@ -127,6 +131,7 @@ impl<'a> Startup<'a> {
             traces,
             peers: PeerClient::new(prepared.network.clone()),
             notary: OnceLock::new(),
+            notary_worker: OnceLock::new(),
             notary_position: OnceLock::new(),
             notary_status: OnceLock::new(),
         }
@@ -242,10 +247,45 @@ impl<'a> Startup<'a> {
     /// Builds this node's notary service without starting it. Returns `None` if the node is not a
     /// notary.
     async fn build_notary(&self) -> Result<Option<(Service, NotaryHandle)>, NodeError> {
-        let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
+        let prepared = self.prepared;
         let Some((identity, options)) = prepared.notary_identity(self.owner()) else {
             return Ok(None);
         };
+        let (provider, barrier): (Arc<dyn UniquenessProvider>, _) = match &prepared.notary_cluster {
+            Some(cluster) => {
+                let worker = cluster.start_worker(prepared, &self.writer, self.core);
+                let _ = self.notary_worker.set(worker.status());
+                (Arc::new(worker.clone()), Barrier::Cluster(worker))
+            }
+            None => {
+                let (provider, writer) = self.database_provider(&identity.party.name).await?;
+                (provider, Barrier::Database(writer))
+            }
+        };
+        if let Some(spent) = prepared.spent_states() {
+            let _ = self.notary_status.set(NotaryStatusServer {
+                store: spent.store.clone(),
+                barrier,
+                key: identity.key.clone(),
+            });
+        }
+        let directory = {
+            let network = prepared.network.clone();
+            Arc::new(move |name: &X500Name| network.borrow().party(name).cloned())
+        };
+        let metrics = NotaryMetrics::new(&prepared.metrics);
+        let clock = prepared.clock.clone();
+        Ok(Some(Service::new(
+            identity, options, provider, directory, clock, metrics,
+        )))
+    }
+
+    /// Checks and prepares the database of spent states, and returns its provider and its writer.
+    async fn database_provider(
+        &self,
+        notary: &X500Name,
+    ) -> Result<(Arc<dyn UniquenessProvider>, Writer), NodeError> {
+        let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
         if let Some(check) = ReplicationCheck::new(prepared) {
             check.enforce(core);
         }
@@ -259,28 +299,14 @@ impl<'a> Startup<'a> {
             }
             None => {
                 let own_name = prepared.instance_info.legal_name.clone();
-                let (notary, network) = (identity.party.name.clone(), prepared.network.clone());
-                enforce_sole_provider(notary, own_name, network, core)?;
+                enforce_sole_provider(notary.clone(), own_name, prepared.network.clone(), core)?;
                 Arc::new(LocalDatabaseProvider::new(writer.clone()))
             }
         };
         if let Some(spent) = prepared.spent_states() {
             spent.activate(&spent_writer, writer).await?;
-            let _ = self.notary_status.set(NotaryStatusServer {
-                store: spent.store.clone(),
-                writer: spent_writer,
-                key: identity.key.clone(),
-            });
         }
-        let directory = {
-            let network = prepared.network.clone();
-            Arc::new(move |name: &X500Name| network.borrow().party(name).cloned())
-        };
-        let metrics = NotaryMetrics::new(&prepared.metrics);
-        let clock = prepared.clock.clone();
-        Ok(Some(Service::new(
-            identity, options, provider, directory, clock, metrics,
-        )))
+        Ok((provider, spent_writer))
     }
 
     /// Pauses all existing flows, if the operator has asked for that and it is yet to be done.
@@ -331,6 +357,13 @@ impl<'a> Startup<'a> {
         });
         let mut queries = self.query_router();
         queries.delay_until(&witnesses.cleared());
+        // Probes are not delayed, because they would occupy the slots that witness queries need.
+        let cleared = witnesses.cleared();
+        let worker = self.notary_worker.get().cloned();
+        notary_availability::serve(&mut queries, move || {
+            let is_signing = |it: &watch::Receiver<WorkerStatus>| it.borrow().not_serving.is_none();
+            *cleared.borrow() && worker.as_ref().is_none_or(is_signing)
+        });
         witness::serve(&mut queries, &prepared.store, &prepared.network);
         let queries = QueryServer::new(prepared.network.clone(), queries);
         let bind = || async {
@@ -445,6 +478,18 @@ impl<'a> Startup<'a> {
         let shutdown = self.core.shutdown().clone();
         self.core.spawn("flow monitor", async move {
             shutdown.run(monitor.run()).await;
+        });
+    }
+
+    pub(super) fn start_failure_detector(&self, flows: &DriverHandle) {
+        let detector = FailureDetector {
+            flows: flows.clone(),
+            peers: self.peers.clone(),
+            network: self.prepared.network.clone(),
+        };
+        let shutdown = self.core.shutdown().clone();
+        self.core.spawn("notary failure detector", async move {
+            shutdown.run(detector.run()).await;
         });
     }
 

@@ -18,11 +18,12 @@ use tokio::net::TcpStream;
 use crate::world::*;
 
 /// Copies the tables that determine the database's position.
-const BACK_UP: &str = "CREATE TABLE old_leases AS SELECT * FROM leases;
+pub(crate) const BACK_UP: &str = "CREATE TABLE old_leases AS SELECT * FROM leases;
     CREATE TABLE old_history AS SELECT * FROM lease_history";
 
 /// Restores them in place, so that the connections and the PostgreSQL timeline stay the same.
-const RESTORE: &str = "BEGIN; DELETE FROM leases; INSERT INTO leases SELECT * FROM old_leases;
+pub(crate) const RESTORE: &str =
+    "BEGIN; DELETE FROM leases; INSERT INTO leases SELECT * FROM old_leases;
     DELETE FROM lease_history; INSERT INTO lease_history SELECT * FROM old_history; COMMIT";
 
 const HOT_COLD: &str = "enterpriseConfiguration.mutualExclusionConfiguration \

@@ -16,7 +16,7 @@ use quorate_ledger::{Timestamp, TxId};
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::{ControlRequest, ControlResponse, NodeControl};
-use quorate_node::{LifecycleEvent, ListenAddresses, Node, NodeError, NodeOptions};
+use quorate_node::{LifecycleEvent, ListenAddresses, LogConnector, Node, NodeError, NodeOptions};
 use quorate_rpc::{Client, ClientError, Options, Password, RunningFlow};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
@@ -270,6 +270,7 @@ database {{ runMigration = true }}
             health: Health::new(),
             readiness: Readiness::new(),
             tasks: Tasks::new(""),
+            notary_log: None,
         }
     }
 
@@ -318,6 +319,17 @@ database {{ runMigration = true }}
         apps: Vec<Arc<dyn App>>,
         release: &str,
     ) -> Result<StartedNode, NodeError> {
+        Self::launch_with_log(organisation, configuration, apps, release, None).await
+    }
+
+    /// Like [`Self::launch_configured`], for a worker of a notary cluster.
+    pub(crate) async fn launch_with_log(
+        organisation: &'static str,
+        configuration: NodeConfiguration,
+        apps: Vec<Arc<dyn App>>,
+        release: &str,
+        notary_log: Option<LogConnector>,
+    ) -> Result<StartedNode, NodeError> {
         let tasks = Tasks::new("");
         let (metrics, health, readiness) = (Metrics::new(), Health::new(), Readiness::new());
         let endpoint = Operations {
@@ -343,6 +355,7 @@ database {{ runMigration = true }}
             health,
             readiness,
             tasks: tasks.clone(),
+            notary_log,
         })
         .await?;
         let control = node.control();

@@ -1,6 +1,6 @@
 //! The handle through which other components send commands to the flow driver and query flows.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use quorate_flow::{
@@ -8,6 +8,7 @@ use quorate_flow::{
     HostError, InboxId, MessageError, NetworkView, Origin, PartitionSet, Reply, SessionMessage,
     StoredHeader, TraceContext,
 };
+use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_ledger::TxId;
 use quorate_runtime::{Clock, Tasks};
@@ -101,6 +102,8 @@ pub(super) enum DriverCommand {
     ActiveTransactions(oneshot::Sender<HashSet<TxId>>),
     SetDraining(bool),
     SetNetworkView(Arc<NetworkView>),
+    SetUnavailableWorkers(BTreeSet<X500Name>),
+    AwaitsAnyWorker(Vec<X500Name>, oneshot::Sender<bool>),
     /// Requests all unfinished flows, and the flow change log position that they reflect.
     Snapshot(oneshot::Sender<(u64, Vec<FlowView>)>),
     Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
@@ -284,6 +287,18 @@ impl DriverHandle {
     /// Replaces the network map and parameters that flows see.
     pub(crate) async fn set_network_view(&self, network_view: Arc<NetworkView>) {
         self.send(DriverCommand::SetNetworkView(network_view)).await;
+    }
+
+    /// Replaces the set of notary workers that flows avoid.
+    pub(crate) async fn set_unavailable_workers(&self, workers: BTreeSet<X500Name>) {
+        self.send(DriverCommand::SetUnavailableWorkers(workers))
+            .await;
+    }
+
+    /// Returns true if a flow is waiting for one of these notary workers, or to retry one of them.
+    pub(crate) async fn awaits_any_worker(&self, workers: Vec<X500Name>) -> bool {
+        let command = |reply| DriverCommand::AwaitsAnyWorker(workers, reply);
+        self.request(command).await.unwrap_or(false)
     }
 
     /// Returns all unfinished flows and the flow change log position that they reflect, or `None`

@@ -1,0 +1,37 @@
+//! `quorate notary status`: asks a running worker of a notary cluster through its control socket.
+
+use std::process::ExitCode;
+
+use anyhow::{Result, bail};
+use quorate_node::control::ControlRequest;
+
+use crate::node::configuration::NodeLocation;
+use crate::node::control::{CONTROL_TIMEOUT, query_node};
+
+/// Prints the worker's status. The exit code is 0 only if the worker signs.
+pub(super) async fn run(location: &NodeLocation, json: bool) -> Result<ExitCode> {
+    let request = ControlRequest::NotaryWorker;
+    let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
+    let Some(status) = response.notary_worker else {
+        bail!("no notary worker is active here: {}", response.message);
+    };
+    if json {
+        show!("{}", serde_json::to_string(&status)?);
+        return Ok(crate::exit_code(status.serving));
+    }
+    show!("serving: {}", if status.serving { "yes" } else { "no" });
+    if let Some(reason) = &status.reason {
+        show!("reason: {reason}");
+    }
+    match status.block {
+        Some(block) => show!("applied block: {block}"),
+        None => show!("applied block: none"),
+    }
+    show!("log height: {}", status.log_height);
+    show!("history pages: {}", status.pages);
+    show!("digest: {}", status.digest);
+    if let Some(problem) = &status.clock_problem {
+        show!("clock problem: {problem}");
+    }
+    Ok(crate::exit_code(status.serving))
+}

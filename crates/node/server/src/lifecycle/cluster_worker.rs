@@ -1,0 +1,253 @@
+//! Connects a worker of a notary cluster to its node, and resets its database after a rollback.
+//!
+//! The worker's spent states are a replica of the ordering channel, and its clients resend requests
+//! when their sessions are reset. It therefore recovers from a wiped or rolled-back database
+//! without an operator. That does not hold for vault states, so a worker that has any stays
+//! quarantined like every other node. Deciding requests is left to [`Worker`].
+
+use std::error::Error;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_identity::{Party, SealingKey};
+use quorate_notary::cluster::{
+    Log, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
+};
+use quorate_runtime::tasks::{blocking, error_chain};
+use quorate_runtime::{Clock, Entropy, Tasks};
+use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer};
+use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
+
+use super::notary::migrate_when_unlocked;
+use super::prepared::PreparedNode;
+use super::restore;
+use crate::config::OrderingConfiguration;
+use crate::error::NodeError;
+
+/// The file in the base directory that shows that the worker's vault has held states. A wiped
+/// database no longer shows that.
+const VAULT_MARKER: &str = "holds-vault-states";
+
+/// How often a worker checks whether its vault has received a first state.
+const VAULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Creates the client for a notary cluster's ordering channel. It must not wait for an orderer.
+pub type LogConnector = Arc<
+    dyn Fn(
+            &OrderingConfiguration,
+            &Clock,
+            &Entropy,
+            &Tasks,
+        ) -> Result<Arc<dyn Log>, Box<dyn Error + Send + Sync>>
+        + Send
+        + Sync,
+>;
+
+/// The status of a notary cluster's worker, as `quorate notary status` prints it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct NotaryWorkerStatus {
+    /// Whether the worker signs.
+    pub serving: bool,
+    /// Why the worker does not sign, with the error code.
+    pub reason: Option<String>,
+    /// The number of the last block that the worker has applied.
+    pub block: Option<u64>,
+    /// The number of blocks that the channel is known to have.
+    pub log_height: u64,
+    /// The number of pages in the history of spent states.
+    pub pages: u64,
+    /// The digest of those pages, in hexadecimal. Workers with equal `pages` have equal digests.
+    pub digest: String,
+    /// Why the worker decides no transaction that has a time window.
+    pub clock_problem: Option<String>,
+}
+
+impl From<&WorkerStatus> for NotaryWorkerStatus {
+    fn from(status: &WorkerStatus) -> Self {
+        let failure = status.not_serving.clone().map(NodeError::NotaryNotServing);
+        Self {
+            serving: failure.is_none(),
+            reason: failure.map(|failure| failure.message_with_code()),
+            block: status.block,
+            log_height: status.log_height,
+            pages: status.history.pages,
+            digest: status.history.digest.to_string(),
+            clock_problem: status.clock_problem.clone(),
+        }
+    }
+}
+
+impl OrderingConfiguration {
+    /// Reads the record keys of the cluster that provides `notary`.
+    ///
+    /// # Errors
+    /// Returns [`NodeError::RecordKeys`] if the file cannot be read, has an invalid line, or has no
+    /// key.
+    pub fn load_record_keys(&self, notary: &Party) -> Result<RecordKeys, NodeError> {
+        let error = |reason: String| NodeError::RecordKeys {
+            path: self.record_keys.clone(),
+            reason,
+        };
+        let text = std::fs::read_to_string(&self.record_keys);
+        let text = Zeroizing::new(text.map_err(|cause| error(cause.to_string()))?);
+        let mut keys = Vec::new();
+        for (index, line) in text.lines().enumerate() {
+            let line = line.split('#').next().unwrap_or_default().trim();
+            if !line.is_empty() {
+                let invalid = |cause| error(format!("line {}: {cause}", index + 1));
+                keys.push(line.parse::<SealingKey>().map_err(invalid)?);
+            }
+        }
+        RecordKeys::new(&self.channel, notary, keys).map_err(|cause| error(cause.to_string()))
+    }
+}
+
+/// The parts of a worker that outlive active/standby changes. A standby loads them too, so that
+/// unusable files are reported before a failover.
+pub(super) struct NotaryCluster {
+    ordering: OrderingConfiguration,
+    keys: RecordKeys,
+    log: Arc<dyn Log>,
+}
+
+impl NotaryCluster {
+    /// Starts to follow the channel in `tasks`, and to apply it through `writer`.
+    pub(super) fn start_worker(
+        &self,
+        node: &PreparedNode,
+        writer: &Writer,
+        tasks: &Tasks,
+    ) -> Worker {
+        let options = WorkerOptions {
+            name: node.configuration.my_legal_name.clone(),
+            keys: self.keys.clone(),
+            initial_digest: self.ordering.initial_digest,
+            skip_unreadable_blocks: self.ordering.skip_unreadable_blocks.clone(),
+        };
+        let context = WorkerContext {
+            log: Arc::clone(&self.log),
+            store: node.store.clone(),
+            writer: writer.clone(),
+            clock: node.clock.clone(),
+            entropy: node.entropy.clone(),
+            metrics: node.metrics.clone(),
+        };
+        Worker::start(options, context, tasks)
+    }
+}
+
+impl PreparedNode {
+    /// Loads the record keys and creates the channel's client, if `notary.ordering` is set.
+    pub(super) async fn join_notary_cluster(
+        &mut self,
+        connector: Option<LogConnector>,
+        tasks: &Tasks,
+    ) -> Result<(), NodeError> {
+        let ordering = self.configuration.notary_ordering().cloned();
+        let notary = self.spent_states().map(|spent| spent.notary.party());
+        let Some((ordering, notary)) = ordering.zip(notary) else {
+            return Ok(());
+        };
+        let missing = || NodeError::NotaryLog("this program has no ordering client".into());
+        let connect = connector.ok_or_else(missing)?;
+        let (clock, entropy, owner) = (self.clock.clone(), self.entropy.clone(), tasks.clone());
+        let load = move || {
+            let keys = ordering.load_record_keys(&notary)?;
+            let log = connect(&ordering, &clock, &entropy, &owner).map_err(NodeError::NotaryLog)?;
+            Ok::<_, NodeError>(NotaryCluster {
+                ordering,
+                keys,
+                log,
+            })
+        };
+        self.notary_cluster = Some(blocking("read the notary cluster's files", load).await??);
+        let marking = mark_vault(self.store.clone(), self.vault_marker());
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn("vault marker", async move {
+            shutdown.run(marking).await;
+        });
+        Ok(())
+    }
+
+    /// Returns the reason of the database's quarantine, if this node is a worker of a notary
+    /// cluster and may end the quarantine by itself. Creates the tables again if they are gone.
+    pub(super) async fn due_worker_reset(&self) -> Result<Option<String>, NodeError> {
+        if self.notary_cluster.is_none() {
+            return Ok(None);
+        }
+        let store = &self.store;
+        let reason = match store.quarantine_status().await {
+            Err(error) if error.is_missing_table() => {
+                // The next check finds the new database, and sets its quarantine flag.
+                if self.configuration.database.run_migration {
+                    migrate_when_unlocked(store).await?;
+                }
+                None
+            }
+            reason => reason?,
+        };
+        if reason.is_none() {
+            return Ok(None);
+        }
+        // Spent states without a replica are those of the database provider. No log has them.
+        let replica = store.notary_replica().await?;
+        let is_original = replica.has_spent_states && replica.version == 0;
+        let marker = self.vault_marker();
+        let is_marked = move || marker.try_exists().unwrap_or(true);
+        let has_vault =
+            blocking("read the vault marker", is_marked).await? || has_vault_states(store).await?;
+        Ok(reason.filter(|_| !is_original && !has_vault))
+    }
+
+    /// Starts a new incarnation and new queue epochs, ends all flows and lifts the quarantine. This
+    /// voids the lease term of `fence`. If it is interrupted, the quarantine stays.
+    pub(super) async fn reset_worker(&self, fence: &Fence, reason: &str) -> Result<(), NodeError> {
+        tracing::warn!(
+            reason,
+            "the database of this notary worker has lost commits; resetting its sessions and \
+             catching up from the ordering channel. If this node also had transactions of its \
+             own, stop it and run `quorate node recover --fetch-only`"
+        );
+        let (writer, service) = (self.store).recovery_writer(fence.clone(), Relevance::default());
+        // The writer service exits when the writer is dropped.
+        let reset = async move {
+            let ended_flows = restore::reset::<NodeError>(self, &writer).await?;
+            restore::lift_quarantine(&writer, UnitOfWork::new()).await?;
+            tracing::info!(ended_flows, "the notary worker's database has been reset");
+            Ok(())
+        };
+        tokio::join!(Box::pin(reset), Box::pin(service.run())).0
+    }
+
+    fn vault_marker(&self) -> PathBuf {
+        self.configuration.base_directory.join(VAULT_MARKER)
+    }
+}
+
+async fn has_vault_states(store: &Store) -> Result<bool, StoreError> {
+    Ok(!store.unconsumed_references(None, 1).await?.is_empty()
+        || !store.consumed_references(None, 1).await?.is_empty())
+}
+
+/// Waits until the vault has a state, and then writes `marker`.
+async fn mark_vault(store: Store, marker: PathBuf) {
+    const TEXT: &str = "This notary worker has vault states, so it does not reset a database that \
+         has lost commits by itself.\n";
+    loop {
+        // The health checks report a failure of the database.
+        if let Ok(true) = has_vault_states(&store).await {
+            let path = marker.clone();
+            let write = move || quorate_atomic_file::replace(&path, TEXT.as_bytes(), 0o644);
+            let error = match blocking("write the vault marker", write).await {
+                Ok(Ok(())) => return,
+                Ok(Err(error)) => error_chain(&error),
+                Err(error) => error_chain(&error),
+            };
+            tracing::warn!(path = %marker.display(), error, "cannot write the vault marker");
+        }
+        tokio::time::sleep(VAULT_POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,73 @@
+//! Keeps a database notary stopped after `quorate notary migrate` has sealed its spent states.
+//!
+//! The seal is in the database, so restoring an earlier copy removes it, and a notary recovery
+//! would then let the old notary sign beside the cluster. Every process that sees the seal
+//! therefore also records it in its base directory, in the *seal file*.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use quorate_identity::SecureHash;
+
+use super::quarantine::NOTARY_MARK;
+use crate::config::NodeConfiguration;
+use crate::error::NodeError;
+
+/// The name of the seal file. The file is empty, or holds the initial digest of the export.
+pub const SEAL_FILE: &str = "notary-sealed";
+
+/// The seal file holds no secret.
+const PUBLIC_MODE: u32 = 0o644;
+
+/// The seal file of one node directory, which need not exist.
+pub(crate) struct SealFile(PathBuf);
+
+impl SealFile {
+    pub(crate) fn of(base_directory: &Path) -> Self {
+        Self(base_directory.join(SEAL_FILE))
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.0
+    }
+
+    pub(crate) fn exists(&self) -> bool {
+        self.0.symlink_metadata().is_ok()
+    }
+
+    /// Returns the initial digest, or `None` unless the file holds one.
+    pub(crate) fn digest(&self) -> Option<SecureHash> {
+        std::fs::read_to_string(&self.0).ok()?.trim().parse().ok()
+    }
+
+    /// Creates the file without a digest, unless it exists.
+    pub(crate) fn create(&self) -> io::Result<()> {
+        match quorate_atomic_file::create_new(&self.0, &[], PUBLIC_MODE) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            created => created,
+        }
+    }
+
+    pub(crate) fn write_digest(&self, digest: SecureHash) -> io::Result<()> {
+        quorate_atomic_file::replace(&self.0, format!("{digest}\n").as_bytes(), PUBLIC_MODE)
+    }
+}
+
+/// Fails if the base directory shows that this notary would sign without some of its spent states.
+pub(crate) fn check_not_migrated(configuration: &NodeConfiguration) -> Result<(), NodeError> {
+    let Some(notary) = &configuration.notary else {
+        return Ok(());
+    };
+    let directory = &configuration.base_directory;
+    let is_sealed = SealFile::of(directory).exists();
+    match &notary.ordering {
+        None if is_sealed => Err(NodeError::NotarySealed),
+        Some(ordering)
+            if ordering.initial_digest.is_none()
+                && (is_sealed || directory.join(NOTARY_MARK).exists()) =>
+        {
+            Err(NodeError::NotaryNotMigrated)
+        }
+        _ => Ok(()),
+    }
+}

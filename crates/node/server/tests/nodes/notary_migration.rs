@@ -1,0 +1,210 @@
+//! Tests the migration from a database notary to a notary cluster.
+
+use std::path::Path;
+
+use quorate_identity::{SealingKey, SecureHash};
+use quorate_ledger::StateRef;
+use quorate_node::NodeError;
+use quorate_node::bootstrap::{BootstrapError, BootstrapOptions, bootstrap};
+use quorate_node::notary::{self, MigrationError, SEAL_FILE};
+use quorate_runtime::{Clock, Entropy};
+use quorate_testkit::ports::free_port;
+use quorate_testkit::{assert_contains, directory};
+
+use crate::notary_cluster::{assert_spent, memory_log};
+use crate::notary_recovery::command;
+use crate::world::*;
+
+const WORKERS: [&str; 2] = ["One", "Two"];
+
+/// Writes the workers' directories as the generator would.
+fn generate(world: &TestNetwork, notary: &str) {
+    let key = SealingKey::generate().to_text();
+    for worker in WORKERS {
+        let text = format!(
+            r#"myLegalName = "{}", devMode = true, database.runMigration = true
+               p2pAddress = "127.0.0.1:{}", rpcSettings.address = "127.0.0.1:{}"
+               notary {{ validating = false, serviceLegalName = "{}"
+                 ordering {{ orderers = ["127.0.0.1:7050"], recordKeys = record-keys }} }}"#,
+            name(worker),
+            free_port(),
+            free_port(),
+            name(notary)
+        );
+        let base = world.directory(worker);
+        std::fs::create_dir_all(&base).unwrap();
+        std::fs::write(base.join("node.conf"), text).unwrap();
+        std::fs::write(base.join("record-keys"), key.as_str()).unwrap();
+    }
+}
+
+fn append_setting(base: &Path, line: &str) {
+    let text = std::fs::read_to_string(base.join("node.conf")).unwrap();
+    std::fs::write(base.join("node.conf"), format!("{text}\n{line}")).unwrap();
+}
+
+/// Migrates the node `Notary`, and returns the initial digest.
+async fn migrate(world: &TestNetwork, file: &str) -> Result<SecureHash, MigrationError> {
+    let worker = load_configuration(&world.directory("One"));
+    let file = world.directory(file);
+    let run = async |node| notary::migrate(node, &worker, &file, &|_, _, _| {}).await;
+    let snapshot = command(world, "Notary", run).await?;
+    Ok(snapshot.checkpoint.initial_digest())
+}
+
+async fn try_bootstrap(world: &TestNetwork) -> Result<(), BootstrapError> {
+    let options = BootstrapOptions {
+        directory: world.directory(""),
+        ..BootstrapOptions::default()
+    };
+    let run = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
+    tokio::task::spawn_blocking(run).await.unwrap()
+}
+
+/// Follows the runbook while the `old` nodes of `notary` and PartyA are running.
+async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]) {
+    let mut running = Vec::new();
+    for node in old {
+        running.push(world.start(node).await);
+    }
+    let a = world.start("PartyA").await;
+    let client = a.client().await;
+    let coin = StateRef::new(issue(&client, "10").await, 0);
+    pay(&client, "1", "PartyA").await.unwrap();
+    let parameters = || std::fs::read(world.directory("PartyA").join("network-parameters"));
+    let old_parameters = parameters().unwrap();
+
+    generate(world, notary);
+    let refused = try_bootstrap(world).await.unwrap_err();
+    assert_contains(&refused, "run `quorate notary migrate`");
+    let digest = migrate(world, "first").await.unwrap();
+    for node in running {
+        let failure = node.stopped().await.unwrap();
+        assert!(matches!(*failure, NodeError::NotarySealed), "{failure}");
+    }
+    assert_eq!(migrate(world, "second").await.unwrap(), digest);
+    let waiting = start_flow(&client, "cash.Payment", payment("2", "PartyA")).await;
+
+    let setting = format!("notary.ordering.initialDigest = \"{digest}\"");
+    for worker in WORKERS {
+        assert_contains(&try_bootstrap(world).await.unwrap_err(), &setting);
+        append_setting(&world.directory(worker), &setting);
+    }
+    try_bootstrap(world).await.unwrap();
+    assert_eq!(parameters().unwrap(), old_parameters);
+    let (log, mut workers) = (memory_log(), Vec::new());
+    for worker in WORKERS {
+        let configuration = load_configuration(&world.directory(worker));
+        command(world, "Notary", async |mut node| {
+            node.configuration = configuration.clone();
+            let file = world.directory("first");
+            let restored = notary::snapshot::restore(node, &file, &|_, _, _| {}).await;
+            assert_eq!(restored.unwrap().states, 1);
+        })
+        .await;
+        let (apps, log) = (world.apps("Notary"), Some(log.clone()));
+        let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
+        workers.push(started.await.unwrap().wait_until_active().await.unwrap());
+    }
+    waiting.result(TIMEOUT).await.unwrap();
+    assert_spent(&client, coin).await;
+    pay(&client, "10", "PartyA").await.unwrap();
+    stop_all(workers.into_iter().chain([a])).await;
+
+    for node in old {
+        assert!(world.directory(node).join(SEAL_FILE).exists());
+        std::fs::remove_dir_all(world.directory(node)).unwrap();
+    }
+    try_bootstrap(world).await.unwrap();
+    assert_eq!(parameters().unwrap(), old_parameters);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cluster_continues_a_notary_that_signed_as_its_legal_identity() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    migrate_and_pay(&world, "Notary", &["Notary"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a slow variant of a single notary's migration"]
+async fn cluster_continues_workers_that_shared_a_database() {
+    let shared = tempfile::tempdir().unwrap();
+    let section = format!(
+        r#"notary {{ validating = false, serviceLegalName = "{}"
+             jpa.dataSourceProperties.dataSource.url = "jdbc:sqlite:{}/spent.db" }}"#,
+        name("Service"),
+        shared.path().display()
+    );
+    let [first, second] = ["Notary", "Worker"].map(|worker| node_spec(worker).with(&section));
+    // A flow that waits for an old worker moves to the cluster after this timeout.
+    let party = node_spec("PartyA").with("flowTimeout { timeout = 3s, maxRestartCount = 1 }");
+    let world = TestNetwork::new(vec![party, first, second]).await;
+    world.start("Worker").await.stop().await;
+
+    // An old worker cannot become a cluster's worker without the spent states.
+    let converted = world.copy("Worker", ".converted", |text| {
+        let lines = text.lines().filter(|line| !line.contains("jpa."));
+        lines.collect::<Vec<_>>().join("\n") + "\nordering.orderers = [\"127.0.0.1:7050\"] }"
+    });
+    std::fs::create_dir(converted.join("ordering")).unwrap();
+    let key = SealingKey::generate().to_text();
+    std::fs::write(converted.join("ordering/record-keys"), key.as_str()).unwrap();
+    let (configuration, apps) = (load_configuration(&converted), world.apps("Worker"));
+    let log = Some(memory_log());
+    let started = TestNetwork::launch_with_log("Worker", configuration, apps, "1.2.3", log);
+    let refused = started.await.unwrap().wait_until_active().await.err();
+    assert!(matches!(refused, Some(NodeError::NotaryNotMigrated)));
+
+    migrate_and_pay(&world, "Service", &["Notary", "Worker"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_checks_seal_nothing_and_an_earlier_copy_stays_stopped() {
+    let world = TestNetwork::new(vec![node_spec("Notary").notary()]).await;
+    let base = world.directory("Notary");
+    let refusal = async |file| migrate(&world, file).await.unwrap_err();
+    generate(&world, "Notary");
+    assert_contains(&refusal("snapshot").await, "not initialised");
+    world.start("Notary").await.stop().await;
+    let copy = world.copy("Notary", ".copy", |text| text);
+
+    assert_contains(&refusal("missing/snapshot").await, "missing");
+    std::fs::remove_file(world.directory("One").join("record-keys")).unwrap();
+    assert_contains(&refusal("snapshot").await, "record-keys");
+    generate(&world, "Other");
+    assert_contains(&refusal("snapshot").await, "serviceLegalName");
+    generate(&world, "Notary");
+    let notary = world.start("Notary").await;
+    issue(&notary.client().await, "1").await;
+    notary.stop().await;
+    assert_contains(&refusal("snapshot").await, "unconsumed states");
+    let store = connect_store(&base).await;
+    store.verify().await.unwrap();
+    store.quarantine("a test").await.unwrap();
+    store.close().await;
+    assert_contains(&refusal("snapshot").await, "quarantined (a test)");
+
+    let restore_copy = || {
+        std::fs::remove_dir_all(&base).unwrap();
+        directory::copy(&copy, &base).unwrap();
+    };
+    restore_copy();
+    migrate(&world, "snapshot").await.unwrap();
+    let seal = std::fs::read(base.join(SEAL_FILE)).unwrap();
+    // The seal in the database suffices, and the node records it again.
+    std::fs::remove_file(base.join(SEAL_FILE)).unwrap();
+    let refused = world.try_start("Notary").await.err();
+    assert!(matches!(refused, Some(NodeError::NotarySealed)));
+    assert!(base.join(SEAL_FILE).exists());
+
+    // So does the seal file, although the high-water mark agrees with the earlier database.
+    restore_copy();
+    std::fs::write(base.join(SEAL_FILE), seal).unwrap();
+    let refused = world.try_start("Notary").await.err();
+    assert!(matches!(refused, Some(NodeError::NotarySealed)));
+    assert_contains(&refusal("again").await, "not the sealed one");
+    let pending = Default::default();
+    let recover = async |node| notary::recover(node, false, &|_| {}, &pending).await;
+    let refused = command(&world, "Notary", recover).await.unwrap_err();
+    assert_contains(&refused, "permanently sealed");
+}

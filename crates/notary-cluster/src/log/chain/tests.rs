@@ -1,0 +1,229 @@
+use std::path::{Path, PathBuf};
+
+use quorate_fabric::BlockNumber;
+use quorate_fabric::msp::LocalMsp;
+use quorate_fabric::proto::common::{Capabilities, ConfigGroup};
+
+use super::*;
+
+const CHANNEL: &str = "fixture";
+const WORKER_MSP: &str = "Org1MSP";
+
+fn fixture(path: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../../fixtures/fabric/{path}"))
+}
+
+/// Returns a block that Fabric's orderers wrote.
+fn recorded(number: u64) -> Block {
+    let encoded = std::fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap();
+    Block::decode(encoded.as_slice()).unwrap()
+}
+
+fn worker() -> LocalMsp {
+    let path = fixture("crypto/peerOrganizations/org1.test/users/User1@org1.test/msp");
+    LocalMsp::load(&path, WORKER_MSP).unwrap()
+}
+
+fn orderer() -> LocalMsp {
+    let path = "crypto/ordererOrganizations/orderer.test/orderers/orderer0.orderer.test/msp";
+    LocalMsp::load(&fixture(path), "OrdererOrgMSP").unwrap()
+}
+
+fn new_chain() -> Chain {
+    let genesis = genesis_position(&recorded(0).encode_to_vec(), CHANNEL).unwrap();
+    Chain::resume(genesis, CHANNEL, WORKER_MSP).unwrap()
+}
+
+fn record(text: &str, signer: &LocalMsp) -> RawEnvelope {
+    record_envelope(text.into(), CHANNEL, signer, b"nonce", 0).unwrap()
+}
+
+/// Returns the block after the end of `chain`, signed by `signer`.
+fn next_block(chain: &Chain, envelopes: &[RawEnvelope], signer: &LocalMsp) -> Block {
+    let data = envelopes.iter().map(|entry| entry.encoded().clone());
+    let number = BlockNumber(chain.next());
+    let mut block = block::new_block(number, &chain.position.hash, data.collect());
+    block::sign(
+        &mut block,
+        BlockNumber::ZERO,
+        &Default::default(),
+        b"nonce",
+        signer,
+    )
+    .unwrap();
+    block
+}
+
+/// Returns the chain's current configuration envelope after `edit`.
+fn reconfigured(chain: &Chain, edit: impl FnOnce(&mut ConfigGroup)) -> RawEnvelope {
+    let current = RawEnvelope::decode(chain.position.configuration.to_vec().into()).unwrap();
+    let mut data = ConfigEnvelope::decode(EnvelopeParts::parse(&current).unwrap().data).unwrap();
+    edit(
+        data.config
+            .as_mut()
+            .unwrap()
+            .channel_group
+            .as_mut()
+            .unwrap(),
+    );
+    let header = ChannelHeader {
+        r#type: HeaderType::Config.into(),
+        channel_id: CHANNEL.to_owned(),
+        ..ChannelHeader::default()
+    };
+    envelope::sign(&header, data.encode_to_vec(), b"nonce", &orderer()).unwrap()
+}
+
+#[track_caller]
+fn assert_invalid_copy(chain: &mut Chain, block: &Block, reason: &str) {
+    let before = chain.position.clone();
+    match chain.append(block) {
+        Err(Rejection::Copy(fault)) => assert!(fault.to_string().contains(reason), "{fault}"),
+        other => panic!("{other:?}"),
+    }
+    assert_eq!(chain.position, before);
+}
+
+#[test]
+fn chain_written_by_fabric_is_verified_from_any_position() {
+    let mut chain = new_chain();
+    let mut config_blocks = Vec::new();
+    for number in 1..32 {
+        let before = chain.position.clone();
+        let verified = chain.append(&recorded(number)).unwrap().unwrap();
+        assert_eq!(verified.position.block, number);
+        assert!(verified.records.is_empty());
+        if verified.position.configuration != before.configuration {
+            config_blocks.push(number);
+            chain = Chain::resume(verified.position, CHANNEL, WORKER_MSP).unwrap();
+        }
+        assert!(chain.append(&recorded(number)).unwrap().is_none());
+        assert!(chain.append(&recorded(number - 1)).unwrap().is_none());
+    }
+    assert_eq!(config_blocks, [6, 13, 15, 26, 28]);
+}
+
+#[test]
+fn genesis_block_must_be_block_0_of_the_channel() {
+    let error = |number, channel| {
+        let result = genesis_position(&recorded(number).encode_to_vec(), channel);
+        result.unwrap_err().to_string()
+    };
+    assert!(error(0, "notary").contains("the channel `fixture`, not to `notary`"));
+    assert!(error(6, CHANNEL).contains("expected block 0"));
+    assert!(genesis_position(b"\xff", CHANNEL).is_err());
+}
+
+#[test]
+fn only_marked_envelopes_of_workers_are_records() {
+    let (mut chain, worker, orderer) = (new_chain(), worker(), orderer());
+    let unmarked = ChannelHeader {
+        channel_id: CHANNEL.to_owned(),
+        ..ChannelHeader::default()
+    };
+    let envelopes = [
+        record("first", &worker),
+        record("another organisation", &orderer),
+        envelope::sign(&unmarked, b"unmarked".to_vec(), b"nonce", &worker).unwrap(),
+        RawEnvelope::new(b"\xff", b"signature"),
+        record("second", &worker),
+    ];
+    let block = next_block(&chain, &envelopes, &orderer);
+    let records = chain.append(&block).unwrap().unwrap().records;
+    assert_eq!(records, [b"first".to_vec(), b"second".to_vec()]);
+}
+
+#[test]
+fn invalid_copy_leaves_the_chain_unchanged() {
+    let (mut chain, worker) = (new_chain(), worker());
+    let envelopes = [record("first", &worker), record("second", &worker)];
+    let valid = next_block(&chain, &envelopes, &orderer());
+
+    let forged = next_block(&chain, &envelopes, &worker);
+    assert_invalid_copy(&mut chain, &forged, "do not satisfy");
+    let mut truncated = valid.clone();
+    truncated.data.as_mut().unwrap().data.pop();
+    assert_invalid_copy(&mut chain, &truncated, "doesn't match claimed hash");
+    // This has the same data hash, and would decode as the second envelope alone.
+    let mut merged = valid.clone();
+    let data = &mut merged.data.as_mut().unwrap().data;
+    *data = vec![data.concat().into()];
+    assert_invalid_copy(&mut chain, &merged, "malformed envelope");
+    assert_invalid_copy(&mut chain, &recorded(2), "expected block 1");
+    assert_invalid_copy(&mut chain, &Block::default(), "missing block header");
+
+    assert_eq!(chain.append(&valid).unwrap().unwrap().records.len(), 2);
+}
+
+#[test]
+fn signed_block_of_another_chain_is_a_fork() {
+    let mut chain = new_chain();
+    let ours = next_block(&chain, &[record("ours", &worker())], &orderer());
+    chain.append(&ours).unwrap();
+    for number in [1, 2] {
+        let result = chain.append(&recorded(number));
+        let is_fork = matches!(
+            result,
+            Err(Rejection::Permanent(LogError::Fork { block })) if block == number
+        );
+        assert!(is_fork, "{result:?}");
+        let mut unsigned = recorded(number);
+        unsigned.metadata = recorded(0).metadata;
+        assert_invalid_copy(&mut chain, &unsigned, "do not satisfy");
+    }
+}
+
+#[test]
+fn configuration_block_changes_who_signs_later_blocks() {
+    let (mut chain, worker, orderer) = (new_chain(), worker(), orderer());
+    let update = [reconfigured(&chain, |root| {
+        let organisations = root.groups["Application"].groups.clone();
+        root.groups.get_mut("Orderer").unwrap().groups = organisations;
+    })];
+    let self_signed = next_block(&chain, &update, &worker);
+    assert_invalid_copy(&mut chain, &self_signed, "do not satisfy");
+    chain
+        .append(&next_block(&chain, &update, &orderer))
+        .unwrap();
+
+    let resumed = Chain::resume(chain.position.clone(), CHANNEL, WORKER_MSP).unwrap();
+    for mut chain in [chain, resumed] {
+        let envelopes = [record("record", &worker)];
+        let by_former_orderer = next_block(&chain, &envelopes, &orderer);
+        assert_invalid_copy(&mut chain, &by_former_orderer, "do not satisfy");
+        chain
+            .append(&next_block(&chain, &envelopes, &worker))
+            .unwrap();
+    }
+}
+
+#[test]
+fn fabric_3_capability_is_accepted() {
+    let (mut chain, orderer) = (new_chain(), orderer());
+    let update = reconfigured(&chain, |root| {
+        let capabilities = [("V3_0".to_owned(), Default::default())].into();
+        root.values.get_mut("Capabilities").unwrap().value =
+            Capabilities { capabilities }.encode_to_vec();
+        root.values.remove("OrdererAddresses");
+    });
+    chain
+        .append(&next_block(&chain, &[update], &orderer))
+        .unwrap();
+    let block = next_block(&chain, &[record("record", &worker())], &orderer);
+    assert_eq!(chain.append(&block).unwrap().unwrap().records.len(), 1);
+}
+
+#[test]
+fn signed_configuration_without_a_validation_policy_is_a_permanent_error() {
+    let mut chain = new_chain();
+    let update = reconfigured(&chain, |root| drop(root.groups.remove("Orderer")));
+    let result = chain.append(&next_block(&chain, &[update], &orderer()));
+    let is_permanent = matches!(
+        result,
+        Err(Rejection::Permanent(LogError::InvalidBlock {
+            block: 1,
+            ..
+        }))
+    );
+    assert!(is_permanent, "{result:?}");
+}
