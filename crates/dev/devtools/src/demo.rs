@@ -3,7 +3,7 @@
 //! In `hot-hot` (the default), `hot-warm` and `hot-cold`, one party runs as several instances,
 //! which fail during payments. `--cash` runs three nodes with one instance each. `orderer` kills
 //! the leader of an ordering service. `disaster` promotes lagging database replicas and recovers
-//! from the loss.
+//! from the loss. `notary-cluster` kills a machine of a notary cluster and attempts double spends.
 
 mod audit;
 mod cash;
@@ -11,7 +11,10 @@ mod disaster;
 mod failover;
 mod instances;
 mod monitors;
+mod notary_cluster;
 mod orderer;
+mod payers;
+mod thief;
 mod timeline;
 
 use std::fmt;
@@ -79,6 +82,8 @@ enum Scenario {
     Orderer,
     /// A node and the notary lose payments in a database failover, detect it and recover
     Disaster,
+    /// A notary cluster loses a machine and a database, and still refuses double spends
+    NotaryCluster,
 }
 
 /// Runs the selected demo. `load` must be the options with which `quorate node` loads a
@@ -109,6 +114,8 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
     };
     if arguments.scenario == Scenario::Disaster {
         run_until_signal(disaster::run(plan)).await
+    } else if arguments.scenario == Scenario::NotaryCluster {
+        run_until_signal(notary_cluster::run(plan)).await
     } else if arguments.cash {
         plan.nodes.push(NodeSpec::single(PARTY_B));
         run_until_signal(cash::run(&plan)).await

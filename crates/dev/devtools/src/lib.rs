@@ -1,8 +1,9 @@
 //! The `quorate demo` and `quorate bench` subcommands. Start with [`demo::run`] and [`bench::run`].
 //!
 //! Both start nodes or orderers as child processes of the running binary, which must therefore
-//! provide the `node`, `network` and `orderer` subcommands. `local_network` and `local_orderers`
-//! launch those processes, for the system tests too. No server depends on this crate.
+//! provide the `node`, `network` and `orderer` subcommands. `local_network`, `local_orderers` and
+//! `local_notary_cluster` launch those processes, for the system tests too. No server depends on
+//! this crate.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -11,6 +12,7 @@ pub mod demo;
 mod holdings;
 pub mod http;
 pub mod local_network;
+pub mod local_notary_cluster;
 pub mod local_orderers;
 mod network_dir;
 pub mod process;

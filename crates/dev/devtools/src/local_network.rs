@@ -29,6 +29,7 @@ use crate::network_dir::NetworkDir;
 
 pub use node::LocalNode;
 pub use quorate_node::config::Mode;
+pub(crate) use spec::NOTARY_SERVICE;
 pub use spec::{DatabaseLocation, Engine, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role};
 
 /// Timeout for the instances of a hot-hot node to divide its partitions among themselves.
@@ -51,6 +52,15 @@ pub struct LocalNetwork {
 impl LocalNetwork {
     /// Creates the configurations, keys and databases of all nodes without starting them.
     pub fn prepare(spec: &NetworkSpec) -> Result<Self> {
+        Ok(Self::prepare_with(spec, |_| Ok(()))?.0)
+    }
+
+    /// Like [`Self::prepare`], but first lets `generate` write more nodes into the network's
+    /// directory, which the bootstrapper then includes. Also returns the result of `generate`.
+    pub(crate) fn prepare_with<T>(
+        spec: &NetworkSpec,
+        generate: impl FnOnce(&Path) -> Result<T>,
+    ) -> Result<(Self, T)> {
         let options = PostgresOptions {
             durable: spec.durable,
             settings: Vec::new(),
@@ -67,6 +77,7 @@ impl LocalNetwork {
         for node in &spec.nodes {
             network.add_node(node, spec.program, &options)?;
         }
+        let generated = generate(network.path())?;
         bootstrap(spec.program, network.path())?;
         // The bootstrapper accepts each legal name only once, so every instance of a node gets a
         // copy of one directory, including the keys.
@@ -83,7 +94,7 @@ impl LocalNetwork {
             }
             fs::remove_dir_all(bootstrapped)?;
         }
-        Ok(network)
+        Ok((network, generated))
     }
 
     fn add_node(

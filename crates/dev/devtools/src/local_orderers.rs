@@ -171,23 +171,9 @@ impl LocalOrderers {
         Ok(seek.sign(self.user.as_ref(), &nonce, Clock::system().now_micros())?)
     }
 
-    /// Waits until all running consenters report the same leader, and that leader is running.
-    /// Returns its index.
-    ///
-    /// A follower reports no leader during an election, and still reports a killed leader until it
-    /// detects the failure.
+    /// Returns the index of the channel's leader. See [`agreed_leader`].
     pub(crate) async fn leader(&self) -> Result<usize> {
-        let consenters = &self.orderers[..self.consenters];
-        let agreed = async || {
-            let mut reported = Vec::new();
-            for orderer in consenters.iter().filter(|member| member.is_running()) {
-                reported.push(orderer.reported_leader(CHANNEL).await?);
-            }
-            reported.dedup();
-            let index = (*reported.first()? as usize).checked_sub(1)?;
-            (reported.len() == 1 && consenters.get(index)?.is_running()).then_some(index)
-        };
-        Ok(within(TIMEOUT, "the orderers agree on a running leader", agreed).await?)
+        agreed_leader(&self.orderers[..self.consenters], CHANNEL).await
     }
 
     /// Stops every orderer gracefully.
@@ -197,6 +183,24 @@ impl LocalOrderers {
         }
         Ok(())
     }
+}
+
+/// Waits until all running consenters report the same leader, and that leader is running.
+/// Returns its index.
+///
+/// A follower reports no leader during an election, and still reports a killed leader until it
+/// detects the failure.
+pub(crate) async fn agreed_leader(consenters: &[LocalOrderer], channel: &str) -> Result<usize> {
+    let agreed = async || {
+        let mut reported = Vec::new();
+        for orderer in consenters.iter().filter(|member| member.is_running()) {
+            reported.push(orderer.reported_leader(channel).await?);
+        }
+        reported.dedup();
+        let index = (*reported.first()? as usize).checked_sub(1)?;
+        (reported.len() == 1 && consenters.get(index)?.is_running()).then_some(index)
+    };
+    Ok(within(TIMEOUT, "the orderers agree on a running leader", agreed).await?)
 }
 
 /// Builds a signed message whose payload is `text`, padded to `bytes` bytes.

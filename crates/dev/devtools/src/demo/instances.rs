@@ -5,43 +5,25 @@
 //! placement of partitions that the demo expects.
 
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use quorate_cash::{Currency, Issue, IssueResult, Payment, PaymentResult};
-use quorate_flow::{Flow, Partition};
-use quorate_ledger::TxId;
+use quorate_cash::Currency;
+use quorate_flow::Partition;
 use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::Client;
-use quorate_rpc::api::ClientId;
 use quorate_storage::Store;
 use quorate_storage::lease::{self, Lease};
 use quorate_testkit::poll;
 use rustix::process::Signal;
-use serde_json::{Value, json};
-use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
-use tokio::time::sleep;
 
-use super::audit::{check_ledgers, check_vaults};
 use super::monitors::VaultMonitor;
+use super::payers::{self, Payers};
 use super::timeline::Timeline;
 use super::{
-    FLOW_TIMEOUT, HumanDuration, LEASE_RESOURCE, PARTY_A, PARTY_B, print_nodes, print_verdict,
-    run_flow, shut_down,
+    FLOW_TIMEOUT, LEASE_RESOURCE, PARTY_A, PARTY_B, print_nodes, print_verdict, shut_down,
 };
 use crate::local_network::{LocalNetwork, Mode, NetworkSpec, NodeSpec, client_options};
-
-/// The number of clients of each party. Each client makes one payment at a time.
-const PAYERS: usize = 2;
-/// The time between a client's payments.
-const PAYMENT_INTERVAL: Duration = Duration::from_millis(200);
-/// The minimum time for which payments run after each change.
-const OBSERVATION: Duration = Duration::from_secs(1);
-/// The amount that is issued for each client, in major currency units.
-const ISSUED: i64 = 10_000;
-/// The amount of each payment by PartyA and by PartyB, in major currency units.
-const PAID: [i64; 2] = [3, 1];
 
 /// Adds PartyB to the network `plan` and runs the demo of `mode`.
 pub(super) async fn run(mut plan: NetworkSpec, mode: Mode, load: &LoadOptions) -> Result<ExitCode> {
@@ -79,67 +61,6 @@ pub(super) async fn run(mut plan: NetworkSpec, mode: Mode, load: &LoadOptions) -
     Ok(print_verdict(correct, "Ledgers and balances", started_at))
 }
 
-/// A completed payment.
-struct Paid {
-    /// The number of the client. Even numbers belong to PartyA, and odd ones to PartyB.
-    payer: usize,
-    tx: TxId,
-    started_at: Instant,
-    finished_at: Instant,
-}
-
-/// The clients that make payments in the background.
-struct Payers {
-    completed: mpsc::Receiver<Result<Paid>>,
-    stop: watch::Sender<bool>,
-    // The tasks are aborted when the set is dropped.
-    _tasks: JoinSet<()>,
-}
-
-impl Payers {
-    /// The number of results that may wait for the demo. The clients pause at this limit.
-    const MAX_UNREAD: usize = 4096;
-
-    /// Starts the clients of both parties. `arguments` are those of each party's payments.
-    fn start(clients: &[Client; 2], arguments: &[Value; 2]) -> Self {
-        let (sender, completed) = mpsc::channel(Self::MAX_UNREAD);
-        let (stop, stopped) = watch::channel(false);
-        let mut tasks = JoinSet::new();
-        for payer in 0..2 * PAYERS {
-            let party = payer % 2;
-            let (client, arguments) = (clients[party].clone(), arguments[party].clone());
-            let (sender, stopped) = (sender.clone(), stopped.clone());
-            tasks.spawn(async move {
-                for number in (1_u64..).take_while(|_| !*stopped.borrow()) {
-                    let started_at = Instant::now();
-                    let id = format!("demo client {payer}: payment {number}");
-                    let paid = pay(&client, id, arguments.clone()).await.map(|tx| Paid {
-                        payer,
-                        tx,
-                        started_at,
-                        finished_at: Instant::now(),
-                    });
-                    // The receiver lives as long as the task.
-                    let _ = sender.send(paid).await;
-                    sleep(PAYMENT_INTERVAL).await;
-                }
-            });
-        }
-        Self {
-            completed,
-            stop,
-            _tasks: tasks,
-        }
-    }
-}
-
-/// Makes one payment. The client id lets the client repeat the request on another instance.
-async fn pay(client: &Client, id: String, arguments: Value) -> Result<TxId> {
-    let started = client.start_flow_with_client_id(ClientId::new(id)?, Payment::NAME, arguments);
-    let result = started.await?.result(FLOW_TIMEOUT).await?;
-    Ok(serde_json::from_value::<PaymentResult>(result)?.tx)
-}
-
 struct Demo {
     payers: Payers,
     network: LocalNetwork,
@@ -150,8 +71,6 @@ struct Demo {
     /// A connection to PartyB's database, for reading the leases.
     store: Store,
     timeline: Timeline,
-    currency: Currency,
-    paid: Vec<Paid>,
 }
 
 impl Demo {
@@ -164,31 +83,22 @@ impl Demo {
             Client::connect(client_options(&network.rpc_ports(PARTY_B))).await?,
         ];
         let currency: Currency = "GBP".parse()?;
-        for client in clients.iter().cycle().take(2 * PAYERS) {
-            let arguments = json!({ "amount": ISSUED, "currency": currency });
-            run_flow::<Issue, IssueResult>(client, arguments).await?;
-        }
+        payers::issue(&clients, currency).await?;
         let vault = VaultMonitor::follow(&clients[1]).await?;
         let configuration = NodeConfiguration::load(&network.node(PARTY_B).directory, None, load)?;
         let store = Store::connect(configuration.database.store_options(), Vec::new()).await?;
-        let arguments = [(PAID[0], PARTY_B), (PAID[1], PARTY_A)].map(|(amount, recipient)| {
-            let recipient = &network.node(recipient).name;
-            json!({ "amount": amount, "currency": currency, "recipient": recipient })
-        });
         let mut demo = Self {
-            payers: Payers::start(&clients, &arguments),
+            payers: Payers::start(&mut network, &clients, currency),
             network,
             mode,
             clients,
             vault,
             store,
             timeline: Timeline::start(),
-            currency,
-            paid: Vec::new(),
         };
         demo.timeline.start_step("Both parties start paying");
         demo.wait_for_placement(None).await?;
-        demo.report_payments().await?;
+        demo.payers.report(&mut demo.timeline).await?;
         Ok(demo)
     }
 
@@ -226,28 +136,6 @@ impl Demo {
         Ok(node.label.clone())
     }
 
-    /// Lets the clients pay for a while, until each has completed another payment. Prints the
-    /// number of payments since the last report, and the duration of the slowest.
-    async fn report_payments(&mut self) -> Result<()> {
-        let (reported, until) = (self.paid.len(), Instant::now() + OBSERVATION);
-        let mut waiting: Vec<usize> = (0..2 * PAYERS).collect();
-        while !waiting.is_empty() {
-            let paid = self.payers.completed.recv().await;
-            let paid = paid.context("the clients have stopped")??;
-            waiting.retain(|payer| *payer != paid.payer || paid.finished_at < until);
-            self.paid.push(paid);
-        }
-        let recent = &self.paid[reported..];
-        let durations = recent.iter().map(|paid| paid.finished_at - paid.started_at);
-        let slowest = HumanDuration(durations.max().unwrap_or_default());
-        let text = format!(
-            "{} completed, none failed; the slowest took {slowest}",
-            recent.len()
-        );
-        self.timeline.print_note("payments", &text);
-        Ok(())
-    }
-
     async fn kill(&mut self) -> Result<()> {
         let label = self.serving_instance().await?;
         self.timeline.start_step(&format!("kill -9 of {label}"));
@@ -255,7 +143,7 @@ impl Demo {
         self.timeline.record_now(format!("kill -9 {}", node.pid()));
         node.kill()?;
         self.wait_for_placement(Some(&label)).await?;
-        self.report_payments().await?;
+        self.payers.report(&mut self.timeline).await?;
         self.timeline.start_step(&format!("{label} is restarted"));
         self.rejoin(&label).await
     }
@@ -269,7 +157,7 @@ impl Demo {
         self.timeline.record_now(format!("kill -STOP {process}"));
         node.signal(Signal::STOP)?;
         self.wait_for_placement(Some(&label)).await?;
-        self.report_payments().await?;
+        self.payers.report(&mut self.timeline).await?;
 
         self.timeline.start_step(&format!("{label} comes back"));
         let node = self.network.node(&label);
@@ -290,7 +178,7 @@ impl Demo {
         let text = format!("{label} is {}", node.role().await);
         self.timeline.record_now(text);
         self.wait_for_placement(None).await?;
-        self.report_payments().await
+        self.payers.report(&mut self.timeline).await
     }
 
     async fn drain(&mut self) -> Result<()> {
@@ -301,7 +189,7 @@ impl Demo {
         self.timeline.record_now(format!("{label} is drained"));
         tokio::task::block_in_place(|| node.run(&["drain"]))?;
         self.wait_for_placement(Some(&label)).await?;
-        self.report_payments().await?;
+        self.payers.report(&mut self.timeline).await?;
         // Draining is stored in the database, and would outlast a restart of a kept network.
         let node = self.network.node(&label);
         tokio::task::block_in_place(|| node.run(&["drain", "--off"])).map(drop)
@@ -309,21 +197,8 @@ impl Demo {
 
     async fn compare(&mut self) -> Result<()> {
         self.timeline.start_step("Final consistency checks");
-        self.payers.stop.send_replace(true);
-        while let Some(paid) = self.payers.completed.recv().await {
-            self.paid.push(paid?);
-        }
-        let mut balances = [PAYERS as i64 * ISSUED * 100; 2];
-        for paid in &self.paid {
-            let party = paid.payer % 2;
-            balances[party] -= PAID[party] * 100;
-            balances[1 - party] += PAID[party] * 100;
-            self.vault.wait_for_transaction(paid.tx).await?;
-        }
         let (timeline, clients) = (&mut self.timeline, self.clients.each_ref());
-        check_vaults(timeline, clients, self.currency, balances).await?;
-        let payments = self.paid.iter().map(|paid| paid.tx).collect();
-        check_ledgers(timeline, clients, payments, &[], &self.vault).await
+        self.payers.audit(timeline, clients, &mut self.vault).await
     }
 }
 

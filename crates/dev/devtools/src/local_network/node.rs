@@ -78,6 +78,32 @@ impl NodeProcess {
 }
 
 impl LocalNode {
+    /// Describes a bootstrapped node with one instance and the default database, whose `node.conf`
+    /// another tool has written.
+    pub(crate) fn existing(
+        program: Program,
+        label: &'static str,
+        name: X500Name,
+        directory: PathBuf,
+        ports: Ports,
+    ) -> Result<Self> {
+        Ok(Self {
+            process: NodeProcess::new(program, &directory),
+            organisation: label,
+            label: label.to_owned(),
+            is_first: true,
+            mode: Mode::HotCold,
+            name,
+            ports,
+            configuration: fs::read_to_string(directory.join("node.conf"))?,
+            database: DatabaseLocation::Sqlite(directory.join("persistence.db")),
+            directory,
+            replica: None,
+            clock: None,
+            launcher: Vec::new(),
+        })
+    }
+
     /// Returns the name under which this node instance holds the database lease that makes it
     /// active.
     pub fn instance_name(&self) -> String {

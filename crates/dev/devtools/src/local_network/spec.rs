@@ -15,7 +15,7 @@ use quorate_testkit::postgres::{self, Postgres, ReplicationMode};
 pub const RPC_USER: &str = "demo";
 
 /// The legal name of the notary service when several worker nodes provide it.
-const NOTARY_SERVICE: &str = "O=Notary Service, L=Zurich, C=CH";
+pub(crate) const NOTARY_SERVICE: &str = "O=Notary Service, L=Zurich, C=CH";
 
 /// A function that returns a command to run the given subcommand of `quorate`.
 pub type Program = fn(&str) -> Command;
@@ -266,7 +266,7 @@ pub struct Ports {
     pub p2p: u16,
     /// The port on which RPC clients connect.
     pub rpc: u16,
-    /// The port of the node's HTTP API.
+    /// The port of the node's HTTP API, or 0 if it has none.
     pub web: u16,
     /// The port for health checks and metrics. A load balancer does not listen on it.
     pub operations: u16,

@@ -61,7 +61,7 @@ pub struct LocalOrderer {
     /// The orderer's port as the channel configuration lists it. It differs from the gRPC port on
     /// which the orderer listens if the orderer is behind a proxy.
     pub advertised_port: u16,
-    /// The contents of `orderer.yaml`, which is written at every start.
+    /// The contents of `orderer.yaml`, which is written at every start. Null keeps the existing file.
     pub configuration: Value,
     /// Additional environment variables for the orderer's process, applied from its next start.
     pub environment: BTreeMap<String, String>,
@@ -78,18 +78,25 @@ impl LocalOrderer {
         let label = format!("orderer{number}");
         let directory = root.join(&label);
         fs::create_dir_all(&directory)?;
-        let mut orderer = Self {
+        let mut orderer = Self::existing(label, directory, ports);
+        orderer.organisation = crypto.join("ordererOrganizations/orderer.test");
+        orderer.configuration = orderer.initial_configuration();
+        Ok(orderer)
+    }
+
+    /// Describes an orderer whose `orderer.yaml` another tool has written. The paths of its keys
+    /// are unknown, so the methods that need them do not work.
+    pub(crate) fn existing(label: String, directory: PathBuf, ports: Ports) -> Self {
+        Self {
             label,
             ports,
             advertised_port: ports.general,
             configuration: Value::Null,
             environment: BTreeMap::new(),
-            organisation: crypto.join("ordererOrganizations/orderer.test"),
+            organisation: PathBuf::new(),
             process: Process::new(directory.join(LOG_FILE)),
             directory,
-        };
-        orderer.configuration = orderer.initial_configuration();
-        Ok(orderer)
+        }
     }
 
     fn initial_configuration(&self) -> Value {
@@ -167,9 +174,11 @@ impl LocalOrderer {
         if self.is_running() {
             return Ok(());
         }
-        // JSON is valid YAML.
-        let configuration = format!("{:#}\n", self.configuration);
-        fs::write(self.directory.join("orderer.yaml"), configuration)?;
+        if !self.configuration.is_null() {
+            // JSON is valid YAML.
+            let configuration = format!("{:#}\n", self.configuration);
+            fs::write(self.directory.join("orderer.yaml"), configuration)?;
+        }
         create_log(&self.directory.join(LOG_FILE))?;
         command.env("FABRIC_CFG_PATH", &self.directory);
         self.process

@@ -15,6 +15,8 @@ mod cluster;
 mod command;
 mod failpoints;
 mod faults;
+mod notary_cluster;
+mod notary_migration;
 mod orderer;
 mod orderer_harness;
 mod sdk;

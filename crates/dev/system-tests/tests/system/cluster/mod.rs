@@ -16,6 +16,7 @@ mod failover;
 mod log_messages;
 mod members;
 mod mixed;
+mod notary_log;
 mod procedures;
 mod schedule;
 pub(crate) mod support;

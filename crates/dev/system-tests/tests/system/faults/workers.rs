@@ -5,12 +5,15 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use quorate_devtools::local_network::{Engine, NodeSpec, Role};
+use quorate_devtools::local_network::{Engine, Mode, NodeSpec, Role};
 use quorate_testkit::poll::within;
+use quorate_testkit::ports::free_port;
 use quorate_testkit::{machine, tier};
 use rand::RngExt as _;
+use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
+use crate::faults::firewall::{EXTERNAL_BRIDGE, Firewall};
 use crate::faults::support::consistency::audit;
 use crate::faults::support::network::Network;
 use crate::faults::support::payments::{Load, Payer};
@@ -120,6 +123,52 @@ async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
     let settled = load.stop().await?;
     println!("{} payments under {kills} kills of workers", settled.len());
     audit(&network, &[(&payer, &settled)]).await?;
+    network.finish().await
+}
+
+/// PartyA runs hot-hot, and PartyB is behind a firewall. Their flow timeout never expires. Prints
+/// the longest payment while a worker is frozen.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: freezes workers under load"]
+async fn payments_fail_over_from_frozen_workers() -> Result<()> {
+    let _machine = machine::shared();
+    let (mut plan, port, timeout) = (plan(), free_port(), "flowTimeout.timeout = 1h");
+    plan[2] = NodeSpec::in_mode("PartyA", Mode::HotHot, 2).with_config(timeout);
+    let party_b = NodeSpec::single("PartyB").behind(&[port]);
+    plan[3] = party_b.with_config(EXTERNAL_BRIDGE).with_config(timeout);
+    let mut network = Network::launch(Engine::Postgres, &plan).await?;
+    let node = network.node("PartyB");
+    let text = format!(
+        "firewallMode = SenderReceiver, certificatesDirectory = \"{}/certificates\"\n\
+         inboundConfig.listeningAddress = \"127.0.0.1:{port}\"\n\
+         outboundConfig.artemisBrokerAddress = \"127.0.0.1:{}\"",
+        node.directory.display(),
+        node.ports.p2p,
+    );
+    let mut firewall = Firewall::configure(&network, "firewall", &text)?;
+    firewall.spawn()?;
+    firewall.ready().await?;
+    let a = Payer::new(&network, "PartyA", "PartyB", 4).await?;
+    let b = Payer::new(&network, "PartyB", "PartyA", 4).await?;
+    let loads = [&a, &b].map(|payer| Load::at_rate(payer.clone(), 2, Duration::from_millis(100)));
+    for worker in ["Worker1", "Worker2"] {
+        for load in &loads {
+            load.wait_for_payments(6).await?;
+        }
+        let before = loads.each_ref().map(Load::take_slowest);
+        network.node(worker).signal(Signal::STOP)?;
+        // Without failover, payments that wait for the frozen worker would soon occupy both slots.
+        for load in &loads {
+            load.wait_for_payments(20).await?;
+        }
+        let frozen = loads.each_ref().map(Load::take_slowest);
+        println!("longest payments: {before:.2?} before and {frozen:.2?} with {worker} frozen");
+        network.node(worker).signal(Signal::CONT)?;
+    }
+    let [load_a, load_b] = loads;
+    let (settled_a, settled_b) = (load_a.stop().await?, load_b.stop().await?);
+    audit(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
+    drop(firewall);
     network.finish().await
 }
 

@@ -92,7 +92,14 @@ async fn leader_kill_loses_no_acknowledged_message() {
 /// The benchmark fails if a request is rejected or gets no response.
 #[tokio::test]
 async fn notary_bench_commits_all_requests() {
-    let report = run(&["notary", "--requests=500", "--inputs=4", "--clients=64"]).await;
+    let report = run(&[
+        "notary",
+        "--requests=500",
+        "--inputs=4",
+        "--clients=64",
+        "--spent-states=4000",
+    ])
+    .await;
     assert_eq!(report["requests"], 500);
     let figure = |name: &str| report[name].as_f64().unwrap();
     let states = figure("statesPerSecond") * figure("seconds");
@@ -100,6 +107,14 @@ async fn notary_bench_commits_all_requests() {
     let commits = (figure("commitsPerSecond") * figure("seconds")).round();
     assert!((1.0..=500.0).contains(&commits), "{report}");
     assert!(figure("latencyMillisP50") > 0.0, "{report}");
+    let cluster = &report["cluster"];
+    for result in [cluster, &cluster["filled"]] {
+        assert!(result["requestsPerSecond"].as_f64() > Some(0.0), "{report}");
+    }
+    // Each of the four inputs has a 32-byte hash.
+    for size in ["workerBytesPerTransaction", "ordererBytesPerTransaction"] {
+        assert!(cluster[size].as_u64() > Some(4 * 32), "{report}");
+    }
 }
 
 /// Memory limit of a node under load, in bytes. The limit for an idle node is not checked, because

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quorate_cash::{Issue, Payment, PaymentResult};
+use quorate_devtools::local_network::LocalNetwork;
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
@@ -94,7 +95,7 @@ impl Payer {
     /// Like [`Self::new`], with a client of the caller's choice.
     pub(crate) async fn with_client(
         client: Client,
-        network: &Network,
+        network: &LocalNetwork,
         from: &'static str,
         to: &str,
         coins: usize,
