@@ -24,6 +24,20 @@ async fn metric_value(node: &ActiveNode, metric: &str) -> Option<f64> {
     Some(value.parse().unwrap())
 }
 
+/// Returns whether only the workers of a notary cluster export the metric `name`.
+fn is_cluster_metric(name: &str) -> bool {
+    name.starts_with("quorate_notary_log_") || name == "quorate_notary_serving"
+}
+
+/// Checks that `worker` exports the dashboard's metrics of a notary cluster.
+pub(crate) async fn assert_cluster_metrics(worker: &ActiveNode) {
+    let exported = metrics(worker).await;
+    let queried = grafana::queried_metrics(DASHBOARD).into_iter();
+    for name in queried.filter(|name| is_cluster_metric(name)) {
+        assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
+    }
+}
+
 /// The recipient of the payment is initially offline.
 #[tokio::test(flavor = "multi_thread")]
 async fn flows_and_messages_are_measured_on_both_sides() {
@@ -71,7 +85,8 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     }
 
     let exported = metrics(&a).await + &metrics(&notary).await;
-    for name in grafana::queried_metrics(DASHBOARD) {
+    let queried = grafana::queried_metrics(DASHBOARD).into_iter();
+    for name in queried.filter(|name| !is_cluster_metric(name)) {
         assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }
     stop_all([a, b, notary]).await;

@@ -21,6 +21,7 @@ use quorate_testkit::{assert_contains, directory, tier};
 use serde_json::json;
 use tokio::sync::watch;
 
+use crate::metrics::assert_cluster_metrics;
 use crate::notary_recovery::command;
 use crate::rollback::{BACK_UP, RESTORE, replace_database};
 use crate::world::*;
@@ -184,6 +185,7 @@ async fn three_workers_notarise_payments() {
     }
     assert_spent(&client, coin).await;
     wait_until_agreed(&[&one, &two, &three], 3).await;
+    assert_cluster_metrics(&one).await;
     assert_eq!(
         http(one.operations, "GET", "/healthz", None, "").await.0,
         200
