@@ -11,7 +11,7 @@ use quorate_fabric::proto::common::{Block, BlockHeader, BlockMetadata};
 pub enum BlockFormatError {
     /// The bytes are not a valid `common.Block` message.
     #[error("cannot decode the block: {0}")]
-    Protobuf(#[from] prost::DecodeError),
+    Protobuf(#[from] rules::ParseError),
     /// The block lacks its header or its data. Contains the name of the missing part.
     #[error("the block has no {0}")]
     Missing(&'static str),
@@ -88,7 +88,7 @@ impl StoredBlock {
     /// # Errors
     /// Returns an error if the bytes are not a block, or if the block has no header or no data.
     pub fn decode(encoded: Bytes) -> Result<Self, BlockFormatError> {
-        Self::from_decoded(&Block::decode(encoded.clone())?, encoded)
+        Self::from_decoded(&rules::parse(encoded.clone())?, encoded)
     }
 
     /// Returns the block number.

@@ -8,6 +8,7 @@
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 use prost::Message;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 
 use crate::BlockNumber;
 use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader, WireError, signature_header};
@@ -21,6 +22,17 @@ use crate::proto::etcdraft;
 
 /// The number of metadata entries in a Fabric block, one for each `BlockMetadataIndex`.
 pub const METADATA_ENTRIES: usize = 5;
+
+/// The maximum number of envelopes and metadata entries in a received block. An empty entry takes 2
+/// bytes on the wire, but 32 in memory.
+pub const MAX_ENTRIES: usize = 1024 * 1024;
+
+/// The maximum size of a metadata entry that is decoded, in bytes. A signature takes about 1 KiB.
+const MAX_METADATA_BYTES: usize = 1024 * 1024;
+
+/// The maximum number of bytes that a block's signatures cover together. Each covers the same value
+/// and header, so without a limit the time to verify a block is quadratic in its size.
+const MAX_SIGNED_BYTES: usize = 16 * 1024 * 1024;
 
 /// The SHA-256 hash of a block header or of block data.
 pub type Hash = [u8; 32];
@@ -52,6 +64,9 @@ pub enum BlockError {
         #[source]
         source: prost::DecodeError,
     },
+    /// The metadata is much larger than any that an orderer writes.
+    #[error("the {0} metadata of the block is too large")]
+    MetadataTooLarge(&'static str),
     /// The signature header of a block signature cannot be decoded, so the signer is unknown.
     #[error("failed unmarshaling signature header for block with id {number}: {reason}")]
     SignatureHeader {
@@ -108,6 +123,49 @@ pub enum BlockError {
         #[source]
         source: PolicyError,
     },
+}
+
+/// The reason why bytes are not a block.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The bytes are not a `common.Block` message.
+    #[error(transparent)]
+    Protobuf(#[from] prost::DecodeError),
+    /// The block has more than [`MAX_ENTRIES`] entries.
+    #[error("the block has more than {MAX_ENTRIES} entries")]
+    TooManyEntries,
+}
+
+/// Decodes a block from an untrusted source. The block shares the bytes of `encoded`.
+///
+/// # Errors
+/// Returns an error if the bytes are not a block, or if it has too many entries.
+pub fn parse(encoded: Bytes) -> Result<Block, ParseError> {
+    const DATA_AND_METADATA_TAGS: [u32; 2] = [2, 3];
+    let (mut rest, mut entries) = (&encoded[..], 0);
+    while !rest.is_empty() {
+        let (tag, mut list) = next_field(&mut rest)?;
+        while DATA_AND_METADATA_TAGS.contains(&tag) && !list.is_empty() {
+            next_field(&mut list)?;
+            entries += 1;
+            if entries > MAX_ENTRIES {
+                return Err(ParseError::TooManyEntries);
+            }
+        }
+    }
+    Ok(Block::decode(encoded)?)
+}
+
+/// Skips a protobuf field. Returns its tag, and its content without a length prefix.
+fn next_field<'a>(rest: &mut &'a [u8]) -> Result<(u32, &'a [u8]), prost::DecodeError> {
+    let (tag, wire_type) = decode_key(rest)?;
+    let start = *rest;
+    skip_field(wire_type, tag, rest, DecodeContext::default())?;
+    let mut content = &start[..start.len() - rest.len()];
+    if wire_type == WireType::LengthDelimited {
+        decode_varint(&mut content)?;
+    }
+    Ok((tag, content))
 }
 
 /// Encodes a block header for hashing: the ASN.1 DER sequence of block number, previous hash and
@@ -276,12 +334,16 @@ fn decode<M: Message + Default>(
 /// Decodes the block metadata entry at `index`. An empty entry decodes to an empty message.
 ///
 /// # Errors
-/// Returns an error if the entry is missing or is not a valid `Metadata` message.
+/// Returns an error if the entry is missing, too large or not a valid `Metadata` message.
 pub fn metadata(block: &Block, index: BlockMetadataIndex) -> Result<Metadata, BlockError> {
     let name = index.as_str_name();
     let entries = block.metadata.as_ref().ok_or(BlockError::NoMetadata)?;
     let entry = entries.metadata.get(index as usize);
-    decode(block, name, entry.ok_or(BlockError::NoMetadataEntry(name))?)
+    let entry = entry.ok_or(BlockError::NoMetadataEntry(name))?;
+    if entry.len() > MAX_METADATA_BYTES {
+        return Err(BlockError::MetadataTooLarge(name));
+    }
+    decode(block, name, entry)
 }
 
 /// Replaces the block metadata entry at `index`, first padding the metadata to [`METADATA_ENTRIES`]
@@ -398,6 +460,11 @@ pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, Blo
     let header = header(block)?;
     let metadata = metadata(block, BlockMetadataIndex::Signatures)?;
     let number = header.number;
+    let shared_bytes = metadata.value.len() + header.encoded_len();
+    if shared_bytes.saturating_mul(metadata.signatures.len()) > MAX_SIGNED_BYTES {
+        let name = BlockMetadataIndex::Signatures.as_str_name();
+        return Err(BlockError::MetadataTooLarge(name));
+    }
     let mut signatures = Vec::with_capacity(metadata.signatures.len());
     for signature in metadata.signatures {
         let signature_header = Bytes::from(signature.signature_header);

@@ -104,7 +104,9 @@ fn chain_blocks() {
     let policies = CHANNEL.policies();
     let rule = policies.get("/Channel/Orderer/BlockValidation").unwrap();
     fuzz("block", Protobuf, &blocks(), 400, |bytes| {
-        let Ok(read) = Block::decode(bytes) else {
+        let parsed = block::parse(bytes.to_vec().into()).ok();
+        assert_eq!(parsed, Block::decode(bytes).ok());
+        let Some(read) = parsed else {
             return;
         };
         let _ = block::header(&read);

@@ -422,7 +422,7 @@ impl Puller {
         };
         match response {
             DeliverResponse::Block(encoded) => {
-                let block = Block::decode(encoded.clone())
+                let block = quorate_fabric::block::parse(encoded.clone())
                     .map_err(|error| PullError::BadBlock(error.to_string()))?;
                 let missing = match &block {
                     Block { data: None, .. } => "block data is nil",
