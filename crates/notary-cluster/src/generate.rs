@@ -25,7 +25,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{SealingKey, SecureHash, X500Name};
+use quorate_identity::{SealingKey, X500Name};
 
 pub use self::admin::{ClusterAdmin, Revocation};
 use self::credentials::Credentials;
@@ -110,9 +110,6 @@ pub struct ClusterPlan {
     pub dev_mode: bool,
     /// Three or five machines.
     pub machines: Vec<Machine>,
-    /// The digest of the spent states that were exported from a database notary, if the cluster
-    /// replaces one.
-    pub initial_digest: Option<SecureHash>,
 }
 
 impl ClusterPlan {
@@ -176,7 +173,6 @@ pub fn generate(plan: &ClusterPlan, network_directory: &Path) -> Result<Vec<Gene
         service_name: plan.service_name.clone(),
         validating: plan.validating,
         dev_mode: plan.dev_mode,
-        initial_digest: plan.initial_digest,
         orderers: plan.machines.iter().map(Machine::orderer_address).collect(),
     };
     fs::create_dir_all(network_directory).map_err(GenerateError::write(network_directory))?;

@@ -24,7 +24,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_node::config::OrderingConfiguration;
+use quorate_node::config::{OrderingConfiguration, read_ordering_file};
 use quorate_notary::cluster::{Log, LogBlock, LogError, LogPosition};
 use quorate_orderer_admin::grpc::Destination;
 use quorate_runtime::tasks::error_chain;
@@ -90,7 +90,7 @@ pub fn connect(
 }
 
 fn read(key: &'static str, path: &Path) -> Result<Vec<u8>, SettingError> {
-    std::fs::read(path).map_err(|error| SettingError::for_file(key, path, &error))
+    read_ordering_file(path).map_err(|error| SettingError::for_file(key, path, &error))
 }
 
 fn orderers(addresses: &[String]) -> Result<Vec<Arc<Orderer>>, SettingError> {

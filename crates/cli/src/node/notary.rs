@@ -1,4 +1,5 @@
-//! `quorate notary`: initialises, recovers and resumes a notary's database of spent states.
+//! `quorate notary`: initialises, recovers and resumes a notary's database of spent states. The
+//! submodules have the commands for a notary cluster.
 
 mod cluster;
 mod migrate;
@@ -37,6 +38,12 @@ pub(crate) struct Arguments {
 
 #[derive(Subcommand)]
 enum AnyCommand {
+    /// Show whether a running worker of a notary cluster signs, its position and its digest
+    Status {
+        /// Print the status as JSON
+        #[arg(long)]
+        json: bool,
+    },
     #[command(flatten)]
     Node(Command),
     #[command(flatten)]
@@ -45,12 +52,6 @@ enum AnyCommand {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Show whether a running worker of a notary cluster signs, its position and its digest
-    Status {
-        /// Print the status as JSON
-        #[arg(long)]
-        json: bool,
-    },
     /// Bind the database of spent states to the key of a notary that has never signed
     Init,
     /// Permanently stop a database notary, and export its spent states for a notary cluster
@@ -78,14 +79,12 @@ enum Command {
 
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     let command = match arguments.command {
+        AnyCommand::Status { json } => return status::run(&arguments.location, json).await,
         AnyCommand::Node(command) => command,
         AnyCommand::Cluster(command) => {
             return cluster::run(command, arguments.location.dev_mode).await;
         }
     };
-    if let Command::Status { json } = command {
-        return status::run(&arguments.location, json).await;
-    }
     let configuration = arguments
         .location
         .load_configuration(OnUnknownKeys::default())?;
@@ -115,7 +114,6 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         }
         Command::Migrate(arguments) => migrate::run(arguments, node).await,
         Command::Snapshot(command) => snapshot::run(command, node).await,
-        Command::Status { .. } => unreachable!("the status needs no configuration"),
         Command::Recover { dry_run } => recover(node, dry_run).await,
         Command::Resume {
             accept_missing_members: missing_members,

@@ -4,16 +4,23 @@
 //! encrypted record. Every worker follows the log and applies the same deterministic decisions to
 //! its own database. A worker returns a decision only after it has applied its own record.
 //!
+//! A worker's *replica* has three parts: the spent states, a *history* with one page for each block
+//! that added some, and a [`Checkpoint`] with all other state. The *digest* is a hash chain over
+//! the pages. Every record contains its worker's digest, so that the others can compare it.
+//!
 //! * `record` has the format and encryption of records.
-//! * `replica` decides records. It has no I/O and reads no clock. Start reading there.
+//! * `replica` decides the requests. It has no I/O and reads no clock. Start reading there.
 //! * `follower` applies blocks to the database, and `proposer` appends records. They share a `view`.
 //! * `clock_check` compares this worker's clock with those of the others.
 //! * [`snapshot`] copies a replica to and from a file.
 //!
-//! The log's transport is in `notary-cluster`. Decision 0038 gives the reasons for the rules.
+//! The crate `notary-cluster` implements [`Log`]. `docs/decisions/0038-notary-cluster.md` gives the
+//! reasons for the rules.
 
 mod clock_check;
 mod follower;
+#[cfg(test)]
+mod hostile_bytes;
 mod log;
 mod proposer;
 mod record;

@@ -151,8 +151,8 @@ impl BatchResponder {
                 tx: *tx,
                 consumed: consumed.clone(),
             },
-            // A cluster decides with the log's time, which can be ahead of this worker's. The
-            // refusal would contradict itself.
+            // A cluster decides with the log's time, which can be ahead of this worker's. A refusal
+            // would then name a time inside the window.
             (NotaryResult::OutsideTimeWindow, Some(window)) if window.contains(self.now) => retry,
             (NotaryResult::OutsideTimeWindow, Some(window)) => NotaryError::TimeWindowInvalid {
                 window: *window,

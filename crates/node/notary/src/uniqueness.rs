@@ -15,8 +15,8 @@ use quorate_storage::{
 pub struct Batch {
     /// The validated notarisation requests of the batch.
     pub entries: Vec<NotaryEntry>,
-    /// For each entry, what its `within_time_window` was computed from. A provider that does not
-    /// rely on this node's clock uses these instead.
+    /// The time window and validity of each entry, in the same order. A notary cluster checks these
+    /// instead of `within_time_window`, which was computed with this node's clock.
     pub conditions: Vec<Conditions>,
     /// The inbox messages that carried the notarisation requests. They are deleted when the
     /// responses are committed.

@@ -140,7 +140,11 @@ pub fn bootstrap(
         now,
     };
     for node in &plan.nodes {
-        let configuration = install_configuration(node)?;
+        let mut configuration = install_configuration(node)?;
+        if let Some(&digest) = plan.missing_digests.get(node.name()) {
+            migration::add_initial_digest(node, digest, &options.load)?;
+            configuration = ConfigurationChange::InitialDigestAdded;
+        }
         let service = node.service_name();
         let had_service = service.is_some_and(|name| generator.services.contains_key(name));
         let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;

@@ -60,7 +60,7 @@ pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration}
 pub use firewall::ExternalBridge;
 pub use maintenance::EventsToRecord;
 pub use notary::NotaryConfiguration;
-pub use ordering::OrderingConfiguration;
+pub use ordering::{OrderingConfiguration, read_ordering_file, read_record_keys};
 pub use rpc::{RpcSettings, RpcTls};
 
 use crate::flows::monitor::FlowMonitorOptions;

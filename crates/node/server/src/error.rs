@@ -104,17 +104,14 @@ pub enum NodeError {
         remedy: &'static str,
     },
     /// A database has lost commits or is being recovered. The instance waits for the recovery.
-    #[error(
-        "{database} is quarantined: {reason}; run `{command}`, or bring back the latest copy of \
-         the database"
-    )]
+    #[error("{database} is quarantined: {reason}; {remedy}")]
     Quarantined {
         /// Names the node's own database or the notary workers' shared one.
         database: &'static str,
         /// The evidence of the rollback, or the recovery that is in progress.
         reason: String,
-        /// The command that recovers this database.
-        command: &'static str,
+        /// How this database is recovered.
+        remedy: &'static str,
     },
     /// A high-water mark file in the base directory is damaged or cannot be written.
     #[error(transparent)]

@@ -13,7 +13,7 @@
 //! | [`backup`] | Backs up and restores a node |
 //! | `support_bundle` | Collects diagnostic information, without secrets |
 //! | [`recovery`] | `quorate node recover`, which fetches lost transactions from other members |
-//! | [`notary`] | The commands that initialise, recover and resume a notary |
+//! | [`notary`] | The commands that initialise, recover, migrate and snapshot a notary |
 //! | `lifecycle` | Startup, the standby, active and read-only roles, the [`control`] socket |
 //! | [`bootstrap`] | Generates the directories, keys and parameters of a whole network |
 //! | [`config`] | Decodes `node.conf` into the options of the modules below |

@@ -158,8 +158,8 @@ impl Store {
         self.verify_with(self.is_command()).await
     }
 
-    /// Like [`verify`](Self::verify), but a command too detects the failovers that are described at
-    /// [`Protection::holds_spent_states`].
+    /// Like [`verify`](Self::verify), but also detects the failovers that are described at
+    /// [`Protection::holds_spent_states`]. In a command's process, `verify` skips that check.
     pub async fn verify_as_instance(&self) -> Result<(), Error> {
         self.verify_with(false).await
     }

@@ -548,7 +548,7 @@ pub enum RejectionError {
     #[error(
         "message {found} from {peer} does not follow message {last}, the last one in the \
          recipient's database; if that database was restored from a backup, stop its node and \
-         run `quorate node recover`"
+         run `quorate node recover` (a worker of a notary cluster recovers by itself)"
     )]
     SequenceGap {
         /// The sender of the message.

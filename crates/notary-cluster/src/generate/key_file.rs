@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::SealingKey;
+use quorate_node::config::read_record_keys;
 use zeroize::Zeroizing;
 
-use super::files::read_text;
 use super::{GenerateError, Result};
 
 pub(super) fn path(directory: &Path) -> PathBuf {
@@ -16,20 +16,7 @@ pub(super) fn path(directory: &Path) -> PathBuf {
 /// Reads the file in `directory`, which must have at least one key.
 pub(super) fn read(directory: &Path) -> Result<Vec<SealingKey>> {
     let path = path(directory);
-    let mut keys = Vec::new();
-    for (number, line) in (1..).zip(read_text(&path)?.lines()) {
-        let line = line.split('#').next().unwrap_or_default().trim();
-        if !line.is_empty() {
-            let key = line.parse::<SealingKey>();
-            let key = key.map_err(|error| format!("line {number}: {error}"));
-            keys.push(key.map_err(GenerateError::read(&path))?);
-        }
-    }
-    if keys.is_empty() {
-        let problem = "the file has no key; restore it from a worker";
-        return Err(GenerateError::read(&path)(problem));
-    }
-    Ok(keys)
+    read_record_keys(&path).map_err(GenerateError::read(&path))
 }
 
 /// Creates or atomically replaces the file in `directory`.

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::X500Name;
 use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
 use quorate_runtime::Entropy;
 use serde::{Deserialize, Serialize};
@@ -41,12 +41,11 @@ impl WorkerAddress {
 
 /// The settings that all workers share. They are kept in the admin directory for new workers.
 #[derive(Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
+#[serde(rename_all = "camelCase")]
 pub(super) struct ClusterSettings {
     pub(super) service_name: X500Name,
     pub(super) validating: bool,
     pub(super) dev_mode: bool,
-    pub(super) initial_digest: Option<SecureHash>,
     pub(super) orderers: Vec<String>,
 }
 
@@ -103,10 +102,6 @@ impl ClusterSettings {
             ),
         });
         let security = security.as_str();
-        let initial_digest = match &self.initial_digest {
-            Some(digest) => format!("\n    initialDigest = \"{digest}\""),
-            None => String::new(),
-        };
         let text = Zeroizing::new(format!(
             r#"myLegalName = {name}
 {security}
@@ -121,7 +116,7 @@ notary {{
   ordering {{
     channel = "{CHANNEL}"
     mspId = "{WORKER_MSP}"
-    orderers = [{orderers}]{initial_digest}
+    orderers = [{orderers}]
   }}
 }}
 "#

@@ -73,12 +73,14 @@ impl Broadcaster {
     /// is dropped, the record may still be ordered.
     pub(super) async fn submit(&self, record: Vec<u8>, is_retry: bool) -> Result<(), LogError> {
         let channel = &self.channel;
-        // The worker could not read the record back, and only this error shows it the reason.
+        // If no orderer delivers blocks, the worker would never apply the record. Return the cause,
+        // so that the worker's status shows it.
         let readable = channel
             .deliver_problem()
             .map(LogError::Unavailable)
             .map_or(Ok(()), Err);
-        // If the channel has lost blocks, the record's base makes the workers that follow it halt.
+        // Submit anyway if the channel may have lost blocks. The record then names a block that the
+        // channel lacks, which halts the workers that follow the shorter channel.
         let is_behind = channel.orderers.iter().any(|it| it.health().is_behind);
         if !is_behind {
             readable.clone()?;
@@ -130,8 +132,8 @@ impl Broadcaster {
 
 /// Returns the indexes of the orderers in the order in which to try them.
 ///
-/// An orderer that has delivered the newest block is alive and in contact with the leader. Among
-/// equals, the `latest` one is kept, except by a retry, which tries it last.
+/// An orderer that has delivered the newest block is alive and in contact with the leader. On a
+/// tie, the previously used orderer (`latest`) comes first. A retry puts that orderer last.
 fn preference(orderers: &[Arc<Orderer>], latest: usize, is_retry: bool) -> Vec<usize> {
     let mut indexes: Vec<usize> = (latest..orderers.len()).chain(0..latest).collect();
     indexes.sort_by_cached_key(|&index| {

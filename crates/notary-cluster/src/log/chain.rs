@@ -29,6 +29,8 @@ const RECORD_MARKER: &[u8] = b"quorate.notary.record";
 pub(super) enum BlockFault {
     #[error("cannot decode the block")]
     Undecodable(#[from] prost::DecodeError),
+    #[error("cannot decode the block")]
+    Unparsable(#[from] block::ParseError),
     #[error(transparent)]
     Block(#[from] BlockError),
     #[error("expected block {expected}, but found block {found}")]

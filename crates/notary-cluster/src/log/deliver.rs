@@ -157,8 +157,8 @@ fn hint(error: &DeliverError) -> &'static str {
              orderer's"
         }
         RejectionStatus::Forbidden => {
-            ": check that the identity in notary.ordering.mspDirectory has not expired and may \
-             read the channel"
+            ": check that the identity in notary.ordering.mspDirectory has not expired, belongs to \
+             notary.ordering.mspId, and may read the channel"
         }
         RejectionStatus::NotFound => ": check that the orderer has joined the channel",
         _ => "",
@@ -264,6 +264,9 @@ impl Reader {
         lock(&self.download.source_errors)[self.index] = None;
         let mut health = self.orderer.health();
         health.delivered = number;
+        if health.is_behind && number < self.download.next() {
+            return;
+        }
         health.is_behind = false;
         if health.deliver_problem.take().is_some() {
             let address = &self.orderer.address;
@@ -285,16 +288,22 @@ impl Reader {
     async fn read_connection(&self) -> Result<Infallible, Failure> {
         let connection = self.download.channel.connect(&self.orderer).await?;
         loop {
+            let known_height = self.download.next();
             let height = self.probe_height(&connection).await?;
             lock(&self.download.source_errors)[self.index]
                 .take_if(|error| matches!(error, SourceError::Unreachable { .. }));
             let next = self.download.next();
-            if height.saturating_add(MAX_STREAM_LAG) <= next {
-                return Err(Failure::Behind {
+            if height < known_height {
+                let behind = Failure::Behind {
                     address: self.orderer.address.clone(),
                     height,
                     next,
-                });
+                };
+                if height.saturating_add(MAX_STREAM_LAG) <= next {
+                    return Err(behind);
+                }
+                // Keep reading, because the orderer may be about to catch up.
+                self.report(&behind);
             }
             // An orderer does not wait for a block beyond the one that it will write next.
             let first = next.min(height);
@@ -340,7 +349,7 @@ impl Reader {
                 }
                 None => return Err(self.orderer.call_failed(None).into()),
             };
-            let block = Block::decode(encoded)
+            let block = block::parse(encoded)
                 .map_err(BlockFault::from)
                 .and_then(|block| match block::header(&block)?.number {
                     found if found == expected => Ok(block),

@@ -104,7 +104,7 @@ pub(super) struct Health {
     pub(super) delivered: u64,
     /// Why it delivers no blocks.
     pub(super) deliver_problem: Option<String>,
-    /// Whether that problem is that it has far fewer blocks than this worker.
+    /// Whether that problem is that it has fewer blocks than this worker.
     pub(super) is_behind: bool,
     /// Why it has no Broadcast stream.
     pub(super) broadcast_problem: Option<String>,

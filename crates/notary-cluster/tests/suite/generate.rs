@@ -13,7 +13,7 @@ use quorate_fabric::envelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, ChannelHeader, HeaderType};
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_identity::{SealingKey, SecureHash, UnixTime};
+use quorate_identity::{SealingKey, UnixTime};
 use quorate_node::bootstrap::{BootstrapError, BootstrapOptions, BootstrapReport, bootstrap};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_notary::cluster::MAX_RECORD_BYTES;
@@ -42,7 +42,6 @@ fn plan(hosts: &[&str]) -> ClusterPlan {
         validating: false,
         dev_mode: true,
         machines: Machine::with_default_ports(&hosts),
-        initial_digest: None,
     }
 }
 
@@ -142,7 +141,7 @@ fn bootstrapper_rejects_workers_of_different_channels() {
 fn machines_get_only_their_own_secrets() {
     let network = tempdir().unwrap();
     let mut plan = plan(&["a", "b", "c", "d", "e"]);
-    (plan.dev_mode, plan.initial_digest) = (false, Some(SecureHash::ZERO));
+    plan.dev_mode = false;
     let machines = generate(&plan, network.path()).unwrap();
     let admin = plan.admin_directory(network.path());
 
@@ -171,8 +170,7 @@ fn machines_get_only_their_own_secrets() {
         let paths = files(&machine.orderer_directory).into_keys();
         assert_eq!(paths.filter(|it| it.ends_with("record-keys")).count(), 0);
         let configuration = load(&machine.worker_directory);
-        let ordering = configuration.notary_ordering().unwrap();
-        assert_eq!(ordering.initial_digest, plan.initial_digest);
+        assert!(configuration.notary_ordering().is_some());
     }
 
     let genesis = fs::read(admin.join("genesis.block")).unwrap();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use quorate_identity::{SecureHash, X500Name};
+use quorate_identity::X500Name;
 use quorate_node::network::map::node_info_file;
 use quorate_notary_cluster::generate::{
     ClusterAdmin, ClusterPlan, Machine, WorkerAddress, generate,
@@ -75,10 +75,6 @@ pub(super) struct GenerateArguments {
     /// Verify whole transactions. The workers then need the network's applications
     #[arg(long)]
     validating: bool,
-    /// Digest of the spent states of the database notary that the cluster replaces, if `quorate
-    /// notary migrate` has already printed it
-    #[arg(long, value_name = "HEX")]
-    initial_digest: Option<SecureHash>,
 }
 
 #[derive(Subcommand)]
@@ -163,7 +159,6 @@ fn generate_cluster(arguments: GenerateArguments, dev_mode: bool) -> Result<()> 
         validating: arguments.validating,
         dev_mode,
         machines: Machine::with_default_ports(&arguments.hosts),
-        initial_digest: arguments.initial_digest,
     };
     let generated = generate(&plan, &arguments.dir)?;
     show!("Generated the notary cluster {}.", plan.service_name);
@@ -182,6 +177,13 @@ fn generate_cluster(arguments: GenerateArguments, dev_mode: bool) -> Result<()> 
             machine.host,
             directories.orderer_directory.display(),
             directories.worker_directory.display()
+        );
+    }
+    let hosts = &arguments.hosts;
+    if (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
+        show!(
+            "\nWARNING: several orderers share a host, so the loss of that host may stop the \
+             notary."
         );
     }
     Ok(())
@@ -214,7 +216,8 @@ async fn remove_worker(cluster: &ClusterAdmin, number: u32, timeout: Duration) -
     show!(
         "Next:\n\
          1. Stop the worker, and delete its directory on its machine and at {}.\n\
-         2. Make additional-node-infos/{} an empty file on every node.\n\
+         2. Make additional-node-infos/{} an empty file on every node, also in the network \
+         directory.\n\
          3. Rotate the record key with `quorate notary rotate-key`.\n\
          WARNING: every copy of the worker's directory still has the notary's signing key. If one \
          was stolen, replace the notary.",

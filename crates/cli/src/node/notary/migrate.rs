@@ -35,13 +35,11 @@ pub(super) async fn run(arguments: Arguments, node: NodeOptions) -> Result<ExitC
     print_snapshot("Created", &snapshot);
     show!(
         "The database notary is sealed and never signs again. Next steps:\n\
-         1. Add this line to the node.conf of every worker in the network directory:\n   \
-         notary.ordering.initialDigest = \"{}\"\n\
-         2. Copy {} to this node's directory in the network directory.\n\
-         3. Run `quorate network bootstrap`, and copy additional-node-infos to every member.\n\
-         4. Run `quorate notary snapshot restore` with the snapshot on every worker.\n\
-         5. Start the orderers and the workers.",
-        snapshot.checkpoint.initial_digest(),
+         1. Copy {} to this node's directory in the network directory.\n\
+         2. Run `quorate network bootstrap`, and copy each machine's directories to it.\n\
+         3. Run `quorate notary snapshot restore` with the snapshot on every worker.\n\
+         4. Start the orderers and the workers.\n\
+         5. Copy additional-node-infos, including the empty files, to every member.",
         seal_file.display()
     );
     Ok(ExitCode::SUCCESS)

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::Subcommand;
 use indicatif::HumanBytes;
+use quorate_identity::SecureHash;
 use quorate_node::NodeOptions;
 use quorate_node::notary::snapshot::{self, Snapshot};
 
@@ -71,5 +72,7 @@ pub(super) fn print_snapshot(verb: &str, snapshot: &Snapshot) {
         show!("  Block {block}");
     }
     show!("  Digest {}", history.digest);
-    show!("  Initial digest {}", checkpoint.initial_digest());
+    if checkpoint.initial_digest() != SecureHash::ZERO {
+        show!("  Initial digest {}", checkpoint.initial_digest());
+    }
 }

@@ -55,6 +55,11 @@ impl QueryError {
     pub fn not_running() -> Self {
         Self(Box::new(Failure::NotRunning))
     }
+
+    /// Returns whether this node's own messaging was not running, so that the peer was not asked.
+    pub fn is_not_running(&self) -> bool {
+        matches!(*self.0, Failure::NotRunning)
+    }
 }
 
 /// The unused connections to each peer, with the time of their last use.

@@ -4,7 +4,7 @@
 //! probe was stamped after the probe was sent and before it is received. As in NTP, that round trip
 //! bounds the difference between the two clocks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_ledger::Timestamp;
@@ -14,7 +14,7 @@ use quorate_runtime::Clock;
 pub(super) const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// How long a confirmation is valid.
-const VALIDITY: Duration = Duration::from_secs(5);
+const CONFIRMATION_VALIDITY: Duration = Duration::from_secs(5);
 
 /// A larger difference between elapsed wall time and monotonic time means that the clock was set.
 const MAX_DRIFT: Duration = Duration::from_millis(100);
@@ -50,7 +50,8 @@ impl Reading {
 pub(super) struct ClockCheck {
     /// The block with the last probe, and when the probe was first sent.
     probe: Option<(u64, Reading)>,
-    confirmed_at: Option<Reading>,
+    /// When each other worker last confirmed this worker's clock.
+    confirmations: BTreeMap<String, Reading>,
     /// The workers whose last record was stamped later than this worker's clock allows.
     ahead: BTreeSet<String>,
 }
@@ -67,7 +68,7 @@ impl ClockCheck {
         } else if self.ahead.insert(worker.to_owned()) {
             // This machine may have been paused, which stops both of its clocks. A clock that
             // stays ahead must not cancel the confirmations of a third worker again.
-            (self.probe, self.confirmed_at) = (None, None);
+            self.cancel();
         }
         if let Some((block, sent)) = self.probe
             && base >= block
@@ -75,13 +76,27 @@ impl ClockCheck {
             && stamp.since(sent.wall) <= CLOCK_TOLERANCE
             && now.wall.since(stamp) <= CLOCK_TOLERANCE
         {
-            self.confirmed_at = Some(now);
+            self.confirmations.insert(worker.to_owned(), now);
         }
     }
 
+    /// Discards all confirmations. Only a new probe can confirm the clock again.
+    pub(super) fn cancel(&mut self) {
+        self.probe = None;
+        self.confirmations.clear();
+    }
+
+    /// Returns the workers whose confirmations are still valid.
+    pub(super) fn confirmed_by(&self, now: Reading) -> impl Iterator<Item = &String> {
+        let is_valid = move |at: Reading| {
+            now.since(at)
+                .is_some_and(|age| age <= CONFIRMATION_VALIDITY)
+        };
+        (self.confirmations.iter()).filter_map(move |(worker, at)| is_valid(*at).then_some(worker))
+    }
+
     pub(super) fn is_confirmed(&self, now: Reading) -> bool {
-        let age = self.confirmed_at.and_then(|at| now.since(at));
-        age.is_some_and(|age| age <= VALIDITY)
+        self.confirmed_by(now).next().is_some()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
+use std::pin::pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -9,6 +10,7 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::{HistoryHead, ReplicaCommit, ReplicaUpdate, SpentIndex, UnitOfWork};
+use tokio::time::{sleep, timeout};
 
 use super::log::{LogBlock, LogError, LogPosition};
 use super::record::Record;
@@ -24,12 +26,16 @@ const MAX_COMMIT_BYTES: usize = 1024 * 1024;
 /// The delay before the follower reloads its state after a database failure.
 const RELOAD_DELAY: Duration = Duration::from_millis(500);
 
+/// The duration of a commit after which the worker reports a database failure. The writer retries
+/// silently while its database is down.
+const SLOW_COMMIT: Duration = Duration::from_secs(2);
+
 /// Applies the log until the worker halts.
 pub(super) async fn run(shared: &Shared) {
     loop {
         let Err(failure) = follow(shared).await;
         let is_permanent = matches!(failure, NotServing::Halted(_) | NotServing::Stopping);
-        // The database may have been rolled back, so nothing that the worker knew still holds.
+        // The database may have been rolled back, so reset everything that was derived from it.
         shared.update(|view| {
             *view = View {
                 failure: Some(failure),
@@ -41,17 +47,14 @@ pub(super) async fn run(shared: &Shared) {
         if is_permanent {
             return;
         }
-        tokio::time::sleep(RELOAD_DELAY).await;
+        sleep(RELOAD_DELAY).await;
     }
 }
 
 async fn follow(shared: &Shared) -> Result<Infallible, NotServing> {
     let mut follower = Follower::load(shared).await?;
     let mut stream = shared.context.log.follow(follower.position());
-    shared.update(|view| {
-        view.failure = None;
-        follower.show_position(view);
-    });
+    shared.update(|view| follower.publish_position(view));
     loop {
         let mut download = Download::default();
         let received = download.receive(&mut stream, shared).await;
@@ -96,15 +99,18 @@ impl Download {
 
     fn add(&mut self, block: LogBlock, shared: &Shared) -> Result<(), NotServing> {
         let (number, hash) = (block.position.block, block.position.hash);
-        let mut records = Vec::new();
+        let (mut records, mut last_key) = (Vec::new(), None);
         for sealed in &block.records {
             self.bytes += sealed.len();
             match Record::open(sealed, &shared.options.keys) {
                 // Its worker had applied a block that did not exist yet in this chain.
-                Ok(record) if record.base.block >= number => {
+                Ok((record, _)) if record.base.block >= number => {
                     return Err(halted(LogError::Fork { block: number }));
                 }
-                Ok(record) => records.push(record),
+                Ok((record, key)) => {
+                    records.push(record);
+                    last_key = Some(key);
+                }
                 Err(error) if shared.options.skip_unreadable_blocks.contains(&number) => {
                     tracing::warn!(block = number, %error, "skipping an unreadable record");
                 }
@@ -118,6 +124,7 @@ impl Download {
             number,
             hash,
             records,
+            last_key,
         });
         self.configuration = Some(block.position.configuration);
         Ok(())
@@ -153,12 +160,26 @@ impl<'a> Follower<'a> {
                  migrate`, and give the worker a new database",
             ));
         }
-        if let Some(expected) = shared.options.initial_digest
-            && expected != checkpoint.initial_digest()
-        {
+        let found = checkpoint.initial_digest();
+        match shared.options.initial_digest {
+            Some(expected) if expected != found => {
+                return Err(halted(format!(
+                    "its database lacks the spent states from before the migration (initial digest \
+                     {expected}); {RESTORE}"
+                )));
+            }
+            // Without the setting, the worker would lack those states after its database is wiped.
+            None if found != HistoryHead::EMPTY.digest => {
+                return Err(halted(format!(
+                    "the notary was migrated; set notary.ordering.initialDigest to {found}"
+                )));
+            }
+            _ => {}
+        }
+        // With another cluster's keys, this worker's first record would halt all other workers.
+        if let Some(Err(error)) = checkpoint.last_key().map(|id| shared.options.keys.key(id)) {
             return Err(halted(format!(
-                "its database lacks the spent states from before the migration (initial digest \
-                 {expected}); {RESTORE}"
+                "cannot read the last applied record: {error}"
             )));
         }
         Ok(Self {
@@ -183,11 +204,14 @@ impl<'a> Follower<'a> {
         let Some(configuration) = download.configuration else {
             return Ok(());
         };
-        let first = self.checkpoint.block().map_or(0, |block| block + 1);
-        let mut numbers = download.blocks.iter().zip(first..);
+        let first = self
+            .checkpoint
+            .block()
+            .map_or(0, |block| block.saturating_add(1));
+        let mut numbers = download.blocks.iter().zip(first..=u64::MAX);
         if let Some((_, missing)) = numbers.find(|(block, number)| block.number != *number) {
             return Err(halted(format!(
-                "the channel's client skipped block {missing}"
+                "block {missing} is missing from the log's stream; this is a defect"
             )));
         }
         let blocks = Arc::new(download.blocks);
@@ -225,8 +249,7 @@ impl<'a> Follower<'a> {
             states: BTreeSet::from_iter(states.copied()),
             update: Arc::new(update),
         });
-        let committed = self.shared.context.writer.commit(unit).await;
-        committed.map_err(|error| NotServing::Database(error_chain(&error)))?;
+        self.store(unit).await?;
         let (checkpoint, outcomes) = lock(&result)
             .take()
             .expect("the commit has called `update`");
@@ -234,50 +257,44 @@ impl<'a> Follower<'a> {
         self.checkpoint = checkpoint;
         self.configuration = Some(configuration);
         self.shared.update(|view| {
-            self.show_position(view);
+            self.publish_position(view);
+            let now = self.shared.now();
             let mut outcomes = outcomes.into_iter();
             for block in blocks.iter() {
                 for (record, outcome) in block.records.iter().zip(&mut outcomes) {
-                    self.show_record(view, block.number, record, outcome);
+                    if outcome == Outcome::Stale {
+                        self.shared.metrics.stale.inc();
+                    }
+                    if record.worker == self.shared.name {
+                        view.on_own_record(block.number, record, outcome);
+                    } else {
+                        view.on_other_record(block.number, record, &outcome, now);
+                    }
                 }
             }
         });
         Ok(())
     }
 
-    fn show_position(&self, view: &mut View) {
+    async fn store(&self, unit: UnitOfWork) -> Result<(), NotServing> {
+        let mut commit = pin!(self.shared.context.writer.commit(unit));
+        let result = match timeout(SLOW_COMMIT, &mut commit).await {
+            Ok(result) => result,
+            Err(_) => {
+                let reason = format!("a commit has not finished within {SLOW_COMMIT:?}");
+                (self.shared).update(|view| view.failure = Some(NotServing::Database(reason)));
+                commit.await
+            }
+        };
+        result.map_err(|error| NotServing::Database(error_chain(&error)))?;
+        Ok(())
+    }
+
+    /// Updates the view after the replica was loaded or stored.
+    fn publish_position(&self, view: &mut View) {
+        view.failure = None;
         view.block = self.checkpoint.block();
         view.history = Some(self.checkpoint.history());
         view.dispute = self.checkpoint.dispute(&self.shared.name);
-    }
-
-    fn show_record(&self, view: &mut View, block: u64, record: &Record, outcome: Outcome) {
-        let is_applied = outcome != Outcome::Stale;
-        if !is_applied {
-            self.shared.metrics.stale.inc();
-        }
-        if let Some(pending) = view.pending.as_mut().filter(|it| it.id == record.id) {
-            if is_applied {
-                view.first_own_block.get_or_insert(block);
-                view.reply_wanted
-                    .take_if(|asked| *asked <= record.base.block);
-                if record.wants_reply {
-                    view.clock.on_probe(block, pending.sent);
-                }
-            }
-            if is_applied || pending.outcome.is_none() {
-                pending.outcome = Some(outcome);
-            }
-        } else if let Outcome::Applied { agrees, .. } = outcome
-            && record.worker != self.shared.name
-        {
-            let (base, now) = (record.base.block, self.shared.now());
-            view.is_confirmed |= agrees && view.first_own_block.is_some_and(|own| own <= base);
-            view.clock.on_record(&record.worker, base, record.time, now);
-            view.has_clock_problem &= !view.clock.is_confirmed(now);
-            if record.wants_reply {
-                view.reply_wanted = Some(block);
-            }
-        }
     }
 }

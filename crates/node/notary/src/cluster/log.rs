@@ -66,8 +66,11 @@ pub enum LogError {
 /// A durable, totally ordered log of opaque records, such as an ordering channel.
 pub trait Log: Send + Sync + 'static {
     /// Submits a record to one server. Success does not prove that the record will be ordered, and
-    /// failure does not prove that it will not. The future may be dropped at any time. If
-    /// `is_retry`, the last attempt had no effect in time, and the log should use another server.
+    /// failure does not prove that it will not. The future may be dropped at any time. `is_retry`
+    /// means that the previous submission was not ordered in time, so another server is preferred.
+    ///
+    /// # Errors
+    /// Returns [`LogError::Unavailable`]. The other variants come only from [`Self::follow`].
     fn append(&self, record: Vec<u8>, is_retry: bool) -> BoxFuture<'static, Result<(), LogError>>;
 
     /// Yields every block after `after`, or from block 0, in order and without gaps.

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use quorate_storage::NotaryResult;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::clock_check::CLOCK_TOLERANCE;
+use super::log::LogError;
 use super::record::{Entry, Record, RecordId};
-use super::replica::Outcome;
+use super::replica::{MAX_TIME_LAG, Outcome};
 use super::view::{NotServing, Pending, Shared, View};
 
 /// How long an idle worker waits between records. Each costs a block on every orderer's disk.
@@ -25,6 +26,12 @@ const APPEND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The interval between clock probes while requests have time windows.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The longest pause of this machine that the replicas may not detect from the other workers' times.
+const MAX_UNDETECTED_PAUSE: Duration = HEARTBEAT_INTERVAL
+    .saturating_add(APPEND_TIMEOUT)
+    .saturating_add(MAX_TIME_LAG)
+    .saturating_add(CLOCK_TOLERANCE);
 
 /// How often an idle worker updates its status with the log's height.
 const STATUS_INTERVAL: Duration = Duration::from_millis(100);
@@ -87,15 +94,16 @@ impl<'a> Proposer<'a> {
             if view.base(self.shared.context.log.height()).is_err() {
                 return;
             }
-            let needs_support = view.first_own_block.is_none()
+            let needs_digest_replies = view.first_own_block.is_none()
                 || view.dispute.is_some() && view.dispute != self.announced_dispute;
-            let is_due = needs_support
+            let is_due = needs_digest_replies
                 || view.reply_wanted.is_some()
                 || view.append_failure.is_some()
                 || Instant::now() >= self.next_heartbeat;
-            // If every reply were a probe, two workers with different clocks would never stop.
+            // Probe at most once per interval. Otherwise two workers whose clocks differ would
+            // reply to each other's probes for ever.
             let needs_probe = view.has_clock_problem && Instant::now() >= self.next_probe;
-            let wants_reply = needs_support || needs_probe;
+            let wants_reply = needs_digest_replies || needs_probe;
             (is_due, wants_reply, view.dispute.clone())
         };
         if is_due && self.append(Vec::new(), wants_reply).await.is_ok() {
@@ -106,6 +114,12 @@ impl<'a> Proposer<'a> {
     /// Returns a result for each entry, which is [`NotaryResult::Undecided`] after any failure.
     async fn decide(&mut self, entries: Vec<Entry>) -> Vec<NotaryResult> {
         let has_windows = entries.iter().any(|entry| entry.window.is_some());
+        // A pause stops both clocks of a machine, so only a new probe reveals a short one.
+        let soon = self.shared.now().wall + MAX_UNDETECTED_PAUSE;
+        let mut ends = entries.iter().filter_map(|entry| entry.window?.until());
+        if ends.any(|end| end <= soon) {
+            self.shared.update(|view| view.clock.cancel());
+        }
         if has_windows {
             self.confirm_clock().await;
         }
@@ -115,7 +129,7 @@ impl<'a> Proposer<'a> {
         results.unwrap_or_else(|_| vec![NotaryResult::Undecided; count])
     }
 
-    /// Waits briefly for a confirmation of the clock, unless there is one or the last try failed.
+    /// Waits briefly for a confirmation of the clock, unless there is one or the last attempt failed.
     async fn confirm_clock(&mut self) {
         let shared = self.shared;
         let is_confirmed = |view: &View| view.clock.is_confirmed(shared.now());
@@ -123,10 +137,20 @@ impl<'a> Proposer<'a> {
         if is_settled(&self.view.borrow()) {
             return;
         }
-        if self.append_if_serving(Vec::new(), true).await.is_ok() {
-            let _ = timeout(CLOCK_TOLERANCE, self.view.wait_for(is_confirmed)).await;
-            shared.update(|view| view.has_clock_problem = !is_confirmed(view));
+        if self.append_if_serving(Vec::new(), true).await.is_err() {
+            return;
         }
+        // Reply while waiting, because another worker may be waiting for this one in the same way.
+        let deadline = Instant::now() + CLOCK_TOLERANCE;
+        let must_act = |view: &View| is_confirmed(view) || view.reply_wanted.is_some();
+        loop {
+            let _ = timeout_at(deadline, self.view.wait_for(must_act)).await;
+            let is_over = is_confirmed(&self.view.borrow()) || Instant::now() >= deadline;
+            if is_over || self.append(Vec::new(), false).await.is_err() {
+                break;
+            }
+        }
+        shared.update(|view| view.has_clock_problem = !is_confirmed(view));
     }
 
     async fn append_if_serving(
@@ -152,7 +176,7 @@ impl<'a> Proposer<'a> {
         let (sent, outcome) = (shared.now(), None);
         shared.update(|view| view.pending = Some(Pending { id, sent, outcome }));
         let deadline = Instant::now() + APPEND_TIMEOUT;
-        let mut failure: Option<String> = None;
+        let mut failure: Option<LogError> = None;
         let mut is_retry = self.view.borrow().append_failure.is_some();
         loop {
             let record = {
@@ -172,14 +196,14 @@ impl<'a> Proposer<'a> {
                     worker: shared.name.clone(),
                     base,
                     time: now.wall,
-                    is_time_confirmed: view.clock.is_confirmed(now),
+                    confirmed_by: view.clock.confirmed_by(now).cloned().collect(),
                     wants_reply,
                     entries: entries.clone(),
                 }
             };
             if Instant::now() >= deadline {
                 let silence = || format!("no record was ordered within {APPEND_TIMEOUT:?}");
-                let reason = failure.unwrap_or_else(silence);
+                let reason = failure.map_or_else(silence, |error| error.to_string());
                 shared.update(|view| view.append_failure = Some(reason.clone()));
                 return Err(NotServing::NoQuorum(reason));
             }
@@ -193,7 +217,7 @@ impl<'a> Proposer<'a> {
 
     /// Sends one copy of the pending record, and waits until it has an outcome or should be resent.
     /// Returns the log's error, if there was one.
-    async fn send(&mut self, record: &Record, is_retry: bool) -> Option<String> {
+    async fn send(&mut self, record: &Record, is_retry: bool) -> Option<LogError> {
         let sealed = record.seal(&self.shared.options.keys);
         let sent = self.shared.context.log.append(sealed, is_retry);
         let rejected = async {
@@ -201,7 +225,7 @@ impl<'a> Proposer<'a> {
                 return std::future::pending().await;
             };
             sleep(REJECTION_DELAY).await;
-            error.to_string()
+            error
         };
         let has_outcome = |view: &View| view.pending.as_ref().is_none_or(|it| it.outcome.is_some());
         tokio::select! {

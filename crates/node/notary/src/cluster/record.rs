@@ -1,6 +1,6 @@
 //! The records that workers write to the log, and their encryption.
 //!
-//! A sealed message is a version byte, the key's id, and the Borsh encoding under AES-256-GCM.
+//! An encrypted message is a version byte, the key's id, and the Borsh encoding under AES-256-GCM.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, SealingKey, SealingKeyId, SecureHash};
@@ -21,8 +21,8 @@ pub(super) struct Record {
     pub(super) base: Base,
     /// The time on the worker's clock.
     pub(super) time: Timestamp,
-    /// Whether another worker has recently confirmed that clock.
-    pub(super) is_time_confirmed: bool,
+    /// The other workers that have recently confirmed that clock.
+    pub(super) confirmed_by: Vec<String>,
     /// Asks the other workers to write a record at once, which shows their digests and clocks.
     pub(super) wants_reply: bool,
     pub(super) entries: Vec<Entry>,
@@ -53,8 +53,13 @@ impl Record {
         keys.seal(RECORD_PURPOSE, encode(self))
     }
 
-    pub(super) fn open(sealed: &[u8], keys: &RecordKeys) -> Result<Self, RecordError> {
-        decode(&keys.open(RECORD_PURPOSE, sealed)?)
+    /// Returns the record, and the key that encrypted it.
+    pub(super) fn open(
+        sealed: &[u8],
+        keys: &RecordKeys,
+    ) -> Result<(Self, SealingKeyId), RecordError> {
+        let record = decode(&keys.open(RECORD_PURPOSE, sealed)?)?;
+        Ok((record, split_header(sealed)?.0))
     }
 }
 
@@ -72,7 +77,7 @@ pub enum RecordError {
     /// A later release wrote it.
     #[error("it has format version {0}, which this release does not know; upgrade this worker")]
     UnknownVersion(u8),
-    /// The worker does not have the key that sealed it.
+    /// The worker does not have the key that encrypted it.
     #[error(
         "it is encrypted with key {0}, which this worker does not have; add the key to the file \
          that notary.ordering.recordKeys names"
@@ -94,7 +99,7 @@ pub struct NoRecordKey;
 /// The keys with which the workers of one notary encrypt their records and snapshots.
 #[derive(Debug, Clone)]
 pub struct RecordKeys {
-    /// The encoded channel and notary, to which every sealed message is bound.
+    /// The encoded channel and notary, to which every encrypted message is bound.
     scope: Vec<u8>,
     keys: Vec<SealingKey>,
 }
@@ -119,21 +124,29 @@ impl RecordKeys {
     }
 
     pub(crate) fn open(&self, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>, RecordError> {
-        let (&version, rest) = sealed.split_first().ok_or(RecordError::Malformed)?;
-        if version != VERSION {
-            return Err(RecordError::UnknownVersion(version));
-        }
-        let (id, ciphertext) = rest.split_first_chunk().ok_or(RecordError::Malformed)?;
-        let id = SealingKeyId(*id);
-        let key = self.keys.iter().find(|key| key.id() == id);
-        let key = key.ok_or(RecordError::UnknownKey(id))?;
-        let plaintext = key.open(&self.context(purpose), ciphertext);
+        let (id, ciphertext) = split_header(sealed)?;
+        let plaintext = self.key(id)?.open(&self.context(purpose), ciphertext);
         plaintext.ok_or(RecordError::NotAuthentic)
+    }
+
+    pub(super) fn key(&self, id: SealingKeyId) -> Result<&SealingKey, RecordError> {
+        let key = self.keys.iter().find(|key| key.id() == id);
+        key.ok_or(RecordError::UnknownKey(id))
     }
 
     fn context(&self, purpose: &str) -> Vec<u8> {
         encode(&(VERSION, purpose, &self.scope))
     }
+}
+
+/// Returns the key id and the ciphertext of an encrypted message.
+fn split_header(sealed: &[u8]) -> Result<(SealingKeyId, &[u8]), RecordError> {
+    let (&version, rest) = sealed.split_first().ok_or(RecordError::Malformed)?;
+    if version != VERSION {
+        return Err(RecordError::UnknownVersion(version));
+    }
+    let (id, ciphertext) = rest.split_first_chunk().ok_or(RecordError::Malformed)?;
+    Ok((SealingKeyId(*id), ciphertext))
 }
 
 #[cfg(test)]
@@ -154,7 +167,7 @@ mod tests {
                 digest: SecureHash::ZERO,
             },
             time,
-            is_time_confirmed: true,
+            confirmed_by: vec!["O=Worker2, L=Zurich, C=CH".to_owned()],
             wants_reply: false,
             entries: vec![Entry {
                 tx: tx(2),
@@ -168,10 +181,17 @@ mod tests {
         };
         let encoded = encode(&record);
         assert_eq!(decode(&encoded), Ok(record.clone()));
+        let heartbeat = Record {
+            worker: record.confirmed_by[0].clone(),
+            confirmed_by: Vec::new(),
+            entries: Vec::new(),
+            ..record.clone()
+        };
         let block = Block {
-            number: 1,
+            number: 0,
             hash: [8; 32],
-            records: vec![record],
+            records: vec![heartbeat, record],
+            last_key: Some(SealingKeyId([9; 8])),
         };
         let mut checkpoint = Checkpoint::initial(quorate_storage::HistoryHead::EMPTY);
         checkpoint.apply(&block, &mut quorate_storage::SpentIndex::default());
@@ -180,8 +200,8 @@ mod tests {
         assert_eq!(
             hashes,
             [
-                "15D02ADD563D46C4D69ED61BFCBB311FD58B307585A2270D44D9B688C6AB28C7",
-                "F0D696C04AD526D8D42A2C492C3B7A1A6F7EFA9782D67A0BE33D33518E1C42EF"
+                "27A2F03E92668957CF42F4F633C7AF7F3B8E0DB3E0D9AF227389C168549084C8",
+                "11340B2725FC6FE68B3E36C8C549550B8DB620F054B503D7CEFD82CEE9591633"
             ]
         );
     }

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::SecureHash;
+use quorate_identity::{SealingKeyId, SecureHash};
 use quorate_ledger::{TimeWindow, Timestamp};
 use quorate_storage::{
     HistoryHead, HistoryPage, NotarisedTransaction, NotaryResult, Spends, SpentIndex,
@@ -14,20 +14,25 @@ use super::record::{Base, Entry, Record, RecordError, decode, encode};
 
 const CHECKPOINT_VERSION: u8 = 1;
 
-// All workers must apply the same values, so changing one of the next three needs a new record
+// All workers must apply the same values, so changing one of the next four needs a new record
 // version.
 
 /// The maximum number of blocks between a record's base and the block that contains the record.
 pub(super) const MAX_RECORD_AGE: u64 = 100;
 
-/// A longer time between two records of a worker makes all records in flight stale.
+/// The longest time between two records of one worker that is not a jump. A jump, or any step back,
+/// makes all records in flight stale.
 ///
-/// With [`MAX_RECORD_AGE`], this limits a record's delay to 50 minutes while any worker writes.
-/// Nodes give up a transaction that is not notarised one hour after its time window.
-const MAX_TIME_GAP: Duration = Duration::from_secs(30);
+/// With [`MAX_RECORD_AGE`], this limits a record's delay to 50 minutes while any worker writes. That
+/// must stay below one hour, after which a node treats an expired transaction as not notarised.
+const MAX_TIME_STEP: Duration = Duration::from_secs(30);
+
+/// A confirmation is void if the worker that gave it has written a time this much later than the
+/// record's. The record was then delayed, or its worker's machine was paused.
+pub(super) const MAX_TIME_LAG: Duration = Duration::from_secs(3);
 
 /// The number of blocks after which a silent worker, and so its clock, is forgotten.
-const MEMBER_RETENTION: u64 = 10_000;
+const WORKER_RETENTION: u64 = 10_000;
 
 /// A replica's state after some block, apart from the spent states themselves.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
@@ -37,15 +42,17 @@ pub struct Checkpoint {
     initial_digest: SecureHash,
     history: HistoryHead,
     /// The blocks that changed the digest, as far back as a record's base may be.
-    recent: VecDeque<Base>,
+    recent_digests: VecDeque<Base>,
     /// The last block in which a worker first appeared, or its time jumped.
-    last_gap: u64,
-    members: BTreeMap<String, Member>,
+    last_time_jump: u64,
+    workers: BTreeMap<String, WorkerState>,
+    /// The id of the key that encrypted the last readable record.
+    last_key: Option<[u8; 8]>,
 }
 
 /// What the log shows about one worker.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-struct Member {
+struct WorkerState {
     /// The block with the worker's last applied record.
     block: u64,
     time: Timestamp,
@@ -53,7 +60,8 @@ struct Member {
     agreement: Agreement,
 }
 
-/// How a worker's digest compares with this replica's. It never affects a decision.
+/// How a worker's digest compares with this replica's. It affects whether this worker signs, but
+/// never a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 enum Agreement {
     /// The digests were equal after this block.
@@ -74,6 +82,8 @@ pub(super) struct Block {
     pub(super) number: u64,
     pub(super) hash: [u8; 32],
     pub(super) records: Vec<Record>,
+    /// The key that encrypted the last of the records.
+    pub(super) last_key: Option<SealingKeyId>,
 }
 
 /// The effect of one record.
@@ -95,9 +105,10 @@ impl Checkpoint {
             position: None,
             initial_digest: history.digest,
             history,
-            recent: VecDeque::new(),
-            last_gap: 0,
-            members: BTreeMap::new(),
+            recent_digests: VecDeque::new(),
+            last_time_jump: 0,
+            workers: BTreeMap::new(),
+            last_key: None,
         }
     }
 
@@ -137,6 +148,10 @@ impl Checkpoint {
         self.position
     }
 
+    pub(super) fn last_key(&self) -> Option<SealingKeyId> {
+        self.last_key.map(SealingKeyId)
+    }
+
     /// Applies the next block. Returns the outcome of each record, and the page with the new spends.
     /// `index` must cover every transaction and state that the block names.
     pub(super) fn apply(
@@ -151,15 +166,17 @@ impl Checkpoint {
                 outcomes.push(Outcome::Stale);
                 continue;
             }
-            let agrees = self.update_member(record, block.number);
-            let now = self.log_time();
+            let is_time_confirmed = self.is_time_confirmed(record);
+            let agrees = self.update_worker(record, block.number, is_time_confirmed);
+            // The log's time may be far behind unless this record has just advanced it.
+            let now = self.log_time().filter(|_| is_time_confirmed);
             let decide = |entry| decide(entry, record, now, index, &mut spends);
             let results = record.entries.iter().map(decide).collect();
             outcomes.push(Outcome::Applied { agrees, results });
         }
         let page = (!spends.transactions.is_empty()).then(|| {
             self.history = self.history.after(&spends);
-            self.recent.push_back(Base {
+            self.recent_digests.push_back(Base {
                 block: block.number,
                 digest: self.history.digest,
             });
@@ -167,77 +184,98 @@ impl Checkpoint {
             HistoryPage { head, spends }
         });
         self.position = Some((block.number, block.hash));
+        self.last_key = block.last_key.map(|key| key.0).or(self.last_key);
         self.forget_before(block.number);
         (outcomes, page)
     }
 
+    /// Returns whether the record's base precedes its worker's last record, the last jump in time or
+    /// the maximum age.
+    ///
     /// A worker has one record in flight at a time. A record that predates the worker's last one is
     /// therefore a copy or was abandoned, and must not take effect after a later response.
     fn is_stale(&self, record: &Record, block: u64) -> bool {
-        let own_last = self.members.get(&record.worker).map(|member| member.block);
-        let oldest_base = block.saturating_sub(MAX_RECORD_AGE).max(self.last_gap);
+        let own_last = self.workers.get(&record.worker).map(|state| state.block);
+        let oldest_base = block
+            .saturating_sub(MAX_RECORD_AGE)
+            .max(self.last_time_jump);
         record.base.block < oldest_base.max(own_last.unwrap_or(0))
     }
 
+    fn is_time_confirmed(&self, record: &Record) -> bool {
+        let still_holds = |worker| {
+            let state = self.workers.get(worker);
+            state.is_some_and(|it| it.time.since(record.time) <= MAX_TIME_LAG)
+        };
+        !record.confirmed_by.is_empty() && record.confirmed_by.iter().all(still_holds)
+    }
+
     /// Records a worker's time and digest. Returns whether the digest equals this replica's.
-    fn update_member(&mut self, record: &Record, block: u64) -> bool {
+    fn update_worker(&mut self, record: &Record, block: u64, is_time_confirmed: bool) -> bool {
         let Record { base, time, .. } = *record;
-        let previous = self.members.get(&record.worker);
+        let previous = self.workers.get(&record.worker);
         // A clock that is set back can lower the log's time. A record in flight could then commit a
         // transaction that was refused as expired.
-        let has_jumped = |it: &Member| time < it.time || time.since(it.time) > MAX_TIME_GAP;
+        let has_jumped = |it: &WorkerState| time < it.time || time.since(it.time) > MAX_TIME_STEP;
         if previous.is_none_or(has_jumped) {
-            self.last_gap = block;
+            self.last_time_jump = block;
         }
         let agrees = self.digest_after(base.block) == base.digest;
-        let agreement = match previous.map(|member| member.agreement) {
+        let agreement = match previous.map(|state| state.agreement) {
             _ if agrees => Agreement::UpTo(base.block),
             Some(earlier @ Agreement::DiffersSince(_)) => earlier,
             _ => Agreement::DiffersSince(base.block),
         };
-        let confirmed_time = match record.is_time_confirmed {
+        let confirmed_time = match is_time_confirmed {
             true => Some(time),
             // If all clocks were ahead and have been corrected, the log's time must follow them.
-            false => previous.and_then(|member| member.confirmed_time.filter(|it| *it <= time)),
+            false => previous.and_then(|state| state.confirmed_time.filter(|it| *it <= time)),
         };
-        let member = Member {
+        let state = WorkerState {
             block,
             time,
             confirmed_time,
             agreement,
         };
-        self.members.insert(record.worker.clone(), member);
+        self.workers.insert(record.worker.clone(), state);
         agrees
     }
 
     fn digest_after(&self, block: u64) -> SecureHash {
-        let change = self.recent.iter().rfind(|change| change.block <= block);
+        let change = self
+            .recent_digests
+            .iter()
+            .rfind(|change| change.block <= block);
         change.map_or(self.initial_digest, |change| change.digest)
     }
 
-    /// Returns the latest time that two workers vouch for, so that one fast clock cannot advance it.
+    /// Returns the latest time that two workers' clocks support. One fast clock cannot advance it.
     ///
     /// After one worker has refused a transaction as expired, this time has passed the window. A
     /// delayed record of another worker then cannot commit the transaction either.
     fn log_time(&self) -> Option<Timestamp> {
-        let mut times = Vec::from_iter(self.members.values().map(|member| member.time));
+        let mut times = Vec::from_iter(self.workers.values().map(|state| state.time));
         times.sort_unstable();
         let second_highest = times.iter().rev().nth(1).copied();
-        let confirmed = self.members.values().map(|member| member.confirmed_time);
+        let confirmed = self.workers.values().map(|state| state.confirmed_time);
         confirmed.max().flatten().max(second_highest)
     }
 
     fn forget_before(&mut self, block: u64) {
         let oldest_base = block.saturating_sub(MAX_RECORD_AGE);
-        while self.recent.get(1).is_some_and(|it| it.block <= oldest_base) {
-            self.recent.pop_front();
+        while self
+            .recent_digests
+            .get(1)
+            .is_some_and(|it| it.block <= oldest_base)
+        {
+            self.recent_digests.pop_front();
         }
-        // Silence alone does not settle a dispute. Two workers must have shared this digest since.
-        let agreements = Vec::from_iter(self.members.values().map(|member| member.agreement));
+        // Keep a silent worker that disputes the digest, until two workers have confirmed it.
+        let agreements = Vec::from_iter(self.workers.values().map(|state| state.agreement));
         let is_outvoted = |since| agreements.iter().filter(|it| it.covers(since)).count() >= 2;
-        self.members.retain(|_, member| {
-            block.saturating_sub(member.block) <= MEMBER_RETENTION
-                || matches!(member.agreement, Agreement::DiffersSince(since) if !is_outvoted(since))
+        self.workers.retain(|_, state| {
+            block.saturating_sub(state.block) <= WORKER_RETENTION
+                || matches!(state.agreement, Agreement::DiffersSince(since) if !is_outvoted(since))
         });
     }
 
@@ -246,9 +284,9 @@ impl Checkpoint {
     /// The worker may sign if more workers share its digest than dispute it. The log keeps a wrong
     /// digest for ever, so without this vote no replica could ever pass that record again.
     pub(super) fn dispute(&self, own: &str) -> Option<String> {
-        let others = || self.members.iter().filter(|(name, _)| *name != own);
+        let others = || self.workers.iter().filter(|(name, _)| *name != own);
         let (names, blocks): (Vec<&str>, Vec<u64>) = others()
-            .filter_map(|(name, member)| match member.agreement {
+            .filter_map(|(name, state)| match state.agreement {
                 Agreement::DiffersSince(block) => Some((name.as_str(), block)),
                 Agreement::UpTo(_) => None,
             })
@@ -271,8 +309,6 @@ fn decide(
     index: &mut SpentIndex,
     spends: &mut Spends,
 ) -> NotaryResult {
-    // The log's time may be far behind unless this record has just advanced it.
-    let now = now.filter(|_| record.is_time_confirmed);
     let is_in_time = |window: TimeWindow| now.is_some_and(|now| window.contains(now));
     let may_commit = entry.is_valid && entry.window.is_none_or(is_in_time);
     let result = index.decide(entry.tx, &entry.inputs, &entry.references, may_commit);
@@ -306,7 +342,7 @@ mod tests {
             worker: worker.to_owned(),
             base: Base { block, digest },
             time: Timestamp::EPOCH,
-            is_time_confirmed: false,
+            confirmed_by: Vec::new(),
             wants_reply: false,
             entries: Vec::new(),
         };
@@ -314,18 +350,19 @@ mod tests {
             number: block + 1,
             hash: [0; 32],
             records: vec![record],
+            last_key: None,
         };
         checkpoint.apply(&block, &mut SpentIndex::default());
     }
 
     #[test]
-    fn silent_dissenters_are_forgotten_only_after_they_were_outvoted() {
+    fn disputing_worker_is_kept_until_it_is_outvoted() {
         for (running, is_disputed) in [(&["A"][..], true), (&["A", "B"], false)] {
             let mut checkpoint = Checkpoint::initial(HistoryHead::EMPTY);
             for removed in ["X", "Y"] {
                 heartbeat(&mut checkpoint, removed, SecureHash::ALL_ONES);
             }
-            for worker in running.iter().cycle().take(MEMBER_RETENTION as usize + 1) {
+            for worker in running.iter().cycle().take(WORKER_RETENTION as usize + 1) {
                 heartbeat(&mut checkpoint, worker, SecureHash::ZERO);
             }
             assert_eq!(checkpoint.dispute("A").is_some(), is_disputed);

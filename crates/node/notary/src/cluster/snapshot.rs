@@ -9,6 +9,8 @@
 //! between pages, so that the same task can renew a lease.
 
 mod file;
+#[cfg(test)]
+mod tests;
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -34,7 +36,7 @@ const MAX_BATCH_PAGES: u32 = 1_000;
 /// The size of pages, in bytes of the file, at which a commit of a restore is full.
 const MAX_BATCH_BYTES: u64 = 1024 * 1024;
 
-/// Receives the name of a stage, and how many of how many of its items are done.
+/// Receives the name of a stage, the number of its finished items, and their total number.
 pub type OnProgress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
 
 /// The reason why a snapshot was not created, verified or restored.
@@ -58,7 +60,8 @@ pub enum SnapshotError {
          or use another worker"
     )]
     UnfinishedRestore,
-    /// A copy of this worker's state would add a vote for a digest that may be wrong.
+    /// Other workers dispute this worker's digest. A worker that restored the snapshot would count
+    /// as a second one with that digest.
     #[error("this worker has diverged: {0}; take the snapshot from a worker that is serving")]
     Diverged(String),
     /// The pages for a new snapshot do not hash to its checkpoint's digest.
@@ -275,7 +278,7 @@ pub async fn verify(path: &Path, keys: &RecordKeys, progress: OnProgress<'_>) ->
     Ok(scanned.map_err(file_error(path))?.0)
 }
 
-/// Verifies a file. Also returns whether its history passes through `earlier`.
+/// Verifies a file. Also returns whether its history extends or equals the one with head `earlier`.
 async fn scan(
     path: &Path,
     keys: &RecordKeys,
@@ -359,9 +362,9 @@ impl Restore {
         let scanned = scan(path, keys, stored.head, progress).await;
         let (snapshot, continues_stored) = scanned.map_err(file_error(path))?;
         let new = &snapshot.checkpoint;
-        // Without the setting, a migrated cluster's worker would start from nothing after a wipe.
-        let unmigrated = Checkpoint::initial(HistoryHead::EMPTY).initial_digest();
-        let expected = initial_digest.unwrap_or(unmigrated);
+        // Require the setting for a migrated notary. Without it, the worker would lack the migrated
+        // spent states after its database is wiped.
+        let expected = initial_digest.unwrap_or(HistoryHead::EMPTY.digest);
         if new.initial_digest() != expected {
             let snapshot = new.initial_digest();
             return Err(SnapshotError::InitialDigest { snapshot, expected });
@@ -386,8 +389,9 @@ impl Restore {
         })
     }
 
-    /// Adds the missing pages in several commits, and the checkpoint in the last. A worker halts
-    /// on the database until then. After a crash or a cancellation, a new restore continues.
+    /// Adds the missing pages in several commits, and the checkpoint in the last. Until then, a
+    /// worker that starts on the database halts. After a crash or a cancellation, a new restore
+    /// continues.
     ///
     /// # Errors
     /// Returns an error if the file or the stored replica has changed since

@@ -1,7 +1,9 @@
-//! The state that a worker's follower and proposer share, and the status that follows from it.
+//! What a worker's follower and proposer share: its settings, services, metrics and [`View`]. The
+//! worker's status follows from the view.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus::{IntCounter, IntGauge};
 use quorate_identity::{SecureHash, X500Name};
@@ -11,7 +13,7 @@ use tokio::sync::watch;
 
 use super::clock_check::{CLOCK_TOLERANCE, ClockCheck, Reading};
 use super::log::Log;
-use super::record::{Base, RecordId, RecordKeys};
+use super::record::{Base, Record, RecordId, RecordKeys};
 use super::replica::{MAX_RECORD_AGE, Outcome};
 
 /// A worker that is more blocks behind writes nothing, because its records would be stale.
@@ -82,6 +84,17 @@ pub enum NotServing {
          the database of the worker that differs"
     )]
     Diverged(String),
+    /// A member of the network holds proof of a longer history than the channel has.
+    #[error(
+        "the channel has lost spent states: a member's witness shows {required} history pages, but \
+         the channel has {found}; stop all workers and bring back the orderers' latest data"
+    )]
+    LostSpends {
+        /// The number of pages that a worker is known to have had.
+        required: u64,
+        /// The number of pages that this worker has.
+        found: u64,
+    },
     /// The worker has stopped following the log, until an operator fixes the cause and restarts it.
     #[error("the worker has halted: {0}")]
     Halted(String),
@@ -98,6 +111,7 @@ pub(super) struct Pending {
     pub(super) outcome: Option<Outcome>,
 }
 
+/// What a worker has learnt from the log since it loaded its database.
 #[derive(Default)]
 pub(super) struct View {
     /// Why the follower is not running.
@@ -105,16 +119,17 @@ pub(super) struct View {
     /// The last applied block and the history after it. The history is `None` until it is loaded.
     pub(super) block: Option<u64>,
     pub(super) history: Option<HistoryHead>,
-    /// The log's height when it first became known. A worker with a wrong key halts before it gets
-    /// there, and so before it writes a record that would halt the others.
+    /// The log's height when it first became known. The worker writes nothing before it has applied
+    /// these blocks. With a wrong key, it therefore halts before its record could halt the others.
     pub(super) start_height: u64,
-    /// Why the log's height is not known yet.
+    /// Why no server delivers blocks.
     pub(super) read_problem: Option<String>,
     /// The block of this worker's first applied record since it loaded its database.
     pub(super) first_own_block: Option<u64>,
     /// Whether another worker has since shown the same digest. Until then, a worker that has lost
     /// its database cannot know that the log has not lost blocks too.
-    pub(super) is_confirmed: bool,
+    pub(super) is_digest_confirmed: bool,
+    /// How the worker's digest differs from that of others, unless it has outvoted them.
     pub(super) dispute: Option<String>,
     /// Why the last record was not ordered in time.
     pub(super) append_failure: Option<String>,
@@ -127,6 +142,45 @@ pub(super) struct View {
 }
 
 impl View {
+    /// Handles a record with this worker's name. Only a copy of the pending record matters.
+    pub(super) fn on_own_record(&mut self, block: u64, record: &Record, outcome: Outcome) {
+        let Some(pending) = self.pending.as_mut().filter(|it| it.id == record.id) else {
+            return;
+        };
+        if outcome == Outcome::Stale {
+            // A stale duplicate must not replace the outcome of the applied copy.
+            pending.outcome.get_or_insert(outcome);
+            return;
+        }
+        pending.outcome = Some(outcome);
+        self.first_own_block.get_or_insert(block);
+        self.reply_wanted
+            .take_if(|asked| *asked <= record.base.block);
+        if record.wants_reply {
+            self.clock.on_probe(block, pending.sent);
+        }
+    }
+
+    /// Handles another worker's record, which can confirm this worker's digest and clock.
+    pub(super) fn on_other_record(
+        &mut self,
+        block: u64,
+        record: &Record,
+        outcome: &Outcome,
+        now: Reading,
+    ) {
+        let Outcome::Applied { agrees, .. } = *outcome else {
+            return;
+        };
+        let base = record.base.block;
+        self.is_digest_confirmed |= agrees && self.first_own_block.is_some_and(|own| own <= base);
+        self.clock.on_record(&record.worker, base, record.time, now);
+        self.has_clock_problem &= !self.clock.is_confirmed(now);
+        if record.wants_reply {
+            self.reply_wanted = Some(block);
+        }
+    }
+
     /// Returns the base for a new record, or the reason why the worker must not write one.
     pub(super) fn base(&self, height: u64) -> Result<Base, NotServing> {
         if let Some(failure) = &self.failure {
@@ -145,16 +199,20 @@ impl View {
         }
     }
 
-    fn status(&self, height: u64) -> WorkerStatus {
+    fn status(&self, height: u64, required: u64) -> WorkerStatus {
+        let history = self.history.unwrap_or(HistoryHead::EMPTY);
+        let found = history.pages;
         let not_serving = (self.base(height).err())
             .or_else(|| self.dispute.clone().map(NotServing::Diverged))
+            .or_else(|| self.read_problem.clone().map(NotServing::NoQuorum))
             .or_else(|| self.append_failure.clone().map(NotServing::NoQuorum))
-            .or_else(|| (!self.is_confirmed).then_some(NotServing::Unconfirmed));
+            .or_else(|| (!self.is_digest_confirmed).then_some(NotServing::Unconfirmed))
+            .or_else(|| (found < required).then_some(NotServing::LostSpends { required, found }));
         WorkerStatus {
             not_serving,
             block: self.block,
             log_height: height,
-            history: self.history.unwrap_or(HistoryHead::EMPTY),
+            history,
             clock_problem: self.has_clock_problem.then(|| {
                 format!(
                     "no other running worker has a clock within {CLOCK_TOLERANCE:?} of this \
@@ -212,6 +270,8 @@ pub(super) struct Shared {
     pub(super) name: String,
     pub(super) context: WorkerContext,
     pub(super) metrics: WorkerMetrics,
+    /// See [`Worker::require_pages`](super::Worker::require_pages). It outlives a reset of the view.
+    pub(super) required_pages: AtomicU64,
     view: watch::Sender<View>,
     status: watch::Sender<WorkerStatus>,
 }
@@ -223,8 +283,9 @@ impl Shared {
             metrics: WorkerMetrics::new(&context.metrics),
             options,
             context,
+            required_pages: AtomicU64::new(0),
             view: watch::Sender::default(),
-            status: watch::Sender::new(View::default().status(0)),
+            status: watch::Sender::new(View::default().status(0, 0)),
         }
     }
 
@@ -251,14 +312,14 @@ impl Shared {
             let height = self.context.log.height();
             if view.start_height == 0 {
                 view.start_height = height;
-                view.read_problem = self.context.log.read_problem();
             }
-            self.publish(view.status(height));
+            view.read_problem = self.context.log.read_problem();
+            self.publish(view.status(height, self.required_pages.load(Ordering::SeqCst)));
         });
     }
 
     fn publish(&self, status: WorkerStatus) {
-        let applied = status.block.map_or(0, |block| block + 1);
+        let applied = status.block.map_or(0, |block| block.saturating_add(1));
         let lag = status.log_height.saturating_sub(applied);
         self.metrics.lag.set(lag as i64);
         self.metrics.applied.set(status.block.unwrap_or(0) as i64);

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use quorate_runtime::Tasks;
 use quorate_storage::NotaryResult;
@@ -53,6 +54,18 @@ impl Worker {
     /// Returns a receiver of the worker's status, which changes with every block.
     pub fn status(&self) -> watch::Receiver<WorkerStatus> {
         self.shared.status()
+    }
+
+    /// Stops signing until the history has `pages` pages, which a worker is known to have had.
+    pub fn require_pages(&self, pages: u64) {
+        if self
+            .shared
+            .required_pages
+            .fetch_max(pages, Ordering::SeqCst)
+            < pages
+        {
+            self.shared.update(|_| {});
+        }
     }
 
     /// Returns once the database contains every decision that any worker made before the call.

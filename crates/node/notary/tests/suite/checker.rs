@@ -49,6 +49,7 @@ fn operation(text: &str) -> Operation {
         }
     };
     Operation {
+        worker: 0,
         request: Arc::new(request(words[0])),
         called: moment(words[1]),
         returned: words.get(2).map(|end| (moment(end), decision(words[3]))),
@@ -75,6 +76,17 @@ fn accepts_legal_histories() {
     ] {
         assert!(is_linearizable(history), "{history}");
     }
+}
+
+/// A search over the orders of the requests would not finish.
+#[test]
+fn many_overlapping_requests_are_checked() {
+    let requests =
+        "spend_x 1, spend_y 1, spend_x 1 9 signed, spend_x_too 1 9 x=spend_x,".repeat(50);
+    assert!(is_linearizable(&format!("{requests} spend_y 10 11 signed")));
+    assert!(!is_linearizable(&format!(
+        "{requests} spend_xy 10 11 signed"
+    )));
 }
 
 #[rstest]

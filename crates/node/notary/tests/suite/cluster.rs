@@ -5,5 +5,7 @@ mod clocks;
 mod fixture;
 mod keys;
 mod memory_log;
+mod refusals;
 mod replicas;
 mod snapshots;
+mod workload;

@@ -2,8 +2,13 @@
 //!
 //! This module depends only on the ledger's types, so it works with any notary. Send each request
 //! through [`Recorder::record`], and pass the history to [`check`].
+//!
+//! The search does not use `porcupine-rs` 0.3, for two reasons. Its search tries the subsets of
+//! concurrent operations, and here dozens of requests for the same states overlap or never return.
+//! It also has `criterion`, `regex` and `rand` as normal dependencies, which add 29 packages to the
+//! test build and change the features of five that the workspace shares.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -62,7 +67,7 @@ impl Decision {
 }
 
 /// The reference model: a notary without a database, batches or crashes.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Model {
     done: BTreeSet<TxId>,
     spent: BTreeMap<StateRef, TxId>,
@@ -107,6 +112,8 @@ pub(crate) struct Moment {
 /// One request and its outcome.
 #[derive(Debug, Clone)]
 pub(crate) struct Operation {
+    /// The worker that received the request. The check ignores it.
+    pub(crate) worker: usize,
     pub(crate) request: Arc<Request>,
     pub(crate) called: Moment,
     /// `None` if the outcome is unknown. The request may then take effect at any later time.
@@ -173,12 +180,14 @@ impl Recorder {
     /// outcome is then unknown.
     pub(crate) async fn record(
         &self,
+        worker: usize,
         request: &Arc<Request>,
         send: impl Future<Output = Option<NotarisationResponse>>,
     ) -> Option<Decision> {
         let index = {
             let mut operations = self.operations.lock().unwrap();
             operations.push(Operation {
+                worker,
                 request: Arc::clone(request),
                 called: self.now(),
                 returned: None,
@@ -200,11 +209,10 @@ impl Recorder {
 /// Checks that `history` is linearizable. Returns a group of operations that is not.
 ///
 /// Operations that share no state are independent, so each connected group is checked by itself.
-/// The cost is exponential in the number of concurrent operations in a group.
+/// The cost is exponential in the number of transactions in a group, but not in that of requests.
 pub(crate) fn check(history: &[Operation]) -> Result<(), Vec<&Operation>> {
     for group in independent_groups(history) {
-        let mut pending = vec![true; group.len()];
-        if !linearize(&group, &mut pending, &State::default(), &mut HashSet::new()) {
+        if !linearize(group.clone(), &State::default()) {
             return Err(group);
         }
     }
@@ -220,13 +228,14 @@ fn independent_groups(history: &[Operation]) -> impl Iterator<Item = Vec<&Operat
         index
     }
     let mut parents: Vec<usize> = (0..history.len()).collect();
-    let mut first_users = HashMap::new();
+    let (mut first_requests, mut first_users) = (HashMap::new(), HashMap::new());
     for (index, Operation { request, .. }) in history.iter().enumerate() {
-        // Joins the repeats of a transaction that has only a time window.
-        let own = StateRef::new(request.tx, u32::MAX);
-        let states = request.inputs.iter().chain(&request.references);
-        for state in states.copied().chain([own]) {
-            let first = root(&parents, *first_users.entry(state).or_insert(index));
+        parents[index] = *first_requests.entry(request.tx).or_insert(index);
+        if parents[index] != index {
+            continue;
+        }
+        for state in request.inputs.iter().chain(&request.references) {
+            let first = root(&parents, *first_users.entry(*state).or_insert(index));
             let current = root(&parents, index);
             parents[first.max(current)] = first.min(current);
         }
@@ -240,47 +249,36 @@ fn independent_groups(history: &[Operation]) -> impl Iterator<Item = Vec<&Operat
 }
 
 /// The state of the search after some operations.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
     model: Model,
     /// The transactions that were refused as expired. Such a refusal is final.
     expired: BTreeSet<TxId>,
 }
 
-/// Searches for a legal order of the `pending` operations: the algorithm of Wing and Gong, with
-/// Lowe's cache of visited configurations. Operations with unknown outcomes may be left out.
-fn linearize(
-    group: &[&Operation],
-    pending: &mut [bool],
-    state: &State,
-    visited: &mut HashSet<(Vec<bool>, State)>,
-) -> bool {
-    let first_return = (group.iter().zip(&*pending))
-        .filter(|(_, is_pending)| **is_pending)
-        .filter_map(|(operation, _)| Some(operation.returned.as_ref()?.0.order))
-        .min();
-    let Some(first_return) = first_return else {
-        return true;
-    };
-    for (index, operation) in group.iter().enumerate() {
-        if !pending[index] || operation.called.order > first_return {
-            continue;
-        }
-        let Some(next) = operation.step(state) else {
-            continue;
+/// Searches for a legal order of the `pending` operations, starting in `state`. Operations with
+/// unknown outcomes may be left out.
+///
+/// This is the search of Wing and Gong, shortened by a property of the notary: an operation that
+/// leaves a state unchanged also leaves all later states unchanged. Such operations can go first
+/// without backtracking, so the search branches on the next state, not on the next operation.
+fn linearize(mut pending: Vec<&Operation>, state: &State) -> bool {
+    let first_return = loop {
+        let returns = pending.iter().filter_map(|it| it.returned.as_ref());
+        let Some(first_return) = returns.map(|(end, _)| end.order).min() else {
+            return true;
         };
-        let is_read_only = next == *state;
-        if is_read_only && operation.returned.is_none() {
-            continue;
+        let count = pending.len();
+        pending
+            .retain(|it| it.called.order > first_return || it.step(state).as_ref() != Some(state));
+        if pending.len() == count {
+            break first_return;
         }
-        pending[index] = false;
-        let is_legal = visited.insert((pending.to_vec(), next.clone()))
-            && linearize(group, pending, &next, visited);
-        pending[index] = true;
-        // If any order is legal, then so is one that starts with this read-only operation.
-        if is_legal || is_read_only {
-            return is_legal;
-        }
-    }
-    false
+    };
+    // The operation that leads to a state stays pending, because it leaves that state unchanged.
+    let candidates = pending.iter().filter(|it| it.called.order <= first_return);
+    let next_states = BTreeSet::from_iter(candidates.filter_map(|it| it.step(state)));
+    next_states
+        .iter()
+        .any(|next| linearize(pending.clone(), next))
 }

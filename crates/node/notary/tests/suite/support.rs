@@ -36,7 +36,8 @@ pub(crate) const NOON: i64 = 1_700_000_000_000_000;
 pub(crate) struct TestDatabase {
     pub(crate) options: quorate_storage::Options,
     directory: tempfile::TempDir,
-    _server: Option<Arc<Postgres>>,
+    /// On PostgreSQL, the server and the name of the database.
+    server: Option<(Arc<Postgres>, String)>,
 }
 
 /// Creates an empty database.
@@ -53,7 +54,7 @@ pub(crate) async fn database(engine: Engine) -> TestDatabase {
             let created = tokio::task::spawn_blocking(move || {
                 let server = Postgres::shared().expect("a PostgreSQL server for the tests");
                 let url = server.create_database(&name).expect("a database");
-                (url, Some(server))
+                (url, Some((server, name)))
             });
             created.await.unwrap()
         }
@@ -63,11 +64,17 @@ pub(crate) async fn database(engine: Engine) -> TestDatabase {
     TestDatabase {
         options,
         directory,
-        _server: server,
+        server,
     }
 }
 
 impl TestDatabase {
+    /// Runs SQL in a PostgreSQL database.
+    pub(crate) fn psql(&self, sql: &str) {
+        let (server, name) = self.server.as_ref().unwrap();
+        server.psql(name, sql).unwrap();
+    }
+
     /// Copies a closed SQLite database.
     pub(crate) async fn copy(&self) -> Self {
         let copy = database(Engine::Sqlite).await;

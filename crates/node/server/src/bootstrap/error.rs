@@ -150,7 +150,7 @@ pub enum BootstrapError {
     /// A worker would not start from the spent states of the notary that its cluster replaces.
     #[error(
         "{worker} replaces a database notary and needs its spent states; set \
-         notary.ordering.initialDigest = \"{digest}\" in the node.conf of every worker"
+         notary.ordering.initialDigest = \"{digest}\" in its node.conf"
     )]
     InitialDigestMismatch {
         /// The legal name of the worker.

@@ -1,17 +1,18 @@
 //! Passes the key of a sealed database notary to the workers of the cluster that replaces it.
 //!
 //! The old notary's nodes are *retired*: they supply the key, and their node infos are revoked.
-//! Workers with that key but without its spent states would sign double spends, so they get it only
-//! if their `initialDigest` is the one in a retired node's seal file.
+//! Workers with that key but without its spent states would sign double spends, so they first get
+//! the `initialDigest` in a retired node's seal file, which makes them wait for those states.
 
 use std::collections::BTreeMap;
+use std::fs;
 
-use quorate_identity::{Identity, UnixTime, X500Name};
+use quorate_identity::{Identity, SecureHash, UnixTime, X500Name};
 
 use super::authority::NetworkCa;
 use super::plan::{NetworkPlan, PlannedNode};
 use super::{BootstrapError, ExistingKeys};
-use crate::config::OrderingConfiguration;
+use crate::config::{FILE_NAME, LoadOptions, NodeConfiguration, OrderingConfiguration};
 use crate::lifecycle::seal::SealFile;
 
 impl PlannedNode {
@@ -22,7 +23,7 @@ impl PlannedNode {
     }
 
     pub(super) fn ordering(&self) -> Option<&OrderingConfiguration> {
-        self.configuration.notary.as_ref()?.ordering.as_ref()
+        self.configuration.notary_ordering()
     }
 }
 
@@ -36,6 +37,7 @@ pub(super) fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapEr
     let (retired, nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| {
         node.ordering().is_none() && node.notary_name().is_some_and(|it| clusters.contains(it))
     });
+    let mut missing_digests = BTreeMap::new();
     for worker in &nodes {
         let (Some(notary), Some(ordering)) = (worker.notary_name(), worker.ordering()) else {
             continue;
@@ -55,10 +57,45 @@ pub(super) fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapEr
         let expected = sealed().chain(configured).next();
         if let Some(digest) = expected.filter(|_| expected != ordering.initial_digest) {
             let worker = worker.name().clone();
-            return Err(BootstrapError::InitialDigestMismatch { worker, digest });
+            if ordering.initial_digest.is_some() {
+                return Err(BootstrapError::InitialDigestMismatch { worker, digest });
+            }
+            missing_digests.insert(worker, digest);
         }
     }
-    Ok(NetworkPlan { nodes, retired })
+    Ok(NetworkPlan {
+        nodes,
+        retired,
+        missing_digests,
+    })
+}
+
+/// Appends the initial digest to a worker's installed `node.conf`. Call it before the worker gets
+/// the notary's key.
+pub(super) fn add_initial_digest(
+    worker: &PlannedNode,
+    digest: SecureHash,
+    options: &LoadOptions,
+) -> Result<(), BootstrapError> {
+    let directory = &worker.directory;
+    let path = directory.join(FILE_NAME);
+    let io_error = |operation| BootstrapError::io(&path, operation);
+    let permissions = fs::metadata(&path).map_err(io_error("read"))?.permissions();
+    let mut text = fs::read_to_string(&path).map_err(io_error("read"))?;
+    text += &format!(
+        "\n# The worker signs only with the migrated spent states. Never remove this setting.\n\
+         notary.ordering.initialDigest = \"{digest}\"\n"
+    );
+    // Nothing can be appended to a file that is enclosed in braces, so try the result first.
+    let trial = tempfile::NamedTempFile::new_in(directory).map_err(io_error("write"))?;
+    fs::write(trial.path(), &text).map_err(io_error("write"))?;
+    let loaded = NodeConfiguration::load(directory, Some(trial.path()), options).ok();
+    if loaded.and_then(|it| it.notary_ordering()?.initial_digest) != Some(digest) {
+        let worker = worker.name().clone();
+        return Err(BootstrapError::InitialDigestMismatch { worker, digest });
+    }
+    quorate_atomic_file::replace_with_permissions(&path, text.as_bytes(), permissions)
+        .map_err(io_error("write"))
 }
 
 /// Adds the identities of the retired notaries to `services`, unless a worker already has them. A

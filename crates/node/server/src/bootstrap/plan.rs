@@ -5,7 +5,7 @@ use std::fs;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::X500Name;
+use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_storage::DatabaseUrl;
 
@@ -24,6 +24,8 @@ pub(super) struct NetworkPlan {
     pub(super) nodes: Vec<PlannedNode>,
     /// The nodes of sealed database notaries that a cluster replaces. They are only read.
     pub(super) retired: Vec<PlannedNode>,
+    /// The initial digest for each worker of a migrated notary whose `node.conf` has none yet.
+    pub(super) missing_digests: BTreeMap<X500Name, SecureHash>,
 }
 
 /// A node that the bootstrapper will create or update.

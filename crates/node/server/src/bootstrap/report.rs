@@ -59,6 +59,8 @@ pub enum ConfigurationChange {
     Installed,
     /// The configuration replaced an existing one, which was renamed to `node.conf.previous`.
     Replaced,
+    /// The bootstrapper appended `notary.ordering.initialDigest` for a migrated notary's worker.
+    InitialDigestAdded,
 }
 
 /// How a bootstrapper run changed a node's keys.
@@ -105,6 +107,7 @@ impl fmt::Display for BootstrapReport {
                 ConfigurationChange::Kept => "",
                 ConfigurationChange::Installed => ", node.conf moved in",
                 ConfigurationChange::Replaced => ", node.conf replaced",
+                ConfigurationChange::InitialDigestAdded => ", initialDigest added to node.conf",
             };
             let (name, directory) = (&node.name, node.directory.display());
             writeln!(f, "{name}: {directory} ({keys}{configuration})")?;

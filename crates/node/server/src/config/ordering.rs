@@ -2,10 +2,16 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
-use quorate_identity::SecureHash;
+use quorate_identity::{SealingKey, SecureHash};
 use quorate_ledger::network::NetworkHostAndPort;
+use quorate_notary::cluster::NoRecordKey;
 use quorate_runtime::config::Section;
+use zeroize::Zeroizing;
+
+/// The maximum size in bytes of a file that the section names. The genesis block is the largest.
+const MAX_FILE_BYTES: u64 = 128 * 1024 * 1024;
 
 /// How a notary worker reaches the ordering channel that is its request log. Paths are absolute.
 #[derive(Debug, Clone)]
@@ -32,6 +38,46 @@ pub struct OrderingConfiguration {
     pub initial_digest: Option<SecureHash>,
     /// The blocks whose unreadable records the worker skips instead of halting.
     pub skip_unreadable_blocks: BTreeSet<u64>,
+    /// The worker ignores witnesses of a history that has at most this many pages.
+    pub accept_loss_up_to_page: u64,
+}
+
+/// Reads a file that a setting of `notary.ordering` names.
+///
+/// # Errors
+/// Returns an error if the file cannot be read, is not a regular file, or is too large.
+pub fn read_ordering_file(path: &Path) -> io::Result<Vec<u8>> {
+    // A pipe would block the start of the node, and a device could have no end.
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() {
+        return Err(io::Error::other("it is not a regular file"));
+    }
+    if metadata.len() > MAX_FILE_BYTES {
+        let reason = format!("it is larger than {MAX_FILE_BYTES} bytes");
+        return Err(io::Error::other(reason));
+    }
+    fs::read(path)
+}
+
+/// Reads a file with one record key per line, in which `#` starts a comment.
+///
+/// # Errors
+/// Returns an error if the file cannot be read, has an invalid line, or has no key.
+pub fn read_record_keys(path: &Path) -> io::Result<Vec<SealingKey>> {
+    let bytes = Zeroizing::new(read_ordering_file(path)?);
+    let text = str::from_utf8(&bytes).map_err(|_| io::Error::other("it is not a text file"))?;
+    let mut keys = Vec::new();
+    for (index, line) in text.lines().enumerate() {
+        let line = line.split('#').next().unwrap_or_default().trim();
+        if !line.is_empty() {
+            let invalid = |cause| io::Error::other(format!("line {}: {cause}", index + 1));
+            keys.push(line.parse::<SealingKey>().map_err(invalid)?);
+        }
+    }
+    if keys.is_empty() {
+        return Err(io::Error::other(NoRecordKey));
+    }
+    Ok(keys)
 }
 
 /// Returns `None` if the section is absent.
@@ -70,6 +116,7 @@ pub(super) fn decode(notary: &Section<'_>, base: &Path) -> Option<OrderingConfig
         record_keys: path(&section, "recordKeys", "ordering/record-keys"),
         initial_digest: section.parsed::<SecureHash>("initialDigest"),
         skip_unreadable_blocks: skipped.into_iter().collect(),
+        accept_loss_up_to_page: section.parsed_or("acceptLossUpToPage", 0),
     };
     tls.finish();
     section.finish();

@@ -925,6 +925,16 @@ fn worker_with(ordering: &str, extra: &str) -> String {
 }
 
 #[test]
+fn ordering_files_must_be_small_regular_files() {
+    let error = read_record_keys(Path::new("/dev/null")).unwrap_err();
+    assert_eq!(error.to_string(), "it is not a regular file");
+    let sparse = tempfile::NamedTempFile::new().unwrap();
+    sparse.as_file().set_len(1 << 28).unwrap();
+    let error = read_ordering_file(sparse.path()).err().unwrap();
+    assert!(error.to_string().contains("larger than"), "{error}");
+}
+
+#[test]
 fn ordering_has_defaults_and_absolute_paths() {
     let text = minimal_with(&worker_with("skipUnreadableBlocks = [7, 3]", ""));
     let config = NodeConfiguration::parse(&text, "node.conf", Path::new("worker"), &options(&[]));

@@ -100,6 +100,8 @@ impl Probes {
                     }
                     continue;
                 }
+                // This node is stopping.
+                Err(QueryError::Connection(error)) if error.is_not_running() => continue,
                 Ok(false) => "it reports that it is not serving".to_owned(),
                 Err(error) => error_chain(&error),
             };
@@ -221,6 +223,10 @@ mod tests {
         for (result, is_available) in [
             (Ok(false), false),
             (Ok(true), true),
+            (
+                Err(quorate_messaging::QueryError::not_running().into()),
+                true,
+            ),
             (Err(QueryError::Refused("unknown node".to_owned())), false),
             (Err(QueryError::Unsupported(IsServing::NAME)), true),
         ] {

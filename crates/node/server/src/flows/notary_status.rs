@@ -4,7 +4,6 @@
 //! database that was rolled back. [`ask_notary`] is the client and [`NotaryStatusServer`]
 //! the server.
 
-use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ use quorate_storage::{NotaryCommit, Store, UnitOfWork, Writer};
 use tokio::time::timeout;
 
 use crate::network::map::NetworkSnapshot;
-use crate::network::peer_queries::{PeerClient, PeerQuery, QueryFailure, QueryRouter};
+use crate::network::peer_queries::{PeerClient, PeerQuery, QueryError, QueryFailure, QueryRouter};
 
 /// The maximum number of states, and of transactions, in one query. The response fits in the
 /// smallest maximum message size that a network can have.
@@ -81,27 +80,32 @@ pub(crate) async fn ask_notary(
         };
         let ask = |worker: X500Name| async move {
             let query = client.ask(&worker, StatusQuery(request.clone()), QUERY_TIMEOUT);
-            let signed = query.await.map_err(|error| error_chain(&error))?;
-            let status = signed.verify(&notary.owning_key, request);
-            status.ok_or_else(|| "the response is not signed by the notary".to_owned())
+            let status = query.await?.verify(&notary.owning_key, request);
+            status.ok_or(WorkerFailure::NotSigned)
         };
-        let page = ask_any_worker(&mut workers, ask).await;
-        let page = page.map_err(|failures| NotaryStatusError {
-            notary: notary.name.clone(),
-            failures,
-        })?;
+        let page = ask_any_worker(&notary.name, &mut workers, ask).await?;
         status.spent.extend(page.spent);
         status.signatures.extend(page.signatures);
     }
     Ok(status)
 }
 
+/// The reason why one worker gave no usable status.
+#[derive(Debug, thiserror::Error)]
+enum WorkerFailure {
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error("the response is not signed by the notary")]
+    NotSigned,
+}
+
 /// Tries each worker once. The next worker is asked as soon as a query fails or is slow. The worker
 /// that responds is left at the front of `workers`.
-async fn ask_any_worker<T, E: Display, F: Future<Output = Result<T, E>>>(
+async fn ask_any_worker<T, F: Future<Output = Result<T, WorkerFailure>>>(
+    notary: &X500Name,
     workers: &mut [X500Name],
     ask: impl Fn(X500Name) -> F,
-) -> Result<T, Vec<String>> {
+) -> Result<T, NotaryStatusError> {
     let mut failures = Vec::new();
     let (mut untried, mut queries) = (0..workers.len(), FuturesUnordered::new());
     loop {
@@ -115,15 +119,18 @@ async fn ask_any_worker<T, E: Display, F: Future<Output = Result<T, E>>>(
                 return Ok(response);
             }
             Ok(Some((index, Err(reason)))) => {
-                failures.push(format!("{}: {reason}", workers[index]));
+                failures.push(format!("{}: {}", workers[index], error_chain(&reason)));
             }
-            Ok(None) => return Err(failures),
+            Ok(None) => {
+                let notary = notary.clone();
+                return Err(NotaryStatusError { notary, failures });
+            }
             Err(_) => {}
         }
     }
 }
 
-/// What confirms that the spent states in a database may be signed.
+/// Ensures that a status query reads current and durable spent states.
 #[derive(Clone)]
 pub(crate) enum Barrier {
     /// This worker's writer for the database that decides requests.
@@ -228,14 +235,14 @@ mod tests {
             }
             (worker.organisation() == "Up")
                 .then_some(())
-                .ok_or("failed")
+                .ok_or(WorkerFailure::NotSigned)
         };
-        let start = Instant::now();
+        let (notary, start) = (name("Notary"), Instant::now());
         for _ in 0..2 {
-            assert_eq!(ask_any_worker(&mut workers, ask).await, Ok(()));
+            ask_any_worker(&notary, &mut workers, ask).await.unwrap();
             assert_eq!(start.elapsed(), HEDGE_DELAY);
         }
-        let failures = ask_any_worker(&mut workers[1..], ask).await.unwrap_err();
-        assert_eq!(failures.len(), 2);
+        let failed = ask_any_worker(&notary, &mut workers[1..], ask).await;
+        assert_eq!(failed.unwrap_err().failures.len(), 2);
     }
 }

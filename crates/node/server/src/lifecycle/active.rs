@@ -219,7 +219,7 @@ impl<'a> ActiveNode<'a> {
             flows,
             writes: writer.health().clone(),
             keys: KeyHealth::start(&prepared.keys, &prepared.clock, &services.core),
-            notary_worker: startup.notary_worker.get().cloned(),
+            notary_worker: startup.notary_worker.get().map(|it| it.status()),
             draining: draining_rx,
         };
         let granted = writer.partitions();

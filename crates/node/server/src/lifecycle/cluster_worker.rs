@@ -6,11 +6,13 @@
 //! quarantined like every other node. Deciding requests is left to [`Worker`].
 
 use std::error::Error;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_identity::{Party, SealingKey};
+use quorate_identity::Party;
 use quorate_notary::cluster::{
     Log, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
 };
@@ -18,12 +20,11 @@ use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer};
 use serde::{Deserialize, Serialize};
-use zeroize::Zeroizing;
 
 use super::notary::migrate_when_unlocked;
 use super::prepared::PreparedNode;
 use super::restore;
-use crate::config::OrderingConfiguration;
+use crate::config::{OrderingConfiguration, read_record_keys};
 use crate::error::NodeError;
 
 /// The file in the base directory that shows that the worker's vault has held states. A wiped
@@ -84,24 +85,14 @@ impl OrderingConfiguration {
     /// Reads the record keys of the cluster that provides `notary`.
     ///
     /// # Errors
-    /// Returns [`NodeError::RecordKeys`] if the file cannot be read, has an invalid line, or has no
-    /// key.
+    /// Returns [`NodeError::RecordKeys`] if [`read_record_keys`] fails.
     pub fn load_record_keys(&self, notary: &Party) -> Result<RecordKeys, NodeError> {
-        let error = |reason: String| NodeError::RecordKeys {
+        let bind = |keys| RecordKeys::new(&self.channel, notary, keys).map_err(io::Error::other);
+        let keys = read_record_keys(&self.record_keys).and_then(bind);
+        keys.map_err(|cause| NodeError::RecordKeys {
             path: self.record_keys.clone(),
-            reason,
-        };
-        let text = std::fs::read_to_string(&self.record_keys);
-        let text = Zeroizing::new(text.map_err(|cause| error(cause.to_string()))?);
-        let mut keys = Vec::new();
-        for (index, line) in text.lines().enumerate() {
-            let line = line.split('#').next().unwrap_or_default().trim();
-            if !line.is_empty() {
-                let invalid = |cause| error(format!("line {}: {cause}", index + 1));
-                keys.push(line.parse::<SealingKey>().map_err(invalid)?);
-            }
-        }
-        RecordKeys::new(&self.channel, notary, keys).map_err(|cause| error(cause.to_string()))
+            reason: cause.to_string(),
+        })
     }
 }
 
@@ -111,6 +102,8 @@ pub(super) struct NotaryCluster {
     ordering: OrderingConfiguration,
     keys: RecordKeys,
     log: Arc<dyn Log>,
+    /// Whether this process has reset the database before.
+    has_reset: AtomicBool,
 }
 
 impl NotaryCluster {
@@ -161,6 +154,7 @@ impl PreparedNode {
                 ordering,
                 keys,
                 log,
+                has_reset: AtomicBool::new(false),
             })
         };
         self.notary_cluster = Some(blocking("read the notary cluster's files", load).await??);
@@ -172,8 +166,8 @@ impl PreparedNode {
         Ok(())
     }
 
-    /// Returns the reason of the database's quarantine, if this node is a worker of a notary
-    /// cluster and may end the quarantine by itself. Creates the tables again if they are gone.
+    /// Returns why the database is quarantined, if this node is a worker of a notary cluster and
+    /// may lift the quarantine by itself. Creates the tables again if they are gone.
     pub(super) async fn due_worker_reset(&self) -> Result<Option<String>, NodeError> {
         if self.notary_cluster.is_none() {
             return Ok(None);
@@ -192,14 +186,14 @@ impl PreparedNode {
         if reason.is_none() {
             return Ok(None);
         }
-        // Spent states without a replica are those of the database provider. No log has them.
+        // The channel cannot rebuild spent states that a database provider has recorded.
         let replica = store.notary_replica().await?;
-        let is_original = replica.has_spent_states && replica.version == 0;
+        let is_database_notary = replica.has_spent_states && replica.version == 0;
         let marker = self.vault_marker();
         let is_marked = move || marker.try_exists().unwrap_or(true);
         let has_vault =
             blocking("read the vault marker", is_marked).await? || has_vault_states(store).await?;
-        Ok(reason.filter(|_| !is_original && !has_vault))
+        Ok(reason.filter(|_| !is_database_notary && !has_vault))
     }
 
     /// Starts a new incarnation and new queue epochs, ends all flows and lifts the quarantine. This
@@ -211,6 +205,14 @@ impl PreparedNode {
              catching up from the ordering channel. If this node also had transactions of its \
              own, stop it and run `quorate node recover --fetch-only`"
         );
+        let cluster = self.notary_cluster.as_ref();
+        if cluster.is_some_and(|it| it.has_reset.swap(true, Ordering::Relaxed)) {
+            tracing::warn!(
+                "the database has lost commits more than once; if it was not restored, check \
+                 that no other process runs from a copy of this worker's directory, because two \
+                 copies keep resetting each other"
+            );
+        }
         let (writer, service) = (self.store).recovery_writer(fence.clone(), Relevance::default());
         // The writer service exits when the writer is dropped.
         let reset = async move {

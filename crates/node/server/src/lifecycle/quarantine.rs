@@ -162,6 +162,17 @@ impl PreparedNode {
         database == Database::SharedNotary || self.configuration.holds_spent_states(&own)
     }
 
+    fn quarantine_remedy(&self, database: Database) -> &'static str {
+        if self.holds_spent_states(database) {
+            "run `quorate notary recover`, or bring back the latest copy of the database"
+        } else if self.configuration.notary_ordering().is_some() {
+            "a worker of a notary cluster recovers by itself; only a worker that has held vault \
+             states needs `quorate node recover`"
+        } else {
+            "run `quorate node recover`, or bring back the latest copy of the database"
+        }
+    }
+
     fn describe(&self, database: Database, error: StoreError) -> NodeError {
         match (error, database) {
             (StoreError::Quarantined { reason }, _) => NodeError::Quarantined {
@@ -170,10 +181,7 @@ impl PreparedNode {
                     Database::SharedNotary => "the notary workers' shared database",
                 },
                 reason,
-                command: match self.holds_spent_states(database) {
-                    true => "quorate notary recover",
-                    false => "quorate node recover",
-                },
+                remedy: self.quarantine_remedy(database),
             },
             (StoreError::OtherOwner { database, ours }, Database::Own) => {
                 NodeError::IdentityMismatch { database, ours }

@@ -211,7 +211,8 @@ impl Reporter {
         if let Some(worker) = status.notary_worker.clone() {
             self.control.set_notary_worker(worker.clone());
             self.health.register(NOTARY_LOG, move || {
-                let failure = NotaryWorkerStatus::from(&*worker.borrow()).reason;
+                let status = NotaryWorkerStatus::from(&*worker.borrow());
+                let failure = status.reason.or(status.clock_problem);
                 async move { failure.map_or(Ok(()), |reason| Err(reason.into())) }
             });
         }

@@ -53,7 +53,8 @@ impl SealFile {
     }
 }
 
-/// Fails if the base directory shows that this notary would sign without some of its spent states.
+/// Fails if the base directory shows a sealed database notary, or a former database notary that is
+/// now configured as a cluster's worker without `initialDigest`. Either could sign double spends.
 pub(crate) fn check_not_migrated(configuration: &NodeConfiguration) -> Result<(), NodeError> {
     let Some(notary) = &configuration.notary else {
         return Ok(());

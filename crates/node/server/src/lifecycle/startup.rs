@@ -10,7 +10,7 @@ use quorate_flow::standard::NODE_INFOS;
 use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
-use quorate_notary::cluster::WorkerStatus;
+use quorate_notary::cluster::{Worker, WorkerStatus};
 use quorate_notary::{
     LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
     UniquenessProvider,
@@ -45,7 +45,7 @@ use crate::network::map::NetworkSnapshot;
 use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
 use crate::network::router::spans::MessageSpans;
 use crate::network::router::{MessageRouter, RouterContext};
-use crate::network::witness::{self, PositionWatch, WitnessContext, Witnesses};
+use crate::network::witness::{self, PositionWatch, WitnessContext, WitnessedHistory, Witnesses};
 
 /// How long each group of services may take to finish its requests during a graceful stop.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,8 +61,8 @@ pub(super) struct Startup<'a> {
     pub(super) peers: PeerClient,
     /// This node's notary service, once it has been built.
     pub(super) notary: OnceLock<NotaryHandle>,
-    /// The status of this node as a worker of a notary cluster, once its notary has been built.
-    pub(super) notary_worker: OnceLock<watch::Receiver<WorkerStatus>>,
+    /// This node's worker in a notary cluster, once its notary has been built.
+    pub(super) notary_worker: OnceLock<Worker>,
     /// The position of the notary workers' shared database, once its writer exists.
     notary_position: OnceLock<PositionWatch>,
     /// Responds to status queries, once this node's notary has been built.
@@ -254,7 +254,7 @@ impl<'a> Startup<'a> {
         let (provider, barrier): (Arc<dyn UniquenessProvider>, _) = match &prepared.notary_cluster {
             Some(cluster) => {
                 let worker = cluster.start_worker(prepared, &self.writer, self.core);
-                let _ = self.notary_worker.set(worker.status());
+                let _ = self.notary_worker.set(worker.clone());
                 (Arc::new(worker.clone()), Barrier::Cluster(worker))
             }
             None => {
@@ -345,6 +345,7 @@ impl<'a> Startup<'a> {
             .notary_database
             .as_ref()
             .map(|shared| &shared.store);
+        let cluster = (self.notary_worker.get()).zip(prepared.configuration.notary_ordering());
         let witnesses = Witnesses::new(WitnessContext {
             router: router.clone(),
             identity: prepared.keys.legal_identity().key().clone(),
@@ -352,6 +353,9 @@ impl<'a> Startup<'a> {
             shared: notary_store
                 .cloned()
                 .zip(self.notary_position.get().cloned()),
+            history: cluster.map(|(worker, ordering)| {
+                WitnessedHistory::new(worker.clone(), ordering.accept_loss_up_to_page)
+            }),
             network: prepared.network.clone(),
             shutdown: self.core.shutdown().clone(),
         });
@@ -359,7 +363,7 @@ impl<'a> Startup<'a> {
         queries.delay_until(&witnesses.cleared());
         // Probes are not delayed, because they would occupy the slots that witness queries need.
         let cleared = witnesses.cleared();
-        let worker = self.notary_worker.get().cloned();
+        let worker = self.notary_worker.get().map(Worker::status);
         notary_availability::serve(&mut queries, move || {
             let is_signing = |it: &watch::Receiver<WorkerStatus>| it.borrow().not_serving.is_none();
             *cleared.borrow() && worker.as_ref().is_none_or(is_signing)

@@ -6,12 +6,17 @@
 //! *survey*, a node asks all members for their witnesses. It does so at most once per lease term:
 //! when it becomes active, or else when it finds a gap in a peer's messages.
 //!
+//! A worker of a notary cluster recovers from a rollback by reading the ordering channel. Its
+//! witness also has the length of the notary's history, which shows if the channel has lost spends.
+//!
 //! The identity key may be in an HSM, so it only certifies one temporary key per lease term, which
 //! signs the positions. A peer can withhold a witness or return an old one, but cannot forge one.
 //! Comparing a position with the database, and the quarantine, are left to `quorate-storage`.
 
 use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -23,6 +28,7 @@ use quorate_messaging::{
     DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue,
     Outgoing, QueueError,
 };
+use quorate_notary::cluster::Worker;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_runtime::{Backoff, Shutdown, Tasks};
 use quorate_storage::{CommitError, Error as StoreError, Position, Store};
@@ -33,9 +39,10 @@ use super::map::NetworkSnapshot;
 use super::peer_queries::{PeerClient, PeerQuery, QueryFailure, QueryRouter};
 use super::router::MessageRouter;
 
-/// The prefixes of the two signed messages, which no other use of these keys shares.
+/// The prefixes of the signed messages, which no other use of these keys shares.
 const KEY_DOMAIN: &[u8] = b"Quorate witness key v1\0";
 const POSITIONS_DOMAIN: &[u8] = b"Quorate witness positions v1\0";
+const PAGES_DOMAIN: &[u8] = b"Quorate witness positions v2\0";
 
 /// How long an instance waits for members, and for its HSM, before it starts to send.
 const SURVEY_WAIT: Duration = Duration::from_secs(1);
@@ -61,19 +68,36 @@ struct Positions {
     own: Option<Position>,
     /// The position of the database that a notary's workers share.
     shared: Option<Position>,
+    /// The number of pages that the history of the node's notary cluster has reached, or 0.
+    #[borsh(skip)]
+    pages: u64,
+}
+
+impl Positions {
+    fn signed_bytes(&self) -> Vec<u8> {
+        match self.pages {
+            0 => encode(POSITIONS_DOMAIN, self),
+            pages => encode(PAGES_DOMAIN, &(self, pages)),
+        }
+    }
+}
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct SignedPositions {
+    key: PublicKey,
+    /// The identity key's signature on `key`.
+    certificate: Signature,
+    positions: Positions,
+    /// The signature of `key` on `positions`.
+    signature: Signature,
 }
 
 /// The wire format of a witness. It is opaque to the peer that stores it.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Witness {
-    V1 {
-        key: PublicKey,
-        /// The identity key's signature on `key`.
-        certificate: Signature,
-        positions: Positions,
-        /// The signature of `key` on `positions`.
-        signature: Signature,
-    },
+    V1(SignedPositions),
+    /// Adds [`Positions::pages`].
+    V2(SignedPositions, NonZeroU64),
 }
 
 fn encode(domain: &[u8], value: &impl BorshSerialize) -> Vec<u8> {
@@ -98,11 +122,15 @@ impl TermKey {
     }
 
     fn sign(&self, positions: &Positions) -> Vec<u8> {
-        let witness = Witness::V1 {
+        let signed = SignedPositions {
             key: self.pair.public().clone(),
             certificate: self.certificate.clone(),
-            signature: self.pair.sign(&encode(POSITIONS_DOMAIN, positions)),
+            signature: self.pair.sign(&positions.signed_bytes()),
             positions: positions.clone(),
+        };
+        let witness = match NonZeroU64::new(positions.pages) {
+            None => Witness::V1(signed),
+            Some(pages) => Witness::V2(signed, pages),
         };
         encode(&[], &witness)
     }
@@ -110,18 +138,16 @@ impl TermKey {
 
 /// Returns the positions in a witness, if the holder of `identity` has signed it.
 fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
-    let Witness::V1 {
-        key,
-        certificate,
-        positions,
-        signature,
-    } = borsh::from_slice(witness).ok()?;
-    let (certified, signed) = (
-        encode(KEY_DOMAIN, &key),
-        encode(POSITIONS_DOMAIN, &positions),
-    );
-    identity.verify(&certified, &certificate).ok()?;
-    key.verify(&signed, &signature).ok()?;
+    let (signed, pages) = match borsh::from_slice::<Witness>(witness).ok()? {
+        Witness::V1(signed) => (signed, 0),
+        Witness::V2(signed, pages) => (signed, pages.get()),
+    };
+    let (key, mut positions) = (signed.key, signed.positions);
+    positions.pages = pages;
+    let certified = encode(KEY_DOMAIN, &key);
+    identity.verify(&certified, &signed.certificate).ok()?;
+    key.verify(&positions.signed_bytes(), &signed.signature)
+        .ok()?;
     Some(positions)
 }
 
@@ -169,6 +195,39 @@ pub(crate) fn serve(
     });
 }
 
+/// Connects the history of a notary cluster's worker with the witnesses.
+pub(crate) struct WitnessedHistory {
+    worker: Worker,
+    /// The operator has accepted the loss of the pages up to this number.
+    accepted_loss: u64,
+    /// The highest number of pages in a witness that a peer has returned.
+    witnessed: AtomicU64,
+}
+
+impl WitnessedHistory {
+    pub(crate) fn new(worker: Worker, accepted_loss: u64) -> Self {
+        Self {
+            worker,
+            accepted_loss,
+            witnessed: AtomicU64::new(0),
+        }
+    }
+
+    /// Keeps the worker from signing with fewer than `pages` pages.
+    fn require(&self, pages: u64) {
+        if pages > self.accepted_loss {
+            self.witnessed.fetch_max(pages, Ordering::Relaxed);
+            self.worker.require_pages(pages);
+        }
+    }
+
+    /// Returns the number for a new witness, which must not replace the evidence of a loss.
+    fn pages(&self) -> u64 {
+        let applied = self.worker.status().borrow().history.pages;
+        applied.max(self.witnessed.load(Ordering::Relaxed))
+    }
+}
+
 pub(crate) struct WitnessContext {
     pub(crate) router: Arc<MessageRouter>,
     /// The key of the node's legal identity.
@@ -176,6 +235,8 @@ pub(crate) struct WitnessContext {
     pub(crate) own: (Store, PositionWatch),
     /// The database that a notary's workers share.
     pub(crate) shared: Option<(Store, PositionWatch)>,
+    /// Set on a worker of a notary cluster.
+    pub(crate) history: Option<WitnessedHistory>,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
     /// The signal through which a rollback stops all services of the active instance.
     pub(crate) shutdown: Shutdown,
@@ -347,7 +408,7 @@ impl Witnesses {
                     log_invalid(member);
                     continue;
                 };
-                // Another worker has only the shared database in common with this one.
+                // Another worker has only the shared database or the history in common with this one.
                 positions.own = positions.own.filter(|_| is_own);
                 // Messages must not be unblocked while a valid witness is unchecked.
                 while self.verify(member, &positions).await.is_err() {
@@ -361,6 +422,9 @@ impl Witnesses {
     /// Checks that the databases contain the commits that `peer` has witnessed. Otherwise they are
     /// quarantined, and the instance stops serving.
     async fn verify(&self, peer: &X500Name, positions: &Positions) -> Result<(), QueueError> {
+        if let Some(history) = &self.context.history {
+            history.require(positions.pages);
+        }
         let source = format!("the witness that {peer} holds");
         let shared = self.context.shared.as_ref().zip(positions.shared.as_ref());
         let own = Some(&self.context.own).zip(positions.own.as_ref());
@@ -426,6 +490,7 @@ impl OutboundQueue for Witnesses {
         let positions = Positions {
             own: self.context.own.1.borrow().clone(),
             shared: shared.and_then(|(_, position)| position.borrow().clone()),
+            pages: (self.context.history.as_ref()).map_or(0, WitnessedHistory::pages),
         };
         // An empty witness would replace the one that the peer holds.
         positions.own.as_ref()?;
@@ -504,6 +569,11 @@ mod tests {
 
     #[test]
     fn only_unchanged_witness_of_own_identity_is_authentic() {
+        check_authentication(0);
+        check_authentication(7);
+    }
+
+    fn check_authentication(pages: u64) {
         let [ours, theirs] =
             [1, 2].map(|seed| SigningKey::from(KeyPair::ed25519_from_seed(&[seed; 32])));
         let position = Position {
@@ -517,6 +587,7 @@ mod tests {
         let positions = Positions {
             own: Some(position),
             shared: None,
+            pages,
         };
         let witness = TermKey::certify(&ours).unwrap().sign(&positions);
         assert_eq!(authenticate(&witness, ours.public()), Some(positions));
@@ -553,7 +624,11 @@ mod hostile_tests {
         };
         let (own, shared) = (Some(position.clone()), Some(position));
         let key = TermKey::certify(&identity).unwrap();
-        let witness = key.sign(&Positions { own, shared });
+        let witness = key.sign(&Positions {
+            own,
+            shared,
+            pages: 0,
+        });
         ([witness], identity.public().clone())
     });
 

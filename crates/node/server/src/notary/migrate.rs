@@ -12,13 +12,13 @@ use quorate_identity::X500Name;
 use quorate_ledger::vault::VaultQuery;
 use quorate_notary::cluster::Checkpoint;
 use quorate_notary::cluster::snapshot::{OnProgress, Snapshot, SnapshotError, SnapshotWriter};
-use quorate_storage::{Error as StoreError, UnitOfWork};
+use quorate_storage::{Error as StoreError, UnitOfWork, lease};
 
 use super::{NotaryCommandError, with_command_writer};
-use crate::config::{NodeConfiguration, OrderingConfiguration};
+use crate::config::{DEFAULT_WAIT_INTERVAL, NodeConfiguration, OrderingConfiguration};
 use crate::error::NodeError;
 use crate::lifecycle::seal::SealFile;
-use crate::lifecycle::{NodeOptions, OfflineNode, SpentStates};
+use crate::lifecycle::{LEASE_RESOURCE, NodeOptions, OfflineNode, SpentStates};
 
 /// The reason why a notary was not migrated.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +50,13 @@ pub enum MigrationError {
          states; transfer them to another node first"
     )]
     VaultNotEmpty,
+    /// The directory may be a copy that lacks spent states, such as the network directory's.
+    #[error(
+        "the notary is not active in {}, so this may be a copy that lacks spent states; run the \
+         command on the notary's machine, with the base directory of a running, active instance",
+        .0.display()
+    )]
+    NotActive(PathBuf),
     /// The database may lack spent states.
     #[error(
         "the database of spent states is quarantined ({reason}), so it may be incomplete; finish \
@@ -104,9 +111,9 @@ impl From<StoreError> for MigrationError {
 
 type Result<T> = std::result::Result<T, MigrationError>;
 
-/// Permanently seals the spent states of the notary in `options`, which may be running, and writes
+/// Permanently seals the spent states of the notary in `options`, which must be active, and writes
 /// them to the new file `output`. `worker` is the configuration of any worker of the new cluster.
-/// A repeated call exports the same history.
+/// A repeated call needs no active instance, and exports the same history.
 ///
 /// # Errors
 /// Returns [`MigrationError::Export`] for a failure after the seal. After any other error, this
@@ -174,6 +181,19 @@ async fn is_sealed(spent: &SpentStates<'_>) -> Result<bool> {
     }
 }
 
+/// Returns whether the instance in this base directory holds a lease. A copy of the directory
+/// passes every other check, because its high-water mark agrees with its database. Sealing it would
+/// leave the real notary signing, and give the cluster too few spent states.
+async fn is_active(node: &OfflineNode) -> Result<bool> {
+    let leases = lease::all(&node.prepared.store, LEASE_RESOURCE).await?;
+    Ok(leases.iter().any(|lease| {
+        // A node without mutual exclusion renews its lease, but records no wait interval.
+        let is_renewed = lease.age() < lease.wait_interval.max(DEFAULT_WAIT_INTERVAL);
+        let is_here = lease.holder.base_directory == node.holder.base_directory;
+        !lease.released && is_renewed && is_here
+    }))
+}
+
 async fn seal(node: &OfflineNode, spent: &SpentStates<'_>, seal_file: &SealFile) -> Result<()> {
     if seal_file.exists() {
         return Err(MigrationError::OtherDatabase);
@@ -188,8 +208,11 @@ async fn seal(node: &OfflineNode, spent: &SpentStates<'_>, seal_file: &SealFile)
     if !vault.states.is_empty() {
         return Err(MigrationError::VaultNotEmpty);
     }
-    // The seal file must follow the seal, so only check that it can be written.
     let directory = &node.prepared.configuration.base_directory;
+    if !is_active(node).await? {
+        return Err(MigrationError::NotActive(directory.clone()));
+    }
+    // The seal file must follow the seal, so only check that it can be written.
     tempfile::tempfile_in(directory).map_err(seal_file_error(seal_file))?;
     let commit = with_command_writer(node, spent.store, async |writer| {
         let mut unit = UnitOfWork::new();

@@ -12,6 +12,7 @@ use quorate_storage::{DatabaseUrl, Store, migrate};
 use crate::config::{NodeConfiguration, OrderingConfiguration};
 use crate::error::NodeError;
 use crate::keys::load_or_create;
+use crate::lifecycle::control::check_not_running;
 use crate::lifecycle::restore::{check_marks, with_lease};
 use crate::lifecycle::{NodeOptions, OfflineNode, RecoveryError};
 
@@ -25,6 +26,9 @@ pub enum SnapshotCommandError {
          section; pass a worker's base directory with -b"
     )]
     NotAWorker,
+    /// A node process is running in the worker's base directory.
+    #[error("the worker is running; stop it before you restore a snapshot")]
+    Running,
     /// The worker's SQLite file does not exist.
     #[error("the database {} does not exist; start the worker, or use another worker", .0.display())]
     NoDatabase(PathBuf),
@@ -104,20 +108,24 @@ pub async fn restore(
     progress: OnProgress<'_>,
 ) -> Result<Snapshot> {
     let ordering = ordering(&options.configuration)?.clone();
+    // The lease also excludes a running worker, but only after the whole file has been verified.
+    let base_directory = &options.configuration.base_directory;
+    check_not_running(base_directory).map_err(|_| SnapshotCommandError::Running)?;
     let node = Box::pin(OfflineNode::open(options)).await?;
     // No peer is queried, so close the P2P port. The store stays open.
     node.close().await;
     let store = &node.prepared.store;
     let restoring = async {
         let keys = record_keys(&ordering, &node.prepared.keys)?;
-        let prepared = Restore::prepare(store, &keys, ordering.initial_digest, path, progress);
-        let restore = prepared.await?;
         // A wiped or rolled-back database stays quarantined, so that the worker resets its queues
         // when it starts.
         check_marks(&node).await?;
         let quarantine = store.quarantine_status().await?;
         with_lease(&node, quarantine.as_deref(), async |writer| {
-            let applied = restore.apply(&writer, progress).await;
+            // The lease comes first. A running worker's database is ahead of every snapshot, and
+            // the remedy for that error is to delete the database.
+            let prepared = Restore::prepare(store, &keys, ordering.initial_digest, path, progress);
+            let applied = prepared.await?.apply(&writer, progress).await;
             applied.map_err(SnapshotCommandError::from)
         })
         .await
@@ -128,8 +136,7 @@ pub async fn restore(
 }
 
 fn ordering(configuration: &NodeConfiguration) -> Result<&OrderingConfiguration> {
-    let notary = configuration.notary.as_ref();
-    let ordering = notary.and_then(|notary| notary.ordering.as_ref());
+    let ordering = configuration.notary_ordering();
     ordering.ok_or(SnapshotCommandError::NotAWorker)
 }
 

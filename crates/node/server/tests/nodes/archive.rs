@@ -150,6 +150,7 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs several recoveries"]
 async fn archived_payment_is_recovered_and_received_again_on_postgres() {
     Box::pin(archived_payment_is_recovered_and_received_again(true)).await;
 }

@@ -91,6 +91,7 @@ async fn ask_absent_peer(client: &Client) -> Vec<RunningFlow> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `hot_warm_instance_is_drained_and_promoted` under load"]
 async fn planned_switches_lose_no_payment() {
     let mut specs = two_parties_and_notary();
     specs[0] = node_spec("PartyA")

@@ -246,6 +246,7 @@ async fn worker_explains_what_it_cannot_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `running_worker_recovers_from_a_rollback_and_a_wipe`"]
 async fn stopped_worker_recovers_from_an_old_or_empty_database() {
     let cluster = Cluster::on_sqlite().await;
     let (world, base) = (&cluster.world, cluster.world.directory("One"));
@@ -293,6 +294,49 @@ async fn stopped_worker_recovers_from_an_old_or_empty_database() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn workers_do_not_sign_after_all_machines_have_lost_spends() {
+    let mut cluster = Cluster::on_sqlite().await;
+    let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
+    let [a, b] = cluster.world.start_all(["PartyA", "PartyB"]).await;
+    let client = a.client().await;
+    issue(&client, "10").await;
+    pay(&client, "1", "PartyB").await.unwrap();
+    wait_until_agreed(&[&one, &two], 1).await;
+    ask(&client, "One").await;
+    ask(&client, "Two").await;
+    stop_all([one, two]).await;
+
+    cluster.connector = memory_log();
+    let empty = tempfile::tempdir().unwrap();
+    for worker in ["One", "Two"] {
+        replace_database(empty.path(), &cluster.world.directory(worker));
+    }
+    // The first round replaces the witnesses. The new worker has none of its own.
+    for other in ["Two", "Three"] {
+        let workers = tokio::join!(cluster.start("One"), cluster.start(other));
+        for worker in [&workers.0, &workers.1] {
+            until("the worker reports the loss", async || {
+                let reason = status(worker).await.and_then(|status| status.reason);
+                reason.is_some_and(|it| it.contains("has lost spent states"))
+            })
+            .await;
+        }
+        ask(&client, "One").await;
+        ask(&client, other).await;
+        stop_all([workers.0, workers.1]).await;
+    }
+
+    for worker in ["One", "Three"] {
+        let file = cluster.world.directory(worker).join("node.conf");
+        let text = std::fs::read_to_string(&file).unwrap();
+        std::fs::write(file, text + "\nnotary.ordering.acceptLossUpToPage = 1").unwrap();
+    }
+    let (one, three) = tokio::join!(cluster.start("One"), cluster.start("Three"));
+    pay(&client, "1", "PartyB").await.unwrap();
+    stop_all([a, b, one, three]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
     let cluster = Cluster::new([("One", true), ("Two", false), ("Three", false)], true).await;
     let world = &cluster.world;
@@ -322,6 +366,29 @@ async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
     assert_spent(&client, coin).await;
     pay(&client, "1", "PartyB").await.unwrap();
     stop_all([a, b, one]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for a slow commit"]
+async fn worker_reports_a_database_that_does_not_commit() {
+    let cluster = Cluster::new([("One", true), ("Two", false), ("Three", false)], false).await;
+    let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
+    wait_until_agreed(&[&one, &two], 0).await;
+    let lock = "BEGIN; LOCK TABLE notary_replica; SELECT pg_sleep(100); COMMIT";
+    let holder = cluster.world.spawn_sql("One", lock);
+    // A worker that starts adds blocks.
+    let three = cluster.start("Three").await;
+    until("the worker reports its database", async || {
+        let reason = status(&one).await.and_then(|status| status.reason);
+        reason.is_some_and(|it| it.contains("a commit has not finished"))
+    })
+    .await;
+    let unlock = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+                  WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    cluster.world.sql("One", unlock).await;
+    holder.await.unwrap().unwrap_err();
+    wait_until_agreed(&[&one, &two, &three], 0).await;
+    stop_all([one, two, three]).await;
 }
 
 /// The standby has the same evidence as the active instance, but may not take over.
@@ -386,7 +453,7 @@ async fn worker_with_a_vault_waits_for_the_operator() {
         })
         .await;
         let status = one.send_control(ControlRequest::NotaryWorker).await;
-        assert_contains(&status.message, "quorate node recover");
+        assert_contains(&status.message, "vault states needs `quorate node recover`");
         one.stop().await;
         let _ = std::fs::remove_file(&marker);
     }
@@ -458,6 +525,9 @@ async fn snapshot_of_a_running_worker_restores_an_old_wiped_or_new_one() {
         wait_until_agreed(&[&one, &two], 1).await;
         assert!(cluster.incarnation("One").await > incarnation);
     }
+    // The running worker is also ahead of the snapshot, which is not the error to report.
+    let refused = command(world, "One", restore).await.unwrap_err();
+    assert_contains(&refused, "is the active instance");
     let three = cluster.start("Three").await;
     wait_until_agreed(&[&one, &three], 1).await;
     two.stop().await;

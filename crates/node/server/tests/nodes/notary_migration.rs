@@ -1,7 +1,5 @@
 //! Tests the migration from a database notary to a notary cluster.
 
-use std::path::Path;
-
 use quorate_identity::{SealingKey, SecureHash};
 use quorate_ledger::StateRef;
 use quorate_node::NodeError;
@@ -36,11 +34,6 @@ fn generate(world: &TestNetwork, notary: &str) {
         std::fs::write(base.join("node.conf"), text).unwrap();
         std::fs::write(base.join("record-keys"), key.as_str()).unwrap();
     }
-}
-
-fn append_setting(base: &Path, line: &str) {
-    let text = std::fs::read_to_string(base.join("node.conf")).unwrap();
-    std::fs::write(base.join("node.conf"), format!("{text}\n{line}")).unwrap();
 }
 
 /// Migrates the node `Notary`, and returns the initial digest.
@@ -86,10 +79,25 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
     let waiting = start_flow(&client, "cash.Payment", payment("2", "PartyA")).await;
 
     let setting = format!("notary.ordering.initialDigest = \"{digest}\"");
-    for worker in WORKERS {
+    let file = world.directory("Two").join("node.conf");
+    let generated = std::fs::read_to_string(&file).unwrap();
+    let wrong = format!("notary.ordering.initialDigest = \"{}\"", SecureHash::ZERO);
+    // The bootstrapper neither replaces a digest nor damages a file that it cannot extend.
+    for text in [
+        format!("{generated}\n{wrong}"),
+        format!("{{ {generated} }}"),
+    ] {
+        std::fs::write(&file, &text).unwrap();
         assert_contains(&try_bootstrap(world).await.unwrap_err(), &setting);
-        append_setting(&world.directory(worker), &setting);
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
+        assert!(
+            !world
+                .directory("Two")
+                .join("certificates/nodekeystore.json")
+                .exists()
+        );
     }
+    std::fs::write(&file, &generated).unwrap();
     try_bootstrap(world).await.unwrap();
     assert_eq!(parameters().unwrap(), old_parameters);
     let (log, mut workers) = (memory_log(), Vec::new());
@@ -115,7 +123,10 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
         assert!(world.directory(node).join(SEAL_FILE).exists());
         std::fs::remove_dir_all(world.directory(node)).unwrap();
     }
+    // A worker without the setting, such as a new one, now gets it from the others.
+    std::fs::write(&file, generated).unwrap();
     try_bootstrap(world).await.unwrap();
+    assert_contains(&std::fs::read_to_string(&file).unwrap(), &setting);
     assert_eq!(parameters().unwrap(), old_parameters);
 }
 
@@ -189,7 +200,10 @@ async fn failed_checks_seal_nothing_and_an_earlier_copy_stays_stopped() {
         directory::copy(&copy, &base).unwrap();
     };
     restore_copy();
+    assert_contains(&refusal("snapshot").await, "may be a copy");
+    let notary = world.start("Notary").await;
     migrate(&world, "snapshot").await.unwrap();
+    notary.stopped().await.unwrap();
     let seal = std::fs::read(base.join(SEAL_FILE)).unwrap();
     // The seal in the database suffices, and the node records it again.
     std::fs::remove_file(base.join(SEAL_FILE)).unwrap();

@@ -206,6 +206,7 @@ async fn dust_is_merged_after_a_payment_and_before_one_that_needs_it() {
 
 /// The recipient is offline at first, so the first two payments keep their coins.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of `parallel_payments_from_one_coin_all_succeed`"]
 async fn parallel_payments_of_split_cash_all_succeed() {
     let mut specs = with_timeout("1h");
     specs.push(node_spec("OtherNotary").notary());

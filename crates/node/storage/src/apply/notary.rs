@@ -139,9 +139,9 @@ pub(super) async fn apply_replica(
 
 /// Seals the spent states if a unit asks for it.
 ///
-/// The previous release may still be running, and does not know the seal. The end of its leases
-/// stops its waiting writers, the quarantine stops its later ones, and the schema's compatibility
-/// setting keeps its commands from lifting the quarantine.
+/// The previous release may still be running, and does not check the seal. Three more writes stop
+/// it. Releasing its leases fences its current writers. The quarantine stops later writers. Raising
+/// the oldest compatible schema version keeps its commands from lifting the quarantine.
 pub(super) async fn seal(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],

@@ -161,7 +161,7 @@ pub(super) async fn receive(
                     peer = %message.peer,
                     "the peer's message queue has a new epoch because its database was \
                      restored from a backup or recreated. Sessions that the peer has lost fail \
-                     once its operator has run `quorate node recover`"
+                     when the peer recovers"
                 );
                 evict_epochs(batch, &message.peer).await?;
             }

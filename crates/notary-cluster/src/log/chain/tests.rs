@@ -2,7 +2,9 @@ use std::path::{Path, PathBuf};
 
 use quorate_fabric::BlockNumber;
 use quorate_fabric::msp::LocalMsp;
-use quorate_fabric::proto::common::{Capabilities, ConfigGroup};
+use quorate_fabric::proto::common::{BlockMetadataIndex, ConfigGroup};
+use quorate_testkit::hostile::InputFormat::Protobuf;
+use quorate_testkit::hostile::fuzz;
 
 use super::*;
 
@@ -141,6 +143,7 @@ fn invalid_copy_leaves_the_chain_unchanged() {
 
     let forged = next_block(&chain, &envelopes, &worker);
     assert_invalid_copy(&mut chain, &forged, "do not satisfy");
+    assert!(chain.is_signed(&valid) && !chain.is_signed(&forged));
     let mut truncated = valid.clone();
     truncated.data.as_mut().unwrap().data.pop();
     assert_invalid_copy(&mut chain, &truncated, "doesn't match claimed hash");
@@ -153,6 +156,85 @@ fn invalid_copy_leaves_the_chain_unchanged() {
     assert_invalid_copy(&mut chain, &Block::default(), "missing block header");
 
     assert_eq!(chain.append(&valid).unwrap().unwrap().records.len(), 2);
+}
+
+#[test]
+fn unsigned_block_cannot_use_much_memory_or_time() {
+    // A block whose data or metadata is a list of empty entries.
+    for key in [0x12, 0x1a] {
+        let list = [0x0a, 0].repeat(block::MAX_ENTRIES + 1);
+        let mut encoded = vec![key];
+        prost::encode_length_delimiter(list.len(), &mut encoded).unwrap();
+        let parsed = block::parse([encoded, list].concat().into());
+        assert_eq!(parsed.err(), Some(block::ParseError::TooManyEntries));
+    }
+    let mut chain = new_chain();
+    for (value_bytes, hash_bytes, signatures) in
+        [(2 << 20, 32, 1), (1 << 19, 32, 1_000), (0, 1 << 19, 1_000)]
+    {
+        let mut forged = recorded(1);
+        let mut metadata = block::metadata(&forged, BlockMetadataIndex::Signatures).unwrap();
+        metadata.value = vec![0; value_bytes];
+        metadata.signatures = vec![Default::default(); signatures];
+        let entry = metadata.encode_to_vec().into();
+        block::set_metadata(&mut forged, BlockMetadataIndex::Signatures, entry);
+        forged.header.as_mut().unwrap().data_hash = vec![0; hash_bytes].into();
+        assert_invalid_copy(&mut chain, &forged, "too large");
+    }
+}
+
+#[test]
+fn mutated_block_is_rejected_or_has_the_same_records() {
+    let (mut chain, worker) = (new_chain(), worker());
+    let envelopes = [record("first", &worker), record("second", &worker)];
+    let valid = next_block(&chain, &envelopes, &orderer());
+    let genesis = chain.position.clone();
+    let expected = new_chain().append(&valid).unwrap().unwrap();
+    let samples = [valid.encode_to_vec()];
+    fuzz("delivered block", Protobuf, &samples, 3_000, |bytes| {
+        let Ok(block) = block::parse(bytes.to_vec().into()) else {
+            return;
+        };
+        match chain.append(&block) {
+            Ok(Some(verified)) => {
+                assert_eq!(verified.position, expected.position);
+                assert_eq!(verified.records, expected.records);
+                chain.position = genesis.clone();
+            }
+            Ok(None) | Err(Rejection::Copy(_)) => assert_eq!(chain.position, genesis),
+            Err(Rejection::Permanent(error)) => panic!("a forgery halts the worker: {error}"),
+        }
+    });
+}
+
+/// Any writer of the channel chooses the bytes of its envelopes.
+#[test]
+fn mutated_envelope_in_a_signed_block_does_not_panic() {
+    let (mut chain, orderer) = (new_chain(), orderer());
+    let ours = record("record", &worker());
+    let samples = [ours.payload().to_vec()];
+    fuzz("ordered payload", Protobuf, &samples, 2_000, |payload| {
+        if !payload.is_empty() {
+            let envelopes = [RawEnvelope::new(payload, b"signature"), ours.clone()];
+            let verified = chain.append(&next_block(&chain, &envelopes, &orderer));
+            assert_eq!(verified.unwrap().unwrap().records.pop().unwrap(), b"record");
+        }
+    });
+}
+
+#[test]
+fn mutated_configuration_does_not_panic() {
+    let (genesis, first) = (new_chain().position, recorded(1));
+    let samples = [genesis.configuration.to_vec()];
+    fuzz("stored configuration", Protobuf, &samples, 1_000, |bytes| {
+        let position = LogPosition {
+            configuration: bytes.into(),
+            ..genesis.clone()
+        };
+        if let Ok(mut chain) = Chain::resume(position, CHANNEL, WORKER_MSP) {
+            let _ = chain.append(&first);
+        }
+    });
 }
 
 #[test]
@@ -197,20 +279,20 @@ fn configuration_block_changes_who_signs_later_blocks() {
     }
 }
 
+/// The channel has the capability `V3_0` and no orderer addresses, so our orderer rejects it.
 #[test]
-fn fabric_3_capability_is_accepted() {
-    let (mut chain, orderer) = (new_chain(), orderer());
-    let update = reconfigured(&chain, |root| {
-        let capabilities = [("V3_0".to_owned(), Default::default())].into();
-        root.values.get_mut("Capabilities").unwrap().value =
-            Capabilities { capabilities }.encode_to_vec();
-        root.values.remove("OrdererAddresses");
-    });
-    chain
-        .append(&next_block(&chain, &[update], &orderer))
-        .unwrap();
-    let block = next_block(&chain, &[record("record", &worker())], &orderer);
-    assert_eq!(chain.append(&block).unwrap().unwrap().records.len(), 1);
+fn notary_channel_of_fabric_3_is_verified() {
+    let read = |number| std::fs::read(fixture(&format!("notary/0{number}.block"))).unwrap();
+    let resume = |position| Chain::resume(position, "notary", "NotaryWorkers").unwrap();
+    let append = |position, number| {
+        let block = block::parse(read(number).into()).unwrap();
+        resume(position).append(&block).unwrap().unwrap()
+    };
+    let genesis = genesis_position(&read(0), "notary").unwrap();
+    let update = append(genesis.clone(), 1);
+    assert_ne!(update.position.configuration, genesis.configuration);
+    assert!(update.records.is_empty());
+    assert_eq!(append(update.position, 2).records.len(), 1);
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! The format of a snapshot file.
 //!
 //! A file is [`MAGIC`] followed by frames. A frame is a length as a little-endian `u32`, and then a
-//! [`Frame`] in Borsh, sealed with the record keys. The first frame is `Start`, the last is `End`,
+//! [`Frame`] in Borsh, encrypted with a record key. The first frame is `Start`, the last is `End`,
 //! and the others are the pages of the history, in order.
 //!
-//! Each seal is bound to the SHA-256 hash of all earlier bytes of the file. A frame therefore
-//! cannot be moved, dropped, or copied from another file.
+//! A frame's associated data includes the SHA-256 hash of all earlier bytes of the file. A frame
+//! therefore cannot be moved, dropped, or copied from another file.
 
 use std::borrow::Cow;
 use std::io::{self, Read, Write};
@@ -70,7 +70,7 @@ pub enum FileError {
     Changed,
 }
 
-/// Returns the purpose under which the frame after the hashed bytes is sealed.
+/// Returns the associated data of the frame that follows the hashed bytes.
 fn purpose(earlier_bytes: &Hasher) -> String {
     format!("snapshot {}", earlier_bytes.hash())
 }
@@ -140,8 +140,13 @@ impl<'a, R: Read> Decoder<'a, R> {
         }
         // Only `Start` is ever sealed at this position.
         let (purpose, sealed) = decoder.read_sealed()?;
-        keys.open(&purpose, &sealed)
-            .map_err(FileError::CannotOpen)?;
+        keys.open(&purpose, &sealed).map_err(|error| match error {
+            // A later release would have changed the version in `MAGIC` too.
+            RecordError::UnknownVersion(_) | RecordError::Malformed => {
+                decoder.damaged("the first frame is malformed")
+            }
+            error => FileError::CannotOpen(error),
+        })?;
         let id = decoder.hasher.hash();
         Ok((decoder, id))
     }

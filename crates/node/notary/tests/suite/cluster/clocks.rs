@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use quorate_ledger::{TimeWindow, WireTransaction};
+use quorate_testkit::poll;
 use rstest::rstest;
 
 use super::fixture::{Cluster, HOUR, WORKERS};
-use crate::history::Decision::OutsideTimeWindow;
+use crate::history::Decision::{OutsideTimeWindow, Signed};
 use crate::support::{at, spend};
 
 /// Returns a transaction without states, whose window is in seconds from the true time.
@@ -63,6 +64,32 @@ async fn clock_that_stood_still_during_outage_signs_nothing_expired() {
     cluster.assert_signs(2, &within(&cluster, -5, 5)).await;
 }
 
+/// No other worker writes during the pause, so nothing in the log reveals it.
+#[tokio::test]
+async fn worker_signs_nothing_expired_after_a_short_pause() {
+    let cluster = Cluster::serving(2).await;
+    let expired = within(&cluster, -5, 5);
+    cluster.assert_signs(0, &within(&cluster, -5, 60)).await;
+    cluster.clocks.pause(0, Duration::from_secs(8));
+    assert_eq!(cluster.send(0, &expired).await, None);
+}
+
+/// To the replicas, a held record looks like the first one that a worker writes after a pause.
+#[tokio::test]
+async fn worker_commits_nothing_expired_after_a_long_pause() {
+    let mut cluster = Cluster::serving(2).await;
+    let expired = within(&cluster, -5, 30);
+    cluster.assert_signs(0, &within(&cluster, -5, 60)).await;
+    cluster.hold_request(0, &expired).await;
+    for state in ["a", "b"] {
+        cluster.clocks.advance(Duration::from_secs(20));
+        cluster.assert_signs(1, &spend(&[state]).build()).await;
+    }
+    cluster.log.release();
+    cluster.start(2).await;
+    assert_eq!(cluster.decide(1, &expired).await, OutsideTimeWindow);
+}
+
 #[rstest]
 #[case::correct_clocks(0)]
 #[case::refusing_clock_is_set_back(-HOUR)]
@@ -109,6 +136,27 @@ async fn refusal_never_names_a_time_inside_the_window() {
     assert_eq!(cluster.send(0, &wire).await, None);
     cluster.clocks.advance(Duration::from_millis(500));
     assert_eq!(cluster.decide(0, &wire).await, OutsideTimeWindow);
+}
+
+/// An attempt can also fail because the machine is slow, so the test repeats it.
+#[tokio::test]
+async fn workers_that_probe_at_the_same_time_confirm_each_other() {
+    let cluster = Cluster::serving(2).await;
+    let long = || within(&cluster, -5, 60);
+    poll::until("both workers sign at the first attempt", async || {
+        cluster.assert_signs(0, &long()).await;
+        cluster.assert_signs(1, &long()).await;
+        let [first, second] = [5, 6].map(|until| within(&cluster, -5, until));
+        cluster.log.set(|faults| faults.has_no_quorum = true);
+        let release = async {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            cluster.log.set(|faults| faults.has_no_quorum = false);
+            cluster.log.release();
+        };
+        let sent = tokio::join!(cluster.send(0, &first), cluster.send(1, &second), release);
+        sent == (Some(Signed), Some(Signed), ())
+    })
+    .await;
 }
 
 /// Both workers ask for a confirmation. If each reply asked again, the log would grow at full speed.

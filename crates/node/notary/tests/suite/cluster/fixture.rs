@@ -15,7 +15,7 @@ use quorate_ledger::{
 };
 use quorate_notary::cluster::snapshot::Restore;
 use quorate_notary::cluster::{
-    NotServing, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
+    Log, NotServing, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
 };
 use quorate_notary::{Identity, NotaryHandle, NotaryMetrics, Options, Service};
 use quorate_runtime::{Clock, Entropy, ManualClock, Metrics, Tasks};
@@ -51,6 +51,14 @@ impl Clocks {
         }
     }
 
+    /// Advances the time for all but one worker, as if its virtual machine were paused.
+    pub(super) fn pause(&self, paused: usize, duration: Duration) {
+        self.truth.1.advance(duration);
+        for worker in (0..WORKERS).filter(|worker| *worker != paused) {
+            self.workers[worker].1.advance(duration);
+        }
+    }
+
     /// Sets a worker's clock `millis` ahead of the true time.
     pub(super) fn skew(&self, worker: usize, millis: i64) {
         let wall = self.now().as_micros() + millis * 1_000;
@@ -69,6 +77,10 @@ impl Clocks {
 pub(super) struct Client(Arc<Mutex<BTreeMap<usize, NotaryHandle>>>);
 
 impl Client {
+    pub(super) fn is_running(&self, worker: usize) -> bool {
+        self.0.lock().unwrap().contains_key(&worker)
+    }
+
     /// Returns `None` if the worker is not running, or is killed before it responds.
     pub(super) async fn send(
         &self,
@@ -150,18 +162,39 @@ struct Process {
     thread: Thread,
 }
 
-pub(super) struct Cluster {
-    processes: BTreeMap<usize, Process>,
-    pub(super) members: Vec<Member>,
-    pub(super) log: MemoryLog,
-    pub(super) clocks: Clocks,
-    pub(super) client: Client,
-    engine: Engine,
+/// The log that the workers of a test share.
+pub(super) trait TestLog: Clone + Send + 'static {
+    /// Returns a worker's client. It is called on the worker's runtime.
+    fn open(&self, worker: usize, tasks: &Tasks) -> Arc<dyn Log>;
+
+    /// Sets whether a worker can neither write nor read.
+    fn set_partitioned(&self, worker: usize, is_partitioned: bool);
 }
 
-impl Cluster {
+impl TestLog for MemoryLog {
+    fn open(&self, worker: usize, _tasks: &Tasks) -> Arc<dyn Log> {
+        self.connect(worker)
+    }
+
+    fn set_partitioned(&self, worker: usize, is_partitioned: bool) {
+        self.set(|faults| match is_partitioned {
+            true => faults.partitioned.insert(worker),
+            false => faults.partitioned.remove(&worker),
+        });
+    }
+}
+
+pub(super) struct Cluster<L = MemoryLog> {
+    processes: BTreeMap<usize, Process>,
+    pub(super) members: Vec<Member>,
+    pub(super) log: L,
+    pub(super) clocks: Clocks,
+    pub(super) client: Client,
+}
+
+impl<L: TestLog> Cluster<L> {
     /// Creates a cluster whose workers are not running yet.
-    pub(super) async fn new(engine: Engine) -> Self {
+    pub(super) async fn with_log(log: L, engine: Engine) -> Self {
         let key = SealingKey::generate();
         let mut members = Vec::new();
         for _ in 0..WORKERS {
@@ -175,24 +208,13 @@ impl Cluster {
         Self {
             processes: BTreeMap::new(),
             members,
-            log: MemoryLog::new(),
+            log,
             clocks: Clocks {
                 truth: Clock::manual(NOON),
                 workers: std::array::from_fn(|_| Clock::manual(NOON)),
             },
             client: Client::default(),
-            engine,
         }
-    }
-
-    /// Returns a cluster on SQLite in which the first `workers` workers sign.
-    pub(super) async fn serving(workers: usize) -> Self {
-        let mut cluster = Self::new(Engine::Sqlite).await;
-        for worker in 0..workers {
-            cluster.start(worker).await;
-        }
-        cluster.converge().await;
-        cluster
     }
 
     pub(super) async fn start(&mut self, number: usize) {
@@ -207,16 +229,18 @@ impl Cluster {
             skip_unreadable_blocks: member.skip_unreadable_blocks.clone(),
         };
         let (clock, metrics) = (self.clocks.workers[number].0.clone(), Metrics::new());
-        let context = WorkerContext {
-            log: self.log.connect(number),
-            store: database.store.clone(),
-            writer: database.writer.clone(),
-            clock: clock.clone(),
-            entropy: Entropy::system(),
-            metrics: metrics.clone(),
-        };
+        let log = self.log.clone();
+        let (store, writer) = (database.store.clone(), database.writer.clone());
         let started = thread.spawn(async move {
             let tasks = Tasks::new("worker");
+            let context = WorkerContext {
+                log: log.open(number, &tasks),
+                store,
+                writer,
+                clock: clock.clone(),
+                entropy: Entropy::system(),
+                metrics: metrics.clone(),
+            };
             let worker = Worker::start(options, context, &tasks);
             let identity = Identity {
                 party: notary(),
@@ -274,7 +298,8 @@ impl Cluster {
 
     /// Gives a stopped worker an empty database.
     pub(super) async fn wipe(&mut self, worker: usize) {
-        self.members[worker].database = Arc::new(database(self.engine).await);
+        let engine = self.members[worker].database.options.url.engine();
+        self.members[worker].database = Arc::new(database(engine).await);
     }
 
     /// Restores a snapshot into a stopped worker's database.
@@ -324,18 +349,13 @@ impl Cluster {
         .await;
     }
 
-    /// Waits until a worker signs and has applied the blocks that exist now.
-    pub(super) async fn catch_up(&self, worker: usize) {
-        let last = Some(self.log.height() - 1);
-        self.wait_for(worker, |it| it.not_serving.is_none() && it.block >= last)
-            .await;
+    /// Waits until a worker signs, writes a record, and has applied all earlier decisions.
+    pub(super) async fn wait_for_barrier(&self, worker: usize) {
+        let barrier = async || self.worker(worker).barrier().await;
+        poll::until("the worker passes a barrier", barrier).await;
     }
 
-    /// Waits until all running workers sign and have the same digest.
-    pub(super) async fn converge(&self) {
-        for worker in self.processes.keys() {
-            self.catch_up(*worker).await;
-        }
+    pub(super) async fn wait_for_equal_digests(&self) {
         poll::until("the digests are equal", async || {
             let heads = self.processes.keys().map(|it| self.status(*it).history);
             let heads = Vec::from_iter(heads);
@@ -367,6 +387,38 @@ impl Cluster {
     pub(super) async fn assert_conflicts(&self, worker: usize, wire: &WireTransaction) {
         let decision = self.decide(worker, wire).await;
         assert!(matches!(decision, Decision::Conflict(_)), "{decision:?}");
+    }
+}
+
+impl Cluster {
+    /// Creates a cluster on a log in memory. Its workers are not running yet.
+    pub(super) async fn new(engine: Engine) -> Self {
+        Self::with_log(MemoryLog::new(), engine).await
+    }
+
+    /// Returns a cluster on SQLite in which the first `workers` workers sign.
+    pub(super) async fn serving(workers: usize) -> Self {
+        let mut cluster = Self::new(Engine::Sqlite).await;
+        for worker in 0..workers {
+            cluster.start(worker).await;
+        }
+        cluster.converge().await;
+        cluster
+    }
+
+    /// Waits until a worker signs and has applied the blocks that exist now.
+    pub(super) async fn catch_up(&self, worker: usize) {
+        let last = Some(self.log.height() - 1);
+        self.wait_for(worker, |it| it.not_serving.is_none() && it.block >= last)
+            .await;
+    }
+
+    /// Waits until all running workers sign and have the same digest.
+    pub(super) async fn converge(&self) {
+        for worker in self.processes.keys() {
+            self.catch_up(*worker).await;
+        }
+        self.wait_for_equal_digests().await;
     }
 
     /// Sends a request whose record the log holds, and kills the worker.

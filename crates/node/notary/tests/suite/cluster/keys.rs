@@ -66,6 +66,18 @@ async fn worker_with_wrong_key_halts_before_it_writes() {
     cluster.assert_conflicts(2, &spend(&["a"]).build()).await;
 }
 
+/// No new record is in the log, so only the checkpoint shows that the key is wrong.
+#[tokio::test]
+async fn restart_with_wrong_key_does_not_halt_the_others() {
+    let mut cluster = Cluster::serving(3).await;
+    cluster.assert_signs(2, &spend(&["a"]).build()).await;
+    let right = cluster.members[2].keys[0].id().to_string();
+    cluster.members[2].keys = vec![SealingKey::generate()];
+    cluster.restart(2).await;
+    cluster.wait_for_halt(2, &right).await;
+    cluster.assert_signs(0, &spend(&["b"]).build()).await;
+}
+
 #[tokio::test]
 async fn worker_halts_on_key_that_was_activated_too_early() {
     let mut cluster = Cluster::serving(2).await;

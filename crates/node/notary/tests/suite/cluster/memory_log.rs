@@ -30,6 +30,8 @@ pub(super) struct Faults {
     pub(super) random: Option<Entropy>,
     /// The blocks before this one cannot be read.
     pub(super) pruned_below: u64,
+    /// The log reports this reason why no server delivers blocks.
+    pub(super) read_problem: Option<String>,
 }
 
 #[derive(Default)]
@@ -226,5 +228,9 @@ impl Log for Connection {
             self.known_height.store(chain.height(), Ordering::Relaxed);
         }
         self.known_height.load(Ordering::Relaxed)
+    }
+
+    fn read_problem(&self) -> Option<String> {
+        self.log.0.borrow().faults.read_problem.clone()
     }
 }

@@ -44,6 +44,19 @@ async fn workers_share_decisions(#[values(Sqlite, Postgres)] engine: Engine) {
 }
 
 #[tokio::test]
+async fn idle_worker_reports_that_it_cannot_read_the_log() {
+    let cluster = Cluster::serving(2).await;
+    let problem = "no orderer is running".to_owned();
+    let expected = Some(NotServing::NoQuorum(problem.clone()));
+    cluster
+        .log
+        .set(|faults| faults.read_problem = Some(problem));
+    cluster.wait_for(0, |it| it.not_serving == expected).await;
+    cluster.log.set(|faults| faults.read_problem = None);
+    cluster.converge().await;
+}
+
+#[tokio::test]
 async fn barrier_waits_for_decisions_of_other_workers() {
     let cluster = Cluster::serving(2).await;
     cluster.log.set(|faults| faults.partitioned.insert(1));

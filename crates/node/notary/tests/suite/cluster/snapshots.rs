@@ -148,6 +148,8 @@ async fn every_changed_or_missing_byte_is_detected() {
     assert_contains(&extended, "data follows");
     let huge = fault(&path, &[&bytes[..8], &[0xff; 4]].concat()).await;
     assert_contains(&huge, "too large");
+    let zeroed = fault(&path, &[&bytes[..12], &[0; 100]].concat()).await;
+    assert_contains(&zeroed, "the first frame is malformed");
     assert_contains(&fault(&path, b"QRTSNAP\x02").await, "a later release");
 }
 

@@ -1,0 +1,93 @@
+//! Faults between a request and its signature, and states from which a worker must not start.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use quorate_notary::cluster::NotServing;
+use quorate_storage::Engine::{Postgres, Sqlite};
+use quorate_storage::{
+    HistoryHead, HistoryPage, Relevance, ReplicaCommit, ReplicaUpdate, Spends, UnitOfWork,
+};
+use quorate_testkit::poll;
+
+use super::fixture::Cluster;
+use crate::history::Decision;
+use crate::support::{database, request, spend};
+
+#[tokio::test]
+async fn decision_that_the_database_did_not_store_is_not_signed() {
+    let mut cluster = Cluster::new(Sqlite).await;
+    let database = Arc::new(database(Postgres).await);
+    cluster.members[0].database = Arc::clone(&database);
+    cluster.start(0).await;
+    cluster.start(1).await;
+    cluster.converge().await;
+    database.psql("ALTER TABLE notary_history ADD CONSTRAINT refuse CHECK (page < 0)");
+    let wire = spend(&["a"]).build();
+    assert_eq!(cluster.send(0, &wire).await, None);
+    assert_eq!(cluster.status(0).history.pages, 0);
+    database.psql("ALTER TABLE notary_history DROP CONSTRAINT refuse");
+    cluster.assert_signs(0, &wire).await;
+}
+
+#[tokio::test]
+async fn request_in_flight_is_not_signed_after_a_divergence() {
+    let mut cluster = Cluster::serving(2).await;
+    cluster.kill(1).await;
+    cluster.assert_signs(0, &spend(&["a"]).build()).await;
+    cluster.log.set(|faults| faults.holding.insert(0));
+    let (client, wire) = (cluster.client.clone(), spend(&["b"]).build());
+    let message = request(&wire, "PartyA");
+    let response = tokio::spawn(async move { client.send(0, message).await });
+    let is_held = async || cluster.log.is_holding_a_record();
+    poll::until("the log holds the record", is_held).await;
+
+    cluster.log.set(|faults| faults.missing_records.insert(1));
+    cluster.start(1).await;
+    cluster
+        .wait_for(0, |it| {
+            matches!(it.not_serving, Some(NotServing::Diverged(_)))
+        })
+        .await;
+    cluster.log.release();
+    let response = response.await.unwrap().unwrap();
+    assert_eq!(Decision::from_response(wire.id(), &response), None);
+}
+
+#[tokio::test]
+async fn record_in_the_block_that_is_its_base_reveals_a_fork() {
+    let mut cluster = Cluster::new(Sqlite).await;
+    cluster.start(0).await;
+    cluster.wait_for(0, |it| it.block > Some(0)).await;
+    cluster.kill(0).await;
+    let based_on_block_0 = cluster.log.records().remove(0);
+    cluster.log.truncate(0);
+    cluster.log.add_block(vec![based_on_block_0]);
+    cluster.start(1).await;
+    cluster.wait_for_halt(1, "forked at block 0").await;
+}
+
+#[tokio::test]
+async fn worker_halts_after_an_unfinished_restore() {
+    let mut cluster = Cluster::new(Sqlite).await;
+    let spends = Spends::default();
+    let head = HistoryHead::EMPTY.after(&spends);
+    let pages_without_checkpoint = ReplicaUpdate {
+        pages: vec![HistoryPage { head, spends }],
+        ..ReplicaUpdate::default()
+    };
+    let mut unit = UnitOfWork::new();
+    unit.notary_replica = Some(ReplicaCommit {
+        version: 0,
+        transactions: BTreeSet::new(),
+        states: BTreeSet::new(),
+        update: Arc::new(move |_| pages_without_checkpoint.clone()),
+    });
+    let (store, fence) = cluster.members[0].database.acquire("node").await;
+    let (writer, service) = store.writer(fence, Relevance::default());
+    let commit = async move { writer.commit(unit).await };
+    tokio::join!(commit, service.run()).0.unwrap();
+    store.close().await;
+    cluster.start(0).await;
+    cluster.wait_for_halt(0, "is unfinished").await;
+}
