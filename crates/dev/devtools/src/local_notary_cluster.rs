@@ -55,7 +55,6 @@ impl LocalNotaryCluster {
             validating: false,
             dev_mode: true,
             machines: WORKERS.map(machine).into(),
-            initial_digest: None,
         };
         let (mut network, generated) =
             LocalNetwork::prepare_with(spec, |directory| Ok(generate(&plan, directory)?))?;
@@ -91,7 +90,7 @@ impl LocalNotaryCluster {
     }
 
     /// Starts the orderers that are not running, and waits until all are serving.
-    pub(crate) async fn start_orderers(&mut self) -> Result<()> {
+    pub async fn start_orderers(&mut self) -> Result<()> {
         for orderer in &mut self.orderers {
             orderer.spawn_with((self.program)("orderer"))?;
         }
@@ -136,7 +135,7 @@ impl LocalNotaryCluster {
     }
 
     /// Deletes the database of a worker that is not running.
-    pub(crate) fn wipe_database(&mut self, machine: usize) -> Result<()> {
+    pub fn wipe_database(&mut self, machine: usize) -> Result<()> {
         let DatabaseLocation::Sqlite(file) = &self.worker(machine).database else {
             bail!("a generated worker uses SQLite");
         };

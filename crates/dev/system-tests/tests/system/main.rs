@@ -17,6 +17,7 @@ mod failpoints;
 mod faults;
 mod notary_cluster;
 mod notary_migration;
+mod notary_runbook;
 mod orderer;
 mod orderer_harness;
 mod sdk;

@@ -2,13 +2,16 @@
 
 use std::fs;
 
+use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
+use tokio::process::Command;
 
 use crate::command::{CommandOutput, quorate_command};
+use crate::faults::support::TIMEOUT;
 
-#[test]
+#[tokio::test]
 #[ignore = "full tier: the node tests cover the migration without the commands"]
-fn commands_migrate_a_notary_to_a_generated_cluster() {
+async fn commands_migrate_a_notary_to_a_generated_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let network = directory.path();
     let run = |line: &str| {
@@ -28,15 +31,32 @@ fn commands_migrate_a_notary_to_a_generated_cluster() {
     run("notary cluster generate").assert_success(&[]);
     bootstrap().assert_failure(&["quorate notary migrate"]);
 
-    let migrated = run("notary migrate -b old --worker notary-worker1 initial");
-    migrated.assert_success(&["sealed"]);
-    let mut lines = migrated.out.lines();
-    let setting = lines.find(|line| line.contains("initialDigest")).unwrap();
-    for number in 1..=3 {
-        let file = network.join(format!("notary-worker{number}/node.conf"));
-        fs::write(&file, fs::read_to_string(&file).unwrap() + setting).unwrap();
-    }
-    bootstrap().assert_success(&[]);
+    let migrate = |base| {
+        run(&format!(
+            "notary migrate -b {base} --worker notary-worker1 initial"
+        ))
+    };
+    quorate_testkit::directory::copy(&network.join("old"), &network.join(".machine")).unwrap();
+    let mut command = Command::from(quorate_command(network, &["node", "-b", ".machine"]));
+    let console = network.join("console.log");
+    command.stdout(fs::File::create(&console).unwrap());
+    let mut notary = command.kill_on_drop(true).spawn().unwrap();
+    let is_active = async || fs::read_to_string(&console).unwrap().contains("started up");
+    within(TIMEOUT, "the notary is active", is_active)
+        .await
+        .unwrap();
+    migrate("old").assert_failure(&["may be a copy"]);
+    migrate(".machine").assert_success(&["sealed"]);
+    let exit = tokio::time::timeout(TIMEOUT, notary.wait()).await.unwrap();
+    assert_eq!(exit.unwrap().code(), Some(78));
+
+    bootstrap().assert_failure(&["copy the file notary-sealed"]);
+    let seal_file = |base: &str| network.join(base).join("notary-sealed");
+    fs::copy(seal_file(".machine"), seal_file("old")).unwrap();
+    bootstrap().assert_success(&["initialDigest added"]);
+    run("notary cluster add-worker --host 127.0.0.1 --p2p-port 1 --rpc-port 2 --operations-port 3")
+        .assert_success(&[]);
+    bootstrap().assert_success(&["notary-worker4 (new identity, initialDigest added"]);
     run("notary snapshot restore -b notary-worker2 initial").assert_success(&["Restored"]);
     let refused = run("node -b old");
     assert_eq!(refused.code, 78, "{}", refused.text());

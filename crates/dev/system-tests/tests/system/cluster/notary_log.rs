@@ -59,6 +59,7 @@ fn open_log(network: &Network, clock: &Clock, tasks: &Tasks) -> Arc<dyn Log> {
         record_keys: network.path().join("unused"),
         initial_digest: None,
         skip_unreadable_blocks: BTreeSet::new(),
+        accept_loss_up_to_page: 0,
     };
     quorate_notary_cluster::connect(&configuration, clock, &Entropy::system(), tasks).unwrap()
 }
@@ -211,6 +212,15 @@ async fn log_survives_orderer_faults_and_reports_permanent_errors() {
         }),
     );
     assert!(matches!(forked.next().await, Err(LogError::Fork { .. })));
+
+    let slightly_ahead = LogPosition {
+        block: restored.position().block + 500,
+        ..restored.position()
+    };
+    let ahead_log = open_log(&network, &Clock::system(), &tasks);
+    let ahead = Worker::follow(&ahead_log, Some(slightly_ahead));
+    wait_for_append_error(&network, &*ahead_log, "is behind").await;
+    drop((ahead, ahead_log));
 
     // A worker that is far ahead of the channel still writes, so that the others learn of the loss.
     let far_ahead = LogPosition {

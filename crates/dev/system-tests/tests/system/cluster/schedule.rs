@@ -45,26 +45,31 @@ const KINDS: [Fault; 11] = [
     Fault::LongAbsence,
 ];
 
-/// The faults that the default tier injects into five orderers, where they hit two at once.
-/// The tests with three orderers inject the remaining kinds.
-const DOUBLE_FAULTS: [Fault; 3] = [Fault::KillMinority, Fault::Silence, Fault::Cut];
+/// The faults of the default tier. The tests in `disk` cover lost and wiped disks there.
+const COMMON_KINDS: [Fault; 5] = [
+    Fault::KillLeader,
+    Fault::PauseLeader,
+    Fault::Cut,
+    Fault::KillAll,
+    Fault::LongAbsence,
+];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: `orderer::kill` also kills a single orderer"]
 async fn one_orderer_loses_no_acknowledged_envelope() {
     run_fault_schedule(1, &[Fault::KillAll], tier::scale(2, 3)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_orderers_lose_no_acknowledged_envelope() {
-    let mut kinds = KINDS.to_vec();
-    kinds.retain(|kind| tier::is_full() || !DOUBLE_FAULTS.contains(kind));
-    run_fault_schedule(3, &kinds, kinds.len()).await;
+    let kinds = tier::scale(&COMMON_KINDS[..], &KINDS[..]);
+    run_fault_schedule(3, kinds, kinds.len()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of the test with three orderers"]
 async fn five_orderers_lose_no_acknowledged_envelope() {
-    let (kinds, faults) = tier::scale((&DOUBLE_FAULTS[..], DOUBLE_FAULTS.len()), (&KINDS[..], 12));
-    run_fault_schedule(5, kinds, faults).await;
+    run_fault_schedule(5, &KINDS, 12).await;
 }
 
 /// Returns `count` faults: each kind once in random order, then random kinds.

@@ -22,6 +22,7 @@ const KILL_INTERVAL: RangeInclusive<Duration> =
 const DOWNTIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: `hot_cold` and `failpoints` also kill nodes during payments"]
 async fn payments_survive_kills_on_sqlite() -> Result<()> {
     kills(Engine::Sqlite).await
 }

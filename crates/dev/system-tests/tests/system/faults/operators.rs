@@ -154,6 +154,7 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
 
 /// All instances of a node must have the same keys.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the node's `mismatches` tests this without processes"]
 async fn instance_with_different_keys_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &[party_b_pair()])?;

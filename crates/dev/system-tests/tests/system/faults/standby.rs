@@ -118,6 +118,7 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
 
 /// A standby without its database reports itself unhealthy, and recovers without a restart.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the node's `leases` tests an unhealthy standby without processes"]
 async fn standby_reports_database_outage() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Postgres, &[party_b_pair()])?;
@@ -293,6 +294,7 @@ async fn check_clock_skew(offset: &'static str, ahead: i64) -> Result<()> {
 /// After a takeover, a client finds its flow, the result, and the vault updates since its last
 /// cursor.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: `hot_cold` also follows a client through takeovers"]
 async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     let _machine = machine::shared();
     let plan = with_peers(party_b_pair());

@@ -43,6 +43,7 @@ fn plan() -> [NodeSpec; 4] {
 
 /// Payments continue on the remaining worker while one worker is down.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the node's `notary_failover` tests this without processes"]
 async fn payments_continue_with_remaining_worker() -> Result<()> {
     let _machine = machine::shared();
     let (payments, in_flight, coins) = tier::scale((6, 3, 6), (20, 8, 20));

@@ -60,6 +60,7 @@ fn streams(round: usize, each: usize) -> impl Iterator<Item = u32> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: keeps the CPUs busy with several floods"]
 async fn frame_floods_do_not_block_clients() {
     let victim = Victim::start().await;
 

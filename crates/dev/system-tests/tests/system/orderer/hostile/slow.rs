@@ -134,6 +134,7 @@ async fn stalled_handshakes_do_not_block_clients() {
 
 /// Connections that send the HTTP/2 preface and then nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: a variant of `stalled_handshakes_do_not_block_clients`"]
 async fn idle_connections_do_not_block_clients() {
     let (count, limit_mib) = tier::scale((MAX_PENDING_HANDSHAKES + 50, 200), (10_000, 900));
     let (limit, needed) = (raise_open_file_limit(), count as u64 + 400);
