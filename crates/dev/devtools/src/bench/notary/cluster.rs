@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, ensure};
 use futures::future::try_join_all;
 use quorate_identity::SecureHash;
-use quorate_ledger::TxId;
+use quorate_ledger::{StateRef, TxId};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_notary::cluster::{Worker, WorkerContext, WorkerOptions};
 use quorate_notary::{BATCH_INPUT_STATES, Batch, Conditions, UniquenessProvider};
@@ -135,11 +135,21 @@ async fn settle(workers: &[Worker]) -> Result<()> {
 
 /// Commits the transactions `numbers` through the log. They are neither signed nor verified, which
 /// saves time and stores the same rows.
+///
+/// The keys are random, but fill one 256th of the key space after the other. That builds the same
+/// index several times faster, because each commit writes fewer pages.
 async fn fill(worker: &Worker, load: &Load, numbers: Range<u64>) -> Result<()> {
     let per_batch = (BATCH_INPUT_STATES as u64 / u64::from(load.inputs)).max(1);
+    let key = |number: u64, hash: &[u8; 32]| {
+        let mut bytes = *hash;
+        bytes[0] = ((number - numbers.start) * 256 / (numbers.end - numbers.start)) as u8;
+        TxId::from(SecureHash::from_bytes(bytes))
+    };
     let entry = |number: u64| NotaryEntry {
-        tx: TxId::from(SecureHash::sha256(&number.to_be_bytes())),
-        inputs: input_states(number, load.inputs).collect(),
+        tx: key(number, SecureHash::sha256(&number.to_be_bytes()).as_bytes()),
+        inputs: input_states(number, load.inputs)
+            .map(|state| StateRef::new(key(number, state.tx.as_bytes()), state.index))
+            .collect(),
         references: Vec::new(),
         requester: load.requester.name.clone(),
         request_signature: vec![0; SIGNATURE_BYTES],
