@@ -2,11 +2,11 @@
 //! worker's status follows from the view.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use prometheus::{IntCounter, IntGauge};
 use quorate_identity::{SecureHash, X500Name};
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{HistoryHead, Store, Writer};
 use tokio::sync::watch;
@@ -111,6 +111,14 @@ pub(super) struct Pending {
     pub(super) outcome: Option<Outcome>,
 }
 
+/// The length that the history must reach before the worker signs.
+#[derive(Clone, Copy, Default)]
+struct RequiredHistory {
+    pages: u64,
+    /// The log's height when the requirement was made. An intact log has the pages below it.
+    height: u64,
+}
+
 /// What a worker has learnt from the log since it loaded its database.
 #[derive(Default)]
 pub(super) struct View {
@@ -199,15 +207,21 @@ impl View {
         }
     }
 
-    fn status(&self, height: u64, required: u64) -> WorkerStatus {
+    fn status(&self, height: u64, required: RequiredHistory) -> WorkerStatus {
         let history = self.history.unwrap_or(HistoryHead::EMPTY);
-        let found = history.pages;
+        let missing_pages = || match self.block < required.height.checked_sub(1) {
+            true => NotServing::CatchingUp,
+            false => NotServing::LostSpends {
+                required: required.pages,
+                found: history.pages,
+            },
+        };
         let not_serving = (self.base(height).err())
             .or_else(|| self.dispute.clone().map(NotServing::Diverged))
             .or_else(|| self.read_problem.clone().map(NotServing::NoQuorum))
             .or_else(|| self.append_failure.clone().map(NotServing::NoQuorum))
             .or_else(|| (!self.is_digest_confirmed).then_some(NotServing::Unconfirmed))
-            .or_else(|| (found < required).then_some(NotServing::LostSpends { required, found }));
+            .or_else(|| (history.pages < required.pages).then(missing_pages));
         WorkerStatus {
             not_serving,
             block: self.block,
@@ -270,8 +284,8 @@ pub(super) struct Shared {
     pub(super) name: String,
     pub(super) context: WorkerContext,
     pub(super) metrics: WorkerMetrics,
-    /// See [`Worker::require_pages`](super::Worker::require_pages). It outlives a reset of the view.
-    pub(super) required_pages: AtomicU64,
+    /// Outlives a reset of the view.
+    required: Mutex<RequiredHistory>,
     view: watch::Sender<View>,
     status: watch::Sender<WorkerStatus>,
 }
@@ -283,9 +297,9 @@ impl Shared {
             metrics: WorkerMetrics::new(&context.metrics),
             options,
             context,
-            required_pages: AtomicU64::new(0),
+            required: Mutex::default(),
             view: watch::Sender::default(),
-            status: watch::Sender::new(View::default().status(0, 0)),
+            status: watch::Sender::new(View::default().status(0, RequiredHistory::default())),
         }
     }
 
@@ -305,6 +319,16 @@ impl Shared {
         Reading::now(&self.context.clock)
     }
 
+    pub(super) fn require_pages(&self, pages: u64) {
+        self.update(|_| {
+            let mut required = lock(&self.required);
+            if pages > required.pages {
+                let height = self.context.log.height();
+                *required = RequiredHistory { pages, height };
+            }
+        });
+    }
+
     /// Changes the view, and publishes the resulting status.
     pub(super) fn update(&self, change: impl FnOnce(&mut View)) {
         self.view.send_modify(|view| {
@@ -314,7 +338,8 @@ impl Shared {
                 view.start_height = height;
             }
             view.read_problem = self.context.log.read_problem();
-            self.publish(view.status(height, self.required_pages.load(Ordering::SeqCst)));
+            let required = *lock(&self.required);
+            self.publish(view.status(height, required));
         });
     }
 
@@ -354,5 +379,29 @@ fn log_change(status: &WorkerStatus) {
             tracing::warn!(block, %reason, "{STOPPED}");
         }
         Some(reason) => tracing::error!(block, %reason, "{STOPPED}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lagging_worker_does_not_report_lost_spends() {
+        let reason = |block| {
+            let view = View {
+                block: Some(block),
+                history: Some(HistoryHead::EMPTY),
+                start_height: 1,
+                is_digest_confirmed: true,
+                ..View::default()
+            };
+            let (pages, height) = (1, 10);
+            view.status(height, RequiredHistory { pages, height })
+                .not_serving
+        };
+        assert_eq!(reason(8), Some(NotServing::CatchingUp));
+        let (required, found) = (1, 0);
+        assert_eq!(reason(9), Some(NotServing::LostSpends { required, found }));
     }
 }

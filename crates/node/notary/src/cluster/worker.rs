@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use quorate_runtime::Tasks;
 use quorate_storage::NotaryResult;
@@ -58,14 +57,7 @@ impl Worker {
 
     /// Stops signing until the history has `pages` pages, which a worker is known to have had.
     pub fn require_pages(&self, pages: u64) {
-        if self
-            .shared
-            .required_pages
-            .fetch_max(pages, Ordering::SeqCst)
-            < pages
-        {
-            self.shared.update(|_| {});
-        }
+        self.shared.require_pages(pages);
     }
 
     /// Returns once the database contains every decision that any worker made before the call.

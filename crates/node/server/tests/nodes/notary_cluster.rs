@@ -144,12 +144,12 @@ pub(crate) async fn assert_spent(client: &Client, state: StateRef) {
 }
 
 /// Exchanges messages with `worker`, which leaves a witness of its database with the client's node.
+/// A session fails if it starts before that node has learnt of the worker's reset.
 async fn ask(client: &Client, worker: &str) {
-    run_ok(
-        client,
-        "test.Ask",
-        json!({ "peer": name(worker), "millis": 1 }),
-    )
+    let arguments = json!({ "peer": name(worker), "millis": 1 });
+    until("the worker replies", async || {
+        run(client, "test.Ask", arguments.clone()).await
+    })
     .await;
 }
 
