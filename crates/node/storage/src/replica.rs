@@ -22,13 +22,13 @@ const MAX_HISTORY_READ_BYTES: u64 = 8 * 1024 * 1024;
 /// A replica as the database stores it.
 #[derive(Debug, Clone)]
 pub struct StoredReplica {
-    /// The number of [`ReplicaCommit`]s that the database contains.
+    /// The number of [`ReplicaCommit`](crate::ReplicaCommit)s that the database contains.
     pub version: u64,
     /// The head of the stored pages.
     pub head: HistoryHead,
-    /// The latest [`ReplicaUpdate::checkpoint`].
+    /// The latest [`ReplicaUpdate::checkpoint`](crate::ReplicaUpdate::checkpoint).
     pub checkpoint: Option<Vec<u8>>,
-    /// The latest [`ReplicaUpdate::configuration`].
+    /// The latest [`ReplicaUpdate::configuration`](crate::ReplicaUpdate::configuration).
     pub configuration: Option<Arc<[u8]>>,
     /// Whether the database has a spent state or a notarised transaction, from any provider.
     pub has_spent_states: bool,
