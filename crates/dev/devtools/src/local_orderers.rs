@@ -72,21 +72,16 @@ impl LocalOrderers {
         let root = cluster_dir.path();
         let (count, crypto) = (spec.count + spec.spares, root.join("crypto"));
         generate_crypto(root, count)?;
-        let ack = if spec.committed {
-            "committed"
-        } else {
-            "enqueued"
-        };
         let mut orderers = Vec::new();
         for number in 0..count {
             let mut orderer = LocalOrderer::create(number, root, &crypto, Ports::reserve())?;
-            orderer.configuration["Quorate"]["Ack"] = ack.into();
+            // Fabric's orderer refuses a `Quorate` section, so the default is not written.
+            if spec.committed {
+                orderer.configuration["Quorate"]["Ack"] = "committed".into();
+            }
             orderers.push(orderer);
         }
-        let consenters: Vec<_> = orderers[..spec.count].iter().collect();
-        write_configtx(root, &consenters, &spec.channel)?;
-        let genesis = genesis_block(root, CHANNEL)?;
-        fs::write(root.join("genesis.block"), &genesis)?;
+        let genesis = write_genesis(root, &orderers[..spec.count], &spec.channel)?;
         Ok(Self {
             orderers,
             consenters: spec.count,
@@ -95,6 +90,20 @@ impl LocalOrderers {
             genesis,
             tasks: Tasks::new("clients"),
         })
+    }
+
+    /// Kills the orderers, deletes their data and defines the channel again, with the same keys.
+    /// Later starts run Fabric's `orderer` program if `fabric` names it, or else Quorate.
+    pub(crate) fn reset(&mut self, channel: &ChannelSpec, fabric: Option<&Path>) -> Result<()> {
+        for orderer in &mut self.orderers {
+            orderer.kill()?;
+            orderer.fabric = fabric.map(Path::to_owned);
+            if orderer.data("").exists() {
+                fs::remove_dir_all(orderer.data(""))?;
+            }
+        }
+        self.genesis = write_genesis(self.path(), &self.orderers[..self.consenters], channel)?;
+        Ok(())
     }
 
     /// Starts all consenters, joins them to the channel and waits until each knows the leader.
@@ -114,7 +123,7 @@ impl LocalOrderers {
     /// Waits until the orderer at `index` knows the channel's leader.
     pub(crate) async fn wait_for_leader(&self, index: usize) -> Result<()> {
         let orderer = &self.orderers[index];
-        let knows_leader = async || matches!(orderer.reported_leader(CHANNEL).await, Some(1..));
+        let knows_leader = async || orderer.has_found_leader(CHANNEL).await;
         within(TIMEOUT, "there is a leader", knows_leader)
             .await
             .with_context(|| orderer.timeout_message("find a leader"))
@@ -183,6 +192,14 @@ impl LocalOrderers {
         }
         Ok(())
     }
+}
+
+/// Writes `configtx.yaml` and the genesis block of [`CHANNEL`] into `root`. Returns the block.
+fn write_genesis(root: &Path, consenters: &[LocalOrderer], spec: &ChannelSpec) -> Result<Vec<u8>> {
+    write_configtx(root, &Vec::from_iter(consenters), spec)?;
+    let genesis = genesis_block(root, CHANNEL)?;
+    fs::write(root.join("genesis.block"), &genesis)?;
+    Ok(genesis)
 }
 
 /// Waits until all running consenters report the same leader, and that leader is running.

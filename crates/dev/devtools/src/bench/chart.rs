@@ -1,7 +1,10 @@
-//! Draws line charts as SVG. All axes start at zero. Labels are not escaped, so they must be plain
-//! words.
+//! Draws line charts and bar charts as SVG. All axes start at zero.
 
 use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
 
 /// The width of a panel's plot area, in pixels.
 const WIDTH: f64 = 560.0;
@@ -9,6 +12,8 @@ const WIDTH: f64 = 560.0;
 const HEIGHT: f64 = 160.0;
 /// The space to the left of a plot area and between two of them, in pixels.
 const MARGIN: f64 = 70.0;
+/// The height of one bar or line of text in a bar chart, in pixels.
+const ROW: f64 = 20.0;
 /// The number of intervals between the labels of an axis.
 const TICKS: u32 = 4;
 /// The Okabe-Ito palette, which colour-blind readers can tell apart.
@@ -71,12 +76,8 @@ impl Panel {
 /// Returns an SVG document with the panels one below the other.
 pub(super) fn render(x_label: &str, panels: &[Panel]) -> String {
     let top = |index: usize| MARGIN / 2.0 + (HEIGHT + MARGIN) * index as f64;
-    let (width, height) = (WIDTH + 2.5 * MARGIN, top(panels.len()) - 15.0);
-    let mut svg = format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' \
-         font-family='sans-serif' font-size='12'>\n\
-         <rect width='100%' height='100%' fill='white'/>\n"
-    );
+    let height = top(panels.len()) - 15.0;
+    let mut svg = String::new();
     for (index, panel) in panels.iter().enumerate() {
         let (y, elements) = (top(index), panel.render());
         svg += &format!("<g transform='translate({MARGIN} {y})'>\n{elements}</g>\n");
@@ -87,10 +88,58 @@ pub(super) fn render(x_label: &str, panels: &[Panel]) -> String {
         "text-anchor='middle'",
         x_label,
     );
-    svg + "</svg>\n"
+    document(height, &svg)
+}
+
+/// Horizontal bars that share a scale.
+pub(super) struct BarGroup {
+    pub(super) title: String,
+    /// The name and value of each bar.
+    pub(super) bars: Vec<(&'static str, f64)>,
+}
+
+/// Returns an SVG document with the groups one below the other, followed by the lines of `caption`.
+pub(super) fn render_bars(groups: &[BarGroup], caption: &str) -> String {
+    let (mut svg, mut y) = (String::new(), 1.5 * ROW);
+    for group in groups {
+        svg += &text(MARGIN, y, "font-weight='bold'", &group.title);
+        let longest = group.bars.iter().map(|bar| bar.1).fold(1.0, f64::max);
+        for ((name, value), colour) in group.bars.iter().zip(COLOURS.iter().cycle()) {
+            y += ROW;
+            let (top, width) = (y - 12.0, (WIDTH * value / longest).round());
+            svg += &text(MARGIN - 8.0, y, "text-anchor='end'", name);
+            svg += &format!(
+                "<rect x='{MARGIN}' y='{top}' width='{width}' height='16' fill='{colour}'/>\n"
+            );
+            svg += &text(MARGIN + width + 8.0, y, "", &format!("{value:.0}"));
+        }
+        y += 2.0 * ROW;
+    }
+    for line in caption.lines() {
+        svg += &text(MARGIN, y, "fill='#555' font-size='11'", line);
+        y += ROW;
+    }
+    document(y, &svg)
+}
+
+/// Checks that a chart can be written to `file`, so that a wrong path is reported before a long run.
+pub(super) fn check_writable(file: &Path) -> Result<()> {
+    let opened = fs::File::options().create(true).append(true).open(file);
+    opened.with_context(|| format!("cannot write {}", file.display()))?;
+    Ok(())
+}
+
+fn document(height: f64, elements: &str) -> String {
+    let width = WIDTH + 2.5 * MARGIN;
+    format!(
+        "<svg xmlns='http://www.w3.org/2000/svg' width='{width}' height='{height}' \
+         font-family='sans-serif' font-size='12'>\n\
+         <rect width='100%' height='100%' fill='white'/>\n{elements}</svg>\n"
+    )
 }
 
 fn text(x: f64, y: f64, attributes: &str, content: &str) -> String {
+    let content = content.replace('&', "&amp;").replace('<', "&lt;");
     format!("<text x='{x}' y='{y}' {attributes}>{content}</text>\n")
 }
 
@@ -105,6 +154,18 @@ mod tests {
     use quorate_testkit::assert_contains;
 
     use super::*;
+
+    #[test]
+    fn bars_are_proportional_and_text_is_escaped() {
+        let group = BarGroup {
+            title: "Rate".to_owned(),
+            bars: vec![("A", 400.0), ("B", 100.0)],
+        };
+        let svg = render_bars(&[group], "R&D <1>");
+        for part in ["width='560'", "width='140'", ">R&amp;D &lt;1></text>"] {
+            assert_contains(&svg, part);
+        }
+    }
 
     #[test]
     fn points_are_scaled_to_axes_that_start_at_zero() {

@@ -129,9 +129,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
         "--payments must be a multiple of --window, from 2 to {MAX_SAMPLES} times as large"
     );
     if let Some(file) = &arguments.chart {
-        // Report a wrong path now, not after a long run.
-        let opened = fs::File::options().create(true).append(true).open(file);
-        opened.with_context(|| format!("cannot write {}", file.display()))?;
+        chart::check_writable(file)?;
     }
     progress::announce("starting the nodes");
     let nodes = ["Notary"].into_iter().chain(PARTIES);

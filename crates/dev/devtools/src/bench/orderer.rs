@@ -4,16 +4,19 @@
 //! Messages are signed in advance, so the result covers only the ordering service and the
 //! connections to it. The senders and the reader share the CPU cores with the orderers.
 //!
-//! Options select three other measurements: the cost of many idle channels (`--channels`), catch-up
-//! and restart with a large ledger (`--stored`), and leader failover (`--kill-leader`).
+//! Options select four other measurements: a comparison with Fabric's orderer (`--fabric`), the cost
+//! of many idle channels (`--channels`), catch-up and restart with a large ledger (`--stored`), and
+//! leader failover (`--kill-leader`).
 
 mod catch_up;
 mod channels;
+mod comparison;
 mod failover;
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -21,6 +24,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use futures::{TryFutureExt as _, TryStreamExt as _};
 use quorate_blockstore::StoredBlock;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
@@ -103,6 +107,8 @@ pub(super) struct Arguments {
     /// longest gap between acknowledgements and the number of lost messages
     #[arg(long, conflicts_with_all = ["channels", "stored"])]
     kill_leader: bool,
+    #[command(flatten)]
+    comparison: comparison::ComparisonOptions,
     /// Create the cluster in this new or empty directory and keep it afterwards
     #[arg(long)]
     dir: Option<PathBuf>,
@@ -130,6 +136,25 @@ struct Settings {
 struct Report {
     #[serde(flatten)]
     settings: Settings,
+    #[serde(flatten)]
+    measured: Measurement,
+    /// Throughput as a fraction of the signature verification rate of all cores together.
+    share_of_verification_limit: f64,
+    /// The WAL fsync rate as a fraction of the disk's sequential fsync rate.
+    share_of_sync_limit: f64,
+    /// Average number of TLS connections that each message crosses. See [`tls_copies`].
+    tls_copies: f64,
+    /// Message bytes per second, summed over all TLS hops and excluding protocol overhead.
+    tls_bytes_per_second: f64,
+    /// `tls_bytes_per_second` as a fraction of the throughput of one loopback TLS connection.
+    share_of_tls_limit: f64,
+    idle: Vec<MemoryUsage>,
+}
+
+/// The throughput and resource usage of a cluster under load.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Measurement {
     seconds: f64,
     /// Number of messages that the benchmark's Deliver client received in blocks during the
     /// measurement.
@@ -140,21 +165,10 @@ struct Report {
     latency_millis_p99: f64,
     /// CPU seconds used by all orderers together per 1,000 messages.
     cpu_per_thousand: f64,
-    /// Throughput as a fraction of the signature verification rate of all cores together.
-    share_of_verification_limit: f64,
     /// WAL fsyncs per second, summed over all orderers. The much rarer ledger fsyncs are not
     /// counted.
     log_fsyncs_per_second: f64,
-    /// The WAL fsync rate as a fraction of the disk's sequential fsync rate.
-    share_of_sync_limit: f64,
-    /// Average number of TLS connections that each message crosses. See [`tls_copies`].
-    tls_copies: f64,
-    /// Message bytes per second, summed over all TLS hops and excluding protocol overhead.
-    tls_bytes_per_second: f64,
-    /// `tls_bytes_per_second` as a fraction of the throughput of one loopback TLS connection.
-    share_of_tls_limit: f64,
     cpu: Vec<(String, f64)>,
-    idle: Vec<MemoryUsage>,
     loaded: Vec<MemoryUsage>,
 }
 
@@ -176,15 +190,23 @@ impl Workload {
             let signer = &signers[number % signers.len()];
             signed_message(signer, &entropy, &format!("{number};"), bytes)
         };
-        Ok(Arc::new(Self {
-            messages: (0..count).map(sign_message).collect::<Result<_>>()?,
-            send_times: (0..count).map(|_| Mutex::default()).collect(),
+        let messages = (0..count).map(sign_message).collect::<Result<_>>()?;
+        Ok(Self::from_messages(messages))
+    }
+
+    fn from_messages(messages: Vec<RawEnvelope>) -> Arc<Self> {
+        Arc::new(Self {
+            send_times: messages.iter().map(|_| Mutex::default()).collect(),
+            messages,
             stop: AtomicBool::new(false),
-        }))
+        })
     }
 }
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
+    if let Some(directory) = &arguments.comparison.fabric {
+        return comparison::run(&arguments, &directory.join("orderer")).await;
+    }
     match (arguments.channels, arguments.stored) {
         (Some(count), _) => channels::run(&arguments, count).await,
         (None, Some(count)) => catch_up::run(&arguments, count).await,
@@ -226,7 +248,8 @@ async fn prepare(
         signers,
         committed_acks: committed,
     };
-    if !arguments.output.json {
+    // A comparison has several block sizes, and prints its conditions with its results.
+    if !arguments.output.json && arguments.comparison.fabric.is_none() {
         println!("{}\n{}\n{settings}", settings.machine, settings.limits);
     }
     Ok((cluster, settings))
@@ -283,24 +306,53 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     let workload = Workload::new(&cluster, POOL_SIZE, arguments)?;
     cluster.start().await?;
     sleep(IDLE_DELAY).await;
-    let processes = ProcessMonitor::from_cluster(&cluster);
-    let idle = processes.memory()?;
+    let idle = ProcessMonitor::from_cluster(&cluster).memory()?;
+    let leader = cluster.leader().await?;
+    let measured = apply_load(&cluster, arguments, &workload).await?;
+    cluster.stop().await?;
 
-    let mut senders = start_senders(&cluster, arguments, &workload, None).await?;
+    let per_second = measured.per_second;
+    let cores = std::thread::available_parallelism()?.get() as f64;
+    let connections = usize::from(arguments.connections);
+    let tls_copies = tls_copies(cluster.orderers.len(), connections, leader);
+    let message_bytes = workload.messages[0].encoded().len();
+    let tls_bytes_per_second = per_second * message_bytes as f64 * tls_copies;
+    let report = Report {
+        share_of_verification_limit: per_second
+            / (settings.limits.verifications_per_second_and_core * cores),
+        share_of_sync_limit: measured.log_fsyncs_per_second / settings.limits.syncs_per_second,
+        tls_copies,
+        tls_bytes_per_second,
+        share_of_tls_limit: tls_bytes_per_second / settings.limits.tls_bytes_per_second,
+        settings,
+        measured,
+        idle,
+    };
+    arguments.output.print(&report)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Sends `workload` to a running cluster, and measures the cluster after the warm-up.
+async fn apply_load(
+    cluster: &LocalOrderers,
+    arguments: &Arguments,
+    workload: &Arc<Workload>,
+) -> Result<Measurement> {
+    let processes = ProcessMonitor::from_cluster(cluster);
+    let mut senders = start_senders(cluster, arguments, workload, None).await?;
     let reader = cluster.connect(cluster.orderers.len() - 1).await?;
     let seek = cluster.seek_request(SeekTarget::Number(BlockNumber(1)), BlockNumber::MAX)?;
     let mut readers = JoinSet::new();
-    readers.spawn(read_blocks(reader, seek, Arc::clone(&workload)));
+    readers.spawn(read_blocks(reader, seek, Arc::clone(workload)));
 
     progress::wait("warming up", Duration::from_secs(arguments.warmup)).await;
-    let leader = cluster.leader().await?;
-    let fsyncs_before = total_wal_fsyncs(&cluster).await?;
+    let fsyncs_before = total_wal_fsyncs(cluster).await?;
     let before = processes.cpu()?;
     let started_at = Instant::now();
     progress::wait("measuring", Duration::from_secs(arguments.seconds)).await;
     let ended_at = Instant::now();
     let cpu = processes.cpu_since(&before)?;
-    let fsyncs = total_wal_fsyncs(&cluster).await? - fsyncs_before;
+    let fsyncs = total_wal_fsyncs(cluster).await? - fsyncs_before;
     let loaded = processes.memory()?;
     workload.stop.store(true, Ordering::Relaxed);
     while let Some(sender) = senders.join_next().await {
@@ -308,7 +360,6 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
     }
     let arrivals = readers.join_next().await;
     let arrivals = arrivals.context("the block reader task is missing")???;
-    cluster.stop().await?;
 
     let mut latencies: Vec<Duration> = arrivals
         .iter()
@@ -326,34 +377,17 @@ async fn measure_throughput(arguments: &Arguments) -> Result<ExitCode> {
         .filter(|(process, _)| process.starts_with("orderer"))
         .map(|(_, seconds)| seconds)
         .sum();
-    let per_second = latencies.len() as f64 / seconds;
-    let cores = std::thread::available_parallelism()?.get() as f64;
-    let log_fsyncs_per_second = fsyncs / seconds;
-    let connections = usize::from(arguments.connections);
-    let tls_copies = tls_copies(cluster.orderers.len(), connections, leader);
-    let message_bytes = workload.messages[0].encoded().len();
-    let tls_bytes_per_second = per_second * message_bytes as f64 * tls_copies;
-    let report = Report {
-        share_of_verification_limit: per_second
-            / (settings.limits.verifications_per_second_and_core * cores),
-        log_fsyncs_per_second,
-        share_of_sync_limit: log_fsyncs_per_second / settings.limits.syncs_per_second,
-        tls_copies,
-        tls_bytes_per_second,
-        share_of_tls_limit: tls_bytes_per_second / settings.limits.tls_bytes_per_second,
-        settings,
+    Ok(Measurement {
         seconds,
         ordered: latencies.len(),
-        per_second,
+        per_second: latencies.len() as f64 / seconds,
         latency_millis_p50: millis(percentile(&latencies, 0.50)),
         latency_millis_p99: millis(percentile(&latencies, 0.99)),
         cpu_per_thousand: orderers / (latencies.len() as f64 / 1000.0),
+        log_fsyncs_per_second: fsyncs / seconds,
         cpu,
-        idle,
         loaded,
-    };
-    arguments.output.print(&report)?;
-    Ok(ExitCode::SUCCESS)
+    })
 }
 
 /// Returns the number of WAL fsyncs so far, summed over all orderers.
@@ -389,7 +423,10 @@ struct BroadcastSender {
 impl BroadcastSender {
     async fn run(self, mut client: AtomicBroadcastClient<Link>) -> Result<()> {
         let (sender, receiver) = mpsc::channel(self.in_flight);
-        let mut responses = client.broadcast(ReceiverStream::new(receiver)).await?;
+        // Fabric sends the response headers only with its first response, so messages must be sent
+        // before the call is established.
+        let call = client.broadcast(ReceiverStream::new(receiver));
+        let mut responses = pin!(call.try_flatten_stream());
         let messages = &self.workload.messages;
         let mut numbers = (self.first..messages.len()).step_by(self.step).cycle();
         let mut pending = 0_usize;
@@ -425,7 +462,7 @@ impl BroadcastSender {
             } else {
                 RESPONSE_TIMEOUT
             };
-            let Ok(response) = timeout(wait, responses.message()).await else {
+            let Ok(response) = timeout(wait, responses.try_next()).await else {
                 if wait == RESPONSE_TIMEOUT {
                     bail!("timed out waiting for a Broadcast response");
                 }
@@ -450,10 +487,11 @@ async fn read_blocks(
     seek: RawEnvelope,
     workload: Arc<Workload>,
 ) -> Result<Vec<(Instant, Duration)>> {
-    let mut responses = client.deliver(tokio_stream::iter([seek])).await?;
+    let call = client.deliver(tokio_stream::iter([seek]));
+    let mut responses = pin!(call.try_flatten_stream());
     let mut arrivals = Vec::new();
     while !workload.stop.load(Ordering::Relaxed) {
-        let Ok(response) = timeout(Duration::from_millis(500), responses.message()).await else {
+        let Ok(response) = timeout(Duration::from_millis(500), responses.try_next()).await else {
             continue;
         };
         let Some(DeliverResponse::Block(bytes)) = response? else {
@@ -499,23 +537,24 @@ impl fmt::Display for Settings {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let measured = &self.measured;
         writeln!(f, "{}", format_memory("Idle", &self.idle))?;
         writeln!(
             f,
             "Ordered     {:.0}/s ({} in {:.1} s), p50 {:.1} ms, p99 {:.1} ms; {:.0} % of the \
              signature verification limit of all cores",
-            self.per_second,
-            self.ordered,
-            self.seconds,
-            self.latency_millis_p50,
-            self.latency_millis_p99,
+            measured.per_second,
+            measured.ordered,
+            measured.seconds,
+            measured.latency_millis_p50,
+            measured.latency_millis_p99,
             self.share_of_verification_limit * 100.0
         )?;
         writeln!(
             f,
             "Disk        {:.0} WAL fsyncs/s, {:.0} % of the disk's sequential fsync rate \
              (ledger fsyncs are not counted)",
-            self.log_fsyncs_per_second,
+            measured.log_fsyncs_per_second,
             self.share_of_sync_limit * 100.0
         )?;
         writeln!(
@@ -526,18 +565,18 @@ impl fmt::Display for Report {
             self.share_of_tls_limit * 100.0,
             self.tls_copies
         )?;
-        let parts: Vec<String> = self
+        let parts: Vec<String> = measured
             .cpu
             .iter()
-            .map(|(process, seconds)| format!("{process} {:.2}", seconds / self.seconds))
+            .map(|(process, seconds)| format!("{process} {:.2}", seconds / measured.seconds))
             .collect();
         writeln!(
             f,
             "CPU         {:.3} s of orderer CPU time per 1,000 messages; cores used: {}",
-            self.cpu_per_thousand,
+            measured.cpu_per_thousand,
             parts.join(", ")
         )?;
-        write!(f, "{}", format_memory("Loaded", &self.loaded))
+        write!(f, "{}", format_memory("Loaded", &measured.loaded))
     }
 }
 

@@ -16,6 +16,7 @@ use quorate_testkit::ports::free_port;
 use quorate_testkit::test_dir::create_log;
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 use crate::http;
@@ -65,6 +66,8 @@ pub struct LocalOrderer {
     pub configuration: Value,
     /// Additional environment variables for the orderer's process, applied from its next start.
     pub environment: BTreeMap<String, String>,
+    /// Fabric's `orderer` program, if [`Self::spawn`] starts that instead of Quorate.
+    pub(super) fabric: Option<PathBuf>,
     /// The directory of the orderer organisation's keys and certificates.
     organisation: PathBuf,
     directory: PathBuf,
@@ -93,6 +96,7 @@ impl LocalOrderer {
             advertised_port: ports.general,
             configuration: Value::Null,
             environment: BTreeMap::new(),
+            fabric: None,
             organisation: PathBuf::new(),
             process: Process::new(directory.join(LOG_FILE)),
             directory,
@@ -164,9 +168,11 @@ impl LocalOrderer {
         fs::read_to_string(self.directory.join(LOG_FILE)).unwrap_or_default()
     }
 
-    /// Starts the orderer as a subcommand of the running binary, unless it is already running.
+    /// Starts the orderer, unless it is already running. Quorate's orderer is a subcommand of the
+    /// running binary.
     pub(crate) fn spawn(&mut self) -> Result<()> {
-        self.spawn_with(process::quorate("orderer"))
+        let fabric = self.fabric.as_ref().map(Command::new);
+        self.spawn_with(fabric.unwrap_or_else(|| process::quorate("orderer")))
     }
 
     /// Starts `command` as this orderer, unless the orderer is already running.
@@ -231,14 +237,24 @@ impl LocalOrderer {
                 let output = self.process.output_tail();
                 bail!("{} exited with {status}:\n{output}", self.label);
             }
-            // The operations endpoint opens before the other ports, and reports `starting` until
-            // they are open.
-            if (self.readiness().await).is_ok_and(|report| report["status"] != "starting") {
+            if self.is_serving().await {
                 return Ok(());
             }
             sleep(START_POLL_INTERVAL).await;
         }
         bail!(self.timeout_message("start serving"))
+    }
+
+    async fn is_serving(&self) -> bool {
+        if self.fabric.is_some() {
+            // Fabric has no `/readyz`. It opens the admin port after it has loaded its channels.
+            return TcpStream::connect(("127.0.0.1", self.ports.admin))
+                .await
+                .is_ok();
+        }
+        // The operations endpoint opens before the other ports, and reports `starting` until they
+        // are open.
+        (self.readiness().await).is_ok_and(|report| report["status"] != "starting")
     }
 
     /// Builds the error message for a timed-out wait on this orderer, with the end of its log.
@@ -282,6 +298,26 @@ impl LocalOrderer {
     /// leader. Returns `None` if the request fails or the orderer is not a consenter.
     pub async fn reported_leader(&self, channel: &str) -> Option<u64> {
         self.readiness().await.ok()?["channels"][channel]["leader"].as_u64()
+    }
+
+    /// Returns whether the orderer, which has just started, has found a leader of `channel`.
+    pub(super) async fn has_found_leader(&self, channel: &str) -> bool {
+        let value = match self.fabric {
+            Some(_) => {
+                self.metric("consensus_etcdraft_leader_changes", channel)
+                    .await
+            }
+            None => self.reported_leader(channel).await,
+        };
+        matches!(value, Some(1..))
+    }
+
+    /// Returns the value of a channel's metric, or `None` if it is unavailable.
+    pub async fn metric(&self, name: &str, channel: &str) -> Option<u64> {
+        let (_, page) = self.get("/metrics").await.ok()?;
+        let series = format!("{name}{{channel=\"{channel}\"}} ");
+        let value = page.lines().find_map(|line| line.strip_prefix(&series))?;
+        value.parse().ok()
     }
 
     /// Returns the number of blocks of `channel` that this orderer has.

@@ -371,11 +371,8 @@ impl Orderer {
 
     /// Returns the value of a channel's metric, or `None` if it is unavailable.
     pub(crate) async fn metric(&self, name: &str, channel: &str) -> Option<u64> {
-        let response = timeout(PROBE_TIMEOUT, self.get("/metrics")).await;
-        let (_, page) = response.ok()?.ok()?;
-        let series = format!("{name}{{channel=\"{channel}\"}} ");
-        let value = page.lines().find_map(|line| line.strip_prefix(&series))?;
-        value.parse().ok()
+        let value = timeout(PROBE_TIMEOUT, self.local.metric(name, channel));
+        value.await.ok()?
     }
 }
 
