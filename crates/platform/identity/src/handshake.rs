@@ -10,9 +10,13 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
-/// Implements the handshake signature methods of a `ServerCertVerifier` or `ClientCertVerifier`.
+/// Implements the handshake signature methods of a `ServerCertVerifier` or `ClientCertVerifier`,
+/// with the functions of `rustls::crypto` or those of the same names in the given module.
 macro_rules! impl_handshake_signature_checks {
     () => {
+        $crate::handshake::impl_handshake_signature_checks!(rustls::crypto);
+    };
+    ($($module:ident)::+) => {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
@@ -20,7 +24,7 @@ macro_rules! impl_handshake_signature_checks {
             signature: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
             let algorithms = $crate::handshake::provider().signature_verification_algorithms;
-            rustls::crypto::verify_tls12_signature(message, certificate, signature, &algorithms)
+            $($module)::+::verify_tls12_signature(message, certificate, signature, &algorithms)
         }
 
         fn verify_tls13_signature(
@@ -30,7 +34,7 @@ macro_rules! impl_handshake_signature_checks {
             signature: &rustls::DigitallySignedStruct,
         ) -> Result<rustls::client::danger::HandshakeSignatureValid, rustls::Error> {
             let algorithms = $crate::handshake::provider().signature_verification_algorithms;
-            rustls::crypto::verify_tls13_signature(message, certificate, signature, &algorithms)
+            $($module)::+::verify_tls13_signature(message, certificate, signature, &algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<rustls::SignatureScheme> {

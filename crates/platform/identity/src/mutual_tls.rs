@@ -12,6 +12,7 @@
 //! attributed to its handshake. Sessions are never resumed, because resumption would skip
 //! certificate validation. Callers manage the sockets.
 
+mod signature;
 mod verify;
 
 use std::fmt;
@@ -23,13 +24,14 @@ use rustls::client::Resumption;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::server::NoServerSessionStorage;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::sign::{CertifiedKey, SigningKey, SingleCertAndKey};
 use rustls::{AlertDescription, CertificateError, ClientConfig, DistinguishedName, ServerConfig};
-use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime as TlsTime};
+use zeroize::Zeroizing;
 
 use crate::certificate::UnixTime;
 use crate::handshake::{impl_handshake_signature_checks, provider};
+use crate::pem;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, client_builder, server_builder};
 use crate::x509::{Certificate, Pool};
 
@@ -85,13 +87,13 @@ impl Credentials {
     /// certificate.
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Self, MutualTlsError> {
         let chain = parse_pem_certificates(certificates)?;
-        let key = PrivateKeyDer::from_pem_slice(key)
-            .map_err(|error| unreadable("a private key", error))?;
-        let certified =
-            CertifiedKey::from_der(chain, key, &provider()).map_err(|error| match error {
-                rustls::Error::InconsistentKeys(_) => MutualTlsError::KeyMismatch,
-                error => unreadable("a certificate and its private key", error),
-            })?;
+        let key = parse_pem_key(key)?;
+        let leaf =
+            Certificate::from_der(&chain[0]).map_err(|error| unreadable("a certificate", error))?;
+        if key.public_key().as_deref() != Some(leaf.public_key().spki_der()) {
+            return Err(MutualTlsError::KeyMismatch);
+        }
+        let certified = CertifiedKey::new(chain, key);
         Ok(Self {
             certified: Arc::new(certified),
         })
@@ -108,17 +110,36 @@ impl Credentials {
     }
 }
 
+/// Parses the first private key in a PEM text. As in Go, the label need not match the format.
+fn parse_pem_key(text: &[u8]) -> Result<Arc<dyn SigningKey>, MutualTlsError> {
+    let error = |reason| unreadable("a private key", reason);
+    let block = pem::all(text)
+        .find(|block| block.label.ends_with("PRIVATE KEY"))
+        .ok_or_else(|| error("the input contains no PRIVATE KEY PEM block"))?;
+    let der = Zeroizing::new(block.bytes);
+    let formats = [
+        PrivateKeyDer::Pkcs8(der[..].into()),
+        PrivateKeyDer::Sec1(der[..].into()),
+        PrivateKeyDer::Pkcs1(der[..].into()),
+    ];
+    let key = formats
+        .iter()
+        .find_map(|key| rustls::crypto::aws_lc_rs::sign::any_supported_type(key).ok());
+    key.ok_or_else(|| {
+        error("expected an unencrypted P-256, P-384, P-521, Ed25519 or RSA (2048 to 8192 bits) key")
+    })
+}
+
 /// Parses all certificates in a PEM text, skipping blocks of other types.
 fn parse_pem_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, MutualTlsError> {
     let mut found = Vec::new();
-    for block in CertificateDer::pem_slice_iter(pem) {
-        let der = block.map_err(|error| unreadable("certificates", error))?;
+    for block in pem::all(pem).filter(|block| block.label == "CERTIFICATE") {
         if found.len() == MAX_PEM_CERTIFICATES {
             let reason =
                 format!("the input contains more than {MAX_PEM_CERTIFICATES} certificates");
             return Err(unreadable("certificates", reason));
         }
-        found.push(der);
+        found.push(block.bytes.into());
     }
     if found.is_empty() {
         let reason = "the input contains no CERTIFICATE PEM block";
@@ -138,7 +159,7 @@ impl Roots {
     /// Creates a pool of all certificates in the given PEM texts.
     ///
     /// # Errors
-    /// Returns an error if a text contains no certificate or an invalid one.
+    /// Returns an error if a text contains no valid certificate.
     pub fn from_pem<'a>(pems: impl IntoIterator<Item = &'a [u8]>) -> Result<Self, MutualTlsError> {
         let roots = Self::default();
         roots.replace(pems)?;
@@ -155,16 +176,22 @@ impl Roots {
     /// certificates stay in effect.
     ///
     /// # Errors
-    /// Returns an error if a text contains no certificate or an invalid one.
+    /// Returns an error if a text contains no valid certificate.
     pub fn replace<'a>(
         &self,
         pems: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<(), MutualTlsError> {
         let mut pool = Pool::default();
         for pem in pems {
-            for der in parse_pem_certificates(pem)? {
-                let certificate = Certificate::from_der(&der)
-                    .map_err(|error| unreadable("a CA certificate", error))?;
+            // Go skips the certificates of a bundle that it cannot parse.
+            let ders = parse_pem_certificates(pem)?;
+            let parsed: Vec<_> = ders.iter().map(|der| Certificate::from_der(der)).collect();
+            if let Some(Err(error)) = parsed.first()
+                && parsed.iter().all(Result::is_err)
+            {
+                return Err(unreadable("a CA certificate", error));
+            }
+            for certificate in parsed.into_iter().flatten() {
                 pool.add(certificate);
             }
         }
@@ -342,12 +369,11 @@ impl CertificateSummary {
     /// # Errors
     /// Returns an error if the input is not a certificate.
     pub fn parse(certificate: &[u8]) -> Result<Self, MutualTlsError> {
-        let der = match CertificateDer::from_pem_slice(certificate) {
-            Ok(der) => der,
-            Err(_) => CertificateDer::from(certificate),
-        };
-        let parsed =
-            Certificate::from_der(&der).map_err(|error| unreadable("a certificate", error))?;
+        let parsed = Certificate::from_der(certificate).or_else(|error| {
+            pem::all(certificate)
+                .find_map(|block| Certificate::from_der(&block.bytes).ok())
+                .ok_or_else(|| unreadable("a certificate", error))
+        })?;
         Ok(Self {
             public_key: parsed.public_key().spki_der().to_vec(),
             common_name: parsed.common_name().to_owned(),
@@ -486,7 +512,7 @@ impl ServerCertVerifier for Verifier {
             .map(|()| ServerCertVerified::assertion())
     }
 
-    impl_handshake_signature_checks!();
+    impl_handshake_signature_checks!(signature);
 }
 
 impl ClientCertVerifier for Verifier {
@@ -516,5 +542,5 @@ impl ClientCertVerifier for Verifier {
             .map(|()| ClientCertVerified::assertion())
     }
 
-    impl_handshake_signature_checks!();
+    impl_handshake_signature_checks!(signature);
 }

@@ -3,7 +3,13 @@
 //! Fabric accepts a certificate under any label, whereas `rustls-pki-types` skips unknown labels.
 
 use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use base64::engine::general_purpose::{GeneralPurpose, PAD};
+
+/// Standard base64 that ignores the unused bits of the last digit, as Go does.
+const BASE64: GeneralPurpose = GeneralPurpose::new(
+    &base64::alphabet::STANDARD,
+    PAD.with_decode_allow_trailing_bits(true),
+);
 
 /// The maximum number of malformed PEM blocks that are skipped while searching for a valid one.
 const MAX_MALFORMED_BLOCKS: usize = 16;
@@ -57,7 +63,7 @@ pub fn all(text: &[u8]) -> impl Iterator<Item = Block> {
 #[must_use]
 pub fn encode(label: &str, bytes: &[u8]) -> String {
     let mut out = format!("-----BEGIN {label}-----\n");
-    let text = STANDARD.encode(bytes);
+    let text = BASE64.encode(bytes);
     for line in text.as_bytes().chunks(64) {
         out.extend(line.iter().map(|byte| char::from(*byte)));
         out.push('\n');
@@ -108,7 +114,7 @@ fn block(text: &[u8]) -> ParseOutcome<'_> {
         .copied()
         .filter(|byte| !matches!(byte, b' ' | b'\t' | b'\r' | b'\n'))
         .collect();
-    let Ok(bytes) = STANDARD.decode(digits) else {
+    let Ok(bytes) = BASE64.decode(digits) else {
         return Malformed;
     };
     let block = Block {

@@ -6,8 +6,9 @@
 //! of the certificate pools, not this module, decides membership. The rules and error messages are
 //! those of Go's `crypto/x509`, because Fabric relies on that library and clients see its messages.
 //!
-//! Parsing requires strict DER. Certificates are identified by their bytes, so a certificate must
-//! not have two accepted encodings. This module does not use `x509-parser`, which silently drops
+//! Parsing requires DER. Certificates are identified by their bytes, so the unsigned part of a
+//! certificate must not have two accepted encodings. In the signed part, surplus elements are
+//! ignored, as in Go. This module does not use `x509-parser`, which silently drops
 //! malformed name constraints and subject attributes (`docs/decisions/0028-x509-parsers.md`).
 //!
 //! Start with [`Certificate`] and [`PublicKey`] for parsing, [`build_chains`] for establishing
@@ -19,6 +20,7 @@ mod crl;
 mod extensions;
 mod key;
 mod name;
+mod policies;
 mod reader;
 
 pub use certificate::{Certificate, SignatureAlgorithm};
@@ -31,7 +33,7 @@ pub use key::{Curve, KeyKind, PublicKey, SigningKey};
 
 use crate::certificate::UnixTime;
 
-/// The maximum size of a DER certificate, CRL or key, in bytes.
+/// The maximum size of a DER certificate or key, in bytes.
 pub const MAX_DER_BYTES: usize = 1 << 20;
 
 /// The reason why a certificate, key or CRL cannot be parsed, or why a certificate is not trusted.
@@ -55,7 +57,7 @@ pub enum X509Error {
     /// The private key has a format or an algorithm that cannot be used for Fabric signatures.
     #[error(
         "unsupported private key: expected an ECDSA key on P-256, P-384 or P-521 in PKCS#8 \
-         or SEC 1 format"
+         or SEC 1 format, or an Ed25519 key in PKCS#8 format"
     )]
     UnsupportedPrivateKey,
     /// The private key is encrypted, which is not supported.
@@ -106,6 +108,9 @@ pub enum X509Error {
     /// The extended key usages in the chain do not allow the requested usage.
     #[error("x509: certificate specifies an incompatible key usage")]
     IncompatibleUsage,
+    /// A CA requires a certificate policy, and no policy is valid for the whole chain.
+    #[error("x509: no valid chains built: all candidate chains have invalid policies")]
+    InvalidPolicies,
     /// The certificate has an unsupported critical extension.
     #[error("x509: unhandled critical extension")]
     UnhandledCriticalExtension,

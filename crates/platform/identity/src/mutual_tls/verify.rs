@@ -109,7 +109,7 @@ pub(super) fn check_name(
 ) -> Result<(), ServerNameError> {
     let listed: Vec<String> = match expected {
         ServerName::IpAddress(address) => {
-            let address = IpAddr::from(*address);
+            let address = IpAddr::from(*address).to_canonical();
             let listed: Vec<_> = leaf.ip_addresses().filter_map(parse_ip).collect();
             if listed.contains(&address) {
                 return Ok(());
@@ -143,6 +143,7 @@ fn parse_ip(bytes: &[u8]) -> Option<IpAddr> {
         .map(IpAddr::from)
         .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from))
         .ok()
+        .map(|address| address.to_canonical())
 }
 
 /// Returns whether a DNS name from a certificate matches `host`, either exactly or with a wildcard

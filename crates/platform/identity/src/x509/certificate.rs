@@ -25,11 +25,13 @@ const OID_ECDSA_PREFIX: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04];
 /// The object identifier prefix of PKCS#1. The byte after it selects the hash.
 const OID_RSA_PREFIX: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01];
 const OID_ED25519: &[u8] = &[0x2b, 0x65, 0x70];
+/// The object identifier prefix of the SHA-2 hashes. The byte after it selects the length.
+const OID_SHA2_PREFIX: &[u8] = &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02];
 
 /// The signature algorithm that a certificate or a CRL states.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum SignatureAlgorithm {
-    /// ECDSA with SHA-1, which is rejected as insecure.
+    /// ECDSA with SHA-1, which is accepted only for CRLs.
     EcdsaSha1,
     /// ECDSA with SHA-256.
     EcdsaSha256,
@@ -37,7 +39,7 @@ pub enum SignatureAlgorithm {
     EcdsaSha384,
     /// ECDSA with SHA-512.
     EcdsaSha512,
-    /// RSA (PKCS#1 v1.5) with SHA-1, which is rejected as insecure.
+    /// RSA (PKCS#1 v1.5) with SHA-1, which is accepted only for CRLs.
     RsaSha1,
     /// RSA (PKCS#1 v1.5) with SHA-256.
     RsaSha256,
@@ -45,6 +47,12 @@ pub enum SignatureAlgorithm {
     RsaSha384,
     /// RSA (PKCS#1 v1.5) with SHA-512.
     RsaSha512,
+    /// RSA-PSS with SHA-256.
+    RsaPssSha256,
+    /// RSA-PSS with SHA-384.
+    RsaPssSha384,
+    /// RSA-PSS with SHA-512.
+    RsaPssSha512,
     /// The Ed25519 signature algorithm.
     Ed25519,
     /// Any other signature algorithm.
@@ -63,7 +71,8 @@ impl SignatureAlgorithm {
 
     /// Parses the content of an `AlgorithmIdentifier`.
     pub(super) fn read(content: &[u8]) -> Option<Self> {
-        let oid = Reader::new(content).expect(OBJECT_IDENTIFIER)?;
+        let mut fields = Reader::new(content);
+        let oid = fields.expect(OBJECT_IDENTIFIER)?;
         let ecdsa_hash = oid.strip_prefix(OID_ECDSA_PREFIX);
         let rsa_hash = oid.strip_prefix(OID_RSA_PREFIX);
         Some(match (ecdsa_hash, rsa_hash) {
@@ -72,12 +81,43 @@ impl SignatureAlgorithm {
             (Some([0x03, 0x03]), _) => Self::EcdsaSha384,
             (Some([0x03, 0x04]), _) => Self::EcdsaSha512,
             (_, Some([0x05])) => Self::RsaSha1,
+            (_, Some([0x0a])) => Self::read_pss(fields).unwrap_or(Self::Unknown),
             (_, Some([0x0b])) => Self::RsaSha256,
             (_, Some([0x0c])) => Self::RsaSha384,
             (_, Some([0x0d])) => Self::RsaSha512,
-            _ if oid == OID_ED25519 => Self::Ed25519,
+            _ if oid == OID_ED25519 && fields.is_empty() => Self::Ed25519,
             _ => Self::Unknown,
         })
+    }
+
+    /// Parses `RSASSA-PSS-params` (RFC 4055). As in Go, the mask must use MGF1 with the message's
+    /// hash, and the salt must be as long as that hash.
+    fn read_pss(mut parameters: Reader<'_>) -> Option<Self> {
+        const MGF1: &[u8] = &[0x08];
+        fn sha2_variant(mut from: Reader<'_>) -> Option<&[u8]> {
+            let oid = Reader::new(from.expect(SEQUENCE)?).expect(OBJECT_IDENTIFIER)?;
+            oid.strip_prefix(OID_SHA2_PREFIX)
+        }
+        let mut fields = Reader::new(parameters.expect(SEQUENCE)?);
+        let mut field = |number| fields.expect(explicit(number)).map(Reader::new);
+        let hash = sha2_variant(field(0)?)?;
+        let mut mask = Reader::new(field(1)?.expect(SEQUENCE)?);
+        let salt_length = field(2)?.integer()?;
+        if mask
+            .expect(OBJECT_IDENTIFIER)?
+            .strip_prefix(OID_RSA_PREFIX)?
+            != MGF1
+            || sha2_variant(mask)? != hash
+            || field(3).is_some_and(|mut trailer| !matches!(trailer.integer(), Some([1])))
+        {
+            return None;
+        }
+        match (hash, salt_length) {
+            ([1], [32]) => Some(Self::RsaPssSha256),
+            ([2], [48]) => Some(Self::RsaPssSha384),
+            ([3], [64]) => Some(Self::RsaPssSha512),
+            _ => None,
+        }
     }
 }
 
@@ -185,9 +225,6 @@ impl Certificate {
                 .ok_or(Malformed("extensions"))?
         {
             extensions = Extensions::read(content)?;
-        }
-        if !fields.is_empty() {
-            return Err(Malformed("tbs certificate"));
         }
         let subject_values = |short: &'static str| {
             subject_names
@@ -455,17 +492,23 @@ fn read_validity(content: &[u8]) -> Option<Validity> {
     let mut times = Reader::new(content);
     let not_before = read_time(&mut times)?;
     let not_after = read_time(&mut times)?;
-    times.is_empty().then_some(Validity {
+    Some(Validity {
         not_before,
         not_after,
     })
 }
 
-/// Reads a time value, which must be in UTC and include seconds, as RFC 5280 requires.
+/// Reads a time value. Like Go, but unlike RFC 5280, this accepts an offset from UTC, and a
+/// `UTCTime` without seconds.
 pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
     let Element { tag, content, .. } = from.element()?;
-    let digits = content.strip_suffix(b"Z")?;
-    if !digits.iter().all(u8::is_ascii_digit) {
+    let (digits, sign, zone) = match content {
+        [digits @ .., b'Z'] => (digits, 0, &b"0000"[..]),
+        [digits @ .., b'+', _, _, _, _] => (digits, 1, &content[digits.len() + 1..]),
+        [digits @ .., b'-', _, _, _, _] => (digits, -1, &content[digits.len() + 1..]),
+        _ => return None,
+    };
+    if !digits.iter().chain(zone).all(u8::is_ascii_digit) || (sign != 0 && zone == b"0000") {
         return None;
     }
     let number = |digits: &[u8]| {
@@ -474,7 +517,7 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
             .fold(0_i32, |number, digit| number * 10 + i32::from(digit - b'0'))
     };
     let (year, rest) = match (tag, digits.len()) {
-        (UTC_TIME, 12) => {
+        (UTC_TIME, 10 | 12) => {
             let year = number(&digits[..2]);
             let century = if year >= 50 { 1900 } else { 2000 };
             (century + year, &digits[2..])
@@ -482,11 +525,12 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
         (GENERALIZED_TIME, 14) => (number(&digits[..4]), &digits[4..]),
         _ => return None,
     };
-    let part = |offset: usize| u8::try_from(number(&rest[offset..offset + 2])).ok();
+    let part = |offset: usize| u8::try_from(rest.get(offset..offset + 2).map_or(0, number)).ok();
     let date = Date::from_calendar_date(year, Month::try_from(part(0)?).ok()?, part(2)?).ok()?;
     let time = Time::from_hms(part(4)?, part(6)?, part(8)?).ok()?;
     let utc = PrimitiveDateTime::new(date, time).assume_utc();
-    Some(UnixTime(utc.unix_timestamp()))
+    let offset = sign * (number(&zone[..2]) * 3600 + number(&zone[2..]) * 60);
+    Some(UnixTime(utc.unix_timestamp() - i64::from(offset)))
 }
 
 /// Formats a big-endian two's complement integer in decimal. Negative numbers, which CAs should not
@@ -538,7 +582,7 @@ mod tests {
     }
 
     #[test]
-    fn times_require_utc_and_seconds() {
+    fn times_are_read_as_in_go() {
         let read =
             |tag: u8, text: &str| read_time(&mut Reader::new(&der::element(tag, text.as_bytes())));
         assert_eq!(read(UTC_TIME, "700101000000Z"), Some(UnixTime(0)));
@@ -546,8 +590,11 @@ mod tests {
             read(UTC_TIME, "491231235959Z"),
             read(GENERALIZED_TIME, "20491231235959Z")
         );
+        assert_eq!(read(UTC_TIME, "7001010001Z"), Some(UnixTime(60)));
+        assert_eq!(read(UTC_TIME, "700101013000+0130"), Some(UnixTime(0)));
+        assert_eq!(read(UTC_TIME, "7001010000-0100"), Some(UnixTime(3600)));
         for bad in [
-            "7001010000Z",
+            "70010100Z",
             "700101000000",
             "701301000000Z",
             "700101000000+0000",

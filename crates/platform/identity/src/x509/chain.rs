@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use super::X509Error;
 use super::certificate::Certificate;
 use super::extensions::GeneralName;
+use super::{X509Error, policies};
 use crate::certificate::UnixTime;
 
 /// The maximum number of signatures that one chain search verifies.
@@ -110,12 +110,16 @@ pub fn build_chains(
     options: &ChainOptions<'_>,
 ) -> Result<Vec<Vec<Certificate>>, X509Error> {
     check_in_chain(leaf, ChainPosition::Leaf, &[], options)?;
-    let found = if options.roots.contains(leaf) {
+    let mut found = if options.roots.contains(leaf) {
         vec![vec![leaf.clone()]]
     } else {
         let mut search = ChainSearch { options, checks: 0 };
         search.extend(std::slice::from_ref(leaf))?
     };
+    found.retain(|chain| policies::are_valid(chain));
+    if found.is_empty() {
+        return Err(X509Error::InvalidPolicies);
+    }
     let usable: Vec<_> = found
         .into_iter()
         .filter(|chain| allows_usage(chain, options.usage))

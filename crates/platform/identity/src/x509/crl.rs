@@ -3,11 +3,14 @@
 use std::collections::HashSet;
 use std::fmt;
 
+use super::X509Error;
 use super::certificate::{Certificate, SignatureAlgorithm, read_time};
 use super::extensions::{read_authority_key_id, read_extension};
 use super::reader::{INTEGER, Reader, SEQUENCE, explicit, unsigned};
-use super::{MAX_DER_BYTES, X509Error};
 use crate::pem;
+
+/// The maximum size of a DER-encoded CRL, which is enough for 400,000 certificates.
+const MAX_CRL_BYTES: usize = 16 << 20;
 
 /// The object identifier of the authority key identifier extension, `2.5.29.35`.
 const OID_AUTHORITY_KEY_ID: &[u8] = &[0x55, 0x1d, 0x23];
@@ -39,7 +42,7 @@ impl RevocationList {
 
     fn from_der(der: &[u8]) -> Result<Self, X509Error> {
         let malformed = X509Error::Malformed("crl");
-        if der.len() > MAX_DER_BYTES {
+        if der.len() > MAX_CRL_BYTES {
             return Err(malformed);
         }
         let mut outer = Reader::new(der);
@@ -114,8 +117,11 @@ impl RevocationList {
     /// # Errors
     /// Returns an error if the signature is invalid.
     pub fn verify_signed_by(&self, ca: &Certificate) -> Result<(), X509Error> {
-        ca.public_key()
-            .verify_signed(self.signature_algorithm, &self.signed, &self.signature)
+        ca.public_key().verify_allowing_sha1(
+            self.signature_algorithm,
+            &self.signed,
+            &self.signature,
+        )
     }
 }
 

@@ -3,9 +3,10 @@
 use std::collections::HashSet;
 
 use super::X509Error::{self, Malformed};
+use super::policies::PolicyExtensions;
 use super::reader::{
-    BIT_STRING, Element, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE, explicit, implicit,
-    unsigned,
+    BIT_STRING, Element, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE, count, explicit,
+    implicit,
 };
 
 /// The object identifier prefix `2.5.29` of the standard X.509 extensions. The following constants
@@ -18,8 +19,11 @@ const BASIC_CONSTRAINTS: u8 = 19;
 const NAME_CONSTRAINTS: u8 = 30;
 const CRL_DISTRIBUTION_POINTS: u8 = 31;
 const CERTIFICATE_POLICIES: u8 = 32;
+const POLICY_MAPPINGS: u8 = 33;
 const AUTHORITY_KEY_ID: u8 = 35;
+const POLICY_CONSTRAINTS: u8 = 36;
 const EXTENDED_KEY_USAGE: u8 = 37;
+const INHIBIT_ANY_POLICY: u8 = 54;
 /// The object identifier of the authority information access extension, `1.3.6.1.5.5.7.1.1`.
 const OID_AUTHORITY_INFO: &[u8] = &[0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x01, 0x01];
 
@@ -66,6 +70,7 @@ pub(super) struct Extensions {
     pub(super) has_names: bool,
     pub(super) names: Vec<GeneralName>,
     pub(super) name_constraints: Option<NameConstraints>,
+    pub(super) policies: PolicyExtensions,
     pub(super) unhandled_critical: bool,
 }
 
@@ -97,9 +102,6 @@ impl Extensions {
         let malformed = || Malformed("extension");
         let mut outer = Reader::new(content);
         let mut list = Reader::new(outer.expect(SEQUENCE).ok_or_else(malformed)?);
-        if !outer.is_empty() {
-            return Err(malformed());
-        }
         let mut found = Self::default();
         // An unauthenticated sender can fit 100,000 extensions into one certificate.
         let mut seen = HashSet::new();
@@ -158,7 +160,19 @@ impl Extensions {
                 self.name_constraints = Some(constraints);
                 return Ok(understood);
             }
-            CRL_DISTRIBUTION_POINTS | CERTIFICATE_POLICIES => {}
+            CERTIFICATE_POLICIES => {
+                (self.policies.read_policies(value)).ok_or(Malformed("certificate policies"))?
+            }
+            POLICY_MAPPINGS => {
+                (self.policies.read_mappings(value)).ok_or(Malformed("policy mappings"))?
+            }
+            POLICY_CONSTRAINTS => {
+                (self.policies.read_constraints(value)).ok_or(Malformed("policy constraints"))?
+            }
+            INHIBIT_ANY_POLICY => {
+                (self.policies.read_inhibit_any(value)).ok_or(Malformed("inhibit any policy"))?
+            }
+            CRL_DISTRIBUTION_POINTS => {}
             _ => return Ok(false),
         }
         Ok(true)
@@ -171,7 +185,7 @@ pub(super) fn read_extension<'a>(list: &mut Reader<'a>) -> Option<(&'a [u8], boo
     let oid = fields.expect(OBJECT_IDENTIFIER)?;
     let critical = fields.optional_boolean()?;
     let value = fields.expect(OCTET_STRING)?;
-    fields.is_empty().then_some((oid, critical, value))
+    Some((oid, critical, value))
 }
 
 /// Reads the key identifier from an authority key identifier extension. Returns
@@ -198,12 +212,7 @@ fn read_basic_constraints(value: &[u8]) -> Option<(bool, Option<u32>)> {
     if fields.is_empty() {
         return Some((is_ca, None));
     }
-    let digits = unsigned(fields.integer()?)?;
-    if digits.len() > 4 {
-        return None;
-    }
-    let append = |number: u32, digit: &u8| number << 8 | u32::from(*digit);
-    Some((is_ca, Some(digits.iter().fold(0, append))))
+    Some((is_ca, Some(count(fields.integer()?)?)))
 }
 
 fn read_extended_usage(value: &[u8]) -> Option<Option<ExtendedUsages>> {

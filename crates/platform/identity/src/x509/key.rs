@@ -1,8 +1,9 @@
-//! Public keys from X.509 certificates, and the ECDSA keys that create Fabric signatures.
+//! Public keys from X.509 certificates, and the private keys that create Fabric signatures.
 //!
 //! On every curve, Fabric signs the SHA-256 hash of a message and encodes the signature in DER with
 //! low S. Fabric tolerates trailing bytes after R and S, so verification first parses both values
 //! and then passes their canonical encoding to aws-lc. Each public key is parsed only once.
+//! An Ed25519 key signs the message itself.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,12 +12,8 @@ use aws_lc_rs::digest::{self, Digest, SHA256, SHA384, digest};
 use aws_lc_rs::encoding::AsBigEndian as _;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{
-    ECDSA_P256_SHA256_ASN1, ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P256_SHA384_ASN1,
-    ECDSA_P384_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, ECDSA_P384_SHA384_FIXED_SIGNING,
-    ECDSA_P521_SHA256_ASN1, ECDSA_P521_SHA256_FIXED_SIGNING, ECDSA_P521_SHA384_ASN1,
-    ECDSA_P521_SHA512_ASN1, ED25519, EcdsaKeyPair, EcdsaSigningAlgorithm, KeyPair as _,
-    ParsedPublicKey, RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_2048_8192_SHA384,
-    RSA_PKCS1_2048_8192_SHA512, UnparsedPublicKey, VerificationAlgorithm,
+    self as aws, EcdsaKeyPair, EcdsaSigningAlgorithm, Ed25519KeyPair, KeyPair as _,
+    ParsedPublicKey, UnparsedPublicKey, VerificationAlgorithm,
 };
 use zeroize::Zeroizing;
 
@@ -89,23 +86,18 @@ impl Curve {
         }
     }
 
-    fn from_oid(oid: &[u8]) -> Option<Self> {
-        Some(match oid {
-            OID_P256 => Self::P256,
-            OID_P384 => Self::P384,
-            OID_P521 => Self::P521,
-            _ => return None,
-        })
+    const fn oid(self) -> &'static [u8] {
+        match self {
+            Self::P256 => OID_P256,
+            Self::P384 => OID_P384,
+            Self::P521 => OID_P521,
+        }
     }
 
-    /// Returns the algorithm for ECDSA with SHA-256 on this curve. Fabric uses SHA-256 on every
-    /// curve.
-    const fn sha256(self) -> &'static dyn VerificationAlgorithm {
-        match self {
-            Self::P256 => &ECDSA_P256_SHA256_ASN1,
-            Self::P384 => &ECDSA_P384_SHA256_ASN1,
-            Self::P521 => &ECDSA_P521_SHA256_ASN1,
-        }
+    fn from_oid(oid: &[u8]) -> Option<Self> {
+        [Self::P256, Self::P384, Self::P521]
+            .into_iter()
+            .find(|curve| curve.oid() == oid)
     }
 
     /// Returns the curve order minus `number`, or `None` if `number` is not less than the order.
@@ -153,11 +145,11 @@ impl Curve {
 /// The algorithm of a public key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum KeyKind {
-    /// An ECDSA key, the only kind that can create Fabric signatures.
+    /// An ECDSA key.
     Ecdsa(Curve),
     /// An RSA key. A CA may have one, but signatures by an identity with an RSA key are rejected.
     Rsa,
-    /// An Ed25519 key, which is recognised but cannot be used for a Fabric identity.
+    /// An Ed25519 key, which a Fabric identity may have on channels with the capability `V3_0`.
     Ed25519,
     /// A key of any other algorithm.
     Unknown,
@@ -174,7 +166,41 @@ struct ParsedKey {
     /// The raw key, in the encoding of its algorithm.
     bits: Box<[u8]>,
     /// The parsed key for verification. Only set for ECDSA keys.
-    verifier: Option<ParsedPublicKey>,
+    verifier: Option<EcdsaVerifier>,
+}
+
+/// Verifies ECDSA signatures over a hash of any length.
+struct EcdsaVerifier {
+    key: ParsedPublicKey,
+    digest: &'static digest::Algorithm,
+}
+
+impl EcdsaVerifier {
+    fn new(curve: Curve, point: &[u8]) -> Option<Self> {
+        let (algorithm, digest) = match curve {
+            Curve::P256 => (&aws::ECDSA_P256_SHA256_ASN1, &SHA256),
+            Curve::P384 => (&aws::ECDSA_P384_SHA384_ASN1, &SHA384),
+            Curve::P521 => (&aws::ECDSA_P521_SHA512_ASN1, &digest::SHA512),
+        };
+        let key = ParsedPublicKey::new(algorithm, point).ok()?;
+        Some(Self { key, digest })
+    }
+
+    fn verify(&self, hash: &[u8], signature: &[u8]) -> Result<(), X509Error> {
+        self.key
+            .verify_digest_sig(&resized(hash, self.digest), signature)
+            .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
+    }
+}
+
+/// Converts a hash to the digest length that aws-lc pairs with a curve. ECDSA reads the leftmost
+/// bits of a hash as an integer, so truncation and leading zeros do not change the signature.
+fn resized(hash: &[u8], algorithm: &'static digest::Algorithm) -> Digest {
+    let width = algorithm.output_len();
+    let used = hash.len().min(width);
+    let mut bytes = [0; digest::MAX_OUTPUT_LEN];
+    bytes[width - used..width].copy_from_slice(&hash[..used]);
+    Digest::import_less_safe(&bytes[..width], algorithm).expect("the length is that of the digest")
 }
 
 impl PublicKey {
@@ -205,13 +231,16 @@ impl PublicKey {
                 if bits.first() != Some(&4) || bits.len() != 1 + 2 * width {
                     return Err(X509Error::Malformed("elliptic curve point"));
                 }
-                let parsed = ParsedPublicKey::new(curve.sha256(), bits)
-                    .map_err(|_| X509Error::Malformed("elliptic curve point"))?;
+                let parsed = EcdsaVerifier::new(curve, bits)
+                    .ok_or(X509Error::Malformed("elliptic curve point"))?;
                 verifier = Some(parsed);
                 KeyKind::Ecdsa(curve)
             }
             OID_RSA => KeyKind::Rsa,
-            OID_ED25519 => KeyKind::Ed25519,
+            OID_ED25519 if algorithm.is_empty() && bits.len() == aws::ED25519_PUBLIC_KEY_LEN => {
+                KeyKind::Ed25519
+            }
+            OID_ED25519 => return Err(malformed()),
             _ => KeyKind::Unknown,
         };
         Ok(Self(Arc::new(ParsedKey {
@@ -228,6 +257,15 @@ impl PublicKey {
         self.0.kind
     }
 
+    /// Returns whether this is an RSA key of less than 2048 bits, which Go accepts although it is
+    /// no longer safe.
+    #[must_use]
+    pub fn is_weak(&self) -> bool {
+        let modulus =
+            || unsigned(Reader::new(Reader::new(&self.0.bits).expect(SEQUENCE)?).integer()?);
+        self.0.kind == KeyKind::Rsa && modulus().is_some_and(|modulus| modulus.len() < 2048 / 8)
+    }
+
     /// Returns the DER-encoded `SubjectPublicKeyInfo`.
     #[must_use]
     pub fn spki_der(&self) -> &[u8] {
@@ -235,27 +273,28 @@ impl PublicKey {
     }
 
     /// Verifies a Fabric signature: ECDSA over the SHA-256 hash of `message`, DER-encoded with low
-    /// S. Trailing bytes are ignored.
+    /// S and with trailing bytes ignored, or Ed25519 over `message` itself.
     ///
     /// # Errors
     /// Returns an error if the signature is malformed, has a high S, or does not match the message
     /// and this key.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<(), X509Error> {
-        self.verify_digest(&digest(&SHA256, message), signature)
+        if self.0.kind == KeyKind::Ed25519 {
+            return self.verify_signed(SignatureAlgorithm::Ed25519, message, signature);
+        }
+        self.verify_low_s(digest(&SHA256, message).as_ref(), signature)
     }
 
-    /// Like [`PublicKey::verify`], for an already computed 32-byte hash.
+    /// Like [`PublicKey::verify`], for an ECDSA key and an already computed 32-byte hash.
     ///
     /// # Errors
     /// Returns an error if the signature is malformed, has a high S, or does not match the hash and
     /// this key.
     pub fn verify_hash(&self, hash: &[u8; 32], signature: &[u8]) -> Result<(), X509Error> {
-        let digest =
-            Digest::import_less_safe(hash, &SHA256).expect("a SHA-256 digest has 32 bytes");
-        self.verify_digest(&digest, signature)
+        self.verify_low_s(hash, signature)
     }
 
-    fn verify_digest(&self, digest: &Digest, signature: &[u8]) -> Result<(), X509Error> {
+    fn verify_low_s(&self, hash: &[u8], signature: &[u8]) -> Result<(), X509Error> {
         let (KeyKind::Ecdsa(curve), Some(verifier)) = (self.0.kind, &self.0.verifier) else {
             return Err(X509Error::UnsupportedAlgorithm);
         };
@@ -263,12 +302,10 @@ impl PublicKey {
         if curve.is_high(s) {
             return Err(X509Error::HighS);
         }
-        verifier
-            .verify_digest_sig(digest, &encode(r, s))
-            .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
+        verifier.verify(hash, &encode(r, s))
     }
 
-    /// Verifies the signature of a certificate or CRL with the algorithm that it states. Both high
+    /// Verifies the signature of a certificate or TLS handshake with the given algorithm. Both high
     /// and low S are accepted.
     ///
     /// # Errors
@@ -280,51 +317,50 @@ impl PublicKey {
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), X509Error> {
-        use Curve::{P256, P384, P521};
-        use KeyKind::Ecdsa;
-        use SignatureAlgorithm as Of;
-        let (verifier, name): (&'static dyn VerificationAlgorithm, _) =
-            match (algorithm, self.0.kind) {
-                (Of::EcdsaSha1, _) => return Err(X509Error::InsecureAlgorithm("ECDSA-SHA1")),
-                (Of::RsaSha1, _) => return Err(X509Error::InsecureAlgorithm("SHA1-RSA")),
-                (Of::EcdsaSha256, Ecdsa(curve)) => (curve.sha256(), "ECDSA"),
-                (Of::EcdsaSha384, Ecdsa(P256)) => (&ECDSA_P256_SHA384_ASN1, "ECDSA"),
-                (Of::EcdsaSha384, Ecdsa(P384)) => (&ECDSA_P384_SHA384_ASN1, "ECDSA"),
-                (Of::EcdsaSha384, Ecdsa(P521)) => (&ECDSA_P521_SHA384_ASN1, "ECDSA"),
-                (Of::EcdsaSha512, Ecdsa(P521)) => (&ECDSA_P521_SHA512_ASN1, "ECDSA"),
-                (Of::EcdsaSha512, Ecdsa(curve)) => {
-                    // aws-lc has no algorithm for this combination. ECDSA only uses the leftmost
-                    // bits of the hash, so truncating it is equivalent.
-                    return self.verify_truncated_sha512(curve, message, signature);
-                }
-                (Of::RsaSha256, KeyKind::Rsa) => (&RSA_PKCS1_2048_8192_SHA256, "RSA"),
-                (Of::RsaSha384, KeyKind::Rsa) => (&RSA_PKCS1_2048_8192_SHA384, "RSA"),
-                (Of::RsaSha512, KeyKind::Rsa) => (&RSA_PKCS1_2048_8192_SHA512, "RSA"),
-                (Of::Ed25519, KeyKind::Ed25519) => (&ED25519, "Ed25519"),
-                _ => return Err(X509Error::UnsupportedAlgorithm),
-            };
-        UnparsedPublicKey::new(verifier, &self.0.bits)
-            .verify(message, signature)
-            .map_err(|_| X509Error::SignatureMismatch(name))
+        match algorithm {
+            SignatureAlgorithm::EcdsaSha1 => Err(X509Error::InsecureAlgorithm("ECDSA-SHA1")),
+            SignatureAlgorithm::RsaSha1 => Err(X509Error::InsecureAlgorithm("SHA1-RSA")),
+            _ => self.verify_allowing_sha1(algorithm, message, signature),
+        }
     }
 
-    fn verify_truncated_sha512(
+    /// Like [`PublicKey::verify_signed`], but also accepts SHA-1, as Go does for CRLs. Ignoring
+    /// such a CRL would make the certificates on it valid.
+    pub(super) fn verify_allowing_sha1(
         &self,
-        curve: Curve,
+        algorithm: SignatureAlgorithm,
         message: &[u8],
         signature: &[u8],
     ) -> Result<(), X509Error> {
-        let (verifier, shorter): (&'static dyn VerificationAlgorithm, &digest::Algorithm) =
-            match curve {
-                Curve::P256 => (&ECDSA_P256_SHA256_ASN1, &SHA256),
-                Curve::P384 | Curve::P521 => (&ECDSA_P384_SHA384_ASN1, &SHA384),
-            };
-        let hash = digest(&digest::SHA512, message);
-        let hash = Digest::import_less_safe(&hash.as_ref()[..shorter.output_len()], shorter)
-            .expect("the hash was truncated to the expected length");
-        UnparsedPublicKey::new(verifier, &self.0.bits)
-            .verify_digest(&hash, signature)
-            .map_err(|_| X509Error::SignatureMismatch("ECDSA"))
+        use SignatureAlgorithm as Of;
+        let ecdsa = |hash| match &self.0.verifier {
+            Some(verifier) => verifier.verify(digest(hash, message).as_ref(), signature),
+            None => Err(X509Error::UnsupportedAlgorithm),
+        };
+        let verify = |kind, name, verifier: &'static dyn VerificationAlgorithm| {
+            if self.0.kind != kind {
+                return Err(X509Error::UnsupportedAlgorithm);
+            }
+            UnparsedPublicKey::new(verifier, &self.0.bits)
+                .verify(message, signature)
+                .map_err(|_| X509Error::SignatureMismatch(name))
+        };
+        let rsa = |verifier: &'static aws::RsaParameters| verify(KeyKind::Rsa, "RSA", verifier);
+        match algorithm {
+            Of::EcdsaSha1 => ecdsa(&digest::SHA1_FOR_LEGACY_USE_ONLY),
+            Of::EcdsaSha256 => ecdsa(&SHA256),
+            Of::EcdsaSha384 => ecdsa(&SHA384),
+            Of::EcdsaSha512 => ecdsa(&digest::SHA512),
+            Of::RsaSha1 => rsa(&aws::RSA_PKCS1_1024_8192_SHA1_FOR_LEGACY_USE_ONLY),
+            Of::RsaSha256 => rsa(&aws::RSA_PKCS1_1024_8192_SHA256_FOR_LEGACY_USE_ONLY),
+            Of::RsaSha384 => rsa(&aws::RSA_PKCS1_2048_8192_SHA384),
+            Of::RsaSha512 => rsa(&aws::RSA_PKCS1_1024_8192_SHA512_FOR_LEGACY_USE_ONLY),
+            Of::RsaPssSha256 => rsa(&aws::RSA_PSS_2048_8192_SHA256),
+            Of::RsaPssSha384 => rsa(&aws::RSA_PSS_2048_8192_SHA384),
+            Of::RsaPssSha512 => rsa(&aws::RSA_PSS_2048_8192_SHA512),
+            Of::Ed25519 => verify(KeyKind::Ed25519, "Ed25519", &aws::ED25519),
+            Of::Unknown => Err(X509Error::UnsupportedAlgorithm),
+        }
     }
 
     /// Converts an ECDSA signature by this key to its low-S form. Returns `None` if it is already
@@ -398,16 +434,20 @@ fn encode(r: &[u8], s: &[u8]) -> Vec<u8> {
     der::sequence(&[&integer(r), &integer(s)])
 }
 
-/// An ECDSA private key that signs as Fabric clients and nodes do. Cheap to clone. `Debug` never
-/// shows the private key.
+/// An ECDSA or Ed25519 private key that signs as Fabric clients and nodes do. Cheap to clone.
+/// `Debug` never shows the private key.
 #[derive(Clone)]
 pub struct SigningKey(Arc<SigningKeyInner>);
 
 struct SigningKeyInner {
-    curve: Curve,
-    /// The key pair, which aws-lc zeroises when it is freed.
-    pair: EcdsaKeyPair,
+    pair: KeyPair,
     public: PublicKey,
+}
+
+/// A key pair, which aws-lc zeroises when it is freed.
+enum KeyPair {
+    Ecdsa(Curve, EcdsaKeyPair),
+    Ed25519(Ed25519KeyPair),
 }
 
 impl SigningKey {
@@ -434,23 +474,24 @@ impl SigningKey {
     /// Parses a DER-encoded private key in PKCS#8 or SEC 1 format.
     ///
     /// # Errors
-    /// Returns [`X509Error::UnsupportedPrivateKey`] if the input is not a supported ECDSA private
-    /// key.
+    /// Returns [`X509Error::UnsupportedPrivateKey`] if the input is not a supported private key.
     pub fn from_der(bytes: &[u8]) -> Result<Self, X509Error> {
         if bytes.len() > MAX_DER_BYTES {
             return Err(X509Error::UnsupportedPrivateKey);
         }
         let algorithms: [(Curve, &'static EcdsaSigningAlgorithm); 3] = [
-            (Curve::P256, &ECDSA_P256_SHA256_FIXED_SIGNING),
-            (Curve::P384, &ECDSA_P384_SHA384_FIXED_SIGNING),
-            (Curve::P521, &ECDSA_P521_SHA256_FIXED_SIGNING),
+            (Curve::P256, &aws::ECDSA_P256_SHA256_FIXED_SIGNING),
+            (Curve::P384, &aws::ECDSA_P384_SHA384_FIXED_SIGNING),
+            (Curve::P521, &aws::ECDSA_P521_SHA256_FIXED_SIGNING),
         ];
         for (curve, algorithm) in algorithms {
             if let Ok(pair) = EcdsaKeyPair::from_private_key_der(algorithm, bytes) {
-                return Self::from_pair(curve, pair);
+                return Self::from_pair(KeyPair::Ecdsa(curve, pair));
             }
         }
-        Err(X509Error::UnsupportedPrivateKey)
+        let pair =
+            Ed25519KeyPair::from_pkcs8(bytes).map_err(|_| X509Error::UnsupportedPrivateKey)?;
+        Self::from_pair(KeyPair::Ed25519(pair))
     }
 
     /// Generates a random P-256 key.
@@ -458,28 +499,23 @@ impl SigningKey {
     pub fn generate() -> Self {
         // The aws-lc random generator aborts instead of returning an error, so only allocation can
         // fail here.
-        let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_FIXED_SIGNING)
+        let pair = EcdsaKeyPair::generate(&aws::ECDSA_P256_SHA256_FIXED_SIGNING)
             .expect("a P-256 key can be generated");
-        Self::from_pair(Curve::P256, pair).expect("a generated key is well formed")
+        Self::from_pair(KeyPair::Ecdsa(Curve::P256, pair)).expect("a generated key is well formed")
     }
 
-    fn from_pair(curve: Curve, pair: EcdsaKeyPair) -> Result<Self, X509Error> {
-        let oid = match curve {
-            Curve::P256 => OID_P256,
-            Curve::P384 => OID_P384,
-            Curve::P521 => OID_P521,
+    fn from_pair(pair: KeyPair) -> Result<Self, X509Error> {
+        let oid = |content: &[u8]| der::element(OBJECT_IDENTIFIER, content);
+        let (algorithm, bits) = match &pair {
+            KeyPair::Ecdsa(curve, pair) => (
+                [oid(OID_EC), oid(curve.oid())].concat(),
+                pair.public_key().as_ref(),
+            ),
+            KeyPair::Ed25519(pair) => (oid(OID_ED25519), pair.public_key().as_ref()),
         };
-        let algorithm = der::sequence(&[
-            &der::element(OBJECT_IDENTIFIER, OID_EC),
-            &der::element(OBJECT_IDENTIFIER, oid),
-        ]);
-        let bits = der::bit_string(pair.public_key().as_ref());
-        let public = PublicKey::from_spki_der(&der::sequence(&[&algorithm, &bits]))?;
-        Ok(Self(Arc::new(SigningKeyInner {
-            curve,
-            pair,
-            public,
-        })))
+        let spki = der::sequence(&[&der::sequence(&[&algorithm]), &der::bit_string(bits)]);
+        let public = PublicKey::from_spki_der(&spki)?;
+        Ok(Self(Arc::new(SigningKeyInner { pair, public })))
     }
 
     /// Returns the public key that belongs to this private key.
@@ -488,33 +524,31 @@ impl SigningKey {
         &self.0.public
     }
 
-    /// Returns the private scalar in big-endian form, for writing the key to a file.
+    /// Returns the big-endian private scalar of an ECDSA key, or the seed of an Ed25519 key.
     #[must_use]
     pub fn private_scalar(&self) -> Zeroizing<Vec<u8>> {
-        let number: aws_lc_rs::encoding::EcPrivateKeyBin<'_> = self
-            .0
-            .pair
-            .private_key()
-            .as_be_bytes()
-            .expect("a key pair can export its private scalar");
-        Zeroizing::new(number.as_ref().to_vec())
+        let bytes = match &self.0.pair {
+            KeyPair::Ecdsa(_, pair) => {
+                (pair.private_key().as_be_bytes()).map(|scalar| scalar.as_ref().to_vec())
+            }
+            KeyPair::Ed25519(pair) => {
+                (pair.seed().and_then(|seed| seed.as_be_bytes())).map(|seed| seed.as_ref().to_vec())
+            }
+        };
+        Zeroizing::new(bytes.expect("a key pair can export its private part"))
     }
 
-    /// Signs the SHA-256 hash of a message and returns the DER-encoded low-S signature.
+    /// Signs a message in the form that [`PublicKey::verify`] expects.
     #[must_use]
     pub fn sign(&self, message: &[u8]) -> Vec<u8> {
-        let SigningKeyInner { curve, pair, .. } = &*self.0;
+        let (curve, pair) = match &self.0.pair {
+            KeyPair::Ecdsa(curve, pair) => (curve, pair),
+            KeyPair::Ed25519(pair) => return pair.sign(message).as_ref().to_vec(),
+        };
         let signature = match curve {
+            // aws-lc only signs SHA-384 digests on this curve.
+            Curve::P384 => pair.sign_digest(&resized(digest(&SHA256, message).as_ref(), &SHA384)),
             Curve::P256 | Curve::P521 => pair.sign(&SystemRandom::new(), message),
-            Curve::P384 => {
-                // aws-lc only signs SHA-384 digests on this curve. ECDSA treats the digest as an
-                // integer, so left-padding the SHA-256 hash with zeros gives the same signature.
-                let mut hash = [0; 48];
-                hash[16..].copy_from_slice(digest(&SHA256, message).as_ref());
-                let digest = Digest::import_less_safe(&hash, &SHA384)
-                    .expect("a SHA-384 digest has 48 bytes");
-                pair.sign_digest(&digest)
-            }
         }
         .expect("signing with a valid key does not fail");
         let (r, s) = signature.as_ref().split_at(curve.order().len());

@@ -19,9 +19,6 @@ pub(super) fn read_name(content: &[u8]) -> Option<DistinguishedName> {
             let mut pair = Reader::new(set.expect(SEQUENCE)?);
             let oid = pair.expect(OBJECT_IDENTIFIER)?;
             let value = pair.element()?;
-            if !pair.is_empty() {
-                return None;
-            }
             name.push((attribute(oid), read_string(value)?));
         }
         names.push(name);
@@ -80,7 +77,8 @@ fn read_string(value: Element<'_>) -> Option<String> {
         0x14 => ascii(|_| true),
         0x16 => ascii(u8::is_ascii),
         0x1e => {
-            let (units, rest) = value.content.as_chunks::<2>();
+            let text = value.content.strip_suffix(&[0, 0]).unwrap_or(value.content);
+            let (units, rest) = text.as_chunks::<2>();
             let units: Vec<u16> = units.iter().map(|unit| u16::from_be_bytes(*unit)).collect();
             String::from_utf16(&units).ok().filter(|_| rest.is_empty())
         }

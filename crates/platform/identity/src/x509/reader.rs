@@ -137,6 +137,13 @@ pub(super) fn unsigned(content: &[u8]) -> Option<&[u8]> {
     Some(&content[zeros..])
 }
 
+/// Converts the content of a DER integer to a count, which saturates. Returns `None` if the integer
+/// is negative.
+pub(super) fn count(content: &[u8]) -> Option<u32> {
+    let append = |number: u32, digit: &u8| number.saturating_mul(256) | u32::from(*digit);
+    Some(unsigned(content)?.iter().fold(0, append))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -341,9 +341,6 @@ fn unusable_private_keys_have_specific_errors() {
         read(&pem::encode("ENCRYPTED PRIVATE KEY", b"secret")),
         X509Error::EncryptedPrivateKey
     );
-    let ed25519 = KeyPair::generate_for(&PKCS_ED25519).unwrap();
-    assert_eq!(
-        read(&ed25519.serialize_pem()),
-        X509Error::UnsupportedPrivateKey
-    );
+    let rsa = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
+    assert_eq!(read(&rsa.serialize_pem()), X509Error::UnsupportedPrivateKey);
 }
