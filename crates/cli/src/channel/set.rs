@@ -66,7 +66,8 @@ struct Settings {
     /// Remove the ACL entry of a resource, which restores its default policy
     #[arg(long, group = "settings", value_name = "RESOURCE")]
     remove_acl: Vec<String>,
-    /// Enable a capability, such as application=V2_5
+    /// Enable a capability, such as application=V2_5. channel=V3_0 requires an endpoint for every
+    /// orderer organisation (--endpoint), and no global addresses (--remove-global-addresses)
     #[arg(
         long,
         group = "settings",
@@ -104,6 +105,10 @@ struct Settings {
     /// Remove a client endpoint from an orderer organisation
     #[arg(long, group = "settings", value_name = "ORG=HOST:PORT")]
     remove_endpoint: Vec<String>,
+    /// Remove all channel-wide orderer addresses (OrdererAddresses), so that clients use only the
+    /// endpoints of the organisations
+    #[arg(long, group = "settings")]
+    remove_global_addresses: bool,
     /// Add an anchor peer to an application organisation
     #[arg(long, group = "settings", value_name = "ORG=HOST:PORT")]
     anchor_peer: Vec<String>,
@@ -134,6 +139,9 @@ impl Settings {
                     State::Normal => DesiredState::Normal,
                     State::Maintenance => DesiredState::Maintenance,
                 }),
+                addresses: self
+                    .remove_global_addresses
+                    .then(|| ListChange::Replace(Vec::new())),
                 batch_timeout: self.batch_timeout.clone(),
                 batch_size: DesiredBatchSize {
                     max_message_count: self.max_message_count.clone(),

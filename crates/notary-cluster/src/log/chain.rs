@@ -1,7 +1,7 @@
 //! Verifies the channel's blocks and extracts the workers' records, without I/O or a clock.
 //!
 //! The orderer's `ChannelConfig` is not used here, because it rejects every configuration that our
-//! orderer cannot serve, such as one with Fabric 3's capability `V3_0`. A reader needs only the
+//! orderer cannot serve, such as one with a capability of a later Fabric. A reader needs only the
 //! MSPs and the block validation policy.
 
 #[cfg(test)]
@@ -11,10 +11,13 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_fabric::block::{self, BlockError};
+use quorate_fabric::config::{CAPABILITIES, ChannelCapabilities};
 use quorate_fabric::envelope::{self, EnvelopeParts, RawEnvelope};
 use quorate_fabric::msp::{Membership, Msp, SignError, Signer};
 use quorate_fabric::policy::{Policies, Policy, PolicyError};
-use quorate_fabric::proto::common::{Block, ChannelHeader, ConfigEnvelope, HeaderType};
+use quorate_fabric::proto::common::{
+    Block, Capabilities, ChannelHeader, ConfigEnvelope, HeaderType,
+};
 use quorate_fabric::proto::msp::{MspConfig, SerializedIdentity};
 use quorate_notary::cluster::{LogBlock, LogError, LogPosition};
 use quorate_runtime::tasks::error_chain;
@@ -227,6 +230,9 @@ fn validation_policy(configuration: &[u8], channel: &str) -> Result<Policy, Bloc
     let root = (ConfigEnvelope::decode(parts.data)?.config)
         .and_then(|config| config.channel_group)
         .ok_or(BlockFault::NoConfiguration)?;
+    let capabilities = root.values.get(CAPABILITIES).map(|entry| &entry.value[..]);
+    let capabilities = Capabilities::decode(capabilities.unwrap_or_default())?;
+    let version = ChannelCapabilities::new(capabilities).msp_version();
     let mut msps = Vec::new();
     for (name, organisation) in root.groups.values().flat_map(|group| &group.groups) {
         let Some(value) = organisation.values.get("MSP") else {
@@ -234,7 +240,7 @@ fn validation_policy(configuration: &[u8], channel: &str) -> Result<Policy, Bloc
         };
         // An organisation that we cannot parse must not stop the notary. Leaving it out can only
         // make the policy harder to satisfy.
-        match Msp::shared(&MspConfig::decode(value.value.as_slice())?) {
+        match Msp::shared(&MspConfig::decode(value.value.as_slice())?, version) {
             Ok(msp) => msps.push(msp),
             Err(error) => {
                 tracing::warn!("ignoring block signatures of the organisation {name}: {error}");

@@ -18,7 +18,7 @@ use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
 use self::authority::{Ca, IssuedCertificate, MemberRole};
-use self::yaml::Org;
+use self::yaml::{KeyAlgorithm, Org};
 
 type Result<T, E = CryptoError> = std::result::Result<T, E>;
 
@@ -236,25 +236,41 @@ impl CryptoMaterial {
         let admin = format!("Admin@{domain}");
         let admin_file = certificate_file(&admin);
         let users = dir.join("users");
+        let clients = org.users.unwrap_or_default();
         let user_count = match kind {
-            OrgKind::Peer => org.users.as_ref().map_or(0, |users| users.count),
+            OrgKind::Peer => clients.count,
             // An orderer organisation has no users other than its administrator.
             OrgKind::Orderer => 0,
         };
         check_count(org, "Users.Count", user_count)?;
         for number in 1..=user_count {
             let name = format!("User{number}@{domain}");
-            self.add_member(&users.join(&name), &name, &[], MemberRole::Client, &cas)?;
+            let (role, algorithm) = (MemberRole::Client, clients.public_key_algorithm);
+            self.add_member(&users.join(&name), &name, &[], role, algorithm, &cas)?;
         }
-        let admin_certificate =
-            self.add_member(&users.join(&admin), &admin, &[], MemberRole::Admin, &cas)?;
-        for node in yaml::nodes(org, role)? {
+        // As in `cryptogen`, the administrator always has an ECDSA key.
+        let admin_certificate = self.add_member(
+            &users.join(&admin),
+            &admin,
+            &[],
+            MemberRole::Admin,
+            KeyAlgorithm::Ecdsa,
+            &cas,
+        )?;
+        for (node, algorithm) in yaml::nodes(org, role)? {
             check_name(&org.name, &node.common_name)?;
             let node_dir = dir.join(nodes_dir).join(&node.common_name);
             if self.exists_in_base(&node_dir) {
                 continue;
             }
-            self.add_member(&node_dir, &node.common_name, &node.sans, role, &cas)?;
+            self.add_member(
+                &node_dir,
+                &node.common_name,
+                &node.sans,
+                role,
+                algorithm,
+                &cas,
+            )?;
             if !org.enable_node_ous {
                 // Without node OUs, only this file identifies the administrator.
                 let admins = node_dir.join("msp").join("admincerts");
@@ -327,6 +343,7 @@ impl CryptoMaterial {
         name: &str,
         sans: &[String],
         role: MemberRole,
+        algorithm: KeyAlgorithm,
         cas: &OrgCas,
     ) -> Result<String> {
         let msp = dir.join("msp");
@@ -337,7 +354,8 @@ impl CryptoMaterial {
         self.members.push(dir.to_owned());
         self.add_verifying_msp(&msp, cas)?;
         let unit = cas.node_ous.then(|| role.unit());
-        let IssuedCertificate { key, certificate } = cas.ca.issue_identity(name, unit)?;
+        let IssuedCertificate { key, certificate } =
+            cas.ca.issue_identity(name, unit, algorithm)?;
         self.add_secret(msp.join("keystore").join("priv_sk"), key)?;
         let file = certificate_file(name);
         self.add_public(msp.join("signcerts").join(&file), &certificate)?;
@@ -350,7 +368,7 @@ impl CryptoMaterial {
             MemberRole::Peer | MemberRole::Orderer => "server",
             MemberRole::Client | MemberRole::Admin => "client",
         };
-        let leaf = cas.tls_ca.issue_tls(name, sans)?;
+        let leaf = cas.tls_ca.issue_tls(name, sans, algorithm)?;
         self.add_public(tls.join("ca.crt"), &cas.tls_ca.certificate)?;
         self.add_public(tls.join(format!("{prefix}.crt")), &leaf.certificate)?;
         self.add_secret(tls.join(format!("{prefix}.key")), leaf.key)?;

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 use prost_types::Timestamp;
 use quorate_fabric::config::duration::GoDuration;
+use quorate_fabric::config::{BFT, BFT_UNSUPPORTED, ETCDRAFT};
 use quorate_fabric::envelope::{ChannelId, RawEnvelope, tx_id};
 use quorate_fabric::msp::{MspDirError, msp_config_from_dir};
 use quorate_fabric::proto::common::{
@@ -38,8 +39,6 @@ pub(crate) const ORDERER_ADMINS: &str = "/Channel/Orderer/Admins";
 const REQUIRED_POLICIES: [&str; 3] = [ADMINS, "Readers", "Writers"];
 /// The name of the policy that block signatures must satisfy.
 const BLOCK_VALIDATION: &str = "BlockValidation";
-/// The orderer address that `configtxgen` puts in a genesis block if the profile omits `Addresses`.
-const DEFAULT_ADDRESS: &str = "127.0.0.1:7050";
 
 /// The reason why a genesis block cannot be created.
 #[derive(Debug, thiserror::Error)]
@@ -250,10 +249,7 @@ impl Profile {
         put_capabilities(&mut group, profile.capabilities.as_ref());
 
         if let Some(orderer) = &profile.orderer {
-            let addresses = match &orderer.addresses {
-                Some(addresses) => addresses.clone(),
-                None => vec![DEFAULT_ADDRESS.to_owned()],
-            };
+            let addresses = orderer.addresses.clone().unwrap_or_default();
             if !addresses.is_empty() {
                 let addresses = common::OrdererAddresses { addresses };
                 put_value(&mut group, "OrdererAddresses", ORDERER_ADMINS, &addresses);
@@ -274,12 +270,19 @@ impl Profile {
 }
 
 fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGroup> {
-    let mut group = new_group("Orderer", orderer.policies.as_ref(), &[BLOCK_VALIDATION])?;
-    let kind = orderer.orderer_type.as_deref().unwrap_or("solo");
-    if kind != "etcdraft" {
-        let problem = format!("unknown orderer type: {kind}; only etcdraft is supported");
+    let kind = orderer.orderer_type.as_deref().unwrap_or_default();
+    if kind != ETCDRAFT {
+        let problem = match kind {
+            BFT => format!("{BFT}: {BFT_UNSUPPORTED}"),
+            "" => "is not set, and the default, solo, is not supported; use etcdraft".to_owned(),
+            "solo" | "kafka" => {
+                format!("{kind} is not supported; use etcdraft, which also works with one orderer")
+            }
+            _ => format!("unknown orderer type: {kind}; only etcdraft is supported"),
+        };
         return Err(setting_error("Orderer.OrdererType", problem));
     }
+    let mut group = new_group("Orderer", orderer.policies.as_ref(), &[BLOCK_VALIDATION])?;
     let Some(raft) = &orderer.etcd_raft else {
         return Err(setting_error("Orderer", "etcdraft configuration missing"));
     };

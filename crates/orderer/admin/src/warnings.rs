@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::check_server_name;
-use quorate_identity::x509::Certificate;
+use quorate_identity::x509::{Certificate, KeyKind};
 
 /// The largest `AbsoluteMaxBytes` that a channel can set without a warning, as in Fabric. A block
 /// of larger messages may exceed the gRPC limit (`General.MaxRecvMsgSize`, 100 MiB by default).
@@ -23,6 +23,14 @@ pub fn warnings(config: &ChannelConfig, now: UnixTime) -> Vec<String> {
     let mut out = Vec::new();
     add_consenter_warnings(config, now, &mut out);
     out.extend(raft_option_risks(config));
+    if config.orderer_endpoints().is_empty() {
+        out.push(
+            "the channel lists no orderer endpoint, so peers cannot find the orderers; set \
+             OrdererEndpoints for each orderer organisation"
+                .to_owned(),
+        );
+    }
+    add_ca_warnings(config, &mut out);
     let size = config.batch_size();
     if size.absolute_max_bytes > MAX_SAFE_MESSAGE_BYTES {
         out.push(format!(
@@ -42,12 +50,41 @@ pub(crate) fn raft_option_risks(config: &ChannelConfig) -> Vec<String> {
     options.map_or_else(|_| Vec::new(), |options| options.warnings())
 }
 
+fn add_ca_warnings(config: &ChannelConfig, out: &mut Vec<String>) {
+    for msp in config.membership().msps() {
+        let (id, cas) = (msp.id(), [msp.roots(), msp.intermediates()].concat());
+        let is_ed25519 = |ca: &Certificate| ca.public_key().kind() == KeyKind::Ed25519;
+        if !config.capabilities().has_v3_0() && cas.iter().any(is_ed25519) {
+            out.push(format!(
+                "{id} has an Ed25519 CA, but the channel lacks the capability V3_0: Ed25519 \
+                 identities are invalid, and Fabric 2.5 cannot load this configuration"
+            ));
+        }
+        let mut all = cas
+            .iter()
+            .chain(msp.tls_roots())
+            .chain(msp.tls_intermediates());
+        if let Some(ca) = all.find(|ca| ca.public_key().is_weak()) {
+            out.push(format!(
+                "the CA {} of {id} has an RSA key of less than 2048 bits, which is unsafe; \
+                 replace the CA",
+                ca.subject()
+            ));
+        }
+    }
+}
+
 fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<String>) {
     let consenters = &config.raft_metadata().consenters;
     let mut addresses = BTreeSet::new();
     let mut reported = BTreeSet::new();
     for consenter in consenters {
         let address = format!("{}:{}", consenter.host, consenter.port);
+        if u16::try_from(consenter.port).is_err() {
+            out.push(format!(
+                "consenter {address} is unreachable, because the highest port is 65535"
+            ));
+        }
         if !addresses.insert(address.clone()) {
             out.push(format!(
                 "two consenters have the address {address}: only one can listen there, so \

@@ -15,8 +15,8 @@ use crate::envelope::{EnvelopeParts, RawEnvelope, SignatureHeader, WireError, si
 use crate::msp::{SignError, Signer};
 use crate::policy::{Policy, PolicyError, SignedData, verified_identities};
 use crate::proto::common::{
-    Block, BlockData, BlockHeader, BlockMetadata, BlockMetadataIndex, HeaderType, LastConfig,
-    Metadata, MetadataSignature, OrdererBlockMetadata,
+    Block, BlockData, BlockHeader, BlockMetadata, BlockMetadataIndex, HeaderType, IdentifierHeader,
+    LastConfig, Metadata, MetadataSignature, OrdererBlockMetadata,
 };
 use crate::proto::etcdraft;
 
@@ -457,6 +457,15 @@ pub fn signature_input(value: &[u8], signature_header: &[u8], header: &BlockHead
 /// # Errors
 /// Returns an error if the block header or metadata is missing or cannot be decoded.
 pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, BlockError> {
+    resolve_signatures(block, |_| None)
+}
+
+/// Like [`signatures`], but looks up the signers that an `IdentifierHeader` names with `consenter`.
+/// An unknown signer gets an empty identity, which satisfies no policy.
+fn resolve_signatures(
+    block: &Block,
+    consenter: impl Fn(u32) -> Option<Bytes>,
+) -> Result<impl Iterator<Item = SignedData>, BlockError> {
     let header = header(block)?;
     let metadata = metadata(block, BlockMetadataIndex::Signatures)?;
     let number = header.number;
@@ -467,6 +476,13 @@ pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, Blo
     }
     let mut signatures = Vec::with_capacity(metadata.signatures.len());
     for signature in metadata.signatures {
+        if signature.signature_header.is_empty() && !signature.identifier_header.is_empty() {
+            let encoded = Bytes::from(signature.identifier_header);
+            let signer: IdentifierHeader = decode(block, "identifier header", &encoded)?;
+            let identity = consenter(signer.identifier).unwrap_or_default();
+            signatures.push((encoded, identity, signature.signature));
+            continue;
+        }
         let signature_header = Bytes::from(signature.signature_header);
         let signer = SignatureHeader::decode(&signature_header)
             .map_err(|reason| BlockError::SignatureHeader { number, reason })?;
@@ -488,7 +504,9 @@ pub fn signatures(block: &Block) -> Result<impl Iterator<Item = SignedData>, Blo
 /// Returns an error if the signatures cannot be decoded or do not satisfy the policy.
 pub fn verify_signatures(block: &Block, policy: &Policy) -> Result<(), BlockError> {
     let number = header(block)?.number;
-    let signers = verified_identities(policy.membership(), signatures(block)?);
+    let membership = policy.membership();
+    let signatures = resolve_signatures(block, |id| membership.consenter(id))?;
+    let signers = verified_identities(membership, signatures);
     policy
         .evaluate_identities(&signers)
         .map_err(|source| BlockError::Signatures { number, source })

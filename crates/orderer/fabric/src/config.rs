@@ -6,8 +6,8 @@
 //! the running cluster is passed in as arguments. The orderer, not this module, checks whether the
 //! sender may submit messages to the channel.
 //!
-//! The rules and the error messages are those of Fabric v2.5, because clients match on the
-//! messages.
+//! The rules and the error messages are those of Fabric v2.5 and v3.1, because clients match on
+//! the messages.
 
 pub mod capabilities;
 mod certificates;
@@ -46,7 +46,7 @@ use crate::msp::Membership;
 use crate::policy::Policies;
 use crate::proto::common::{
     Block, BlockDataHashingStructure, Capabilities, Config, ConfigEnvelope, ConfigGroup,
-    HashingAlgorithm, HeaderType, OrdererAddresses,
+    HashingAlgorithm, HeaderType, OrdererAddresses, Orderers,
 };
 use crate::proto::etcdraft::ConfigMetadata;
 use error::{Context, reject};
@@ -55,6 +55,11 @@ use quorate_identity::x509::Certificate;
 
 /// The only consensus type that this orderer supports.
 pub const ETCDRAFT: &str = "etcdraft";
+/// The consensus type of SmartBFT.
+pub const BFT: &str = "BFT";
+/// The reason that is given for rejecting the consensus type [`BFT`].
+pub const BFT_UNSUPPORTED: &str =
+    "Quorate does not support SmartBFT; use etcdraft, or Fabric's orderer for this channel";
 
 /// The name of the root group in configuration paths.
 const ROOT_GROUP: &str = "Channel";
@@ -164,6 +169,15 @@ impl ChannelConfig {
     /// Returns the name of the consensus type. This orderer can only serve [`ETCDRAFT`] channels.
     pub fn consensus_type(&self) -> &str {
         &self.orderer.consensus_type
+    }
+
+    /// Appends the reason to Fabric's `message` about an unsupported consensus type, if Fabric 3
+    /// would serve this channel with SmartBFT.
+    pub fn explain_consensus_type(&self, message: String) -> String {
+        if self.consensus_type() == BFT && self.capabilities.has_v3_0() {
+            return format!("{message}: {BFT_UNSUPPORTED}");
+        }
+        message
     }
 
     /// Returns whether the channel is in normal operation or in maintenance mode.
@@ -430,6 +444,7 @@ impl ChannelGroup {
         let hashing: HashingAlgorithm = values.take("HashingAlgorithm")?;
         let structure: BlockDataHashingStructure = values.take("BlockDataHashingStructure")?;
         let addresses: OrdererAddresses = values.take("OrdererAddresses")?;
+        let _: Orderers = values.take("Orderers")?;
         let _: crate::proto::common::Consortium = values.take("Consortium")?;
         let capabilities: Capabilities = values.take(CAPABILITIES)?;
         values.finish()?;
@@ -446,7 +461,13 @@ impl ChannelGroup {
         if !capabilities.org_specific_orderer_endpoints() && addresses.addresses.is_empty() {
             return reject("Must set some OrdererAddresses");
         }
-        let mut msps = MspCollection::default();
+        if capabilities.has_v3_0() && !addresses.addresses.is_empty() {
+            return reject(
+                "global OrdererAddresses are not allowed with V3_0 capability, use org specific \
+                 addresses only",
+            );
+        }
+        let mut msps = MspCollection::new(capabilities.msp_version());
         let mut parsed = Self {
             capabilities,
             orderer_addresses: addresses.addresses,
@@ -478,7 +499,13 @@ impl ChannelGroup {
                 }
             }
         }
-        parsed.membership = Arc::new(msps.into_membership());
+        let mut membership = msps.into_membership();
+        if let Some(orderer) = &parsed.orderer
+            && parsed.capabilities.has_v3_0()
+        {
+            membership.add_consenters(&orderer.consenter_mapping);
+        }
+        parsed.membership = Arc::new(membership);
         Ok(parsed)
     }
 }

@@ -31,7 +31,8 @@ pub trait Signer: Send + Sync {
     /// Returns the signer's encoded `SerializedIdentity`, for use in signature headers.
     fn creator(&self) -> Bytes;
 
-    /// Signs the SHA-256 hash of `message` with ECDSA and returns the DER-encoded low-S signature.
+    /// Returns the DER-encoded low-S ECDSA signature of the SHA-256 hash of `message`, or the
+    /// Ed25519 signature of `message` itself.
     ///
     /// # Errors
     /// Returns an error if the private key cannot be used.

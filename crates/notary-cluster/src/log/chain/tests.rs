@@ -279,7 +279,7 @@ fn configuration_block_changes_who_signs_later_blocks() {
     }
 }
 
-/// The channel has the capability `V3_0` and no orderer addresses, so our orderer rejects it.
+/// The channel has the capability `V3_0` and no global orderer addresses.
 #[test]
 fn notary_channel_of_fabric_3_is_verified() {
     let read = |number| std::fs::read(fixture(&format!("notary/0{number}.block"))).unwrap();

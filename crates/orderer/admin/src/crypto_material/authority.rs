@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
+use aws_lc_rs::signature::Ed25519KeyPair;
 use quorate_identity::x509;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertificateRevocationListParams,
@@ -14,7 +15,7 @@ use rcgen::{
 use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
 
-use super::yaml::Spec;
+use super::yaml::{KeyAlgorithm, Spec};
 use super::{CryptoError, Result};
 
 const VALIDITY: Duration = Duration::days(3650);
@@ -72,7 +73,7 @@ impl Ca {
     ) -> Result<Self> {
         let not_before = round_to_minute(now) - BACKDATING;
         let (subject, unit) = subject(spec);
-        let pair = KeyPair::generate().map_err(certificate_error(name))?;
+        let pair = generate_key(spec.public_key_algorithm).map_err(certificate_error(name))?;
         let mut params = params(not_before);
         let mut ca_subject = subject.clone();
         ca_subject.push((DnType::OrganizationName, organization.to_owned()));
@@ -139,14 +140,20 @@ impl Ca {
         &self,
         name: &str,
         unit: Option<&str>,
+        algorithm: KeyAlgorithm,
     ) -> Result<IssuedCertificate> {
         let mut params = self.leaf_params(name, unit);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        self.issue(name, params)
+        self.issue(name, params, algorithm)
     }
 
     /// Issues a TLS certificate for both client and server authentication.
-    pub(super) fn issue_tls(&self, name: &str, sans: &[String]) -> Result<IssuedCertificate> {
+    pub(super) fn issue_tls(
+        &self,
+        name: &str,
+        sans: &[String],
+        algorithm: KeyAlgorithm,
+    ) -> Result<IssuedCertificate> {
         let mut params = self.leaf_params(name, None);
         params.key_usages = vec![
             KeyUsagePurpose::DigitalSignature,
@@ -164,7 +171,7 @@ impl Ca {
         for address in sans.iter().filter_map(|san| san.parse::<IpAddr>().ok()) {
             params.subject_alt_names.push(SanType::IpAddress(address));
         }
-        self.issue(name, params)
+        self.issue(name, params, algorithm)
     }
 
     /// Returns a PEM-encoded CRL that lists only `certificate`.
@@ -215,8 +222,13 @@ impl Ca {
         params
     }
 
-    fn issue(&self, name: &str, params: CertificateParams) -> Result<IssuedCertificate> {
-        let pair = KeyPair::generate().map_err(certificate_error(name))?;
+    fn issue(
+        &self,
+        name: &str,
+        params: CertificateParams,
+        algorithm: KeyAlgorithm,
+    ) -> Result<IssuedCertificate> {
+        let pair = generate_key(algorithm).map_err(certificate_error(name))?;
         let certificate = params
             .signed_by(&pair, &self.issuer)
             .map_err(certificate_error(name))?;
@@ -224,6 +236,18 @@ impl Ca {
             key: Zeroizing::new(pair.serialize_pem()),
             certificate: pem(&certificate),
         })
+    }
+}
+
+fn generate_key(algorithm: KeyAlgorithm) -> Result<KeyPair, rcgen::Error> {
+    match algorithm {
+        KeyAlgorithm::Ecdsa => KeyPair::generate(),
+        KeyAlgorithm::Ed25519 => {
+            // rcgen would write PKCS#8 version 2, which OpenSSL 3.0 cannot read.
+            let key = Ed25519KeyPair::generate_pkcs8v1(&SystemRandom::new())
+                .map_err(|_| rcgen::Error::RingUnspecified)?;
+            KeyPair::try_from(key.as_ref())
+        }
     }
 }
 

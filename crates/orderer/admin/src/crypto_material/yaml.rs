@@ -39,6 +39,8 @@ pub(super) struct Spec {
     pub(super) postal_code: Option<String>,
     #[serde(rename = "SANS")]
     pub(super) sans: Option<Vec<String>>,
+    #[serde(default)]
+    pub(super) public_key_algorithm: KeyAlgorithm,
 }
 
 #[derive(Debug, Deserialize)]
@@ -51,13 +53,27 @@ pub(super) struct Template {
     pub(super) hostname: Option<String>,
     #[serde(rename = "SANS")]
     pub(super) sans: Option<Vec<String>>,
+    #[serde(default)]
+    pub(super) public_key_algorithm: KeyAlgorithm,
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(super) struct Users {
     #[serde(default)]
     pub(super) count: u32,
+    #[serde(default)]
+    pub(super) public_key_algorithm: KeyAlgorithm,
+}
+
+/// The algorithm of both the signing key and the TLS key of a CA, node or user.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum KeyAlgorithm {
+    #[default]
+    #[serde(alias = "")]
+    Ecdsa,
+    Ed25519,
 }
 
 /// The names that appear in a node's certificates.
@@ -75,14 +91,15 @@ pub(super) fn ca_name(org: &Org) -> Result<String> {
     Ok(names.common_name)
 }
 
-/// Returns the names of an organisation's nodes: first those listed in `Specs`, then those
-/// generated from `Template`.
-pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<NodeNames>> {
+/// Returns the names and key algorithms of an organisation's nodes: first those listed in `Specs`,
+/// then those generated from `Template`.
+pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<(NodeNames, KeyAlgorithm)>> {
     let mut nodes = Vec::new();
     for spec in org.specs.iter().flatten() {
         let hostname = spec.hostname.as_deref().unwrap_or_default();
         let sans = spec.sans.as_deref().unwrap_or_default();
-        nodes.push(names(org, hostname, spec.common_name.as_deref(), sans)?);
+        let names = names(org, hostname, spec.common_name.as_deref(), sans)?;
+        nodes.push((names, spec.public_key_algorithm));
     }
     if let Some(template) = &org.template {
         check_count(org, "Template.Count", template.count)?;
@@ -97,7 +114,8 @@ pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<NodeNames>> {
             let hostname =
                 expand_template(org, pattern.unwrap_or("{{.Prefix}}{{.Index}}"), &known)?;
             let sans = template.sans.as_deref().unwrap_or_default();
-            nodes.push(names(org, &hostname, None, sans)?);
+            let names = names(org, &hostname, None, sans)?;
+            nodes.push((names, template.public_key_algorithm));
         }
     }
     Ok(nodes)

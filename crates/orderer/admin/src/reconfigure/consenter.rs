@@ -154,7 +154,12 @@ impl Reconfiguration<'_> {
         let current = CurrentConfig::fetch(self.session).await?;
         find_consenter(&current.config, address)?;
         let mut desired = consenter_change(address, None);
-        remove_endpoint(&current.config, &endpoint, &mut desired);
+        for org in remove_endpoint(&current.config, &endpoint, &mut desired) {
+            self.emit(Event::Warning(&format!(
+                "{endpoint} stays listed, because it is the last endpoint of {org} and the \
+                 capability V3_0 requires one; replace it, or remove the organisation"
+            )));
+        }
         self.change(&current, &desired).await
     }
 
@@ -500,16 +505,49 @@ fn change_org_endpoints(desired: &mut DesiredConfig, name: &str, change: Option<
     organizations.insert(name.to_owned(), Some(org));
 }
 
-/// Extends `desired` to remove `endpoint` from every endpoint list that contains it.
-fn remove_endpoint(config: &ChannelConfig, endpoint: &str, desired: &mut DesiredConfig) {
+/// Extends `desired` to remove `endpoint` from every endpoint list that contains it. Returns the
+/// organisations that keep it, because their list must not become empty.
+fn remove_endpoint(
+    config: &ChannelConfig,
+    endpoint: &str,
+    desired: &mut DesiredConfig,
+) -> Vec<String> {
     let removal = || Some(ListChange::removing(endpoint.to_owned()));
+    let mut kept = Vec::new();
     for (name, org) in &config.orderer().organisations {
-        if org.endpoints.iter().any(|listed| listed == endpoint) {
+        let is_last = org.endpoints.iter().all(|listed| listed == endpoint);
+        if is_last && config.capabilities().has_v3_0() {
+            kept.push(name.clone());
+        } else if org.endpoints.iter().any(|listed| listed == endpoint) {
             change_org_endpoints(desired, name, removal());
         }
     }
     let addresses = config.orderer_addresses();
     if addresses.iter().any(|listed| listed == endpoint) {
         desired.orderer.addresses = removal();
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn last_endpoint_is_kept_with_v3_0() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../fixtures/fabric/v3/genesis.block"
+        );
+        let block = quorate_fabric::block::parse(std::fs::read(path).unwrap().into()).unwrap();
+        let config = ChannelConfig::from_block(&block).unwrap();
+        let mut desired = DesiredConfig::default();
+        assert_eq!(
+            remove_endpoint(&config, "127.0.0.1:18970", &mut desired),
+            ["Mill"]
+        );
+        assert!(desired.orderer.organizations.is_empty());
     }
 }

@@ -130,7 +130,12 @@ fn errors_name_the_setting() {
         (
             "OrdererType: etcdraft",
             "OrdererType: solo",
-            "Orderer.OrdererType: unknown orderer type: solo",
+            "Orderer.OrdererType: solo is not supported",
+        ),
+        (
+            "OrdererType: etcdraft",
+            "OrdererType: BFT",
+            "does not support SmartBFT",
         ),
         (
             "AbsoluteMaxBytes: 64 KB",

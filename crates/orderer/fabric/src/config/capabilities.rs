@@ -4,10 +4,12 @@
 use std::collections::BTreeSet;
 
 use super::ConfigError;
+use crate::msp::MspVersion;
 use crate::proto::common::Capabilities;
 
-/// The channel capabilities that this orderer supports, the same as in Fabric v2.5.
-const SUPPORTED_CHANNEL_CAPABILITIES: [&str; 5] = ["V1_1", "V1_3", "V1_4_2", "V1_4_3", "V2_0"];
+/// The channel capabilities that this orderer supports, the same as in Fabric v3.1.
+const SUPPORTED_CHANNEL_CAPABILITIES: [&str; 6] =
+    ["V1_1", "V1_3", "V1_4_2", "V1_4_3", "V2_0", "V3_0"];
 /// The orderer capabilities that this orderer supports.
 const SUPPORTED_ORDERER_CAPABILITIES: [&str; 3] = ["V1_1", "V1_4_2", "V2_0"];
 
@@ -24,7 +26,8 @@ pub struct OrdererCapabilities(BTreeSet<String>);
 pub struct ApplicationCapabilities(BTreeSet<String>);
 
 impl ChannelCapabilities {
-    pub(super) fn new(capabilities: Capabilities) -> Self {
+    /// Wraps the `Capabilities` value of a channel group, without checking that it is supported.
+    pub fn new(capabilities: Capabilities) -> Self {
         Self(capabilities.capabilities.into_keys().collect())
     }
 
@@ -36,13 +39,28 @@ impl ChannelCapabilities {
     /// Returns whether orderer organisations may define their own endpoints. If not, channel-wide
     /// orderer addresses are mandatory.
     pub fn org_specific_orderer_endpoints(&self) -> bool {
-        contains_any(&self.0, &["V1_4_2", "V1_4_3", "V2_0"])
+        contains_any(&self.0, &["V1_4_2", "V1_4_3", "V2_0", "V3_0"])
     }
 
     /// Returns whether the channel capabilities allow the consensus type to change (in maintenance
     /// mode).
     pub fn consensus_type_migration(&self) -> bool {
-        contains_any(&self.0, &["V1_4_2", "V1_4_3", "V2_0"])
+        contains_any(&self.0, &["V1_4_2", "V1_4_3", "V2_0", "V3_0"])
+    }
+
+    /// Returns whether the channel requires Fabric 3. It then has only per-organisation orderer
+    /// endpoints, accepts Ed25519 identities, and lets block signatures name a consenter by its ID.
+    pub fn has_v3_0(&self) -> bool {
+        self.0.contains("V3_0")
+    }
+
+    /// Returns the rules by which the channel's MSPs validate identities.
+    pub fn msp_version(&self) -> MspVersion {
+        if self.has_v3_0() {
+            MspVersion::V3_0
+        } else {
+            MspVersion::V1_4_3
+        }
     }
 
     pub(super) fn check_supported(&self) -> Result<(), ConfigError> {

@@ -1,7 +1,7 @@
 //! Parses the orderer, application and consortium groups of a channel configuration into plain
 //! values.
 //!
-//! Keys that Fabric v2.5 does not know and unexpected nested groups are rejected, so that a channel
+//! Keys that Fabric v3.1 does not know and unexpected nested groups are rejected, so that a channel
 //! never contains settings that its nodes cannot interpret.
 
 use std::collections::BTreeMap;
@@ -11,8 +11,10 @@ use std::time::Duration;
 use super::duration::GoDuration;
 use super::error::{Context, decode, reject};
 use super::{ApplicationCapabilities, ChannelCapabilities, ConfigError, OrdererCapabilities};
-use crate::msp::{Membership, Msp};
-use crate::proto::common::{Capabilities, ConfigGroup, OrdererAddresses, Policy};
+use crate::msp::{Membership, Msp, MspVersion};
+use crate::proto::common::{
+    Capabilities, ConfigGroup, Consenter, OrdererAddresses, Orderers, Policy,
+};
 use crate::proto::msp::MspConfig;
 use crate::proto::orderer as values;
 use crate::proto::protos::{AcLs, AnchorPeers};
@@ -68,6 +70,8 @@ pub struct OrdererGroup {
     pub max_channels: u64,
     /// The capabilities that orderers must support.
     pub capabilities: OrdererCapabilities,
+    /// The orderer identities of the `Orderers` value, which etcdraft does not need.
+    pub consenter_mapping: Vec<Consenter>,
     /// The orderer organisations, keyed by the name of their configuration group.
     pub organisations: BTreeMap<String, OrdererOrg>,
 }
@@ -117,8 +121,8 @@ pub struct Consortium {
 }
 
 /// The MSPs found so far while parsing a configuration. Each MSP ID may have only one definition.
-#[derive(Default)]
 pub(super) struct MspCollection {
+    version: MspVersion,
     by_id: BTreeMap<String, (MspConfig, Arc<Msp>)>,
 }
 
@@ -128,6 +132,13 @@ const MSP_TYPE_FABRIC: i32 = 0;
 const MSP_TYPE_IDEMIX: i32 = 1;
 
 impl MspCollection {
+    pub(super) fn new(version: MspVersion) -> Self {
+        Self {
+            version,
+            by_id: BTreeMap::new(),
+        }
+    }
+
     fn add(&mut self, config: MspConfig) -> Result<String, ConfigError> {
         if ![MSP_TYPE_FABRIC, MSP_TYPE_IDEMIX].contains(&config.r#type) {
             return reject(format!(
@@ -135,7 +146,13 @@ impl MspCollection {
                 config.r#type
             ));
         }
-        let msp = Msp::shared(&config).map_err(|error| {
+        if config.r#type == MSP_TYPE_IDEMIX && self.version >= MspVersion::V3_0 {
+            return reject(
+                "creating the MSP manager failed: Invalid *IdemixNewOpts. Version not recognized \
+                 [4]; a channel with the capability V3_0 cannot have Idemix organisations",
+            );
+        }
+        let msp = Msp::shared(&config, self.version).map_err(|error| {
             ConfigError::new(format!("setting up the MSP manager failed: {error}"))
         })?;
         let id = msp.id().to_owned();
@@ -278,16 +295,29 @@ impl OrdererGroup {
         let timeout: values::BatchTimeout = values.take("BatchTimeout")?;
         let kafka: values::KafkaBrokers = values.take("KafkaBrokers")?;
         let restrictions: values::ChannelRestrictions = values.take("ChannelRestrictions")?;
+        let orderers: Orderers = values.take("Orderers")?;
         let capabilities: Capabilities = values.take("Capabilities")?;
         values.finish()?;
         let batch_size = batch_size(&size)?;
         let batch_timeout = batch_timeout(&timeout)?;
-        for broker in &kafka.brokers {
+        // Fabric 3 no longer checks the brokers.
+        for broker in kafka.brokers.iter().filter(|_| !channel.has_v3_0()) {
             check_broker(broker)?;
         }
         let mut organisations = BTreeMap::new();
         for (name, group) in &group.groups {
             organisations.insert(name.clone(), OrdererOrg::parse(name, group, channel, msps)?);
+        }
+        let without_endpoints: Vec<&str> = organisations
+            .iter()
+            .filter(|(_, org)| org.endpoints.is_empty())
+            .map(|(name, _)| name.as_str())
+            .collect();
+        if channel.has_v3_0() && !without_endpoints.is_empty() {
+            return reject(format!(
+                "some orderer organizations endpoints are empty: [{}]",
+                without_endpoints.join(" ")
+            ));
         }
         Ok(Self {
             state: if consensus.state() == values::consensus_type::State::Maintenance {
@@ -301,6 +331,7 @@ impl OrdererGroup {
             batch_timeout,
             max_channels: restrictions.max_count,
             capabilities: OrdererCapabilities::new(capabilities),
+            consenter_mapping: orderers.consenter_mapping,
             organisations,
         })
     }

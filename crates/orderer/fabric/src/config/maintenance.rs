@@ -15,8 +15,8 @@ impl ChannelConfig {
     /// leaves maintenance mode must change nothing else, and the consensus type may only change in
     /// maintenance mode.
     ///
-    /// Fabric also allows a change to `solo` or `kafka`. This orderer supports neither and rejects
-    /// such a change, which would halt the channel.
+    /// Fabric also allows a change to `solo`, `kafka` or `BFT`. This orderer supports none of them
+    /// and rejects such a change, which would halt the channel.
     ///
     /// # Errors
     /// Returns an error if the update breaks these rules. The message omits Fabric's prefix `config
@@ -73,7 +73,8 @@ fn check_transition(current: &ChannelConfig, proposed: &ProposedUpdate) -> Resul
             }
         }
         if new_type != ETCDRAFT {
-            return reject(format!("{change}, transition not supported"));
+            let message = format!("{change}, transition not supported");
+            return reject(proposed.next.explain_consensus_type(message));
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use super::certificates::{
 };
 use super::duration::GoDuration;
 use super::error::{Context, decode, reject};
-use super::{ChannelConfig, ConfigError, ETCDRAFT};
+use super::{BFT, ChannelConfig, ConfigError, ETCDRAFT};
 use crate::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 
 /// The total size in bytes of the blocks written between two Raft snapshots, if the channel does
@@ -122,12 +122,12 @@ pub struct MembershipChange {
 pub fn metadata(config: &ChannelConfig) -> Result<ConfigMetadata, ConfigError> {
     let orderer = config.orderer();
     if orderer.consensus_type != ETCDRAFT {
-        return reject(format!(
+        return reject(config.explain_consensus_type(format!(
             "the consensus type of channel {} is {:?}, but this orderer only supports \
              {ETCDRAFT}",
             config.channel_id(),
             orderer.consensus_type
-        ));
+        )));
     }
     decode(&orderer.consensus_metadata)
 }
@@ -264,10 +264,11 @@ pub fn check_creation(
 }
 
 /// Decodes the consensus metadata of a proposed configuration. Returns `None` if the metadata was
-/// removed along with the etcdraft type, which the maintenance mode rules reject separately.
+/// removed along with the etcdraft type, or is SmartBFT's. The maintenance mode rules reject both.
 fn changed_metadata(new: &ChannelConfig) -> Result<Option<ConfigMetadata>, ConfigError> {
     let orderer = new.orderer();
-    if orderer.consensus_metadata.is_empty() && orderer.consensus_type != ETCDRAFT {
+    let is_removed = orderer.consensus_metadata.is_empty() && orderer.consensus_type != ETCDRAFT;
+    if is_removed || orderer.consensus_type == BFT {
         return Ok(None);
     }
     decode(&orderer.consensus_metadata)

@@ -23,7 +23,6 @@ const TYPE_IDEMIX: i32 = 1;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MspVersion {
     /// Fabric's original MSP rules, which do not derive roles from organisational units (node OUs).
-    /// A node's local MSP always uses this version.
     V1_0,
     /// The MSP rules of channel capability `V1_1`, which distinguish clients and peers by OU.
     V1_1,
@@ -32,6 +31,8 @@ pub enum MspVersion {
     /// The MSP rules of channel capability `V1_4_3` or `V2_0`, which also identify admins and
     /// orderers by OU.
     V1_4_3,
+    /// The MSP rules of channel capability `V3_0`, which also accept Ed25519 identities.
+    V3_0,
 }
 
 /// The membership service provider (MSP) of one organisation.
@@ -71,8 +72,8 @@ struct MspName {
     name: String,
 }
 
-/// The key of the cache of parsed MSPs: an MSP definition's type number and encoded bytes.
-type DefinitionKey = (i32, Vec<u8>);
+/// The key of the cache of parsed MSPs: the rules, and a definition's type and encoded bytes.
+type DefinitionKey = (MspVersion, i32, Vec<u8>);
 
 /// A process-wide cache of the MSPs in use. Thousands of channels may share a few organisations,
 /// and parsing an MSP definition requires verifying its signatures. A cached MSP is identical to a
@@ -84,7 +85,7 @@ fn invalid(text: impl fmt::Display) -> MspError {
 }
 
 impl Msp {
-    /// Parses and validates an MSP definition with the latest version of Fabric's MSP rules.
+    /// Parses and validates an MSP definition with the rules of channel capability `V2_0`.
     ///
     /// # Errors
     /// Returns an error if the definition breaks one of Fabric's rules.
@@ -92,18 +93,18 @@ impl Msp {
         Self::from_config_with_version(config, MspVersion::V1_4_3)
     }
 
-    /// Like [`Msp::from_config`], but returns the existing instance if an identical MSP definition
-    /// is already in use.
+    /// Like [`Msp::from_config_with_version`], but returns the existing instance if an identical
+    /// MSP is already in use.
     ///
     /// # Errors
     /// Returns an error if the definition breaks one of Fabric's rules.
-    pub fn shared(config: &MspConfig) -> Result<Arc<Self>, MspError> {
+    pub fn shared(config: &MspConfig, version: MspVersion) -> Result<Arc<Self>, MspError> {
         let shared_msps = || SHARED_MSPS.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (config.r#type, config.config.clone());
+        let key = (version, config.r#type, config.config.clone());
         if let Some(existing) = shared_msps().get(&key).and_then(Weak::upgrade) {
             return Ok(existing);
         }
-        let parsed = Arc::new(Self::from_config(config)?);
+        let parsed = Arc::new(Self::from_config_with_version(config, version)?);
         let mut shared_msps = shared_msps();
         shared_msps.retain(|_, msp| msp.strong_count() > 0);
         shared_msps.insert(key, Arc::downgrade(&parsed));
@@ -252,7 +253,7 @@ impl Msp {
         match self.version {
             MspVersion::V1_0 => {}
             MspVersion::V1_1 | MspVersion::V1_3 => self.set_client_and_peer_units(definition)?,
-            MspVersion::V1_4_3 => self.set_node_units(definition)?,
+            MspVersion::V1_4_3 | MspVersion::V3_0 => self.set_node_units(definition)?,
         }
         if !admins_early {
             self.admins = self.read_sanitised(&definition.admins)?;
@@ -538,14 +539,14 @@ fn read_all(pems: &[Vec<u8>]) -> Result<Vec<Certificate>, MspError> {
     pems.iter().map(|pem| read_certificate(pem)).collect()
 }
 
-/// Checks that the certificate has one of the two key types that Fabric supports, ECDSA or RSA. A
-/// CA may have an RSA key, but members cannot sign with one.
+/// Checks that the certificate has a key type that Fabric 3 can load. A CA may have any of them.
+/// Validation restricts the key types of members.
 fn check_key_type(certificate: &Certificate) -> Result<(), MspError> {
     match certificate.public_key().kind() {
-        KeyKind::Ecdsa(_) | KeyKind::Rsa => Ok(()),
-        KeyKind::Ed25519 | KeyKind::Unknown => Err(invalid(
+        KeyKind::Ecdsa(_) | KeyKind::Ed25519 | KeyKind::Rsa => Ok(()),
+        KeyKind::Unknown => Err(invalid(
             "Failed importing key with opts [&{true}]: Certificate's public key type not \
-             recognized. Supported keys: [ECDSA, RSA]",
+             recognized. Supported keys: [ECDSA, ED25519, RSA]",
         )),
     }
 }

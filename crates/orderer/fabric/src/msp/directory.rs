@@ -224,9 +224,11 @@ impl LocalMsp {
     ) -> Result<Self, MspDirError> {
         let signing_pems = required_pem_files(&dir.join("signcerts"), "signer certificate")?;
         let config = msp_config_from_dir(dir, msp_id)?;
-        // A local MSP always uses version 1.0 of the rules, without node OUs, regardless of channel
-        // capabilities.
-        let msp = Msp::from_config_with_version(&config, MspVersion::V1_0)
+        // Fabric 3 applies its latest rules to a local MSP. A node only signs with it, so a
+        // directory without administrators, which the oldest rules allow, is accepted too.
+        let parse = |version| Msp::from_config_with_version(&config, version);
+        let msp = parse(MspVersion::V3_0)
+            .or_else(|error| parse(MspVersion::V1_0).map_err(|_| error))
             .map(Arc::new)
             .map_err(|source| MspDirError::Definition {
                 path: dir.to_owned(),

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use aws_lc_rs::digest;
 use prost::Message as _;
 use quorate_identity::UnixTime;
-use quorate_identity::x509::{Certificate, X509Error};
+use quorate_identity::x509::{Certificate, KeyKind, X509Error};
 
 use super::validation::CertValidation;
 use super::{GO_PROTO_MALFORMED, IdentityError, Msp, MspVersion};
@@ -97,13 +97,14 @@ impl Identity {
     }
 
     /// Verifies a DER-encoded low-S signature over the hash of `message`. The hash is SHA-256
-    /// unless the MSP configures another hash family.
+    /// unless the MSP configures another hash family. An Ed25519 key signs `message` itself.
     ///
     /// # Errors
     /// Returns [`IdentityError::Signature`] if the signature was not made by this identity.
     pub fn verify(&self, message: &[u8], signature: &[u8]) -> Result<(), IdentityError> {
         let key = self.certificate.public_key();
         let verified = match self.msp.signature_hash.as_str() {
+            _ if key.kind() == KeyKind::Ed25519 => key.verify(message, signature),
             "SHA2" => key.verify(message, signature),
             "SHA3" => {
                 let hash = digest::digest(&digest::SHA3_256, message);

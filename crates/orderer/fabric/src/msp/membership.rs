@@ -5,11 +5,13 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use bytes::Bytes;
 use prost::Message as _;
 use quorate_identity::UnixTime;
 use quorate_identity::x509::Certificate;
 
 use super::{GO_PROTO_MALFORMED, Identity, IdentityError, Msp};
+use crate::proto::common::Consenter;
 use crate::proto::msp::SerializedIdentity;
 
 /// The maximum number of identities in a channel's identity cache.
@@ -27,6 +29,8 @@ const MAX_CACHED_BYTES: usize = 8 * 1024;
 #[derive(Default)]
 pub struct Membership {
     msps: BTreeMap<String, Arc<Msp>>,
+    /// The encoded `SerializedIdentity` of each orderer that may sign blocks by its numeric ID.
+    consenters: BTreeMap<u32, Bytes>,
     cache: RwLock<IdentityCache>,
 }
 
@@ -37,8 +41,26 @@ impl Membership {
         let by_id = msps.into_iter().map(|msp| (msp.id().to_owned(), msp));
         Self {
             msps: by_id.collect(),
+            consenters: BTreeMap::new(),
             cache: RwLock::default(),
         }
+    }
+
+    /// Adds the consenter mapping of the `Orderers` value. The first entry for an ID wins.
+    pub(crate) fn add_consenters(&mut self, mapping: &[Consenter]) {
+        for consenter in mapping.iter().rev() {
+            let identity = SerializedIdentity {
+                mspid: consenter.msp_id.clone(),
+                id_bytes: consenter.identity.clone(),
+            };
+            self.consenters
+                .insert(consenter.id, identity.encode_to_vec().into());
+        }
+    }
+
+    /// Returns the encoded `SerializedIdentity` that the consenter mapping has for `id`.
+    pub(crate) fn consenter(&self, id: u32) -> Option<Bytes> {
+        self.consenters.get(&id).cloned()
     }
 
     /// Returns the channel's MSPs, ordered by ID.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use aws_lc_rs::digest;
 use quorate_identity::x509::{
-    Certificate, ChainOptions, ExtendedUsage, Pool, X509Error, build_chains,
+    Certificate, ChainOptions, ExtendedUsage, KeyKind, Pool, X509Error, build_chains,
     has_name_constraints_without_san,
 };
 
@@ -130,6 +130,17 @@ impl Msp {
             }
         };
         let certifiers = self.hash_chain(&chain[1..]).ok();
+        let unsupported = match certificate.public_key().kind() {
+            KeyKind::Ed25519 if self.version < MspVersion::V3_0 => Some("Ed25519 is not supported"),
+            // Fabric 2.5 lets an MSP list an administrator with an RSA key, who can never sign.
+            KeyKind::Rsa if self.version >= MspVersion::V3_0 => Some("RSA is not supported"),
+            _ => None,
+        };
+        if let Some(reason) = unsupported {
+            let what = "could not validate identity's public key algorithm";
+            let result = Err(rejected(what, &reason));
+            return CertValidation { result, certifiers };
+        }
         let result = match self.check_revocation(certificate, &chain) {
             Err(error) => Err(rejected(
                 "could not validate identity against certification chain",
@@ -238,8 +249,9 @@ impl Msp {
         // The OUs of a certificate are ignored if its certifiers identifier is unknown.
         let names = certifiers.map_or(&[][..], |_| certificate.units());
         let certifiers = certifiers.unwrap_or_default();
+        self.check_listed_units(names, certifiers)?;
         if !self.node_units.enforced {
-            return self.check_listed_units(names, certifiers);
+            return Ok(());
         }
         let mut found = 0;
         for name in names {

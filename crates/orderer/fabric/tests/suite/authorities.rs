@@ -250,8 +250,7 @@ fn unusable_cas_are_rejected() {
 
     let ed25519 = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     let ed25519 = CertifiedIssuer::self_signed(ca_params("ed25519"), ed25519).unwrap();
-    let error = read(&definition(&[&ed25519], &[])).unwrap_err();
-    assert_ends_with(error, "Supported keys: [ECDSA, RSA]");
+    read(&definition(&[&ed25519], &[])).unwrap();
 
     // An intermediate CA whose root is missing.
     let stray = intermediate(&root("elsewhere"), "stray");
@@ -462,4 +461,15 @@ fn crl_applies_only_to_its_issuer() {
     revoking.revocation_list = vec![b"no list".to_vec()];
     let error = read(&revoking).unwrap_err();
     assert_starts_with(error, "could not parse RevocationList: ");
+}
+
+#[test]
+fn listed_ous_are_required_in_addition_to_node_ous() {
+    let top = root("top");
+    let mut both = definition(&[&top], &[]);
+    both.organizational_unit_identifiers = vec![unit("peer", Some(&top))];
+    let msp = read(&both).unwrap();
+    validate(&msp, &member(&top, &params("x", &["peer"]))).unwrap();
+    let error = validate(&msp, &member(&top, &params("x", &["client"]))).unwrap_err();
+    assert_contains(&error, "none of the identity's organizational units");
 }

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use prost::Message as _;
+use quorate_fabric::block;
 use quorate_fabric::config::raft_config::{check, check_change, membership_change};
 use quorate_fabric::config::{
     ChannelConfig, ConfigError, ConsensusState, ProposedUpdate, compute_update, sign_update,
@@ -11,8 +12,9 @@ use quorate_fabric::config::{
 use quorate_fabric::envelope::{RawEnvelope, sign};
 use quorate_fabric::msp::Signer as _;
 use quorate_fabric::proto::common::{
-    Capabilities, ChannelHeader, Config, ConfigGroup, ConfigUpdateEnvelope, ConfigValue,
-    HeaderType, OrdererAddresses,
+    BlockMetadataIndex, Capabilities, ChannelHeader, Config, ConfigGroup, ConfigUpdateEnvelope,
+    ConfigValue, Consenter, HeaderType, IdentifierHeader, MetadataSignature, OrdererAddresses,
+    Orderers,
 };
 use quorate_fabric::proto::etcdraft::{BlockMetadata, ConfigMetadata};
 use quorate_fabric::proto::msp::{FabricMspConfig, MspConfig};
@@ -400,4 +402,121 @@ fn mismatched_block_metadata_is_rejected() {
         ..BlockMetadata::default()
     };
     membership_change(&metadata, consenters, consenters).unwrap_err();
+}
+
+fn enable_v3_0(config: &mut Config) {
+    set(channel(config), "Capabilities", &capabilities(&["V3_0"]));
+    channel(config).values.remove("OrdererAddresses");
+}
+
+#[test]
+fn v3_0_requires_only_organisation_endpoints() {
+    let v3 = propose(&base(), enable_v3_0).unwrap().next;
+    let error = update_error(&v3, |config| {
+        let addresses = vec!["a:1".to_owned()];
+        set(
+            channel(config),
+            "OrdererAddresses",
+            &OrdererAddresses { addresses },
+        );
+    });
+    assert_contains(&error, "global OrdererAddresses are not allowed with V3_0");
+    let error = update_error(&v3, |config| {
+        let org = group(config, "Orderer").groups.get_mut("OrdererOrg");
+        org.unwrap().values.remove("Endpoints");
+    });
+    assert_ends_with(error, "organizations endpoints are empty: [OrdererOrg]");
+}
+
+#[test]
+fn v3_0_excludes_idemix() {
+    let add_idemix = |config: &mut Config| {
+        let msp = MspConfig {
+            r#type: 1,
+            config: "IdemixMSP".to_owned().encode_to_vec(),
+        };
+        let org = group(config, "Application").groups.get_mut("Org1");
+        set(org.unwrap(), "MSP", &msp);
+    };
+    let with_idemix = build_config(&base(), add_idemix).unwrap();
+    let error = build_config(&with_idemix, enable_v3_0).unwrap_err();
+    assert_contains(&error, "cannot have Idemix organisations");
+}
+
+#[test]
+fn ed25519_clients_require_v3_0() {
+    let (v2, v3) = (base(), build_config(&base(), enable_v3_0).unwrap());
+    let may_write = |config: &ChannelConfig, data| {
+        let writers = config.policies().get("/Channel/Writers").unwrap();
+        writers.evaluate(&[data]).is_ok()
+    };
+    let mut data = signed(&special_signer("org1-ed25519"), b"message");
+    assert!(may_write(&v3, data.clone()));
+    assert!(!may_write(&v2, data.clone()));
+    data.data = "another".into();
+    assert!(!may_write(&v3, data));
+}
+
+#[test]
+fn block_signed_by_fabric_with_ed25519_is_verified() {
+    let config = read_config("v3/genesis.block");
+    check(&config, UnixTime(NOW.0 + 365 * 24 * 3600)).unwrap();
+    let policy = config.policies().get("/Channel/Orderer/BlockValidation");
+    let block = read_block("v3/01.block");
+    block::verify_signatures(&block, &policy.unwrap()).unwrap();
+    config.validate(&config_of(&block)).unwrap();
+}
+
+#[test]
+fn identifier_header_requires_v3_0_and_a_mapped_consenter() {
+    let signer = orderer0();
+    let consenter_mapping = vec![Consenter {
+        id: 7,
+        msp_id: "OrdererOrgMSP".to_owned(),
+        identity: signer.identity().certificate().to_pem().into_bytes(),
+        ..Consenter::default()
+    }];
+    let v2 = build_config(&base(), |config| {
+        let orderers = Orderers { consenter_mapping };
+        set(channel(config), "Orderers", &orderers);
+        set(group(config, "Orderer"), "Orderers", &orderers);
+    })
+    .unwrap();
+    let v3 = build_config(&v2, enable_v3_0).unwrap();
+    for (config, identifier, is_valid) in [(&v3, 7, true), (&v3, 8, false), (&v2, 7, false)] {
+        let (mut block, index) = (read_block("chain/05.block"), BlockMetadataIndex::Signatures);
+        let mut metadata = block::metadata(&block, index).unwrap();
+        let nonce = vec![1];
+        let identifier_header = IdentifierHeader { identifier, nonce }.encode_to_vec();
+        let header = block::header(&block).unwrap();
+        let input = block::signature_input(&metadata.value, &identifier_header, header);
+        metadata.signatures = vec![MetadataSignature {
+            signature_header: Vec::new(),
+            signature: signer.sign(&input).unwrap(),
+            identifier_header,
+        }];
+        block::set_metadata(&mut block, index, metadata.encode_to_vec().into());
+        let policy = config.policies().get("/Channel/Orderer/BlockValidation");
+        let result = block::verify_signatures(&block, &policy.unwrap());
+        assert_eq!(result.is_ok(), is_valid, "{identifier}");
+    }
+}
+
+#[test]
+fn migration_to_smartbft_is_rejected_by_name() {
+    let mut value = ConsensusType {
+        state: 1,
+        ..consensus(&base(), |_| {})
+    };
+    let v3 = build_config(&base(), |config| {
+        enable_v3_0(config);
+        set_consensus(config, &value);
+    })
+    .unwrap();
+    // SmartBFT's options are not valid etcdraft metadata.
+    (value.r#type, value.metadata) = ("BFT".to_owned(), vec![8, 100]);
+    let proposed = propose(&v3, |config| set_consensus(config, &value)).unwrap();
+    check_change(&v3, &proposed.next, &[1, 2, 3], &[1, 2, 3], NOW).unwrap();
+    assert_contains(&v3.check_maintenance(&proposed).unwrap_err(), "SmartBFT");
+    assert_contains(&check(&proposed.next, NOW).unwrap_err(), "SmartBFT");
 }

@@ -148,6 +148,11 @@ fn unusual_identities_match_fabric() {
         ("org1-p384", None, None),
         ("org1-revoked", None, None),
         ("org1-rsa", None, None),
+        (
+            "org1-ed25519",
+            Some("could not validate identity's public key algorithm: Ed25519 is not supported"),
+            not_valid,
+        ),
         ("org1-no-ou", Some(no_single_unit), not_valid),
         ("org1-two-ous", Some(no_single_unit), not_valid),
         ("org1-other-ou", Some(no_single_unit), not_valid),
@@ -184,11 +189,6 @@ fn unusual_identities_match_fabric() {
         assert_eq!(identity.validate().is_ok(), member.is_none(), "{name}");
     }
     for (name, text) in [
-        (
-            "org1-ed25519",
-            "failed to import certificate's public key: Failed importing key with opts [&{true}]: \
-             Certificate's public key type not recognized. Supported keys: [ECDSA, RSA]",
-        ),
         (
             "stranger-as-org1", // terms: allow
             "the supplied identity is not valid: x509: certificate signed by unknown authority",
@@ -722,10 +722,15 @@ fn idemix_msp_loads_but_rejects_identities() {
 fn identical_msps_are_shared() {
     let path = fixtures().join("crypto/peerOrganizations/org2.test/msp");
     let definition = msp_config_from_dir(&path, "Org2MSP").unwrap();
-    let org2 = Msp::shared(&definition).unwrap();
-    assert!(Arc::ptr_eq(&org2, &Msp::shared(&definition).unwrap()));
+    let shared = |version| Msp::shared(&definition, version).unwrap();
+    let org2 = shared(MspVersion::V1_4_3);
+    assert!(Arc::ptr_eq(&org2, &shared(MspVersion::V1_4_3)));
+    assert_eq!(shared(MspVersion::V3_0).version(), MspVersion::V3_0);
     let other = msp_config_from_dir(&path, "OtherMSP").unwrap();
-    assert_eq!(Msp::shared(&other).unwrap().id(), "OtherMSP");
+    assert_eq!(
+        Msp::shared(&other, org2.version()).unwrap().id(),
+        "OtherMSP"
+    );
 }
 
 #[test]

@@ -68,10 +68,10 @@ impl JoinBlock {
             ));
         }
         if config.consensus_type() != ETCDRAFT {
-            return Err(JoinError::Failed(format!(
+            return Err(JoinError::Failed(config.explain_consensus_type(format!(
                 "failed to find a consenter for consensus type: {}",
                 config.consensus_type()
-            )));
+            ))));
         }
         let now = UnixTime(context.clock.now_seconds());
         raft_config::check(&config, now).map_err(|error| {
