@@ -30,7 +30,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime as Tl
 use zeroize::Zeroizing;
 
 use crate::certificate::UnixTime;
-use crate::handshake::{impl_handshake_signature_checks, provider};
+use crate::handshake::impl_handshake_signature_checks;
 use crate::pem;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, client_builder, server_builder};
 use crate::x509::{Certificate, Pool};

@@ -539,7 +539,7 @@ mod tests {
     fn last_endpoint_is_kept_with_v3_0() {
         let path = concat!(
             env!("CARGO_MANIFEST_DIR"),
-            "/../../../fixtures/fabric/v3/genesis.block"
+            "/../../../fixtures/fabric/formats/genesis.block"
         );
         let block = quorate_fabric::block::parse(std::fs::read(path).unwrap().into()).unwrap();
         let config = ChannelConfig::from_block(&block).unwrap();

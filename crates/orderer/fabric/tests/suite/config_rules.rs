@@ -459,10 +459,10 @@ fn ed25519_clients_require_v3_0() {
 
 #[test]
 fn block_signed_by_fabric_with_ed25519_is_verified() {
-    let config = read_config("v3/genesis.block");
+    let config = read_config("formats/genesis.block");
     check(&config, UnixTime(NOW.0 + 365 * 24 * 3600)).unwrap();
     let policy = config.policies().get("/Channel/Orderer/BlockValidation");
-    let block = read_block("v3/01.block");
+    let block = read_block("formats/01.block");
     block::verify_signatures(&block, &policy.unwrap()).unwrap();
     config.validate(&config_of(&block)).unwrap();
 }

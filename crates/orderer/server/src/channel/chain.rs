@@ -381,7 +381,7 @@ impl Chain {
     fn transition(&self, envelope: &ConfigEnvelope) -> Result<ConfigTransition, ConfigBlockError> {
         let config = envelope.config.clone().ok_or(ConfigBlockError::Missing)?;
         let config = ChannelConfig::new(self.label.channel(), config)?;
-        let options = raft_config::options(config.raft_metadata())?;
+        let options = raft_config::options(&raft_config::metadata(&config)?)?;
         let (update, writes_consensus_type) = last_update(envelope);
         let change = writes_consensus_type.then(|| self.consenters.change(config.raft_metadata()));
         Ok(ConfigTransition {

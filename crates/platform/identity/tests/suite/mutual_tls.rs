@@ -14,6 +14,7 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, ExtendedKeyUsagePurpose, IsCa, KeyPair,
     KeyUsagePurpose,
 };
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConnection, ConnectionCommon, ServerConnection};
 use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -489,4 +490,52 @@ fn certificate_info_is_read_from_pem_and_der() {
         public_key(orderer(1).certificate()).unwrap()
     );
     assert!(CertificateSummary::parse(b"neither").is_err());
+}
+
+#[test]
+fn unusual_certificates_are_accepted_as_by_fabric() {
+    let cases: serde_json::Value =
+        serde_json::from_slice(&file("../formats/certificates.json")).unwrap();
+    let pem = |name: &serde_json::Value| {
+        cases["pem"][name.as_str().unwrap()]
+            .as_str()
+            .unwrap()
+            .as_bytes()
+    };
+    for (name, case) in cases["cases"].as_object().unwrap() {
+        let chain = case["chain"].as_str().unwrap().as_bytes();
+        let credentials = Credentials::from_pem(chain, pem(&case["key"]))
+            .unwrap_or_else(|error| panic!("{name}: {error}"));
+        let server = ServerTls {
+            roots: Roots::from_pem([pem(&case["ca"])]).unwrap(),
+            clock: at(NOW + 365 * 24 * 3600),
+            ..server(orderer(1), ClientAuth::Required)
+        };
+        let outcome = handshake(&client(Some(credentials)), &server, "localhost", None);
+        assert_eq!(outcome.succeeded(), case["accepted"], "{name}: {outcome:?}");
+    }
+}
+
+#[test]
+fn handshake_requires_the_private_key_in_both_tls_versions() {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    for version in rustls::ALL_VERSIONS {
+        for owner in [0, 1] {
+            let key =
+                PrivateKeyDer::from_pem_slice(&file(&format!("{}/server.key", tls_dir(owner))));
+            let key = provider.key_provider.load_private_key(key.unwrap());
+            let chain = vec![orderer(0).certificate().to_vec().into()];
+            let resolver = SingleCertAndKey::from(CertifiedKey::new(chain, key.unwrap()));
+            let config = rustls::ServerConfig::builder_with_provider(provider.clone())
+                .with_protocol_versions(&[version])
+                .unwrap()
+                .with_no_client_auth()
+                .with_cert_resolver(Arc::new(resolver));
+            let mut right = ServerConnection::new(Arc::new(config)).unwrap();
+            let (config, _) = client(None).handshake_config(&[]);
+            let mut left = ClientConnection::new(config, "localhost".try_into().unwrap()).unwrap();
+            let (result, _) = exchange(&mut left, &mut right);
+            assert_eq!(result.is_ok(), owner == 0, "{version:?}: {result:?}");
+        }
+    }
 }

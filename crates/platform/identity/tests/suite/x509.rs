@@ -8,8 +8,8 @@ use p256::ecdsa::signature::hazmat::PrehashSigner as _;
 use quorate_identity::UnixTime;
 use quorate_identity::pem;
 use quorate_identity::x509::{
-    Certificate, ChainOptions, Curve, ExtendedUsage, KeyKind, Pool, PublicKey, SignatureAlgorithm,
-    SigningKey, X509Error, build_chains,
+    Certificate, ChainOptions, Curve, ExtendedUsage, KeyKind, Pool, PublicKey, RevocationList,
+    SignatureAlgorithm, SigningKey, X509Error, build_chains,
 };
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -343,4 +343,20 @@ fn unusable_private_keys_have_specific_errors() {
     );
     let rsa = KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap();
     assert_eq!(read(&rsa.serialize_pem()), X509Error::UnsupportedPrivateKey);
+}
+
+#[test]
+fn crls_signed_with_sha1_are_verified() {
+    let cases = include_str!("../../../../../fixtures/fabric/formats/certificates.json");
+    let cases: serde_json::Value = serde_json::from_str(cases).unwrap();
+    let pem = |name: String| cases["pem"][name].as_str().unwrap();
+    let names = ["P-256", "P-384", "rsa1024"];
+    for signer in names {
+        let list = RevocationList::read(pem(format!("{signer}.crl")).as_bytes()).unwrap();
+        for name in names {
+            let ca = read(pem(format!("{name}.ca")));
+            assert_eq!(list.verify_signed_by(&ca).is_ok(), name == signer);
+            assert_eq!(ca.public_key().is_weak(), name == "rsa1024");
+        }
+    }
 }
