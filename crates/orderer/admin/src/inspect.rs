@@ -10,6 +10,7 @@
 
 mod difference;
 mod document;
+mod schema;
 mod text;
 
 use std::collections::BTreeMap;
@@ -19,11 +20,11 @@ use base64::engine::general_purpose::STANDARD;
 use prost::{DecodeError, Message};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 
 pub use self::difference::config_difference;
 pub use self::document::Document;
 pub use self::text::{block_text, config_text};
+use quorate_fabric::config::{BFT, ETCDRAFT};
 use quorate_fabric::proto::common::{self, HeaderType, policy::PolicyType};
 use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
 
@@ -62,7 +63,7 @@ impl GroupKind {
     }
 }
 
-/// Renders a block as JSON, decoding all envelope content that orderers understand. The block
+/// Renders a block as JSON, decoding configurations and endorsed transactions. The block
 /// metadata stays base64.
 #[must_use]
 pub fn block(block: &common::Block) -> Value {
@@ -175,7 +176,8 @@ fn payload(payload: common::Payload, depth: usize) -> Value {
         Some(HeaderType::ConfigUpdate) => decoded(&payload.data, config_update_envelope),
         Some(HeaderType::OrdererTransaction) => inner_envelope(&payload.data, depth),
         Some(HeaderType::DeliverSeekInfo) => decoded(&payload.data, seek_info),
-        // The content of other transactions is opaque to an orderer.
+        Some(HeaderType::EndorserTransaction) => schema::render(schema::TRANSACTION, &payload.data),
+        Some(HeaderType::Message) => plain_message(&payload.data),
         _ => bytes(&payload.data),
     };
     json!({
@@ -187,13 +189,32 @@ fn payload(payload: common::Payload, depth: usize) -> Value {
     })
 }
 
+/// Renders the data of a `MESSAGE` envelope. `configtxlator` reads it as a `ConfigValue`, which is
+/// done here only if it hides no bytes.
+fn plain_message(data: &[u8]) -> Value {
+    decoded(data, |value: common::ConfigValue| {
+        if value.encoded_len() != data.len() {
+            return bytes(data);
+        }
+        json!({
+            "version": value.version.to_string(),
+            "value": bytes(&value.value),
+            "mod_policy": value.mod_policy,
+        })
+    })
+}
+
 fn channel_header(header: common::ChannelHeader) -> Value {
-    let timestamp = header.timestamp.map(|timestamp| {
-        let nanos = i128::from(timestamp.seconds) * 1_000_000_000 + i128::from(timestamp.nanos);
-        OffsetDateTime::from_unix_timestamp_nanos(nanos)
-            .ok()
-            .and_then(|time| time.format(&Rfc3339).ok())
-    });
+    // Protobuf's JSON has 0, 3, 6 or 9 decimal places, as `Timestamp` prints them.
+    let timestamp = header
+        .timestamp
+        .filter(|time| OffsetDateTime::from_unix_timestamp(time.seconds).is_ok())
+        .map(|time| time.to_string());
+    let extension = if header.r#type == HeaderType::EndorserTransaction as i32 {
+        schema::render(schema::HEADER_EXTENSION, &header.extension)
+    } else {
+        bytes(&header.extension)
+    };
     json!({
         "type": header.r#type,
         "version": header.version,
@@ -201,7 +222,7 @@ fn channel_header(header: common::ChannelHeader) -> Value {
         "channel_id": header.channel_id,
         "tx_id": header.tx_id,
         "epoch": header.epoch.to_string(),
-        "extension": bytes(&header.extension),
+        "extension": extension,
         "tls_cert_hash": bytes(&header.tls_cert_hash),
     })
 }
@@ -315,6 +336,7 @@ fn decode_value(group_kind: GroupKind, name: &str, encoded: &[u8]) -> Result<Val
             let capabilities = common::Capabilities::decode(encoded)?.capabilities;
             json!({ "capabilities": object(&capabilities, |_, _| json!({})) })
         }
+        (Channel | Orderer, "Orderers") => schema::render(schema::ORDERERS, encoded),
         (Orderer, "ConsensusType") => consensus_type(Message::decode(encoded)?),
         (Orderer, "BatchSize") => {
             let size = orderer::BatchSize::decode(encoded)?;
@@ -355,10 +377,10 @@ fn decode_value(group_kind: GroupKind, name: &str, encoded: &[u8]) -> Result<Val
 }
 
 fn consensus_type(value: orderer::ConsensusType) -> Value {
-    let metadata = if value.r#type == "etcdraft" {
-        decoded(&value.metadata, raft_metadata)
-    } else {
-        bytes(&value.metadata)
+    let metadata = match value.r#type.as_str() {
+        ETCDRAFT => decoded(&value.metadata, raft_metadata),
+        BFT => schema::render(schema::BFT_OPTIONS, &value.metadata),
+        _ => bytes(&value.metadata),
     };
     json!({
         "type": value.r#type,
@@ -453,14 +475,25 @@ fn principal(principal: &common::MspPrincipal) -> Value {
 }
 
 fn msp_config(config: msp::MspConfig) -> Value {
-    /// The `MSPConfig.type` value of X.509 MSPs. Other types (Idemix) are rendered as base64.
     const FABRIC: i32 = 0;
-    let inner = if config.r#type == FABRIC {
-        decoded(&config.config, fabric_msp)
-    } else {
-        bytes(&config.config)
+    const IDEMIX: i32 = 1;
+    let inner = match config.r#type {
+        FABRIC => decoded(&config.config, fabric_msp),
+        IDEMIX => decoded(&config.config, idemix_msp),
+        _ => bytes(&config.config),
     };
     json!({ "type": config.r#type, "config": inner })
+}
+
+/// Renders an Idemix MSP without its signer, which is a secret.
+fn idemix_msp(msp: msp::IdemixMspConfig) -> Value {
+    json!({
+        "name": msp.name,
+        "ipk": bytes(&msp.ipk),
+        "signer": null,
+        "revocation_pk": bytes(&msp.revocation_pk),
+        "epoch": msp.epoch.to_string(),
+    })
 }
 
 fn fabric_msp(msp: msp::FabricMspConfig) -> Value {

@@ -33,6 +33,13 @@ fn update_json_matches_configtxlator() {
 }
 
 #[test]
+fn transactions_and_smartbft_values_match_configtxlator() {
+    let block = Block::decode(&file("formats/messages.block")[..]).unwrap();
+    let expected: Json = serde_json::from_slice(&file("formats/messages.json")).unwrap();
+    assert_eq!(inspect::block(&block), expected);
+}
+
+#[test]
 fn signed_updates_name_their_signers() {
     let shown = inspect::envelope(&file("config-updates/01-batch-size.pb"));
     let payload = &shown["payload"];
