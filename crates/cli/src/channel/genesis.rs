@@ -1,15 +1,16 @@
 //! `quorate channel genesis`: creates a channel's genesis block from a profile in `configtx.yaml`.
 
-use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::{env, fs};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_blockstore::StoredBlock;
 use quorate_fabric::config::{ChannelConfig, raft_config};
 use quorate_fabric::envelope::ChannelId;
+use quorate_fabric::yaml;
 use quorate_orderer_admin::deliver_client::NONCE_BYTES;
 use quorate_orderer_admin::genesis::{DiskFiles, Profile};
 use quorate_orderer_admin::warnings::warnings;
@@ -17,7 +18,9 @@ use quorate_runtime::Entropy;
 
 use super::{IfExists, write_atomically};
 
-const CONFIGTX_FILE: &str = "configtx.yaml";
+const CONFIGTX_FILES: [&str; 2] = ["configtx.yaml", "configtx.yml"];
+/// The directories that `configtxgen` searches after `FABRIC_CFG_PATH`.
+const DEFAULT_DIRS: [&str; 2] = [".", "/etc/hyperledger/fabric"];
 
 #[derive(Args)]
 pub(super) struct Arguments {
@@ -36,14 +39,9 @@ pub(super) struct Arguments {
     #[arg(long, visible_alias = "outputBlock", value_name = "FILE")]
     output_block: PathBuf,
     /// Directory that contains configtx.yaml. Relative paths in that file are resolved against it
-    #[arg(
-        long,
-        visible_alias = "configPath",
-        env = "FABRIC_CFG_PATH",
-        value_name = "DIR",
-        default_value = "."
-    )]
-    config_path: PathBuf,
+    /// [default: the first of $FABRIC_CFG_PATH, . and /etc/hyperledger/fabric that contains it]
+    #[arg(long, visible_alias = "configPath", value_name = "DIR")]
+    config_path: Option<PathBuf>,
     /// Overwrite an existing output file
     #[arg(long)]
     force: bool,
@@ -56,10 +54,14 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     )?;
     let now = crate::now();
     let (profile, dir) = load_profile(arguments)?;
+    let files = DiskFiles(dir);
+    for warning in profile.warnings(&files) {
+        eprintln!("warning: {warning}");
+    }
     let name = &arguments.profile;
     let nonce: [u8; NONCE_BYTES] = Entropy::system().bytes();
     let block = profile
-        .genesis_block(&channel, &DiskFiles(dir), now.0, &nonce)
+        .genesis_block(&channel, &files, now.0, &nonce)
         .with_context(|| format!("cannot create a genesis block from profile {name}"))?;
 
     // Run the orderer's validation now, so that an invalid block is detected before an orderer
@@ -100,19 +102,33 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 /// Loads the profile. Also returns the directory against which the profile's relative paths are
 /// resolved.
 fn load_profile(arguments: &Arguments) -> Result<(Profile, PathBuf)> {
-    let config_path = &arguments.config_path;
-    let file = if config_path.is_file() {
-        config_path.clone()
-    } else {
-        config_path.join(CONFIGTX_FILE)
+    let paths: Vec<PathBuf> = match &arguments.config_path {
+        Some(path) => vec![path.clone()],
+        None => (env::var_os("FABRIC_CFG_PATH")
+            .into_iter()
+            .map(PathBuf::from))
+        .chain(DEFAULT_DIRS.map(PathBuf::from))
+        .collect(),
     };
-    let text = fs::read_to_string(&file).with_context(|| {
+    // A path may also name the file itself.
+    let file = paths
+        .iter()
+        .flat_map(|path| {
+            CONFIGTX_FILES
+                .map(|name| path.join(name))
+                .into_iter()
+                .chain([path.clone()])
+        })
+        .find(|file| file.is_file())
+        .unwrap_or_else(|| paths[0].join(CONFIGTX_FILES[0]));
+    let bytes = fs::read(&file).with_context(|| {
         format!(
             "cannot read {} (set its directory with --config-path or FABRIC_CFG_PATH)",
             file.display()
         )
     })?;
-    let profile = Profile::from_yaml(&text, &arguments.profile)
+    let (text, variable) = (yaml::text(&bytes), |name: &str| env::var(name).ok());
+    let profile = Profile::from_yaml_and_environment(&text, &arguments.profile, &variable)
         .with_context(|| file.display().to_string())?;
     let dir = file.parent().unwrap_or(Path::new("."));
     Ok((profile, dir.to_owned()))

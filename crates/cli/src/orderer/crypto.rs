@@ -52,23 +52,33 @@ pub(crate) fn run(arguments: Arguments) -> Result<ExitCode> {
     let now = OffsetDateTime::from_unix_timestamp(Clock::system().now_seconds())
         .context("the system clock is out of range")?;
     let read = |config: &Path| {
-        fs::read_to_string(config).with_context(|| format!("cannot read {}", config.display()))
+        fs::read(config)
+            .map(|bytes| quorate_fabric::yaml::text(&bytes))
+            .with_context(|| format!("cannot read {}", config.display()))
     };
     match arguments.command {
         Command::Generate { config, output } => {
             let material =
                 generate(&read(&config)?, now).with_context(|| config.display().to_string())?;
+            print_warnings(&config, material.warnings());
             material.write(&output)?;
             print_dirs(&output, material.organizations());
         }
         Command::Extend { config, input } => {
             let material = extend(&read(&config)?, &input, now)
                 .with_context(|| config.display().to_string())?;
+            print_warnings(&config, material.warnings());
             material.write(&input)?;
             print_dirs(&input, material.members());
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+fn print_warnings(config: &Path, warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("warning: {}: {warning}", config.display());
+    }
 }
 
 fn print_dirs<'a>(root: &Path, dirs: impl Iterator<Item = &'a Path>) {

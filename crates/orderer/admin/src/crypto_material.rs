@@ -6,6 +6,7 @@
 //! then call [`CryptoMaterial::write`].
 
 mod authority;
+mod template;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,6 +15,7 @@ use std::fs::OpenOptions;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use quorate_fabric::yaml::Dialect;
 use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
@@ -29,7 +31,7 @@ pub const MAX_PER_ORGANIZATION: u32 = 10_000;
 /// The reason why keys and certificates cannot be generated or written.
 #[derive(Debug, thiserror::Error)]
 pub enum CryptoError {
-    /// `crypto-config.yaml` is not valid YAML, or contains an unexpected key or value.
+    /// `crypto-config.yaml` is not valid YAML, or contains an unexpected value.
     #[error("cannot read crypto-config.yaml: {0}")]
     Yaml(quorate_fabric::yaml::YamlError),
     /// A setting in `crypto-config.yaml` is missing or has an invalid value.
@@ -95,6 +97,7 @@ pub struct CryptoMaterial {
     members: Vec<PathBuf>,
     dirs: BTreeSet<PathBuf>,
     files: BTreeMap<PathBuf, FileContent>,
+    warnings: Vec<String>,
 }
 
 struct FileContent {
@@ -147,8 +150,9 @@ fn build_material(
     mut material: CryptoMaterial,
     now: OffsetDateTime,
 ) -> Result<CryptoMaterial> {
-    let config: yaml::Config =
-        quorate_fabric::yaml::parse(crypto_config).map_err(CryptoError::Yaml)?;
+    let (config, warnings): (yaml::Config, _) =
+        quorate_fabric::yaml::parse(crypto_config, Dialect::Lenient).map_err(CryptoError::Yaml)?;
+    material.warnings = warnings;
     for org in config.peer_orgs.iter().flatten() {
         material.add_organization(OrgKind::Peer, org, now)?;
     }
@@ -179,6 +183,11 @@ impl CryptoMaterial {
     /// Returns the key directory of each generated node and user, relative to the output directory.
     pub fn members(&self) -> impl Iterator<Item = &Path> {
         self.members.iter().map(PathBuf::as_path)
+    }
+
+    /// Returns warnings about doubtful content of `crypto-config.yaml`.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     /// Writes all generated files under `output`. Private keys are readable only by their owner.
@@ -261,6 +270,12 @@ impl CryptoMaterial {
             check_name(&org.name, &node.common_name)?;
             let node_dir = dir.join(nodes_dir).join(&node.common_name);
             if self.exists_in_base(&node_dir) {
+                continue;
+            }
+            if self.members.contains(&node_dir) {
+                let name = node.common_name;
+                self.warnings
+                    .push(format!("{name} is listed twice; the first entry is used"));
                 continue;
             }
             self.add_member(
@@ -410,8 +425,8 @@ fn certificate_file(name: &str) -> String {
     format!("{name}-cert.pem")
 }
 
-fn check_count(org: &Org, setting: &str, count: u32) -> Result<()> {
-    if count > MAX_PER_ORGANIZATION {
+fn check_count(org: &Org, setting: &str, count: i32) -> Result<()> {
+    if i64::from(count) > i64::from(MAX_PER_ORGANIZATION) {
         let problem = format!("{setting} {count} exceeds the limit of {MAX_PER_ORGANIZATION}");
         return Err(setting_error(&org.name, problem));
     }

@@ -16,6 +16,7 @@ use quorate_fabric::config::{
 use quorate_fabric::proto::common::{self, Config, ConfigGroup};
 use quorate_fabric::proto::protos::{self, ApiResource};
 use quorate_fabric::proto::{etcdraft, msp, orderer};
+use quorate_fabric::yaml::Dialect;
 use serde::Deserialize;
 
 use crate::genesis::yaml::{self, Organization, Policy, ScalarText};
@@ -201,7 +202,7 @@ pub struct DesiredOrganization {
 
 /// A change to a list of strings in a channel configuration, such as the orderer addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(untagged)]
+#[serde(untagged, expecting = "expected a list, or the lists Add and Remove")]
 pub enum ListChange {
     /// Replaces the whole list in the channel configuration with these elements.
     Replace(Vec<String>),
@@ -257,9 +258,11 @@ impl DesiredConfig {
     /// Parses a desired configuration from YAML text.
     ///
     /// # Errors
-    /// Returns [`DesiredConfigError::Yaml`], with line and column, if the text is invalid.
+    /// Returns [`DesiredConfigError::Yaml`], with the line, if the text is invalid.
     pub fn from_yaml(text: &str) -> Result<Self> {
-        quorate_fabric::yaml::parse(text).map_err(DesiredConfigError::Yaml)
+        quorate_fabric::yaml::parse(text, Dialect::Strict)
+            .map(|(desired, _)| desired)
+            .map_err(DesiredConfigError::Yaml)
     }
 
     /// Returns the `current` configuration with the desired changes applied. Unchanged values keep
@@ -552,7 +555,7 @@ fn change_consenter(
     };
     let desired = yaml::Consenter {
         host: Some(host),
-        port: Some(port),
+        port: Some(port.into()),
         client_tls_cert: Some(desired.client_tls_cert.clone()),
         server_tls_cert: Some(desired.server_tls_cert.clone()),
     };

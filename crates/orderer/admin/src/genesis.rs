@@ -8,7 +8,7 @@
 mod rule;
 pub(crate) mod yaml;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -17,12 +17,13 @@ use prost_types::Timestamp;
 use quorate_fabric::config::duration::GoDuration;
 use quorate_fabric::config::{BFT, BFT_UNSUPPORTED, ETCDRAFT};
 use quorate_fabric::envelope::{ChannelId, RawEnvelope, tx_id};
-use quorate_fabric::msp::{MspDirError, msp_config_from_dir};
+use quorate_fabric::msp::{MspDirError, msp_config_from_dir, msp_dir_warnings};
 use quorate_fabric::proto::common::{
     self, Block, ConfigGroup, ConfigPolicy, ConfigValue, HeaderType, policy::PolicyType,
 };
 use quorate_fabric::proto::{etcdraft, msp, orderer, protos};
 use quorate_fabric::wire;
+use quorate_fabric::yaml::Dialect;
 use quorate_fabric::{BlockNumber, block};
 
 use self::yaml::{Application, Consenter, Orderer, Organization, Policies, ScalarText};
@@ -154,23 +155,76 @@ fn check_no_private_key(pem: &[u8]) -> std::io::Result<()> {
 /// A named entry under `Profiles` in `configtx.yaml`, which defines a channel's first
 /// configuration.
 #[derive(Debug, Clone)]
-pub struct Profile(yaml::Profile);
+pub struct Profile {
+    settings: yaml::Profile,
+    warnings: Vec<String>,
+}
 
 impl Profile {
     /// Parses the text of a `configtx.yaml`, resolving anchors and merge keys, and returns the
     /// profile called `name`.
     ///
     /// # Errors
-    /// Returns [`GenesisError::Yaml`], with line and column, if the text is invalid. Returns
+    /// Returns [`GenesisError::Yaml`], with the line, if the text is invalid. Returns
     /// [`GenesisError::NoProfile`], with the available names, if the profile does not exist.
     pub fn from_yaml(configtx: &str, name: &str) -> Result<Self> {
-        let mut file: yaml::ConfigtxFile =
-            quorate_fabric::yaml::parse(configtx).map_err(GenesisError::Yaml)?;
-        let profile = file.profiles.remove(name);
-        profile.map(Self).ok_or_else(|| GenesisError::NoProfile {
-            name: name.to_owned(),
-            known: file.profiles.into_keys().collect(),
-        })
+        Self::from_yaml_and_environment(configtx, name, &|_| None)
+    }
+
+    /// Like [`Profile::from_yaml`], but variables such as `CONFIGTX_PROFILES_P_ORDERER_BATCHTIMEOUT`
+    /// override the keys of the file. `variable` returns the value of an environment variable.
+    ///
+    /// # Errors
+    /// As [`Profile::from_yaml`].
+    pub fn from_yaml_and_environment(
+        configtx: &str,
+        name: &str,
+        variable: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Self> {
+        let (mut file, mut warnings): (yaml::ConfigtxFile, _) =
+            quorate_fabric::yaml::parse(configtx, Dialect::Configtx(variable))
+                .map_err(GenesisError::Yaml)?;
+        let Some(mut settings) = file.profiles.remove(name) else {
+            return Err(GenesisError::NoProfile {
+                name: name.to_owned(),
+                known: file.profiles.into_keys().collect(),
+            });
+        };
+        if let Some(orderer) = &mut settings.orderer
+            && let Some(ScalarText(timeout)) = &mut orderer.batch_timeout
+            && timeout.parse::<f64>().is_ok_and(f64::is_normal)
+        {
+            timeout.push_str("ns");
+            warnings.push(format!("BatchTimeout has no unit and is read as {timeout}"));
+        }
+        Ok(Self { settings, warnings })
+    }
+
+    /// Returns warnings about doubtful YAML in `configtx.yaml` and in the profile's MSP directories.
+    #[must_use]
+    pub fn warnings(&self, files: &DiskFiles) -> Vec<String> {
+        let profile = &self.settings;
+        let orderer = profile.orderer.iter().map(|group| &group.organizations);
+        let application = profile.application.iter().map(|group| &group.organizations);
+        let consortiums = profile
+            .consortiums
+            .iter()
+            .flatten()
+            .map(|(_, group)| &group.organizations);
+        let all = orderer
+            .chain(application)
+            .chain(consortiums)
+            .flatten()
+            .flatten();
+        let dirs: BTreeSet<_> = all.filter_map(|org| org.msp_dir.as_ref()).collect();
+        let of_msps = dirs
+            .iter()
+            .flat_map(|dir| msp_dir_warnings(&files.0.join(dir)));
+        let own = self
+            .warnings
+            .iter()
+            .map(|warning| format!("configtx.yaml: {warning}"));
+        own.chain(of_msps).collect()
     }
 
     /// Creates the genesis block of a channel with this profile's configuration.
@@ -233,7 +287,7 @@ impl Profile {
     }
 
     fn channel_group(&self, files: &dyn ProfileFiles) -> Result<ConfigGroup> {
-        let profile = &self.0;
+        let profile = &self.settings;
         let mut group = new_group("Channel", profile.policies.as_ref(), &[])?;
         let hashing = common::HashingAlgorithm {
             name: "SHA256".to_owned(),
@@ -288,11 +342,10 @@ fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGr
     };
 
     let size = orderer.batch_size.clone().unwrap_or_default();
-    let or_default = |text, name, default| number_or("Orderer.BatchSize", name, text, default);
     let size = orderer::BatchSize {
-        max_message_count: or_default(size.max_message_count, "MaxMessageCount", 500)?,
-        absolute_max_bytes: or_default(size.absolute_max_bytes, "AbsoluteMaxBytes", 10 << 20)?,
-        preferred_max_bytes: or_default(size.preferred_max_bytes, "PreferredMaxBytes", 2 << 20)?,
+        max_message_count: number_or(size.max_message_count, 500),
+        absolute_max_bytes: number_or(size.absolute_max_bytes, 10 << 20),
+        preferred_max_bytes: number_or(size.preferred_max_bytes, 2 << 20),
     };
     put_value(&mut group, "BatchSize", ADMINS, &size);
     let timeout = text_or(orderer.batch_timeout.as_ref(), "2s");
@@ -336,19 +389,14 @@ fn raft_metadata(
 ) -> Result<etcdraft::ConfigMetadata> {
     let configured = raft.options.clone().unwrap_or_default();
     let section = "Orderer.EtcdRaft.Options";
-    let or_default = |text, name, default| number_or(section, name, text, default);
     let tick_interval = text_or(configured.tick_interval.as_ref(), "500ms").to_owned();
     parse_duration(&format!("{section}.TickInterval"), &tick_interval)?;
     let options = etcdraft::Options {
         tick_interval,
-        election_tick: or_default(configured.election_tick, "ElectionTick", 10)?,
-        heartbeat_tick: or_default(configured.heartbeat_tick, "HeartbeatTick", 1)?,
-        max_inflight_blocks: or_default(configured.max_inflight_blocks, "MaxInflightBlocks", 5)?,
-        snapshot_interval_size: or_default(
-            configured.snapshot_interval_size,
-            "SnapshotIntervalSize",
-            16 << 20,
-        )?,
+        election_tick: number_or(configured.election_tick, 10),
+        heartbeat_tick: number_or(configured.heartbeat_tick, 1),
+        max_inflight_blocks: number_or(configured.max_inflight_blocks, 5),
+        snapshot_interval_size: number_or(configured.snapshot_interval_size, 16 << 20),
     };
     if options.election_tick <= options.heartbeat_tick {
         let problem = "election tick must be greater than heartbeat tick";
@@ -395,7 +443,7 @@ pub(crate) fn raft_consenter(
     Ok(etcdraft::Consenter {
         client_tls_cert: certificate(required(&consenter.client_tls_cert, "client TLS cert")?)?,
         server_tls_cert: certificate(required(&consenter.server_tls_cert, "server TLS cert")?)?,
-        port: u32::from(port),
+        port,
         host,
     })
 }
@@ -419,7 +467,7 @@ fn application_group(application: &Application, files: &dyn ProfileFiles) -> Res
         let anchor_peers: Vec<_> = peers
             .map(|peer| protos::AnchorPeer {
                 host: peer.host.clone(),
-                port: i32::from(peer.port),
+                port: peer.port,
             })
             .collect();
         if !anchor_peers.is_empty() {
@@ -477,15 +525,17 @@ pub(crate) fn organization_group(
                        a genesis block";
         return Err(setting_error(section, problem));
     }
-    let msp_type = organization.msp_type.as_deref().unwrap_or_default();
-    if !matches!(msp_type, "" | "bccsp") {
-        let problem = format!("MSPType {msp_type} is not supported; only bccsp is");
-        return Err(setting_error(section, problem));
-    }
     let mut group = new_group(&section, organization.policies.as_ref(), &[])?;
     let dir = organization.msp_dir.as_deref().unwrap_or_default();
     let id = organization.id.as_deref().unwrap_or_default();
-    let msp = load_msp(&organization.name, dir, id, files)?;
+    let msp = match organization.msp_type.as_deref().unwrap_or_default() {
+        "" | "bccsp" => load_msp(&organization.name, dir, id, files)?,
+        "idemix" => load_idemix_msp(&section, dir, id, files)?,
+        other => {
+            let problem = format!("unknown MSPType {other}; expected bccsp or idemix");
+            return Err(setting_error(section, problem));
+        }
+    };
     put_value(&mut group, "MSP", ADMINS, &msp);
     Ok(group)
 }
@@ -501,6 +551,32 @@ pub(crate) fn load_msp(
         organization: organization.to_owned(),
         dir,
         source: Box::new(source),
+    })
+}
+
+/// Loads the public keys of an Idemix issuer. Unlike `configtxgen`, this never copies a user's
+/// secret key (`user/SignerConfig`) into the channel.
+fn load_idemix_msp(
+    section: &str,
+    dir: &str,
+    id: &str,
+    files: &dyn ProfileFiles,
+) -> Result<msp::MspConfig> {
+    let read = |name| {
+        let path = Path::new(dir).join("msp").join(name);
+        files.certificate(&path).map_err(|error| {
+            setting_error(section, format!("cannot read {}: {error}", path.display()))
+        })
+    };
+    let config = msp::IdemixMspConfig {
+        name: id.to_owned(),
+        ipk: read("IssuerPublicKey")?,
+        revocation_pk: read("RevocationPublicKey")?,
+        epoch: 0,
+    };
+    Ok(msp::MspConfig {
+        r#type: 1,
+        config: config.encode_to_vec(),
     })
 }
 
@@ -612,36 +688,21 @@ fn text_or<'a>(text: Option<&'a ScalarText>, default: &'a str) -> &'a str {
     }
 }
 
-/// Parses a numeric `configtx.yaml` setting. Returns `default` if it is absent or 0.
-fn number_or(section: &str, name: &str, text: Option<ScalarText>, default: u32) -> Result<u32> {
-    let value = text.map_or(Ok(0), |text| parse_number(section, name, &text))?;
-    Ok(if value == 0 { default } else { value })
+/// Returns a numeric `configtx.yaml` setting, or `default` if it is absent or 0.
+fn number_or(number: Option<u32>, default: u32) -> u32 {
+    number.filter(|number| *number != 0).unwrap_or(default)
 }
 
 /// Parses a number, or a size such as `64 KB`.
-pub(crate) fn parse_number(section: &str, name: &str, text: &ScalarText) -> Result<u32> {
-    let name = format!("{section}.{name}");
-    let text = text.0.trim();
-    let digits = text
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(text.len());
-    let (value, unit) = text.split_at(digits);
-    let shift = match unit.trim_start().to_ascii_lowercase().as_str() {
-        "" => 0,
-        "k" | "kb" => 10,
-        "m" | "mb" => 20,
-        "g" | "gb" => 30,
-        _ => {
-            let problem = format!("{text:?} is neither a number nor a size such as \"10 MB\"");
-            return Err(setting_error(name, problem));
-        }
-    };
-    value
-        .parse::<u64>()
-        .ok()
-        .and_then(|value| value.checked_mul(1 << shift))
-        .and_then(|value| u32::try_from(value).ok())
-        .ok_or_else(|| setting_error(name, format!("{text:?} does not fit in 32 bits")))
+pub(crate) fn parse_number(
+    section: &str,
+    name: &str,
+    ScalarText(text): &ScalarText,
+) -> Result<u32> {
+    let error = |problem| setting_error(format!("{section}.{name}"), format!("{text:?} {problem}"));
+    let number = quorate_fabric::yaml::size(text)
+        .ok_or_else(|| error("is neither a number nor a size such as \"10 MB\""))?;
+    u32::try_from(number).map_err(|_| error("does not fit in 32 bits"))
 }
 
 pub(crate) fn parse_duration(name: &str, text: &str) -> Result<GoDuration> {

@@ -21,7 +21,9 @@ mod validation;
 use bytes::Bytes;
 
 pub use definition::{Msp, MspVersion};
-pub use directory::{LocalMsp, MspDirError, SigningIdentity, msp_config_from_dir};
+pub use directory::{
+    LocalMsp, MspDirError, SigningIdentity, msp_config_from_dir, msp_dir_warnings,
+};
 pub use identity::Identity;
 pub(crate) use identity::Principal;
 pub use membership::{MAX_CACHED_IDENTITIES, Membership};

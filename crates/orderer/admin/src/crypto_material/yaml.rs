@@ -6,15 +6,16 @@ use super::authority::MemberRole;
 use super::{Result, check_count, setting_error};
 
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Config {
     pub(super) orderer_orgs: Option<Vec<Org>>,
     pub(super) peer_orgs: Option<Vec<Org>>,
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Org {
+    #[serde(default = "unnamed")]
     pub(super) name: String,
     pub(super) domain: String,
     #[serde(rename = "EnableNodeOUs", default)]
@@ -27,7 +28,7 @@ pub(super) struct Org {
 }
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Spec {
     pub(super) hostname: Option<String>,
     pub(super) common_name: Option<String>,
@@ -44,12 +45,12 @@ pub(super) struct Spec {
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Template {
     #[serde(default)]
-    pub(super) count: u32,
+    pub(super) count: i32,
     #[serde(default)]
-    pub(super) start: u32,
+    pub(super) start: i32,
     pub(super) hostname: Option<String>,
     #[serde(rename = "SANS")]
     pub(super) sans: Option<Vec<String>>,
@@ -58,10 +59,10 @@ pub(super) struct Template {
 }
 
 #[derive(Debug, Clone, Copy, Default, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
+#[serde(rename_all = "PascalCase")]
 pub(super) struct Users {
     #[serde(default)]
-    pub(super) count: u32,
+    pub(super) count: i32,
     #[serde(default)]
     pub(super) public_key_algorithm: KeyAlgorithm,
 }
@@ -86,7 +87,7 @@ pub(super) struct NodeNames {
 
 /// Returns the common name of an organisation's CA.
 pub(super) fn ca_name(org: &Org) -> Result<String> {
-    let hostname = org.ca.hostname.as_deref().unwrap_or("ca");
+    let hostname = text_or(org.ca.hostname.as_deref(), "ca");
     let names = names(org, hostname, org.ca.common_name.as_deref(), &[])?;
     Ok(names.common_name)
 }
@@ -104,15 +105,14 @@ pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<(NodeNames, KeyAl
     if let Some(template) = &org.template {
         check_count(org, "Template.Count", template.count)?;
         for number in 0..template.count {
-            let index = (u64::from(template.start) + u64::from(number)).to_string();
+            let index = (i64::from(template.start) + i64::from(number)).to_string();
             let pattern = template.hostname.as_deref();
             let known = [
                 ("Prefix", role.unit()),
                 ("Index", &index),
                 ("Domain", &org.domain),
             ];
-            let hostname =
-                expand_template(org, pattern.unwrap_or("{{.Prefix}}{{.Index}}"), &known)?;
+            let hostname = expand_template(org, text_or(pattern, "{{.Prefix}}{{.Index}}"), &known)?;
             let sans = template.sans.as_deref().unwrap_or_default();
             let names = names(org, &hostname, None, sans)?;
             nodes.push((names, template.public_key_algorithm));
@@ -128,7 +128,7 @@ fn names(
     sans: &[String],
 ) -> Result<NodeNames> {
     let known = [("Hostname", hostname), ("Domain", org.domain.as_str())];
-    let pattern = common_name.unwrap_or("{{.Hostname}}.{{.Domain}}");
+    let pattern = text_or(common_name, "{{.Hostname}}.{{.Domain}}");
     let common_name = expand_template(org, pattern, &known)?;
     let known = [known[0], known[1], ("CommonName", common_name.as_str())];
     let mut all = vec![common_name.clone(), hostname.to_owned()];
@@ -141,31 +141,15 @@ fn names(
     })
 }
 
-/// Expands placeholders of the form `{{.Name}}`, the only Go template feature that
-/// `crypto-config.yaml` files use.
+fn unnamed() -> String {
+    "unnamed organisation".to_owned()
+}
+
+fn text_or<'a>(text: Option<&'a str>, default: &'a str) -> &'a str {
+    text.filter(|text| !text.is_empty()).unwrap_or(default)
+}
+
 fn expand_template(org: &Org, pattern: &str, known: &[(&str, &str)]) -> Result<String> {
-    let reject = |problem: String| Err(setting_error(&org.name, format!("{pattern:?}: {problem}")));
-    let mut out = String::new();
-    let mut rest = pattern;
-    while let Some((before, after)) = rest.split_once("{{") {
-        let Some((inner, after)) = after.split_once("}}") else {
-            return reject("'{{' has no matching '}}'".to_owned());
-        };
-        let name = inner.trim();
-        let value = known
-            .iter()
-            .find(|(known, _)| name.strip_prefix('.') == Some(*known));
-        let Some((_, value)) = value else {
-            let known: Vec<&str> = known.iter().map(|(name, _)| *name).collect();
-            return reject(format!(
-                "unknown variable {name:?}; expected one of .{}",
-                known.join(", .")
-            ));
-        };
-        out.push_str(before);
-        out.push_str(value);
-        rest = after;
-    }
-    out.push_str(rest);
-    Ok(out)
+    super::template::expand(pattern, known)
+        .map_err(|problem| setting_error(&org.name, format!("{pattern:?}: {problem}")))
 }

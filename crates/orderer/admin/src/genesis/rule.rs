@@ -155,13 +155,15 @@ impl<'a> Parser<'a> {
             '(' => (Token::Open, 1),
             ')' => (Token::Close, 1),
             ',' => (Token::Comma, 1),
-            '\'' | '"' => {
+            '\'' | '"' | '`' => {
                 let inner = &self.rest[1..];
                 let end = inner.find(first).ok_or(RuleError::UnclosedQuote)?;
                 (Token::Quoted(&inner[..end]), end + 2)
             }
             c if c.is_ascii_alphanumeric() => {
-                let end = self.rest.find(|c: char| !c.is_ascii_alphanumeric());
+                let end = self
+                    .rest
+                    .find(|c: char| !c.is_ascii_alphanumeric() && c != '.');
                 let end = end.unwrap_or(self.rest.len());
                 (Token::Word(&self.rest[..end]), end)
             }
@@ -182,6 +184,13 @@ impl<'a> Parser<'a> {
         match self.expect_token()? {
             Token::Quoted(text) => principal(text).map(Term::Principal),
             Token::Word(gate) => self.gate(gate, depth).map(Term::Gate),
+            Token::Open => {
+                let term = self.term(depth + 1)?;
+                match self.expect_token()? {
+                    Token::Close => Ok(term),
+                    other => Err(other.instead_of("')'")),
+                }
+            }
             other => Err(other.instead_of("a gate or a principal")),
         }
     }
@@ -199,7 +208,11 @@ impl<'a> Parser<'a> {
         let mut n = None;
         if out_of {
             let number = match self.expect_token()? {
-                Token::Word(text) | Token::Quoted(text) => text.parse::<i32>().ok(),
+                Token::Word(text) | Token::Quoted(text) => text
+                    .parse::<f64>()
+                    .ok()
+                    .filter(|n| n.is_finite())
+                    .map(|n| n as i32),
                 _ => None,
             };
             n = Some(number.ok_or(RuleError::NoThreshold)?);
@@ -210,6 +223,7 @@ impl<'a> Parser<'a> {
         let mut terms = vec![self.term(depth + 1)?];
         loop {
             match self.expect_token()? {
+                Token::Comma if self.rest.trim_start().starts_with(')') => {}
                 Token::Comma => terms.push(self.term(depth + 1)?),
                 Token::Close => break,
                 other => return Err(other.instead_of("',' or ')'")),

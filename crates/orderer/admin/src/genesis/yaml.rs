@@ -2,10 +2,9 @@
 //! and ignored. Keys that Fabric does not know are rejected as typos.
 
 use std::collections::BTreeMap;
-use std::fmt;
 
 use serde::Deserialize;
-use serde::de::{self, Deserializer, IgnoredAny, Visitor};
+use serde::de::IgnoredAny;
 
 /// The top level of `configtx.yaml`. Only the profiles are read, because the other sections just
 /// define the anchors that the profiles use.
@@ -59,6 +58,7 @@ pub(crate) struct Application {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct Organization {
+    #[serde(default)]
     pub(crate) name: String,
     #[serde(rename = "ID")]
     pub(crate) id: Option<String>,
@@ -91,8 +91,10 @@ impl Organization {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct AnchorPeer {
+    #[serde(default)]
     pub(crate) host: String,
-    pub(crate) port: u16,
+    #[serde(default)]
+    pub(crate) port: i32,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -119,9 +121,9 @@ pub(crate) struct Orderer {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct BatchSize {
-    pub(crate) max_message_count: Option<ScalarText>,
-    pub(crate) absolute_max_bytes: Option<ScalarText>,
-    pub(crate) preferred_max_bytes: Option<ScalarText>,
+    pub(crate) max_message_count: Option<u32>,
+    pub(crate) absolute_max_bytes: Option<u32>,
+    pub(crate) preferred_max_bytes: Option<u32>,
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -135,7 +137,7 @@ pub(crate) struct EtcdRaft {
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct Consenter {
     pub(crate) host: Option<String>,
-    pub(crate) port: Option<u16>,
+    pub(crate) port: Option<u32>,
     #[serde(rename = "ClientTLSCert")]
     pub(crate) client_tls_cert: Option<String>,
     #[serde(rename = "ServerTLSCert")]
@@ -146,38 +148,13 @@ pub(crate) struct Consenter {
 #[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct RaftOptions {
     pub(crate) tick_interval: Option<ScalarText>,
-    pub(crate) election_tick: Option<ScalarText>,
-    pub(crate) heartbeat_tick: Option<ScalarText>,
-    pub(crate) max_inflight_blocks: Option<ScalarText>,
-    pub(crate) snapshot_interval_size: Option<ScalarText>,
+    pub(crate) election_tick: Option<u32>,
+    pub(crate) heartbeat_tick: Option<u32>,
+    pub(crate) max_inflight_blocks: Option<u32>,
+    pub(crate) snapshot_interval_size: Option<u32>,
 }
 
 /// A number or string as written in YAML, such as `10`, `64 KB` or `200ms`, not yet parsed.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(transparent)]
 pub(crate) struct ScalarText(pub(crate) String);
-
-impl<'de> Deserialize<'de> for ScalarText {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct ScalarVisitor;
-        impl Visitor<'_> for ScalarVisitor {
-            type Value = ScalarText;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a number or a string such as 10, 64 KB or 200ms")
-            }
-
-            fn visit_u64<E: de::Error>(self, value: u64) -> Result<ScalarText, E> {
-                Ok(ScalarText(value.to_string()))
-            }
-
-            fn visit_i64<E: de::Error>(self, value: i64) -> Result<ScalarText, E> {
-                Ok(ScalarText(value.to_string()))
-            }
-
-            fn visit_str<E: de::Error>(self, value: &str) -> Result<ScalarText, E> {
-                Ok(ScalarText(value.to_owned()))
-            }
-        }
-        deserializer.deserialize_any(ScalarVisitor)
-    }
-}

@@ -325,11 +325,6 @@ fn errors_name_the_organisation() {
         ),
         (
             "Hostname: orderer1",
-            "Hostname: orderer0",
-            "orderer0.orderer.test",
-        ),
-        (
-            "Hostname: orderer1",
             "CommonName: a/b",
             "\"a/b\" is not a valid",
         ),
@@ -343,7 +338,11 @@ fn errors_name_the_organisation() {
             "CommonName: \"{{.Hostname\"",
             "'{{' has no matching",
         ),
-        ("Hostname: orderer1", "Hostnames: orderer1", "Hostnames"),
+        (
+            "Hostname: orderer1",
+            "PublicKeyAlgorithm: rsa",
+            "expected ecdsa or ed25519",
+        ),
         (
             "Count: 2",
             "Count: 20000",
@@ -368,4 +367,26 @@ fn errors_name_the_organisation() {
 fn debug_output_hides_keys() {
     let material = generate(&recorded_config(), NOW).unwrap();
     assert!(!format!("{material:?}").contains("PRIVATE"));
+}
+
+#[test]
+fn unusual_yaml_and_key_algorithms_match_cryptogen() {
+    let read = |name| std::fs::read_to_string(fixture("formats").join(name)).unwrap();
+    let material = generate(&read("crypto-config.yaml"), NOW).unwrap();
+    let keys = material.files().filter_map(|(path, content)| {
+        let kind = SigningKey::from_pem(content).ok()?.public_key().kind();
+        Some(format!("{} {kind:?}\n", path.display()))
+    });
+    let mut keys: Vec<_> = keys.collect();
+    keys.sort();
+    assert_eq!(keys.concat(), read("keys.txt"));
+    let warnings = material.warnings().join("\n");
+    assert_contains(&warnings, "the unknown key hostname is ignored");
+    assert_contains(&warnings, "one.mill.test is listed twice");
+
+    let output = tempfile::tempdir().unwrap();
+    material.write(output.path()).unwrap();
+    for member in material.members() {
+        LocalMsp::load(&output.path().join(member).join("msp"), "MSP").unwrap();
+    }
 }

@@ -140,7 +140,7 @@ fn errors_name_the_setting() {
         (
             "AbsoluteMaxBytes: 64 KB",
             "AbsoluteMaxBytes: 64 XB",
-            "AbsoluteMaxBytes: \"64 XB\" is neither",
+            "AbsoluteMaxBytes: expected a number, or a size such as 10 MB, found \"64 XB\"",
         ),
         (
             "AbsoluteMaxBytes: 64 KB",
@@ -157,7 +157,11 @@ fn errors_name_the_setting() {
             "ElectionTick: 1",
             "election tick must be greater",
         ),
-        ("BatchTimeout:", "BatchTimeOut:", "BatchTimeOut"),
+        (
+            "BatchTimeout:",
+            "BatchTime:",
+            "Orderer.BatchTime: unknown key",
+        ),
         (
             "    BlockValidation:\n      Type: ImplicitMeta\n      Rule: \"ANY Writers\"\n",
             "",

@@ -9,6 +9,7 @@
 mod crypto_material;
 mod genesis;
 mod inspect;
+mod yaml;
 
 /// Returns the path of a file or directory recorded from Fabric's tools.
 fn fixture(name: &str) -> std::path::PathBuf {

@@ -59,7 +59,7 @@ pub enum MspDirError {
     Configuration {
         /// The path of `config.yaml`.
         path: PathBuf,
-        /// The error from parsing the MSP's `config.yaml`, with line and column.
+        /// The error from parsing the MSP's `config.yaml`, with its line.
         reason: yaml::YamlError,
     },
     /// The MSP definition loaded from the directory breaks one of Fabric's rules.
@@ -303,7 +303,7 @@ pub fn msp_config_from_dir(dir: &Path, msp_id: &str) -> Result<MspConfig, MspDir
     } else {
         optional("tlsintermediatecerts", "TLS intermediate ca certificates")?
     };
-    let configuration = read_configuration(dir)?;
+    let (configuration, _) = read_configuration(dir)?;
     let mut units = Vec::new();
     let listed_units = configuration.organizational_unit_identifiers;
     for unit in listed_units.unwrap_or_default() {
@@ -396,17 +396,22 @@ impl NodeUnitsConfiguration {
     }
 }
 
-fn read_configuration(dir: &Path) -> Result<Configuration, MspDirError> {
+/// Returns warnings about doubtful content of an MSP directory's `config.yaml`.
+#[must_use]
+pub fn msp_dir_warnings(dir: &Path) -> Vec<String> {
+    let (_, warnings) = read_configuration(dir).unwrap_or_default();
+    let with_path = |warning| format!("{}/config.yaml: {warning}", dir.display());
+    warnings.into_iter().map(with_path).collect()
+}
+
+fn read_configuration(dir: &Path) -> Result<(Configuration, Vec<String>), MspDirError> {
     let path = dir.join("config.yaml");
     if !path.exists() {
-        return Ok(Configuration::default());
+        return Ok(Default::default());
     }
-    let bytes = read_file(&path, "the MSP configuration")?;
-    let text = String::from_utf8_lossy(&bytes);
-    if text.trim().is_empty() {
-        return Ok(Configuration::default());
-    }
-    yaml::parse(&text).map_err(|reason| MspDirError::Configuration { path, reason })
+    let text = yaml::text(&read_file(&path, "the MSP configuration")?);
+    yaml::parse(&text, yaml::Dialect::Lenient)
+        .map_err(|reason| MspDirError::Configuration { path, reason })
 }
 
 /// Resolves a path from `config.yaml` relative to the MSP directory, even if the path starts with a
@@ -491,13 +496,21 @@ fn not_found_error(path: &Path, description: &'static str) -> MspDirError {
 /// file names.
 fn find_key(store: &Path, certificate: &Certificate) -> Result<Option<SigningKey>, MspDirError> {
     let paths = files(store, "key store")?.ok_or_else(|| not_found_error(store, "key store"))?;
+    // An unreadable file is an error only if no other file has the key.
+    let mut not_found = Ok(None);
     for path in paths {
-        let content = zeroize::Zeroizing::new(read_file(&path, "private key")?);
+        let content = match read_file(&path, "private key") {
+            Ok(content) => zeroize::Zeroizing::new(content),
+            Err(error) => {
+                not_found = Err(error);
+                continue;
+            }
+        };
         if let Ok(key) = SigningKey::from_pem(&content)
             && key.public_key() == certificate.public_key()
         {
             return Ok(Some(key));
         }
     }
-    Ok(None)
+    not_found
 }
