@@ -21,6 +21,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use self::recovery::{TermProbe, is_term_probe};
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::RaftStorage;
+pub(crate) use self::validation::validate_state;
 pub use self::validation::{MAX_ENTRY_BYTES, MAX_MEMBERS, MessageError};
 pub use self::values::{
     CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, Options, Ready, Role,
@@ -414,7 +415,7 @@ impl Group {
             number: self.next_number(),
             ..Default::default()
         };
-        let installed = (!raft.snapshot().is_empty()).then(|| from_raft_snapshot(raft.snapshot()));
+        let installed = (!raft.snapshot().is_empty()).then(|| Snapshot::from(raft.snapshot()));
         let entries = raft.take_entries();
         ready.committed = raft
             .take_committed_entries()
@@ -774,16 +775,32 @@ fn last_index(entries: &[Entry]) -> LogIndex {
     LogIndex(entries.last().map_or(0, |entry| entry.index))
 }
 
-fn from_raft_snapshot(snapshot: &raft::eraftpb::Snapshot) -> Snapshot {
-    let metadata = snapshot.get_metadata();
-    let voters = &metadata.get_conf_state().voters;
-    let mut members: Vec<_> = voters.iter().copied().map(RaftId).collect();
-    members.sort_unstable();
-    Snapshot {
-        index: LogIndex(metadata.index),
-        term: Term(metadata.term),
-        members,
-        data: snapshot.data.clone(),
+impl From<&raft::eraftpb::Snapshot> for Snapshot {
+    fn from(snapshot: &raft::eraftpb::Snapshot) -> Self {
+        let metadata = snapshot.get_metadata();
+        let voters = &metadata.get_conf_state().voters;
+        let mut members: Vec<_> = voters.iter().copied().map(RaftId).collect();
+        members.sort_unstable();
+        Snapshot {
+            index: LogIndex(metadata.index),
+            term: Term(metadata.term),
+            members,
+            data: snapshot.data.clone(),
+        }
+    }
+}
+
+impl From<&Snapshot> for raft::eraftpb::Snapshot {
+    fn from(snapshot: &Snapshot) -> Self {
+        let mut message = Self {
+            data: snapshot.data.clone(),
+            ..Default::default()
+        };
+        let metadata = message.mut_metadata();
+        metadata.index = snapshot.index.0;
+        metadata.term = snapshot.term.0;
+        metadata.set_conf_state(store::conf_state(&snapshot.members));
+        message
     }
 }
 

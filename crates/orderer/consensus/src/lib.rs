@@ -16,6 +16,7 @@
 pub mod disk;
 mod group;
 mod logger;
+mod member_state;
 mod membership;
 mod numbers;
 #[cfg(feature = "simulation")]
@@ -29,6 +30,7 @@ pub use group::{
     MemberProgress, MessageError, Options, Ready, Role, Status,
 };
 pub use logger::LOG_TARGET;
+pub use member_state::MemberState;
 pub use membership::{EntryError, MAX_MEMBERSHIP_CONTEXT_BYTES, MembershipChange};
 pub use numbers::{LogIndex, RaftId, Term};
 pub use raft::eraftpb;

@@ -3,13 +3,14 @@
 //!
 //! The WAL already contains each group's newest snapshot. These files exist for operators and tools
 //! that expect snapshot files, and as a history. No temporary files are used: a partially written
-//! file fails its checksum and is removed when the directory is next opened.
+//! file fails its checksum and is removed when the directory is next opened. Fabric's snapshot files
+//! have the same names, and are never removed.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::wal::{Snapshot, decode_snapshot_file, encode_snapshot_file};
+use crate::wal::{MAGIC, Snapshot, decode_snapshot_file, encode_snapshot_file};
 
 /// The maximum number of snapshot files kept per group.
 pub const MAX_SNAPSHOT_FILES: usize = 5;
@@ -64,6 +65,21 @@ impl SnapshotFiles {
         Ok(())
     }
 
+    /// Durably removes the snapshot files in `dir`, and then `dir` itself if it is empty.
+    pub fn remove_all(dir: &Path) -> io::Result<()> {
+        if !dir.try_exists()? {
+            return Ok(());
+        }
+        let files = Self { dir: dir.into() };
+        for (_, _, path) in files.list()? {
+            fs::remove_file(path)?;
+        }
+        File::open(dir)?.sync_all()?;
+        // This fails if the files of another program remain.
+        let _ = fs::remove_dir(dir);
+        Ok(())
+    }
+
     /// Returns the newest snapshot whose file is valid, if any.
     pub fn newest(&self) -> io::Result<Option<Snapshot>> {
         for (_, index, path) in self.list()?.into_iter().rev() {
@@ -79,13 +95,22 @@ impl SnapshotFiles {
         let mut found = Vec::new();
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
-            if let Some((term, index)) = term_and_index(&path) {
+            if let Some((term, index)) = term_and_index(&path)
+                && is_own_file(&path)
+            {
                 found.push((term, index, path));
             }
         }
         found.sort_unstable();
         Ok(found)
     }
+}
+
+/// Returns whether the file at `path` is a snapshot in this crate's format, or the start of one.
+pub fn is_own_file(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = |file: File| file.take(MAGIC.len() as u64).read_to_end(&mut start);
+    File::open(path).and_then(read).is_ok() && MAGIC.starts_with(&start)
 }
 
 fn term_and_index(path: &Path) -> Option<(u64, u64)> {
@@ -136,6 +161,17 @@ mod tests {
         fs::remove_dir_all(&dir).unwrap();
         files.save(&snapshot(8)).unwrap();
         assert_eq!(files.newest().unwrap(), Some(snapshot(8)));
+    }
+
+    #[test]
+    fn foreign_file_is_never_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let name = "0000000000000001-0000000000000001.snap";
+        fs::write(dir.path().join(name), b"\x08foreign").unwrap();
+        let files = SnapshotFiles::open(dir.path()).unwrap();
+        (1..=7).for_each(|index| files.save(&snapshot(index)).unwrap());
+        SnapshotFiles::remove_all(dir.path()).unwrap();
+        assert_eq!(names(dir.path()), [name]);
     }
 
     #[test]

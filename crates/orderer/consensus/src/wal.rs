@@ -26,7 +26,7 @@ use bytes::Bytes;
 use raft::eraftpb::{Entry, HardState};
 
 use self::journal::{SharedState, WalWriter};
-pub(crate) use self::record::{decode_snapshot_file, encode_snapshot_file};
+pub(crate) use self::record::{MAGIC, decode_snapshot_file, encode_snapshot_file};
 use crate::disk::Disk;
 use crate::membership::{self, EntryError, MembershipChange};
 #[cfg(feature = "simulation")]

@@ -228,7 +228,7 @@ fn cached_size(entry: &Entry) -> u64 {
     entry.data.len() as u64 + ENTRY_OVERHEAD
 }
 
-fn conf_state(members: &[RaftId]) -> ConfState {
+pub(super) fn conf_state(members: &[RaftId]) -> ConfState {
     ConfState {
         voters: members.iter().map(|id| id.0).collect(),
         ..Default::default()
@@ -288,13 +288,8 @@ impl raft::Storage for RaftStorage {
                 StorageError::SnapshotTemporarilyUnavailable,
             ));
         };
-        let mut message = eraftpb::Snapshot {
-            data: snapshot.data.clone(),
-            ..Default::default()
-        };
+        let mut message = eraftpb::Snapshot::from(snapshot);
         let metadata = message.mut_metadata();
-        metadata.index = snapshot.index.0;
-        metadata.term = snapshot.term.0;
         // Send the current members instead of those at the snapshot's index. A member that was
         // added later rejects a snapshot that does not list it.
         metadata.set_conf_state(conf_state(&self.members));

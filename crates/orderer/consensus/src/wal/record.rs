@@ -46,7 +46,7 @@ pub(super) const MAX_BODY_LENGTH: u64 = (300 << 20) as u64;
 /// this large, and larger ones could overflow.
 const MAX_NUMBER: u64 = 1 << 62;
 
-const MAGIC: &[u8; 8] = b"quorate\n";
+pub(crate) const MAGIC: &[u8; 8] = b"quorate\n";
 pub(super) const VERSION: u32 = 3;
 const FLAG_LAST: u8 = 1;
 
