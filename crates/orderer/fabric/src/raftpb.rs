@@ -289,7 +289,20 @@ fn check_snapshot(snapshot: &Snapshot, message_term: u64) -> Result<(), RaftpbEr
     Ok(())
 }
 
-fn decode_entry(encoded: &Bytes) -> Result<Entry, RaftpbError> {
+/// Encodes a log entry as etcd does in its WAL.
+#[must_use]
+pub fn encode_entry(entry: &Entry) -> Vec<u8> {
+    let mut out = Vec::with_capacity(entry_len(entry));
+    put_entry_header(&mut out, entry);
+    out.extend_from_slice(&entry.data);
+    out
+}
+
+/// Decodes a log entry without validating its term, index or data.
+///
+/// # Errors
+/// Returns an error if the entry is malformed or has an unknown type.
+pub fn decode_entry(encoded: &Bytes) -> Result<Entry, RaftpbError> {
     let mut entry = Entry::default();
     read_fields("Entry", encoded, |number, value| {
         match number {
@@ -332,7 +345,11 @@ fn entry_len(entry: &Entry) -> usize {
         + data
 }
 
-fn decode_snapshot(encoded: &Bytes) -> Result<Snapshot, RaftpbError> {
+/// Decodes a snapshot without validating it.
+///
+/// # Errors
+/// Returns an error if the snapshot is malformed.
+pub fn decode_snapshot(encoded: &Bytes) -> Result<Snapshot, RaftpbError> {
     let mut snapshot = Snapshot::default();
     read_fields("Snapshot", encoded, |number, value| {
         match number {
@@ -356,7 +373,9 @@ fn decode_snapshot(encoded: &Bytes) -> Result<Snapshot, RaftpbError> {
     Ok(snapshot)
 }
 
-fn encode_snapshot(snapshot: &Snapshot) -> Vec<u8> {
+/// Encodes a snapshot as etcd does in messages and snapshot files.
+#[must_use]
+pub fn encode_snapshot(snapshot: &Snapshot) -> Vec<u8> {
     let metadata = snapshot.get_metadata();
     let mut encoded_metadata = Vec::new();
     let members = encode_conf_state(metadata.get_conf_state());
@@ -387,7 +406,9 @@ fn decode_conf_state(encoded: &Bytes) -> Result<ConfState, RaftpbError> {
     Ok(state)
 }
 
-fn encode_conf_state(state: &ConfState) -> Vec<u8> {
+/// Encodes the membership of a Raft group as etcd does.
+#[must_use]
+pub fn encode_conf_state(state: &ConfState) -> Vec<u8> {
     let mut out = Vec::new();
     let sets = [
         (1, &state.voters),

@@ -178,6 +178,12 @@ impl Msp {
         self.version
     }
 
+    /// Returns whether the MSP's members use anonymous credentials, and so cannot authenticate.
+    #[must_use]
+    pub fn is_idemix(&self) -> bool {
+        self.kind == MspKind::Idemix
+    }
+
     /// Returns the MSP's TLS root CA certificates.
     #[must_use]
     pub fn tls_roots(&self) -> &[Certificate] {
