@@ -5,10 +5,11 @@
 //! pointing to `orderer.yaml`.
 //!
 //! The subcommands `verify`, `backup`, `restore` and `prune` maintain an orderer's ledgers, and
-//! `status` reports on a running orderer.
+//! `status` reports on a running orderer. `preflight` and `export` migrate from and to Fabric.
 
 mod backup;
 pub(crate) mod crypto;
+mod migrate;
 mod prune;
 mod status;
 mod verify;
@@ -70,6 +71,10 @@ enum Command {
     Restore(backup::RestoreArguments),
     /// Move a channel's oldest blocks to an archive
     Prune(prune::Arguments),
+    /// List what Quorate would not serve in a Fabric orderer's installation. Changes nothing
+    Preflight,
+    /// Convert the directories in place for Fabric's orderer. The orderer must be stopped
+    Export(migrate::ExportArguments),
 }
 
 /// If the binary was invoked under the name `orderer`, returns its arguments rewritten as a
@@ -90,6 +95,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Backup(backup)) => return backup::back_up(&backup, &environment),
         Some(Command::Restore(restore)) => return backup::restore(&restore, &environment).await,
         Some(Command::Prune(prune)) => return prune::run(&prune, &environment).await,
+        Some(Command::Preflight) => return migrate::preflight(&environment),
+        Some(Command::Export(export)) => return migrate::export(&export, &environment),
         Some(Command::Version) => {
             let (version, commit) = (crate::RELEASE, crate::REVISION);
             show!("orderer:\n Version: {version}\n Commit SHA: {commit}");

@@ -17,7 +17,27 @@ pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
     pub(crate) fn new() -> Self {
-        let style = ProgressStyle::with_template("{msg} [{wide_bar}] {pos}/{len} ({elapsed})");
+        Self::with_template("{msg} [{wide_bar}] {pos}/{len} ({elapsed})")
+    }
+
+    /// Creates a bar whose items are bytes. Its clock also runs between updates.
+    pub(crate) fn bytes() -> Self {
+        let progress = Self::with_template("{msg} [{wide_bar}] {bytes}/{total_bytes} ({elapsed})");
+        if !progress.0.is_hidden() {
+            progress.0.enable_steady_tick(Duration::from_secs(1));
+        }
+        progress
+    }
+
+    /// Runs `work` with a bar for `stage`. `work` reports its finished and its total bytes.
+    pub(crate) fn of_bytes<T>(stage: &str, work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T) -> T {
+        let progress = Self::bytes();
+        progress.update(stage, 0, 0);
+        work(&mut |done, total| progress.update(stage, done, total))
+    }
+
+    fn with_template(template: &str) -> Self {
+        let style = ProgressStyle::with_template(template);
         let style = style.unwrap_or_else(|_| ProgressStyle::default_bar());
         let bar = ProgressBar::new(0).with_style(style.progress_chars("=> "));
         Self(bar.with_finish(ProgressFinish::AndClear))

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use quorate_blockstore::backup::{self, ChainOnDisk, chain_dir, compare_with_chain};
-use quorate_blockstore::{CopyError, CopySummary};
+use quorate_blockstore::{CopyError, CopySummary, ownership};
 use quorate_fabric::BlockNumber;
 use quorate_orderer::restore::{self, RestoreError, compare_with_orderers};
 use quorate_orderer::{config, service};
@@ -17,6 +17,7 @@ use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy, Tasks};
 
 use super::verify::{audit_chain, format_report};
+use crate::progress::Progress;
 
 /// Timeout for closing the connections to other orderers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,11 +65,15 @@ pub(super) fn back_up(
     let location = arguments.ledgers.location(environment)?;
     let mut failed = Vec::new();
     let channels = arguments.ledgers.channels(&location)?;
+    let _lock = ownership::lock_if_ledger(&arguments.to).context("cannot write the backup")?;
     let mut unfinished = backup::unfinished(&arguments.to)?;
     let started = unfinished.iter().chain(&channels).cloned().collect();
     backup::set_unfinished(&arguments.to, &started)?;
     for channel in channels {
-        match backup::backup(&location, &arguments.to, &channel) {
+        let copied = Progress::of_bytes(&format!("backing up {channel}"), |progress| {
+            backup::backup(&location, &arguments.to, &channel, progress)
+        });
+        match copied {
             Ok(copied) => {
                 unfinished.remove(&channel);
                 let blocks = format_copied(&copied);
@@ -202,7 +207,16 @@ async fn restore_channel(
         }
     }
     let location = &options.file_ledger.location;
-    let restored = match restore::restore(&arguments.from, location, channel, &Entropy::system()) {
+    let restored = Progress::of_bytes(&format!("restoring {channel}"), |progress| {
+        restore::restore(
+            &arguments.from,
+            options,
+            channel,
+            &Entropy::system(),
+            progress,
+        )
+    });
+    let restored = match restored {
         Ok(restored) => restored,
         Err(RestoreError::Copy(CopyError::DestinationAhead { .. }))
             if arguments.begin_at.is_some() =>

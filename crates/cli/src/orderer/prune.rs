@@ -10,10 +10,12 @@ use anyhow::{Context, Result, bail};
 use clap::{ArgGroup, Args};
 use quorate_blockstore::backup::chain_dir;
 use quorate_blockstore::{
-    ChainReader, CopyExtent, Ledgers, PruneSummary, ScanItem, StoreError, copy,
+    ChainReader, CopyExtent, Ledgers, PruneSummary, ScanItem, StoreError, copy, ownership,
 };
 use quorate_fabric::BlockNumber;
 use quorate_orderer::config;
+
+use crate::progress::Progress;
 
 /// Timeout for a running orderer to remove the block files that were archived by pruning.
 const PRUNE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +61,9 @@ pub(super) async fn run(
         let location = location.display();
         bail!("there is no ledger for channel {channel} in {location}");
     }
-    let (first, height) = block_range(&dir, channel)?;
+    let (first, height) = Progress::of_bytes(&format!("reading {channel}"), |progress| {
+        block_range(&dir, channel, progress)
+    })?;
     let below = match (arguments.below, arguments.keep_blocks) {
         (Some(below), _) => below.min(height),
         (None, keep) => height.saturating_sub(keep.unwrap_or(height)),
@@ -75,8 +79,13 @@ pub(super) async fn run(
     }
     // Write a verified, durable copy first. Only blocks in that copy may be removed.
     let archive = chain_dir(&arguments.archive, channel);
-    let archived = copy(&dir, &archive, channel, CopyExtent::WholeFilesBelow(below))
-        .context("cannot write the archive, so nothing was removed")?;
+    let _lock =
+        ownership::lock_if_ledger(&arguments.archive).context("cannot write the archive")?;
+    let extent = CopyExtent::WholeFilesBelow(below);
+    let archived = Progress::of_bytes(&format!("archiving {channel}"), |progress| {
+        copy(&dir, &archive, channel, extent, progress)
+    })
+    .context("cannot write the archive, so nothing was removed")?;
     let below = archived.height;
     let pruned = match &arguments.orderer_address {
         Some(address) => {
@@ -102,11 +111,18 @@ pub(super) async fn run(
 }
 
 /// Returns the number of the first stored block and the height of the chain in `dir`.
-fn block_range(dir: &Path, channel: &str) -> Result<(u64, u64)> {
+fn block_range(
+    dir: &Path,
+    channel: &str,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<(u64, u64)> {
     let mut walk = ChainReader::open(dir, channel)?;
     let first = walk.first_block();
     let mut height = first;
-    while let Some(ScanItem::Record(_)) = walk.next_item()? {
+    let (mut done, total) = (0, walk.remaining_bytes());
+    while let Some(ScanItem::Record(record)) = walk.next_item()? {
+        done += record.end - record.offset;
+        progress(done, total);
         height += 1;
     }
     Ok((first, height))

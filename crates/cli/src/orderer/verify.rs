@@ -2,9 +2,7 @@
 //! orderer.
 
 use std::collections::BTreeMap;
-use std::io::{IsTerminal as _, Write as _};
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -12,8 +10,7 @@ use quorate_blockstore::backup::{chain_dir, check_finished};
 use quorate_blockstore::verify::{self, Report, Severity};
 use quorate_runtime::tasks::error_chain;
 
-/// Interval between two progress updates on the terminal.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+use crate::progress::Progress;
 
 /// The exit code of `quorate orderer verify` when a channel's blocks could not be read.
 const UNKNOWN: u8 = 2;
@@ -77,18 +74,9 @@ fn verify(arguments: &Arguments, environment: &BTreeMap<String, String>) -> Resu
 
 /// Verifies one channel's stored blocks, showing progress if standard error is a terminal.
 pub(super) fn audit_chain(location: &std::path::Path, channel: &str) -> Result<Report> {
-    let is_terminal = std::io::stderr().is_terminal();
-    let mut last_progress = Instant::now();
-    let report = verify::verify_chain(&chain_dir(location, channel), channel, &mut |height| {
-        if is_terminal && last_progress.elapsed() >= PROGRESS_INTERVAL {
-            last_progress = Instant::now();
-            eprint!("\rchannel {channel}: {height} blocks verified");
-            let _ = std::io::stderr().flush();
-        }
+    let report = Progress::of_bytes(&format!("verifying {channel}"), |progress| {
+        verify::verify_chain(&chain_dir(location, channel), channel, progress)
     });
-    if is_terminal {
-        eprint!("\r\x1b[K");
-    }
     report.with_context(|| format!("channel {channel}"))
 }
 

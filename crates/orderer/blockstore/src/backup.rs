@@ -170,13 +170,19 @@ pub fn check_finished(location: &Path, channels: &[String]) -> Result<(), Backup
 }
 
 /// Creates or incrementally updates the backup of a channel's ledger. The orderer may be running.
+/// `progress` is called as by [`copy`].
 ///
 /// # Errors
 /// Returns an error if an I/O operation fails, the ledger is corrupt, or the existing backup does
 /// not match the ledger.
-pub fn backup(location: &Path, to: &Path, channel: &str) -> Result<CopySummary, CopyError> {
+pub fn backup(
+    location: &Path,
+    to: &Path,
+    channel: &str,
+    progress: &mut dyn FnMut(u64, u64),
+) -> Result<CopySummary, CopyError> {
     let (from, to) = (chain_dir(location, channel), chain_dir(to, channel));
-    copy(&from, &to, channel, CopyExtent::All)
+    copy(&from, &to, channel, CopyExtent::All, progress)
 }
 
 /// The location and block range of a channel's chain on disk, for comparing it with another copy.

@@ -144,7 +144,8 @@ pub enum CopyError {
 }
 
 /// Durably copies the chain in the directory `from` to the directory `to`, which is created if
-/// necessary. Repeating the call copies only the new blocks.
+/// necessary. Repeating the call copies only the new blocks. Calls `progress` with the finished
+/// and the total bytes of the source, at the start and after each block file.
 ///
 /// # Errors
 /// Returns an error if an I/O operation fails, the source is corrupt, or the destination does not
@@ -154,6 +155,7 @@ pub fn copy(
     to: &Path,
     channel: &str,
     extent: CopyExtent,
+    progress: &mut dyn FnMut(u64, u64),
 ) -> Result<CopySummary, CopyError> {
     let base = ChainBase::read(from, channel)?;
     // This may create up to three directory levels, which are synced below.
@@ -198,6 +200,8 @@ pub fn copy(
         head: base.previous_hash,
         ..CopySummary::default()
     };
+    let (mut done, total) = (0, source.reader.remaining_bytes());
+    progress(done, total);
     while let Some(verified) = source.next_file()? {
         if let CopyExtent::WholeFilesBelow(below) = extent
             && (!verified.is_complete || verified.height > below)
@@ -209,6 +213,8 @@ pub fn copy(
         copied.files += 1;
         copied.height = verified.height;
         copied.head = verified.head;
+        done += verified.length;
+        progress(done, total);
     }
     if extent == CopyExtent::All
         && let Some(last) = existing_files.last()

@@ -61,6 +61,20 @@ pub(super) fn list_numbers(dir: &Path) -> Result<Vec<u32>, StoreError> {
     Ok(numbers)
 }
 
+/// Returns the sorted UTF-8 names in `dir`. A missing directory counts as empty.
+pub(super) fn list_names(dir: &Path) -> Result<Vec<String>, StoreError> {
+    let entries = match std::fs::read_dir(dir) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.context("read", dir)?,
+    };
+    let mut names = Vec::new();
+    for entry in entries {
+        names.extend(entry.context("read", dir)?.file_name().into_string());
+    }
+    names.sort();
+    Ok(names)
+}
+
 /// Durably deletes the block files numbered lower than `first`. Returns the number of files and of
 /// bytes deleted.
 pub(super) fn remove_before(dir: &Path, first: u32) -> Result<(u32, u64), StoreError> {

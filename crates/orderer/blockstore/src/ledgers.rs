@@ -7,11 +7,8 @@
 //!           /pendingops/remove/<channel>.remove     marks a removal in progress
 //!           /incarnation/<channel>.incarnation      the ID of the channel's Raft group (registrar)
 //!           /lock                                   locked by the process that uses the directory
+//!           /index, /_fabric                        Fabric's lock and its old indexes (ownership)
 //! ```
-//!
-//! A Fabric orderer keeps its block index database in `<location>/index`. Quorate deletes that
-//! database when it opens the directory, because it would be stale after the first append. Fabric
-//! rebuilds it from the block files if the operator switches back.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -25,10 +22,23 @@ use quorate_consensus::disk;
 use super::error::IoContext;
 use super::files::{self, sync_dir};
 use super::markers::MarkerFiles;
+use super::ownership::Ownership;
 use super::{BlockStore, ChainMetrics, StoreError, lock};
 
 /// The maximum length of a channel name in Fabric, in bytes.
 const MAX_NAME_BYTES: usize = 249;
+
+const LOCK_FILE: &str = "lock";
+const PENDING_DIR: &str = "pendingops";
+
+/// The joins and removals that an orderer has started and not finished.
+#[derive(Debug, Default)]
+pub struct PendingOperations {
+    /// The join blocks by channel name. They are not validated.
+    pub joins: BTreeMap<String, Bytes>,
+    /// The channels that are being removed.
+    pub removals: Vec<String>,
+}
 
 /// The ledgers of all channels in the `FileLedger.Location` directory. Cheap to clone.
 #[derive(Clone)]
@@ -45,6 +55,7 @@ struct Inner {
     stores: Mutex<BTreeMap<String, BlockStore>>,
     max_file_bytes: u64,
     metrics: Option<MetricsFactory>,
+    ownership: Ownership,
     /// The lock on the ledger directory, released when the last clone is dropped.
     _lock: File,
 }
@@ -84,14 +95,18 @@ impl Ledgers {
         max_file_bytes: u64,
         metrics: Option<MetricsFactory>,
     ) -> Result<Self, StoreError> {
+        // Do not even create the lock file in the directory of a running Fabric orderer.
+        if !location.join(LOCK_FILE).exists() {
+            super::ownership::lock_if_ledger(location)?;
+        }
         let chains = location.join("chains");
-        let pending = location.join("pendingops");
+        let pending = location.join(PENDING_DIR);
         for dir in [&chains, &pending] {
             fs::create_dir_all(dir).context("create", dir)?;
         }
         let dir_lock = lock_dir(location)?;
+        let ownership = Ownership::take(location)?;
         sync_dir(location)?;
-        remove_fabric_index(location)?;
         let ledgers = Self {
             inner: Arc::new(Inner {
                 chains,
@@ -100,6 +115,7 @@ impl Ledgers {
                 stores: Mutex::default(),
                 max_file_bytes,
                 metrics,
+                ownership,
                 _lock: dir_lock,
             }),
         };
@@ -228,13 +244,24 @@ impl Ledgers {
     /// # Errors
     /// Returns an error if the files cannot be read.
     pub fn join_blocks(&self) -> Result<BTreeMap<String, Bytes>, StoreError> {
-        let mut blocks = BTreeMap::new();
-        for channel in self.inner.joins.channels()? {
-            if let Some(block) = self.inner.joins.read(&channel)? {
-                blocks.insert(channel, block);
-            }
-        }
-        Ok(blocks)
+        self.inner.joins.read_all()
+    }
+
+    /// Reads the pending operations in `location` without locking or changing it.
+    ///
+    /// # Errors
+    /// Returns an error if the files cannot be read.
+    pub fn pending(location: &Path) -> Result<PendingOperations, StoreError> {
+        let markers = |kind| MarkerFiles::at(&location.join(PENDING_DIR), kind);
+        Ok(PendingOperations {
+            joins: markers("join").read_all()?,
+            removals: markers("remove").channels()?,
+        })
+    }
+
+    /// Returns the lock and the markers that keep Fabric's orderer out of this directory.
+    pub fn ownership(&self) -> &Ownership {
+        &self.inner.ownership
     }
 
     /// Durably deletes a channel's saved join block. Succeeds if there is none.
@@ -283,7 +310,7 @@ impl std::fmt::Debug for Ledgers {
 
 /// Locks the ledger directory, so that two processes cannot overwrite each other's blocks.
 fn lock_dir(location: &Path) -> Result<File, StoreError> {
-    let path = location.join("lock");
+    let path = location.join(LOCK_FILE);
     disk::lock(&path).map_err(|error| match error.kind() {
         ErrorKind::WouldBlock => StoreError::InUse {
             location: location.to_owned(),
@@ -293,24 +320,9 @@ fn lock_dir(location: &Path) -> Result<File, StoreError> {
     })
 }
 
-fn remove_fabric_index(location: &Path) -> Result<(), StoreError> {
-    let index = location.join("index");
-    // Delete the directory only if it contains `CURRENT`, which identifies a LevelDB database.
-    if index.join("CURRENT").exists() {
-        tracing::info!(
-            dir = %index.display(),
-            "Deleting the Fabric orderer's block index; Fabric rebuilds it from the block \
-             files when needed"
-        );
-        fs::remove_dir_all(&index).context("remove", &index)?;
-        sync_dir(location)?;
-    }
-    Ok(())
-}
-
 /// Checks that a channel name is safe to use as a directory name and cannot escape the ledger
 /// directory. Fabric's stricter naming rules, which have changed over time, are enforced elsewhere.
-fn check_name(name: &str) -> Result<(), StoreError> {
+pub(super) fn check_name(name: &str) -> Result<(), StoreError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
     let reason = if name.is_empty() || name.len() > MAX_NAME_BYTES {
         "the name must be 1 to 249 characters long"

@@ -9,6 +9,7 @@
 //! * [`ChainReader`] scans a chain's files read-only, without relying on the index.
 //! * [`verify`] checks hashes and signatures, both of received blocks and of block files.
 //! * [`backup`] copies chains and detects forks between copies.
+//! * [`ownership`] and [`etcd`] pass the directories and the Raft state from and to Fabric's orderer.
 //!
 //! Callers must verify a block's signatures, policies and consenter metadata before appending it.
 //! The store checks only the block number and the previous hash.
@@ -23,11 +24,13 @@ mod block;
 mod chain;
 mod copy;
 mod error;
+pub mod etcd;
 mod files;
 mod format;
 mod index;
 mod ledgers;
 mod markers;
+pub mod ownership;
 mod reader;
 mod recovery;
 #[cfg(test)]
@@ -41,7 +44,7 @@ pub use chain::{BlockStore, ChainMetrics, PruneSummary};
 pub use copy::{CopyError, CopyExtent, CopySummary, copy, header_hashes};
 pub use error::StoreError;
 pub use format::RecordFormatError;
-pub use ledgers::Ledgers;
+pub use ledgers::{Ledgers, PendingOperations};
 pub use markers::MarkerFiles;
 pub use reader::{BlockRecord, ChainReader, IndexCheck, ScanItem};
 

@@ -3,18 +3,19 @@
 //!
 //! The layout is `<parent>/<kind>/<channel>.<kind>`, as in Fabric's `pendingops` directory. Files
 //! are written atomically through a temporary file whose name ends in a tilde. Leftover temporary
-//! files are deleted at the next startup.
+//! files are deleted at the next startup, except for Fabric's, which are ignored.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use quorate_atomic_file::{SECRET_MODE, TEMPORARY_SUFFIX};
+use quorate_atomic_file::SECRET_MODE;
 
 use super::StoreError;
 use super::error::IoContext;
-use super::files::sync_dir;
+use super::files::{list_names, remove_temporary, sync_dir};
 
 /// A directory of marker files of one kind, with at most one file per channel.
 pub struct MarkerFiles {
@@ -25,16 +26,18 @@ pub struct MarkerFiles {
 impl MarkerFiles {
     /// Opens `<parent>/<kind>`, creating it if necessary, and deletes leftover temporary files.
     pub fn open(parent: &Path, kind: &'static str) -> Result<Self, StoreError> {
-        let dir = parent.join(kind);
-        fs::create_dir_all(&dir).context("create", &dir)?;
+        let markers = Self::at(parent, kind);
+        fs::create_dir_all(&markers.dir).context("create", &markers.dir)?;
         sync_dir(parent)?;
-        let markers = Self { dir, kind };
-        for name in markers.names(TEMPORARY_SUFFIX)? {
-            let path = markers.dir.join(format!("{name}{TEMPORARY_SUFFIX}"));
-            fs::remove_file(&path).context("remove", &path)?;
-        }
+        remove_temporary(&markers.dir)?;
         sync_dir(&markers.dir)?;
         Ok(markers)
+    }
+
+    /// Refers to `<parent>/<kind>` for reading. The directory need not exist.
+    pub fn at(parent: &Path, kind: &'static str) -> Self {
+        let dir = parent.join(kind);
+        Self { dir, kind }
     }
 
     /// Atomically and durably writes a channel's marker file, replacing any existing one.
@@ -56,6 +59,17 @@ impl MarkerFiles {
         }
     }
 
+    /// Returns the contents of all marker files by channel name.
+    pub(super) fn read_all(&self) -> Result<BTreeMap<String, Bytes>, StoreError> {
+        let mut contents = BTreeMap::new();
+        for channel in self.channels()? {
+            if let Some(content) = self.read(&channel)? {
+                contents.insert(channel, content);
+            }
+        }
+        Ok(contents)
+    }
+
     /// Durably deletes a channel's marker file, if it exists.
     pub fn remove(&self, channel: &str) -> Result<(), StoreError> {
         let path = self.path(channel);
@@ -70,17 +84,9 @@ impl MarkerFiles {
 
     /// Returns the sorted names of the channels that have a marker file.
     pub fn channels(&self) -> Result<Vec<String>, StoreError> {
-        self.names(&format!(".{}", self.kind))
-    }
-
-    fn names(&self, suffix: &str) -> Result<Vec<String>, StoreError> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(&self.dir).context("read", &self.dir)? {
-            let name = entry.context("read", &self.dir)?.file_name();
-            if let Some(channel) = name.to_str().and_then(|name| name.strip_suffix(suffix)) {
-                names.push(channel.to_owned());
-            }
-        }
+        let (files, suffix) = (list_names(&self.dir)?, format!(".{}", self.kind));
+        let names = files.iter().filter_map(|name| name.strip_suffix(&suffix));
+        let mut names = Vec::from_iter(names.map(str::to_owned));
         names.sort();
         Ok(names)
     }

@@ -94,6 +94,16 @@ impl ChainReader {
         &self.base.retained
     }
 
+    /// Returns the size of the block files that the scan has not reached, for progress reports.
+    #[must_use]
+    pub fn remaining_bytes(&self) -> u64 {
+        let files = self
+            .files
+            .clone()
+            .flat_map(|file| self.path(file).metadata());
+        files.map(|file| file.len()).sum()
+    }
+
     /// Returns the path of the block file with the number `file`.
     #[must_use]
     pub fn path(&self, file: u32) -> PathBuf {

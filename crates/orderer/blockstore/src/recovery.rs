@@ -418,7 +418,7 @@ impl ChainScanner<'_> {
 
 /// Returns `true` if the file contains only zeros from `offset` onwards. Some file systems leave
 /// zeros where a write was interrupted.
-fn is_zero_filled(file: &File, mut offset: u64) -> std::io::Result<bool> {
+pub(super) fn is_zero_filled(file: &File, mut offset: u64) -> std::io::Result<bool> {
     let mut buffer = vec![0; 1 << 16];
     loop {
         match file.read_at(&mut buffer, offset)? {

@@ -165,7 +165,7 @@ impl LedgerDir {
 
     fn copy_to(&self, destination: &Self) -> Result<CopySummary, CopyError> {
         let (from, to) = (self.chain_dir(), destination.chain_dir());
-        copy(&from, &to, CHANNEL, CopyExtent::All)
+        copy(&from, &to, CHANNEL, CopyExtent::All, &mut |_, _| {})
     }
 }
 
@@ -228,10 +228,8 @@ fn fabric_ledger_is_adopted() {
     store.append(&blocks[31]).unwrap();
     assert_chain(&store, &blocks);
     assert_eq!(fs::read(dir.file(2)).unwrap(), fabric_file(&blocks[31..]));
-    assert!(
-        !dir.path().join("index").exists(),
-        "Fabric's index must be deleted, because it lacks the new block"
-    );
+    assert!(!dir.path().join("index/CURRENT").exists());
+    assert!(dir.path().join("_fabric/index/1/CURRENT").exists());
 }
 
 /// Returns the distance between the byte offsets that a test corrupts. Each offset costs several
@@ -669,7 +667,10 @@ fn join_blocks_are_written_atomically() {
     let blocks = ledgers.join_blocks().unwrap();
     assert_eq!(blocks.keys().collect::<Vec<_>>(), ["one", "two"]);
     assert_eq!(blocks["one"], "second");
-    assert!(!join_dir.join("three.join~").exists());
+    assert!(
+        join_dir.join("three.join~").exists(),
+        "the file is Fabric's"
+    );
     ledgers.remove_join_block("one").unwrap();
     ledgers.remove_join_block("one").unwrap();
     assert_eq!(ledgers.join_blocks().unwrap().len(), 1);
@@ -999,7 +1000,14 @@ fn copy_is_incremental_and_opens_as_chain() {
     // A symbolic link to the source is detected as the same directory.
     let link = short.path().join("link");
     std::os::unix::fs::symlink(dir.chain_dir(), &link).unwrap();
-    let error = copy(&dir.chain_dir(), &link, CHANNEL, CopyExtent::All).unwrap_err();
+    let error = copy(
+        &dir.chain_dir(),
+        &link,
+        CHANNEL,
+        CopyExtent::All,
+        &mut |_, _| {},
+    )
+    .unwrap_err();
     assert!(matches!(error, CopyError::SameDirectory { .. }), "{error}");
 }
 
@@ -1009,7 +1017,15 @@ fn archive_contains_only_complete_files() {
     let (dir, store) = store_with_small_files(&blocks);
     let archive = LedgerDir::new();
     let (from, to) = (dir.chain_dir(), archive.chain_dir());
-    let archive_below = |number| copy(&from, &to, CHANNEL, CopyExtent::WholeFilesBelow(number));
+    let archive_below = |number| {
+        copy(
+            &from,
+            &to,
+            CHANNEL,
+            CopyExtent::WholeFilesBelow(number),
+            &mut |_, _| {},
+        )
+    };
     let copied = archive_below(30).unwrap();
     assert_eq!(
         (BlockNumber(copied.height), copied.files),

@@ -17,6 +17,7 @@
 
 mod general;
 mod logging;
+mod portability;
 mod sections;
 mod value;
 mod viper;
@@ -98,6 +99,8 @@ pub struct LoadedConfig {
     /// Messages about defaulted, deprecated, ignored or suspicious settings, to be logged once
     /// logging is initialised.
     pub notices: Vec<ConfigNotice>,
+    /// The edits that the file needs before Fabric's orderer can use the same directories.
+    pub fabric_conflicts: Vec<String>,
 }
 
 /// A message about the configuration, to be logged under the `localconfig` logger.
@@ -324,6 +327,7 @@ pub fn parse(
     let tree = viper::parse_yaml(text, &file)?;
     let (options, notices) = viper::decode(&tree, dir, environment, Options::read)?;
     Ok(LoadedConfig {
+        fabric_conflicts: portability::fabric_conflicts(&tree, environment, &options.consensus),
         options,
         file,
         notices,

@@ -48,6 +48,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use self::inactive::Inactive;
 pub use self::incarnation::IncarnationError;
 pub(crate) use self::incarnation::Incarnations;
+pub(crate) use self::join::JoinBlock;
 pub(crate) use self::onboarding::OnboardingError;
 pub(crate) use self::overview::readiness_report;
 pub(crate) use self::system::{BootstrapBlock, BootstrapError};

@@ -18,6 +18,7 @@ use quorate_fabric::BlockNumber;
 use quorate_fabric::config::OrdererEndpoint;
 use quorate_runtime::Entropy;
 
+use crate::config::Options;
 pub use crate::registrar::IncarnationError;
 use crate::registrar::Incarnations;
 use crate::registrar::replication::Puller;
@@ -75,23 +76,29 @@ pub fn reset_raft_group(
 ///
 /// The orderer must be stopped, because the restore locks the ledger directory. An existing ledger
 /// must be a prefix of the backup. An interrupted restore can be repeated. If the orderer is
-/// started instead, it fetches the missing blocks from the other orderers.
+/// started instead, it fetches the missing blocks from the other orderers. `progress` is called as
+/// by [`copy`].
 ///
 /// # Errors
 /// Returns an error if an I/O operation fails or the existing ledger is not a prefix of the backup.
 /// A ledger that is longer than the backup is left unchanged.
 pub fn restore(
     from: &Path,
-    location: &Path,
+    options: &Options,
     channel: &str,
     entropy: &Entropy,
+    progress: &mut dyn FnMut(u64, u64),
 ) -> Result<RestoreOutcome, RestoreError> {
+    let location = &options.file_ledger.location;
     let ledgers = Ledgers::open(location)?;
+    // The next start imports an intact WAL of Fabric's orderer.
+    let is_importable = !Incarnations::exists(location, channel)
+        && matches!(options.consensus.fabric_files().read(channel), Ok(Some(_)));
     // Write the marker before any block. Without the marker, the orderer would mistake a short
     // chain for a new channel.
-    let recovering = Incarnations::open(location)?.mark_lost(channel, entropy)?;
+    let recovering = !is_importable && Incarnations::open(location)?.mark_lost(channel, entropy)?;
     let (source, destination) = (chain_dir(from, channel), chain_dir(location, channel));
-    let copied = copy(&source, &destination, channel, CopyExtent::All)?;
+    let copied = copy(&source, &destination, channel, CopyExtent::All, progress)?;
     // Opening the chain builds the index and checks that all block files are readable.
     drop(ledgers.get(channel)?);
     Ok(RestoreOutcome { copied, recovering })

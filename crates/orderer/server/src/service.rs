@@ -7,8 +7,15 @@
 //!
 //! [`Orderer`] is the handle to the running orderer. The orderer stops when its tasks stop. Call
 //! [`Orderer::sync_ledgers`] after that.
+//!
+//! [`preflight()`] and [`export()`] reuse stages of the startup for a migration from or to Fabric.
 
+mod export;
+mod preflight;
 mod storage;
+mod takeover;
+#[cfg(test)]
+mod tests;
 mod tls;
 
 use std::collections::BTreeMap;
@@ -33,7 +40,10 @@ use quorate_runtime::{Clock, Entropy, Tasks, in_use, listener};
 use tonic::service::Routes;
 use tracing::{info, warn};
 
+pub use self::export::{ExportError, ExportedChannel, export};
+pub use self::preflight::{PreflightReport, preflight};
 use self::storage::Storage;
+pub use self::takeover::TakeoverError;
 use self::tls::TlsConfigs;
 use crate::api::broadcast::{Broadcast, MessageValidator};
 use crate::api::deliver::{DeliverOptions, DeliverService};
@@ -147,6 +157,9 @@ pub enum OrdererError {
         /// The reason why the WAL cannot be opened.
         source: WalError,
     },
+    /// The Raft state that Fabric's orderer has left cannot be imported.
+    #[error("cannot take over Fabric's files in Consensus.WALDir and Consensus.SnapDir")]
+    Takeover(#[from] TakeoverError),
     /// A data directory cannot be created or opened.
     #[error("{key}: cannot create or open the directory {}", .path.display())]
     CreateDir {

@@ -68,6 +68,12 @@ pub struct Report {
     pub findings: Vec<Finding>,
     /// The number of problems left out of the report because it already listed [`MAX_FINDINGS`].
     pub unreported: u64,
+    /// The newest block, if it can be decoded.
+    #[serde(skip)]
+    pub newest: Option<Block>,
+    /// The newest config block, even if its configuration is not supported.
+    #[serde(skip)]
+    pub config_block: Option<Block>,
 }
 
 impl Report {
@@ -80,14 +86,14 @@ impl Report {
 }
 
 /// Verifies the chain in `dir`, which is `<FileLedger.Location>/chains/<channel>` or a copy of that
-/// directory. Calls `progress` with the verified height after each block.
+/// directory. Calls `progress` with the verified and the total bytes after each block.
 ///
 /// # Errors
 /// Returns an error if an I/O operation fails or the directory cannot be read as a chain.
 pub fn verify_chain(
     dir: &Path,
     channel: &str,
-    progress: &mut dyn FnMut(u64),
+    progress: &mut dyn FnMut(u64, u64),
 ) -> Result<Report, StoreError> {
     let reader = ChainReader::open(dir, channel)?;
     let mut verifier = FileVerifier {
@@ -100,6 +106,8 @@ pub fn verify_chain(
             head: None,
             findings: Vec::new(),
             unreported: 0,
+            newest: None,
+            config_block: None,
         },
         previous_hash: reader.previous_hash(),
         config: None,
@@ -128,17 +136,18 @@ struct FileVerifier {
 }
 
 impl FileVerifier {
-    fn run(&mut self, progress: &mut dyn FnMut(u64)) -> Result<(), StoreError> {
+    fn run(&mut self, progress: &mut dyn FnMut(u64, u64)) -> Result<(), StoreError> {
         self.load_retained_config();
-        let mut end = None;
+        let (mut end, total) = (None, self.reader.remaining_bytes());
         while let Some(step) = self.reader.next_item()? {
             match step {
                 ScanItem::Record(record) => {
                     self.verify_record(&record)?;
                     self.report.height += 1;
                     self.report.bytes += record.end - record.offset;
-                    progress(self.report.height);
+                    progress(self.report.bytes, total);
                     end = Some((record.file, record.end));
+                    self.report.newest = record.block.ok();
                 }
                 ScanItem::Truncated {
                     file,
@@ -172,6 +181,7 @@ impl FileVerifier {
             && let Ok(config) = ChannelConfig::from_block(&retained.block())
         {
             self.last_config = Some(retained.number());
+            self.report.config_block = Some(retained.block());
             self.config = Some(config);
         }
     }
@@ -257,6 +267,7 @@ impl FileVerifier {
         }
         if is_config_block(block) {
             self.report.configurations += 1;
+            self.report.config_block = Some(block.clone());
             self.last_config = Some(BlockNumber(number));
             match ChannelConfig::from_block(block) {
                 Ok(config) if config.channel_id() == self.report.channel => {
@@ -383,7 +394,7 @@ mod tests {
         }
 
         fn report(&self) -> Report {
-            verify_chain(&self.chain_dir(), &self.channel, &mut |_| {}).unwrap()
+            verify_chain(&self.chain_dir(), &self.channel, &mut |_, _| {}).unwrap()
         }
     }
 

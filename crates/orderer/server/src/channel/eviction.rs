@@ -112,8 +112,8 @@ impl EvictionSuspicion {
             error,
             self.label,
             "No leader has admitted this orderer to the Raft group of channel {}{reason}. \
-             Start the orderers that have served the channel until now. If all of them ran \
-             Fabric, whose WAL Quorate does not read, start a new Raft group on all of them \
+             Start the orderers that have served the channel until now. If all of them have \
+             lost their WAL, start a new Raft group on all of them \
              with `quorate orderer restore --begin-at`",
             self.label.channel()
         );

@@ -346,9 +346,9 @@ impl StoredChain {
 
     /// Opens the channel's Raft group, and also returns whether the group is newly created.
     ///
-    /// The group is recovered from the WAL if possible. If its WAL is lost or was written by
-    /// Fabric, the member starts in recovery and does not vote. Otherwise it creates a group for a
-    /// new channel, continues after a restore, or joins the existing group.
+    /// The group is recovered from the WAL if possible. If its WAL is lost, the member starts in
+    /// recovery and does not vote. Otherwise it creates a group for a new channel, continues after
+    /// a restore, or joins the existing group.
     fn open_group(
         &self,
         name: &str,
@@ -389,15 +389,6 @@ impl StoredChain {
                 data: self.newest.encoded().clone(),
             };
             Group::from_snapshot(id, options, snapshot, entries)?
-        } else if !continues && context.consensus.wal_dir.join(name).is_dir() {
-            // Only Fabric creates this directory. Its WAL is not read, but may record votes and
-            // acknowledgements.
-            tracing::warn!(target: LOG, channel = name,
-                "A Fabric orderer previously served channel {name} here, and Quorate does \
-                 not read its WAL in {}: this orderer takes no part in elections until a \
-                 leader has restored the entries that it may have acknowledged",
-                context.consensus.wal_dir.join(name).display());
-            Group::rejoin_after_wal_loss(id, options, entries)?
         } else if self.store.height() == BlockNumber(1) {
             is_new_group = true;
             Group::create(id, options, members, entries)?

@@ -54,7 +54,7 @@ pub(crate) struct Incarnations {
 /// The Raft group ID of one channel, and whether the group has started.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Incarnation {
+pub(crate) struct Incarnation {
     version: u32,
     group: String,
     begun: bool,
@@ -77,7 +77,7 @@ impl Incarnations {
 
     /// Reads a channel's recorded Raft group ID and start mark, or returns `None` if it has no
     /// file.
-    pub(super) fn read(&self, channel: &str) -> Result<Option<Incarnation>, IncarnationError> {
+    pub(crate) fn read(&self, channel: &str) -> Result<Option<Incarnation>, IncarnationError> {
         let Some(text) = self.files.read(channel)? else {
             return Ok(None);
         };
@@ -105,7 +105,7 @@ impl Incarnations {
     }
 
     /// Generates a new Raft group ID for a channel and stores it durably.
-    pub(super) fn generate(
+    pub(crate) fn generate(
         &self,
         channel: &str,
         entropy: &Entropy,
@@ -118,6 +118,22 @@ impl Incarnations {
         };
         self.save(channel, &incarnation)?;
         Ok(incarnation)
+    }
+
+    /// Returns whether a Raft group ID is recorded for a channel, without changing `location`.
+    pub(crate) fn exists(location: &Path, channel: &str) -> bool {
+        MarkerFiles::at(location, KIND).path(channel).exists()
+    }
+
+    /// Records `group` as the channel's started Raft group, in one durable write.
+    pub(crate) fn adopt(&self, channel: &str, group: GroupId) -> Result<(), IncarnationError> {
+        let incarnation = Incarnation {
+            version: VERSION,
+            group: group.to_string(),
+            begun: true,
+            continues_after: None,
+        };
+        self.save(channel, &incarnation)
     }
 
     /// Records that this orderer lost the channel's Raft state and must catch up before it votes.
@@ -169,12 +185,12 @@ impl Incarnations {
     }
 
     /// Durably deletes the file that records a channel's Raft group ID.
-    pub(super) fn remove(&self, channel: &str) -> Result<(), IncarnationError> {
+    pub(crate) fn remove(&self, channel: &str) -> Result<(), IncarnationError> {
         Ok(self.files.remove(channel)?)
     }
 
     /// Returns the names of the channels whose Raft group ID is recorded in a file.
-    pub(super) fn channels(&self) -> Result<Vec<String>, IncarnationError> {
+    pub(crate) fn channels(&self) -> Result<Vec<String>, IncarnationError> {
         Ok(self.files.channels()?)
     }
 
@@ -187,7 +203,7 @@ impl Incarnations {
 
 impl Incarnation {
     /// Returns the ID of the Raft group in the WAL.
-    pub(super) fn group(&self) -> GroupId {
+    pub(crate) fn group(&self) -> GroupId {
         let bytes = self.parse();
         GroupId(bytes.expect("the group ID was validated when it was read or generated"))
     }
@@ -200,12 +216,12 @@ impl Incarnation {
 
     /// Returns whether an operator reset the channel to start a new Raft group after block
     /// `newest`, and that group has not started yet.
-    pub(super) fn continues_after(&self, newest: BlockNumber) -> bool {
+    pub(crate) fn continues_after(&self, newest: BlockNumber) -> bool {
         !self.begun && self.continues_after == Some(newest.0)
     }
 
     /// Returns whether the group has ever made a durable WAL write.
-    pub(super) fn has_started(&self) -> bool {
+    pub(crate) fn has_started(&self) -> bool {
         self.begun
     }
 }

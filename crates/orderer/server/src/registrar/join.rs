@@ -32,6 +32,16 @@ impl JoinBlock {
     /// # Errors
     /// Returns an error if the bytes are not a usable configuration block of an etcdraft channel.
     pub(super) fn validate(bytes: Bytes, context: &RegistrarContext) -> Result<Self, JoinError> {
+        let now = UnixTime(context.clock.now_seconds());
+        Self::validate_at(bytes, now, |config| context.is_member(config))
+    }
+
+    /// Like [`Self::validate`], without a running orderer.
+    pub(crate) fn validate_at(
+        bytes: Bytes,
+        now: UnixTime,
+        is_member: impl FnOnce(&ChannelConfig) -> bool,
+    ) -> Result<Self, JoinError> {
         let block = Block::decode(bytes.clone())
             .map_err(|_| JoinError::NotABlock(WireError::Malformed.to_string()))?;
         let invalid = |reason: &str| JoinError::InvalidBlock(reason.to_owned());
@@ -73,7 +83,6 @@ impl JoinBlock {
                 config.consensus_type()
             ))));
         }
-        let now = UnixTime(context.clock.now_seconds());
         raft_config::check(&config, now).map_err(|error| {
             JoinError::Failed(format!(
                 "failed to determine cluster membership from join-block: failed to validate \
@@ -82,7 +91,7 @@ impl JoinBlock {
         })?;
         let channel = config.channel_id().to_owned();
         let block = StoredBlock::new(&block).map_err(|error| invalid(&error.to_string()))?;
-        let is_member = context.is_member(&config);
+        let is_member = is_member(&config);
         Ok(Self {
             channel,
             block,

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_blockstore::{BlockStore, StoreError};
+use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{GroupId, RaftId};
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
@@ -915,17 +916,8 @@ fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), Channe
     if let Ok(Some(incarnation)) = incarnation {
         context.log.remove(incarnation.group(), Box::new(|_| ()));
     }
-    // A channel subdirectory of the WAL directory contains only files left by a Fabric orderer.
-    for dir in [&context.consensus.wal_dir, &context.consensus.snap_dir] {
-        let dir = dir.join(channel);
-        match std::fs::remove_dir_all(&dir) {
-            Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
-                return Err(ChannelError::RemoveDir { dir, source });
-            }
-            _ => {}
-        }
-    }
-    Ok(())
+    let dir = context.consensus.snap_dir.join(channel);
+    SnapshotFiles::remove_all(&dir).map_err(|source| ChannelError::RemoveDir { dir, source })
 }
 
 #[cfg(test)]

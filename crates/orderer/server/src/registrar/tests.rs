@@ -126,11 +126,10 @@ async fn initial_readiness(resources: RegistrarContext, tasks: Tasks) -> (String
 /// there is a leader.
 #[tokio::test]
 async fn readiness_distinguishes_wal_loss_from_joining() {
-    for (height, wal_lost, has_fabric_wal, expected) in [
-        (2, true, false, "recovering"),
-        (2, false, true, "recovering"),
-        (1, false, true, "recovering"),
-        (2, false, false, "leaderless"),
+    for (height, wal_lost, expected) in [
+        (2, true, "recovering"),
+        (1, true, "recovering"),
+        (2, false, "leaderless"),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
@@ -140,15 +139,11 @@ async fn readiness_distinguishes_wal_loss_from_joining() {
             let (incarnations, entropy) = (&resources.incarnations, &resources.entropy);
             assert!(incarnations.mark_lost("fixture", entropy).unwrap());
         }
-        if has_fabric_wal {
-            // Fabric keeps the channel's WAL in this directory.
-            std::fs::create_dir_all(resources.consensus.wal_dir.join("fixture")).unwrap();
-        }
         let (status, reason) = initial_readiness(resources, tasks).await;
         assert_eq!(status, expected);
         assert_eq!(
             reason.contains("no WAL for channel fixture and is waiting"),
-            wal_lost || has_fabric_wal,
+            wal_lost,
             "{reason}"
         );
     }

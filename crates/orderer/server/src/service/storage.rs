@@ -11,9 +11,10 @@ use quorate_consensus::disk::DirectoryDisk;
 use quorate_consensus::{GroupId, RecoveredGroup, Wal, WalOptions};
 use quorate_fabric::BlockNumber;
 use quorate_runtime::tasks::blocking;
-use quorate_runtime::{Clock, in_use};
+use quorate_runtime::{Clock, Entropy, in_use};
 use tracing::info;
 
+use super::takeover::Takeover;
 use super::{LOG_TARGET, OrdererContext, OrdererError};
 use crate::config::{self, BootstrapMethod, Options};
 use crate::metrics::{InstrumentedDisk, OrdererMetrics};
@@ -35,9 +36,11 @@ impl Storage {
     pub(super) async fn open(context: &OrdererContext) -> Result<Self, OrdererError> {
         in_use::retry(is_locked, || async {
             let (options, metrics) = (context.options.clone(), context.metrics.clone());
-            let (clock, salt) = (context.clock.clone(), context.entropy.bytes());
+            let (clock, entropy) = (context.clock.clone(), context.entropy.clone());
             blocking("opening the ledgers and the WAL", move || {
-                open_storage(&options, &metrics, clock, salt)
+                let storage = open_storage(&options, &metrics, clock, &entropy)?;
+                bootstrap(&options.general, &storage.ledgers)?;
+                Ok(storage)
             })
             .await?
         })
@@ -57,15 +60,7 @@ fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), Orderer
             "Not bootstrapping the system channel because of existing channels");
         return Ok(());
     }
-    let path = general.bootstrap_file.clone();
-    let bytes = match fs::read(&path) {
-        Ok(bytes) => Bytes::from(bytes),
-        Err(source) => return Err(OrdererError::BootstrapFile { path, source }),
-    };
-    let block = match BootstrapBlock::validate(&bytes) {
-        Ok(block) => block,
-        Err(source) => return Err(OrdererError::Bootstrap { path, source }),
-    };
+    let (block, bytes) = read_bootstrap_block(general)?;
     if block.number == BlockNumber::ZERO {
         info!(target: LOG_TARGET, "Bootstrapping the system channel");
     } else {
@@ -77,11 +72,26 @@ fn bootstrap(general: &config::General, ledgers: &Ledgers) -> Result<(), Orderer
     Ok(())
 }
 
-fn open_storage(
+pub(super) fn read_bootstrap_block(
+    general: &config::General,
+) -> Result<(BootstrapBlock, Bytes), OrdererError> {
+    let path = general.bootstrap_file.clone();
+    let bytes = match fs::read(&path) {
+        Ok(bytes) => Bytes::from(bytes),
+        Err(source) => return Err(OrdererError::BootstrapFile { path, source }),
+    };
+    match BootstrapBlock::validate(&bytes) {
+        Ok(block) => Ok((block, bytes)),
+        Err(source) => Err(OrdererError::Bootstrap { path, source }),
+    }
+}
+
+/// Locks and recovers the directories, and takes them over if they are Fabric's.
+pub(super) fn open_storage(
     options: &Options,
     metrics: &OrdererMetrics,
     clock: Clock,
-    salt: [u8; 16],
+    entropy: &Entropy,
 ) -> Result<Storage, OrdererError> {
     let wal = &options.consensus.wal_dir;
     let dirs = [
@@ -94,14 +104,21 @@ fn open_storage(
     }
     let ledgers =
         Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;
-    bootstrap(&options.general, &ledgers)?;
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
     let dir = wal.join(WAL_SUBDIR);
     let disk = DirectoryDisk::open(&dir).map_err(dir_error("Consensus.WALDir", &dir))?;
     let disk = Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock));
-    let wal_options = WalOptions::with_size_limit(options.quorate.max_wal_bytes, salt);
+    let wal_options = WalOptions::with_size_limit(options.quorate.max_wal_bytes, entropy.bytes());
     let opened = Wal::open(disk, wal_options);
     let (log, groups) = opened.map_err(|source| OrdererError::Wal { dir, source })?;
+    let takeover = Takeover {
+        files: options.consensus.fabric_files(),
+        ledgers: &ledgers,
+        incarnations: &incarnations,
+        log: &log,
+        entropy,
+    };
+    takeover.run()?;
     let recovered = groups.into_iter().map(|group| (group.group(), group));
     Ok(Storage {
         ledgers,

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_fabric::config::ChannelConfig;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{
     CertificateSummary, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
@@ -34,6 +35,15 @@ pub(super) struct TlsConfigs {
 }
 
 impl TlsConfigs {
+    /// Returns whether `config` lists a consenter with the key of this orderer's certificate.
+    pub(super) fn is_consenter(&self, config: &ChannelConfig) -> bool {
+        let own = self.own_certificate.as_ref().map(|own| &own.public_key);
+        let consenters = config.raft_metadata().consenters.iter();
+        let mut listed =
+            consenters.flat_map(|listed| CertificateSummary::parse(&listed.server_tls_cert));
+        listed.any(|certificate| Some(&certificate.public_key) == own)
+    }
+
     pub(super) fn load(options: &Options, clock: &Clock) -> Result<Self, OrdererError> {
         let general = &options.general;
         let client_roots = read_files("General.TLS.ClientRootCAs", &general.tls.client_root_cas)?;

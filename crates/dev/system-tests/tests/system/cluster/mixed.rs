@@ -148,7 +148,7 @@ async fn membership_changes_work_across_implementations() {
     check_load(&network, &[0, 1, 4], load).await;
 }
 
-/// The guide's "Replace Fabric's orderers one after the other", under load.
+/// Replaces orderers whose WAL cannot be imported, leader first and under load.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: builds a consenter in Go"]
 async fn fabric_orderers_are_replaced_in_place() {
@@ -175,7 +175,7 @@ async fn fabric_orderers_are_replaced_in_place() {
             .unwrap();
         orderer.kill();
         if !orderer.data("wal").join(CHANNEL).is_dir() {
-            // Recreate the files that Fabric's orderer would have left.
+            // Recreate the ledger. The stand-in has no WAL to import, so Quorate must recover.
             fs::create_dir_all(orderer.data("wal").join(CHANNEL)).unwrap();
             let ledgers = Ledgers::open(&orderer.data("ledger")).unwrap();
             let store = ledgers.get_or_create(CHANNEL).unwrap();
@@ -184,7 +184,7 @@ async fn fabric_orderers_are_replaced_in_place() {
         orderer.program = Program::Subcommand;
         network.run(next).await;
         network.orderers[next].wait_until_ready().await;
-        network.orderers[next].assert_logged("does not read its WAL");
+        network.orderers[next].assert_logged("Fabric's Raft state of channel");
     }
     // The two are a majority now.
     network.orderers[0].kill();

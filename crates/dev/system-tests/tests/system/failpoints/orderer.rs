@@ -149,6 +149,25 @@ const COPY: &[&str] = &[
 const BACKUP_START: &[&str] = &["backup::before_unfinished", "backup::after_unfinished"];
 const BACKUP_END: &[&str] = &["backup::before_unfinished:2", "backup::after_unfinished:2"];
 
+/// An export writes the snapshot and the WAL, deletes the id of the Raft group, and unlocks.
+const EXPORT: &[&str] = &[
+    "export::before_write",
+    "export::after_write",
+    "export::after_write:2",
+    "marker::after_delete",
+    "export::before_release",
+    "export::after_unlock",
+];
+
+/// A takeover fills a new Raft group, saves its id, and moves the WAL and the snapshot aside.
+const TAKEOVER: &[&str] = &[
+    "wal::after_append",
+    "marker::before_save",
+    "takeover::before_move",
+    "takeover::after_move",
+    "takeover::after_move:2",
+];
+
 fn name(point: &str) -> &str {
     match point.rsplit_once(':') {
         Some((name, hit)) if hit.parse::<u32>().is_ok() => name,
@@ -160,7 +179,11 @@ fn name(point: &str) -> &str {
 fn every_failpoint_has_a_scenario() {
     let lists = [WAL, SNAPSHOTS, BLOCKS, INDEX_REBUILD, PRUNE, JOIN, REMOVAL];
     let in_recovery = RECOVERY.iter().map(|(_, point)| *point);
-    let lists = [&lists[..], &[COPY, BACKUP_START, BACKUP_END]].concat();
+    let lists = [
+        &lists[..],
+        &[COPY, BACKUP_START, BACKUP_END, EXPORT, TAKEOVER],
+    ]
+    .concat();
     let points = lists.concat().into_iter().chain(in_recovery);
     let mut covered: BTreeSet<String> = points.map(|point| name(point).to_owned()).collect();
     // This one changes a size and does not crash.
@@ -490,5 +513,35 @@ async fn interrupted_backup_is_rejected_and_copies_can_be_repeated() {
     fs::remove_dir_all(sweep.chain_dir(CHANNEL)).unwrap();
     sweep.run(&restore).assert_success(&["are in the ledger"]);
     sweep.recover().await;
+    sweep.finish().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: one crash per failpoint"]
+async fn interrupted_export_and_takeover_lose_nothing() {
+    let mut sweep = Sweep::start(1).await;
+    // Enough for a snapshot.
+    sweep.load.wait_for_acks(200).await;
+    let export = ["export", "--to", "fabric"];
+    let index = sweep.victim().data("ledger").join("index");
+    for (point, is_repeated) in EXPORT
+        .iter()
+        .flat_map(|point| [(point, false), (point, true)])
+    {
+        sweep.network.orderers[0].kill();
+        sweep.interrupt(&export, point);
+        if is_repeated {
+            sweep.run(&export).assert_success(&["Raft term"]);
+        }
+        let fabric_can_start = fs::read_dir(&index).unwrap().count() == 0;
+        assert_eq!(fabric_can_start, is_repeated, "{point}");
+        sweep.recover().await;
+    }
+    for point in TAKEOVER {
+        sweep.network.orderers[0].kill();
+        sweep.run(&export).assert_success(&["Raft term"]);
+        sweep.crash(point).await;
+        sweep.recover().await;
+    }
     sweep.finish().await;
 }

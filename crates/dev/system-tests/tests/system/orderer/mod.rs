@@ -9,6 +9,7 @@ mod benchmarks;
 mod cluster;
 mod hostile;
 mod kill;
+mod migration;
 mod operations;
 mod participation;
 mod process;

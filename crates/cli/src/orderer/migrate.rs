@@ -1,0 +1,131 @@
+//! `quorate orderer preflight` and `quorate orderer export`: migration from and to Fabric's orderer.
+
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Args, ValueEnum};
+use quorate_orderer::config::{self, ConfigNotice};
+use quorate_orderer::service;
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Clock, Entropy};
+use rustix::fs::{Access, access};
+
+use crate::progress::Progress;
+
+#[derive(Args)]
+pub(super) struct ExportArguments {
+    /// The program that will run on the directories
+    #[arg(long, value_name = "PROGRAM")]
+    to: Target,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+enum Target {
+    /// The orderer of Hyperledger Fabric 2.5 or 3
+    Fabric,
+}
+
+pub(super) fn export(
+    arguments: &ExportArguments,
+    environment: &BTreeMap<String, String>,
+) -> Result<ExitCode> {
+    let Target::Fabric = arguments.to;
+    let loaded = config::load(environment)?;
+    // Every ledger is open at once, as in a running orderer.
+    crate::service::raise_file_limit();
+    let progress = Progress::new();
+    progress.update("opening the WAL", 0, 1);
+    let mut update = |done, total| progress.update("exporting channels", done, total);
+    let exported = service::export(
+        &loaded.options,
+        &Clock::system(),
+        &Entropy::system(),
+        &mut update,
+    )?;
+    drop(progress);
+    if exported.is_none() {
+        show!("nothing to export: the directories are already in Fabric's format");
+    }
+    for channel in exported.into_iter().flatten() {
+        let raft = match channel.raft {
+            Some((term, index)) => format!("Raft term {term}, last index {index}"),
+            None => "no Raft state".to_owned(),
+        };
+        show!(
+            "channel {}: exported; {} block(s), {raft}",
+            channel.name,
+            channel.height
+        );
+    }
+    if loaded.fabric_conflicts.is_empty() {
+        show!("Fabric's orderer can now start on these directories");
+    } else {
+        show!(
+            "Before you start Fabric's orderer, edit {}:",
+            loaded.file.display()
+        );
+    }
+    for conflict in &loaded.fabric_conflicts {
+        show!("  {conflict}");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Lists what Quorate would not serve. The exit code is 1 if the list is not empty.
+pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCode> {
+    let loaded = match config::load(environment) {
+        Ok(loaded) => loaded,
+        Err(error) => {
+            show!("problem: configuration: {}", error_chain(&error));
+            show!("the channels cannot be checked until the configuration is accepted");
+            return Ok(ExitCode::FAILURE);
+        }
+    };
+    let options = &loaded.options;
+    let progress = Progress::bytes();
+    let mut report = service::preflight(options, &Clock::system(), &mut |channel, done, total| {
+        progress.update(&format!("verifying {channel}"), done, total);
+    });
+    drop(progress);
+    let registry = quorate_runtime::Metrics::new();
+    if let Err(error) = config::logging_options(options, environment, &registry, false) {
+        report
+            .problems
+            .push(format!("configuration: {}", error_chain(&error)));
+    }
+    for note in &report.notes {
+        show!("{note}");
+    }
+    for notice in &loaded.notices {
+        if let ConfigNotice::Warning(text) = notice {
+            show!("warning: {text}");
+        }
+    }
+    for conflict in &loaded.fabric_conflicts {
+        show!("warning: {conflict}");
+    }
+    // Only a warning, because the check may run on a read-only mount.
+    let consensus = &options.consensus;
+    for dir in [
+        &options.file_ledger.location,
+        &consensus.wal_dir,
+        &consensus.snap_dir,
+    ] {
+        if dir.exists() && access(dir, Access::WRITE_OK).is_err() {
+            show!("warning: this user cannot write to {}", dir.display());
+        }
+    }
+    for problem in &report.problems {
+        show!("problem: {problem}");
+    }
+    if report.problems.is_empty() {
+        show!("Quorate can take over from this orderer");
+        return Ok(ExitCode::SUCCESS);
+    }
+    show!(
+        "{} problem(s) found; nothing was changed",
+        report.problems.len()
+    );
+    Ok(ExitCode::FAILURE)
+}

@@ -1,0 +1,119 @@
+//! Imports the Raft state that Fabric's orderer or an export has left, and moves its files aside.
+//!
+//! A channel's incarnation file decides which WAL is current. An import writes it last, and an
+//! export deletes it last, so both can be repeated after a crash. See decision 0039.
+
+use quorate_blockstore::etcd::{EtcdError, EtcdFiles};
+use quorate_blockstore::{Ledgers, StoreError};
+use quorate_consensus::{GroupId, MemberState, Wal, WalError};
+use quorate_fabric::block;
+use quorate_fabric::proto::common::Block;
+use quorate_runtime::Entropy;
+use tracing::{error, info};
+
+use super::LOG_TARGET;
+use crate::registrar::{IncarnationError, Incarnations};
+
+/// Describes a state for which [`is_outdated`] holds.
+pub(super) const OUTDATED: &str = "the WAL of the only consenter is older than its ledger";
+
+/// An I/O error while Fabric's Raft state is imported. The next start repeats the import.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    /// One of Fabric's files cannot be read or moved.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// Quorate's WAL cannot be read or written.
+    #[error(transparent)]
+    Wal(#[from] WalError),
+    /// The ID of the channel's Raft group cannot be read or written.
+    #[error(transparent)]
+    Incarnation(#[from] IncarnationError),
+}
+
+/// Returns whether a member would elect itself and reuse the Raft indexes of blocks up to `newest`.
+/// Fabric acknowledges such entries and writes no block. In a larger group, the member only lags.
+pub(super) fn is_outdated(state: &MemberState, newest: &Block) -> bool {
+    let metadata = block::consenter_metadata(newest).ok().flatten();
+    metadata.is_some_and(|metadata| state.end().1.0 < metadata.raft_index)
+        && state.members().len() == 1
+}
+
+pub(super) struct Takeover<'a> {
+    pub(super) files: EtcdFiles<'a>,
+    pub(super) ledgers: &'a Ledgers,
+    pub(super) incarnations: &'a Incarnations,
+    pub(super) log: &'a Wal,
+    pub(super) entropy: &'a Entropy,
+}
+
+impl Takeover<'_> {
+    pub(super) fn run(&self) -> Result<(), TakeoverError> {
+        for channel in self.ledgers.channels()? {
+            if self.files.wal_dir.join(&channel).is_dir() {
+                self.import(&channel)?;
+            }
+        }
+        self.ledgers.ownership().finish_takeover()?;
+        Ok(self.files.set_aside()?)
+    }
+
+    fn import(&self, channel: &str) -> Result<(), TakeoverError> {
+        let mut own = None;
+        if let Some(incarnation) = self.incarnations.read(channel)? {
+            // Fabric's WAL predates the incarnation, unless Fabric was forced to start without an
+            // export. An incarnation without a group comes from a restore, which takes precedence.
+            if self.ledgers.ownership().fabric_has_run() {
+                own = self.log.recover(incarnation.group())?;
+            }
+            if own.is_none() {
+                return Ok(());
+            }
+        }
+        let state = match self.files.read(channel) {
+            Ok(Some(state)) => state,
+            Ok(None) => return Ok(()),
+            Err(EtcdError::Store(error)) => return Err(error.into()),
+            Err(error) => return self.mark_lost(channel, &error.to_string()),
+        };
+        if let Some(own) = own {
+            if self
+                .log
+                .export(&own)?
+                .is_some_and(|own| own.supersedes(&state))
+            {
+                return Ok(());
+            }
+            let reason = "Fabric's orderer ran without an export, so neither WAL is complete";
+            return self.mark_lost(channel, reason);
+        }
+        if state == MemberState::default() {
+            self.incarnations.generate(channel, self.entropy)?;
+            return Ok(());
+        }
+        // The registrar reports a damaged ledger, which must not stop the other channels.
+        if let Ok(Some(store)) = self.ledgers.get(channel)
+            && store
+                .newest()
+                .is_some_and(|newest| is_outdated(&state, &newest.block()))
+        {
+            return self.mark_lost(channel, OUTDATED);
+        }
+        let (term, last) = (state.hard_state.term, state.end().1);
+        let group = GroupId(self.entropy.bytes());
+        self.log.import(group, state)?;
+        self.incarnations.adopt(channel, group)?;
+        info!(target: LOG_TARGET, channel,
+            "Imported Fabric's Raft state of channel {channel}: term {term}, last index {last}");
+        Ok(())
+    }
+
+    /// Records a group that is not in the WAL, so that the consenter recovers before it votes.
+    fn mark_lost(&self, channel: &str, reason: &str) -> Result<(), TakeoverError> {
+        error!(target: LOG_TARGET, channel,
+            "Cannot import Fabric's Raft state of channel {channel}: {reason}");
+        Ok(self
+            .incarnations
+            .adopt(channel, GroupId(self.entropy.bytes()))?)
+    }
+}
