@@ -11,6 +11,7 @@
 //!
 //! Start reading at [`Registrar`].
 
+mod admin;
 mod consenter;
 mod error;
 mod follower;

@@ -167,6 +167,28 @@ impl MessageValidator {
         }
     }
 
+    /// Validates a configuration update from the admin endpoint, and waits until it is ordered.
+    pub(crate) async fn submit_update(
+        &self,
+        channel: &ChannelHandle,
+        envelope: RawEnvelope,
+    ) -> Result<(), SubmitError> {
+        let (validator, view) = (self.clone(), channel.view().borrow().clone());
+        let validated_at = Some(view.config.sequence());
+        let validated =
+            self.run(move || validator.validate(&view, RequestClass::ConfigUpdate, &envelope));
+        let interrupted = || SubmitError::Unavailable("validation was interrupted".to_owned());
+        let (envelope, kind) = validated.await.ok_or_else(interrupted)??;
+        let submission = Submission {
+            envelope,
+            kind,
+            validated_at,
+            term: None,
+            ack: Ack::Committed,
+        };
+        channel.submit(submission).await
+    }
+
     /// Validates a channel creation request against the system channel's state, and returns the
     /// envelope to order there and its kind.
     fn validate_creation(

@@ -21,7 +21,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::StreamExt;
+use prost::Message as _;
 use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
@@ -161,8 +163,8 @@ impl DeliverStream {
             if let Some(mut active) = self.active.take() {
                 match active.next_block(&self.service, &self.caller).await {
                     Ok(block) => {
+                        let response = DeliverResponse::Block(active.content(&block));
                         self.active = Some(active);
-                        let response = DeliverResponse::Block(block.encoded().clone());
                         return Some((Ok(response), self));
                     }
                     Err(status) => {
@@ -309,6 +311,7 @@ impl Inner {
             id,
             next: Some(first),
             last,
+            omits_data: seek::omits_data(&seek),
             fail_if_not_ready: seek::fails_if_not_ready(&seek),
             session,
             outage,
@@ -329,6 +332,8 @@ struct ActiveRequest {
     last: BlockNumber,
     /// Whether to fail the request instead of waiting when the next block does not exist yet.
     fail_if_not_ready: bool,
+    /// Whether the requested content type is `HEADER_WITH_SIG`.
+    omits_data: bool,
     session: AccessSession,
     outage: watch::Receiver<bool>,
     /// Whether the client accepts blocks even while the channel has no leader.
@@ -337,6 +342,19 @@ struct ActiveRequest {
 }
 
 impl ActiveRequest {
+    /// Returns the requested parts of a block. A config block is always sent whole, because the
+    /// client needs it to verify the signatures of later blocks.
+    fn content(&self, stored: &StoredBlock) -> Bytes {
+        if self.omits_data {
+            let mut block = stored.block();
+            if !quorate_fabric::block::is_config(&block) {
+                block.data = None;
+                return block.encode_to_vec().into();
+            }
+        }
+        stored.encoded().clone()
+    }
+
     /// Returns the next block, or the final status of the request as the error value.
     /// Cancellation-safe.
     async fn next_block(

@@ -48,6 +48,17 @@ pub trait Participation: Send + Sync + 'static {
     /// it. The implementation must validate the block.
     fn join(&self, block: Bytes) -> BoxFuture<'_, Result<ChannelInfo, JoinError>>;
 
+    /// Validates and orders `envelope`, an encoded `CONFIG_UPDATE` envelope exactly as the client
+    /// sent it.
+    fn update(&self, envelope: Bytes) -> BoxFuture<'_, Result<ChannelInfo, UpdateError>>;
+
+    /// Returns an encoded block of a channel of which this orderer is a consenter.
+    fn fetch<'a>(
+        &'a self,
+        channel: &'a str,
+        block: BlockId,
+    ) -> BoxFuture<'a, Result<Bytes, AccessError>>;
+
     /// Deletes the channel's block files that contain only blocks numbered lower than `below`.
     /// Fabric has no such operation.
     fn prune<'a>(
@@ -196,6 +207,68 @@ pub enum JoinError {
     Failed(String),
 }
 
+/// The block that `osnadmin channel fetch` requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockId {
+    /// The first block that has not been pruned.
+    Oldest,
+    /// The last block of the ledger.
+    Newest,
+    /// The block that contains the current configuration.
+    Config,
+    /// The block with this number.
+    Number(BlockNumber),
+}
+
+impl BlockId {
+    fn parse(text: &str) -> Option<Self> {
+        Some(match text {
+            "oldest" => Self::Oldest,
+            "newest" => Self::Newest,
+            "config" => Self::Config,
+            // Fabric converts a signed number, and its ledger takes the maximum as the last block.
+            _ => match text.parse::<i64>().ok()? {
+                -1 => Self::Newest,
+                number => Self::Number(BlockNumber(number.cast_unsigned())),
+            },
+        })
+    }
+}
+
+/// An error from reading or updating a channel. The API returns these messages to the client.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AccessError {
+    /// This orderer has no channel with that name.
+    #[error("channel does not exist")]
+    ChannelNotExist,
+    /// This orderer is not a consenter of the channel, or is still onboarding.
+    #[error("channel is not ready, he is a follower")]
+    Follower,
+    /// The channel is being removed.
+    #[error("channel pending removal")]
+    PendingRemoval,
+    /// An earlier removal of the channel failed.
+    #[error("channel removal failure")]
+    RemovalFailed,
+    /// The request failed for a reason that no other variant covers.
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// An error from updating a channel's configuration. The API returns these messages to the client.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UpdateError {
+    /// The uploaded bytes cannot be decoded as an envelope.
+    #[error("cannot unmarshal file part config-update-envelope into an envelope: {0}")]
+    NotAnEnvelope(String),
+    /// The envelope does not contain a configuration update.
+    #[error("invalid config update envelope: {0}")]
+    InvalidEnvelope(String),
+    /// The channel is unavailable or has rejected the update.
+    #[error("cannot update: {0}")]
+    Channel(#[from] AccessError),
+}
+
 /// An error from removing a channel. The API returns these messages to the client.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RemoveError {
@@ -223,6 +296,8 @@ pub enum PruneError {
     #[error("cannot prune: {0}")]
     Failed(String),
 }
+
+const BLOCK_MEDIA_TYPE: &str = "application/octet-stream";
 
 const DISABLED: &str = "channel participation API is disabled";
 
@@ -305,7 +380,11 @@ impl ParticipationApi {
                     self.handle_channel(&head.method, &head.headers, name, detailed)
                         .await
                 }
-                _ => not_found(),
+                Some(rest) => {
+                    let (head, _) = request.into_parts();
+                    self.handle_block(&head.method, &head.headers, rest).await
+                }
+                None => not_found(),
             }
         };
         set_request_id(&mut response, id, &self.entropy);
@@ -349,8 +428,43 @@ impl ParticipationApi {
             Method::GET => {
                 reject_unless_json_accepted(request.headers()).unwrap_or_else(|| self.list())
             }
-            Method::POST => self.join(request).await,
-            ref other => invalid_method(other, "GET, POST"),
+            Method::POST | Method::PUT => self.join_or_update(request).await,
+            ref other => invalid_method(other, "GET, POST, PUT"),
+        }
+    }
+
+    /// Handles a request for `path`, which should be `<channel>/blocks/<block>`.
+    async fn handle_block(&self, method: &Method, headers: &HeaderMap, path: &str) -> Response {
+        let is_segment = |text: &str| !text.is_empty() && !text.contains('/');
+        let segments = path.split_once("/blocks/");
+        let Some((name, id)) = segments.filter(|(name, id)| is_segment(name) && is_segment(id))
+        else {
+            return not_found();
+        };
+        if *method != Method::GET {
+            return invalid_method(method, "GET");
+        }
+        // Fabric accepts only JSON here, although it responds with a block.
+        if headers
+            .get(header::ACCEPT)
+            .is_none_or(|accepted| accepted != BLOCK_MEDIA_TYPE)
+            && let Some(rejection) = reject_unless_json_accepted(headers)
+        {
+            return rejection;
+        }
+        if let Err(error) = ChannelId::new(name) {
+            return invalid_channel_id(error);
+        }
+        let Some(block) = BlockId::parse(id) else {
+            let message =
+                format!("invalid block ID: '{id}' not equal <newest|oldest|config|(number)>");
+            return error_response(StatusCode::BAD_REQUEST, message);
+        };
+        match self.participation.fetch(name, block).await {
+            Ok(block) => {
+                with_no_store(([(header::CONTENT_TYPE, BLOCK_MEDIA_TYPE)], block).into_response())
+            }
+            Err(error) => error_response(StatusCode::NOT_FOUND, error),
         }
     }
 
@@ -400,27 +514,38 @@ impl ParticipationApi {
         with_no_store(line_response(StatusCode::OK, &json))
     }
 
-    async fn join(&self, request: Request<Body>) -> Response {
+    async fn join_or_update(&self, request: Request<Body>) -> Response {
         if let Err(rejection) = form::check_content_type(request.headers()) {
             return error_response(StatusCode::BAD_REQUEST, rejection);
         }
         if let Some(rejection) = reject_unless_json_accepted(request.headers()) {
             return rejection;
         }
-        let block = match form::read_config_block(request, self.max_body_bytes).await {
-            Ok(block) => block,
+        let is_join = request.method() == Method::POST;
+        let part = if is_join {
+            form::BLOCK_PART
+        } else {
+            form::UPDATE_PART
+        };
+        let file = match form::read_file(request, part, self.max_body_bytes).await {
+            Ok(file) => file,
             Err(rejection) => return error_response(StatusCode::BAD_REQUEST, rejection),
         };
-        match self.participation.join(block).await {
-            Ok(info) => {
-                let mut response = info_response(StatusCode::CREATED, &info, None);
-                let location = format!("{CHANNELS_PATH}/{}", info.name);
-                set_header(&mut response, header::LOCATION, &location);
-                response
-            }
-            Err(error) => join_error_response(&error),
+        if is_join {
+            let joined = self.participation.join(file).await;
+            joined.map_or_else(|error| join_error_response(&error), created_response)
+        } else {
+            let updated = self.participation.update(file).await;
+            updated.map_or_else(|error| update_error_response(&error), created_response)
         }
     }
+}
+
+fn created_response(info: ChannelInfo) -> Response {
+    let mut response = info_response(StatusCode::CREATED, &info, None);
+    let location = format!("{CHANNELS_PATH}/{}", info.name);
+    set_header(&mut response, header::LOCATION, &location);
+    response
 }
 
 fn info_response(
@@ -451,6 +576,17 @@ fn join_error_response(error: &JoinError) -> Response {
             error_response(StatusCode::BAD_REQUEST, error)
         }
     }
+}
+
+fn update_error_response(error: &UpdateError) -> Response {
+    let status = match error {
+        UpdateError::Channel(AccessError::ChannelNotExist) => StatusCode::METHOD_NOT_ALLOWED,
+        UpdateError::Channel(AccessError::Follower) => StatusCode::FORBIDDEN,
+        UpdateError::Channel(AccessError::PendingRemoval) => StatusCode::CONFLICT,
+        UpdateError::Channel(AccessError::RemovalFailed) => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::BAD_REQUEST,
+    };
+    error_response(status, error)
 }
 
 fn remove_error_response(error: &RemoveError) -> Response {

@@ -377,7 +377,10 @@ impl Channel {
             match self.activity.update_from_leader(metadata) {
                 // The leader resends an unchanged active set every few ticks.
                 Ok(active) if *active == previous => {}
-                Ok(_) => self.publish_view(),
+                Ok(active) => {
+                    log!(info, self.label, "Store ActiveNodes {}", format_ids(active));
+                    self.publish_view();
+                }
                 Err(error) => log!(
                     warn,
                     self.label,

@@ -19,7 +19,8 @@ use super::{ChannelRole, Consenter, Registrar};
 use crate::api::broadcast::{self, ChannelLookup, SystemChannel, Unserved};
 use crate::api::deliver;
 use crate::api::participation::{
-    ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
+    AccessError, BlockId, ChannelInfo, ChannelList, JoinError, Participation, PruneError,
+    RemoveError, UpdateError,
 };
 use crate::channel::SubmitError;
 use crate::cluster::{Dispatch, ForwardedStream, OutcomeStream, StepError};
@@ -181,6 +182,18 @@ impl Participation for Registrar {
                 _ => None,
             }
         })
+    }
+
+    fn update(&self, envelope: Bytes) -> BoxFuture<'_, Result<ChannelInfo, UpdateError>> {
+        Box::pin(self.update_channel(envelope))
+    }
+
+    fn fetch<'a>(
+        &'a self,
+        channel: &'a str,
+        block: BlockId,
+    ) -> BoxFuture<'a, Result<Bytes, AccessError>> {
+        Box::pin(self.fetch_block(channel, block))
     }
 
     fn prune<'a>(

@@ -51,8 +51,17 @@ impl JoinBlock {
         if block.header.is_none() {
             return Err(invalid("block has no header"));
         }
-        if block.metadata.is_none() {
-            return Err(invalid("block has no metadata"));
+        if block
+            .metadata
+            .as_ref()
+            .is_none_or(|all| all.metadata.is_empty())
+        {
+            return Err(invalid("invalid block: does not have metadata"));
+        }
+        if block::check_data_hash(&block).is_err() {
+            return Err(invalid(
+                "invalid block: Header.DataHash is different from Hash(block.Data)",
+            ));
         }
         if config::is_system_channel(&block) && !config::has_orderer_group(&block) {
             // Fabric v3 returns this error for every system channel. Here it applies only to a

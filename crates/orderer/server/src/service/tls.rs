@@ -61,13 +61,12 @@ impl TlsConfigs {
             grace => grace,
         };
 
-        // On a port shared with the cluster service, a client certificate is requested but not
-        // required. The Step service checks whether the certificate's public key belongs to a
-        // consenter.
-        let client_auth = match (general.tls.client_auth_required, &cluster_listener) {
-            (true, _) => ClientAuth::Required,
-            (false, None) => ClientAuth::Requested,
-            (false, Some(_)) => ClientAuth::None,
+        // A client certificate is always requested. Throttling identifies clients by it, and the
+        // Step service checks whether its public key belongs to a consenter.
+        let client_auth = if general.tls.client_auth_required {
+            ClientAuth::Required
+        } else {
+            ClientAuth::Requested
         };
         let general_tls = server_tls(
             "General.TLS",

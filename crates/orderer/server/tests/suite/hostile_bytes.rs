@@ -20,7 +20,8 @@ use quorate_fabric::envelope::RawEnvelope;
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::{BlockNumber, block};
 use quorate_orderer::api::participation::{
-    ChannelInfo, ChannelList, JoinError, Participation, PruneError, RemoveError,
+    AccessError, BlockId, ChannelInfo, ChannelList, JoinError, Participation, PruneError,
+    RemoveError, UpdateError,
 };
 use quorate_orderer::channel::checks::{self, RequestClass, UpdateContext, ValidationRules};
 use quorate_orderer::config::ChannelParticipation;
@@ -203,6 +204,14 @@ impl Participation for JoinCounter {
     fn join(&self, _: Bytes) -> BoxFuture<'_, Result<ChannelInfo, JoinError>> {
         *self.joined.lock().unwrap() += 1;
         Box::pin(async { Err(JoinError::ChannelExists) })
+    }
+
+    fn update(&self, _: Bytes) -> BoxFuture<'_, Result<ChannelInfo, UpdateError>> {
+        Box::pin(async { Err(AccessError::ChannelNotExist.into()) })
+    }
+
+    fn fetch<'a>(&'a self, _: &'a str, _: BlockId) -> BoxFuture<'a, Result<Bytes, AccessError>> {
+        Box::pin(async { Err(AccessError::ChannelNotExist) })
     }
 
     fn prune<'a>(

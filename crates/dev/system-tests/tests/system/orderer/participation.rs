@@ -23,7 +23,7 @@ fn content(described: &str) -> Vec<u8> {
     if let Some(times) = described.strip_suffix(" times x") {
         return vec![b'x'; times.parse().unwrap()];
     }
-    if described.ends_with(".block") {
+    if described.ends_with(".block") || described.ends_with(".pb") {
         return bytes(described).to_vec();
     }
     hex::decode(described.replace(' ', "")).unwrap_or_else(|_| described.as_bytes().to_vec())
@@ -88,7 +88,10 @@ fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
 }
 
 /// Replays `cases` in order and returns the differences.
-async fn replay<'a>(orderer: &Node, cases: impl IntoIterator<Item = &'a Value>) -> Vec<String> {
+pub(super) async fn replay<'a>(
+    orderer: &Node,
+    cases: impl IntoIterator<Item = &'a Value>,
+) -> Vec<String> {
     let client = orderer.admin();
     let mut differences = Vec::new();
     for case in cases {
@@ -141,6 +144,11 @@ fn between(first: &str, last: &str) -> &'static [Value] {
 async fn channels_are_joined_listed_and_removed_as_recorded() {
     let mut orderer = Node::on_free_ports(0).start().await;
     let ours = between("list-empty", "join-after-remove");
+    // Fabric v3 allows PUT and checks the data hash. `fabric_v3` replays its responses.
+    let ours = ours.iter().filter(|case| {
+        case["response_headers"]["Allow"] != "GET, POST"
+            && !text(case, "name").ends_with("wrong-data-hash")
+    });
     let mut differences = replay(&orderer, ours).await;
 
     let rejected = HttpClient::new(orderer.ports.admin, None)

@@ -84,6 +84,9 @@ async fn single_orderer_responses_match_recording() {
         differences.extend(if text(case, "replay") == "no" {
             // These cases depend on the current time. `time_window` covers them.
             Differences::new()
+        } else if name == "content-type-header-with-sig" {
+            // Fabric v2.5 ignores the content type. `fabric_v3` tests it.
+            Differences::new()
         } else if name == "access-withdrawn" {
             let update = bytes("statuses/requests/d-access-withdrawn-config-update.pb");
             let update = async { assert_eq!(line.submit(update).await, (200, String::new())) };

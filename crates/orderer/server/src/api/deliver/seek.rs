@@ -7,11 +7,10 @@
 //! * A stop position of *next commit*, or one without a type, means block 0.
 //! * *Newest* is resolved only once.
 //! * A start above the height returns `NOT_FOUND`, even if the client is willing to wait.
-//! * The requested content type is ignored.
 
 use quorate_fabric::BlockNumber;
 use quorate_fabric::proto::common::Status;
-use quorate_fabric::proto::orderer::seek_info::{SeekBehavior, SeekErrorResponse};
+use quorate_fabric::proto::orderer::seek_info::{SeekBehavior, SeekContentType, SeekErrorResponse};
 use quorate_fabric::proto::orderer::seek_position::Type;
 use quorate_fabric::proto::orderer::{SeekInfo, SeekPosition};
 
@@ -31,6 +30,12 @@ pub(super) fn is_best_effort(seek: &SeekInfo) -> bool {
 /// Unknown seek behaviours wait.
 pub(super) fn fails_if_not_ready(seek: &SeekInfo) -> bool {
     seek.behavior == SeekBehavior::FailIfNotReady as i32
+}
+
+/// Returns `true` if the client requests blocks without their data. Unknown content types get whole
+/// blocks.
+pub(super) fn omits_data(seek: &SeekInfo) -> bool {
+    seek.content_type == SeekContentType::HeaderWithSig as i32
 }
 
 /// Resolves `start` and `stop` to block numbers for a ledger that contains the blocks

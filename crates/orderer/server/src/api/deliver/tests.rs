@@ -221,7 +221,7 @@ impl TestCall {
         let next = tokio::time::timeout(TIMEOUT, self.responses.next()).await;
         match next.expect("a response arrives before the timeout") {
             Some(Ok(DeliverResponse::Block(block))) => {
-                Received::Block(StoredBlock::decode(block).unwrap().number().0)
+                Received::Block(Block::decode(block).unwrap().header.unwrap().number)
             }
             Some(Ok(DeliverResponse::Status(status))) => Received::Status(status.into()),
             Some(Err(status)) => panic!("{status}"),

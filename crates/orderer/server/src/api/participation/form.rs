@@ -1,5 +1,5 @@
-//! Parses the multipart form of a channel join request, which contains one file named
-//! `config-block`. The error messages match those of Fabric and Go.
+//! Parses the multipart form of a join or update request, which contains one file. The error
+//! messages match those of Fabric and Go.
 
 use std::convert::Infallible;
 
@@ -12,13 +12,16 @@ use hyper::header::{CONTENT_TYPE, HeaderMap};
 use crate::transport::https::read_body;
 
 /// The name of the form part that contains the config block.
-const BLOCK_PART_NAME: &str = "config-block";
+pub(super) const BLOCK_PART: &str = "config-block";
 
-/// The number of unexpected parts in a channel join request's multipart form after which parsing
+/// The name of the form part that contains the configuration update.
+pub(super) const UPDATE_PART: &str = "config-update-envelope";
+
+/// The number of unexpected parts in a request's multipart form after which parsing
 /// stops. A single unexpected part already makes the form invalid.
 const MAX_PARTS: usize = 8;
 
-/// The reason why the multipart form of a channel join request is rejected. The API returns the
+/// The reason why the multipart form of a request is rejected. The API returns the
 /// message to the client.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FormError {
@@ -28,8 +31,8 @@ pub(super) enum FormError {
     MediaType(&'static str),
     #[error("cannot read form from request body: {0}")]
     Unreadable(String),
-    #[error("form does not contains part key: {BLOCK_PART_NAME}")]
-    NoBlock,
+    #[error("form does not contains part key: {0}")]
+    MissingPart(&'static str),
     #[error("form contains too many parts")]
     TooManyParts,
 }
@@ -50,9 +53,10 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), FormError> {
     Err(FormError::ContentType(types))
 }
 
-/// Extracts the config block from the request's form, reading at most `max_bytes` of the body.
-pub(super) async fn read_config_block(
+/// Extracts the file `part_name` from the request's form, reading at most `max_bytes` of the body.
+pub(super) async fn read_file(
     request: Request<Body>,
+    part_name: &'static str,
     max_bytes: usize,
 ) -> Result<Bytes, FormError> {
     let (head, body) = request.into_parts();
@@ -72,26 +76,26 @@ pub(super) async fn read_config_block(
     let malformed = |_| unreadable(&"multipart: NextPart: EOF");
 
     let mut form = multer::Multipart::new(stream::iter([Ok::<_, Infallible>(body)]), boundary);
-    let mut block = None;
+    let mut file = None;
     let mut other_parts = 0;
     while let Some(part) = form.next_field().await.map_err(malformed)? {
-        let is_block = part.name() == Some(BLOCK_PART_NAME)
-            && part.file_name().is_some_and(|name| !name.is_empty());
+        let is_expected =
+            part.name() == Some(part_name) && part.file_name().is_some_and(|name| !name.is_empty());
         let content = part.bytes().await.map_err(malformed)?;
-        if !is_block {
+        if !is_expected {
             other_parts += 1;
-        } else if block.is_none() {
+        } else if file.is_none() {
             // Like Fabric, use the first file if several have this name.
-            block = Some(content);
+            file = Some(content);
         }
         if other_parts > MAX_PARTS {
             break;
         }
     }
-    match block {
-        None => Err(FormError::NoBlock),
+    match file {
+        None => Err(FormError::MissingPart(part_name)),
         Some(_) if other_parts > 0 => Err(FormError::TooManyParts),
-        Some(block) => Ok(block),
+        Some(file) => Ok(file),
     }
 }
 

@@ -42,6 +42,14 @@ impl Participation for ScriptedRegistrar {
         Box::pin(async move { response.expect("the script has a result for the join call") })
     }
 
+    fn update(&self, _: Bytes) -> BoxFuture<'_, Result<ChannelInfo, UpdateError>> {
+        Box::pin(async { Err(AccessError::ChannelNotExist.into()) })
+    }
+
+    fn fetch<'a>(&'a self, _: &'a str, _: BlockId) -> BoxFuture<'a, Result<Bytes, AccessError>> {
+        Box::pin(async { Err(AccessError::ChannelNotExist) })
+    }
+
     fn prune<'a>(
         &'a self,
         channel: &'a str,
@@ -195,6 +203,10 @@ async fn responses_match_fabric_recordings() {
         if status == 0 || name == "plain-http" {
             continue;
         }
+        // Fabric v3 also allows PUT. The system tests replay its responses to these requests.
+        if case["response_headers"]["Allow"] == "GET, POST" {
+            continue;
+        }
         let registrar = Arc::new(scripted_registrar(case));
         let expects_join = registrar.join.lock().unwrap().is_some();
         let (body, block) = body(case);
@@ -257,7 +269,7 @@ async fn responses_match_fabric_recordings() {
         }
         replayed += 1;
     }
-    assert!(replayed > 80, "{replayed} of {}", cases.len());
+    assert!(replayed > 77, "{replayed} of {}", cases.len());
 }
 
 fn enabled_router(max_request_body_size: u32) -> axum::Router {
