@@ -7,3 +7,4 @@ pub mod grpc;
 pub(crate) mod https;
 pub mod listener;
 pub mod raw_codec;
+pub(crate) mod rejection;

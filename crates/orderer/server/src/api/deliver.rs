@@ -176,8 +176,11 @@ impl DeliverStream {
             let envelope = match self.requests.next().await? {
                 Ok(envelope) => envelope,
                 Err(status) => {
-                    tracing::warn!(target: LOG_TARGET,
-                        "Error reading from {}: {status}", self.caller.address);
+                    // The transport has already logged an oversized request.
+                    if status.code() != tonic::Code::ResourceExhausted {
+                        tracing::warn!(target: LOG_TARGET,
+                            "Error reading from {}: {status}", self.caller.address);
+                    }
                     self.finished = true;
                     return Some((Err(status), self));
                 }

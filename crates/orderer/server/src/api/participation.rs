@@ -28,6 +28,7 @@ use quorate_runtime::go_json::{error_response, line_response};
 
 use crate::config::ChannelParticipation;
 use crate::transport::https::{REQUEST_ID_HEADER, not_found, set_request_id};
+use crate::transport::rejection::LogLimiter;
 
 /// The channel operations behind the channel participation API.
 pub trait Participation: Send + Sync + 'static {
@@ -325,6 +326,7 @@ pub fn router(
         enabled: options.enabled,
         max_body_bytes: usize::try_from(options.max_request_body_size).unwrap_or(usize::MAX),
         participation,
+        rejected_forms: LogLimiter::new(),
         entropy,
     });
     Router::new().fallback(move |request: Request<Body>| {
@@ -336,6 +338,7 @@ pub fn router(
 struct ParticipationApi {
     enabled: bool,
     max_body_bytes: usize,
+    rejected_forms: LogLimiter,
     participation: Arc<dyn Participation>,
     entropy: Entropy,
 }
@@ -529,7 +532,13 @@ impl ParticipationApi {
         };
         let file = match form::read_file(request, part, self.max_body_bytes).await {
             Ok(file) => file,
-            Err(rejection) => return error_response(StatusCode::BAD_REQUEST, rejection),
+            Err(rejection) => {
+                if let Some(suppressed) = self.rejected_forms.admit() {
+                    tracing::warn!(target: "orderer.common.channelparticipation",
+                        "Rejecting the upload of a {part}: {rejection}{suppressed}");
+                }
+                return error_response(StatusCode::BAD_REQUEST, rejection);
+            }
         };
         if is_join {
             let joined = self.participation.join(file).await;

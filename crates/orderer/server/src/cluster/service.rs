@@ -29,6 +29,7 @@ use super::{Dispatch, EXTENSION_HEADER, Forwarded, StepError, TransportState};
 use crate::transport::grpc::CallTracker;
 use crate::transport::listener::{Peer, PeerCertificate};
 use crate::transport::raw_codec::RawCodec;
+use crate::transport::rejection::oversized_message;
 
 /// Maximum message size in bytes for a caller that is not a consenter of any channel. It is large
 /// enough for the caller to get a proper rejection.
@@ -240,9 +241,13 @@ impl StepReader {
     /// Returns the next forwarded transaction, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Forwarded>, Status> {
         loop {
-            let message = self.requests.message().await.inspect_err(|status| {
+            let message = self.requests.message().await.map_err(|status| {
                 let (address, reason) = (&self.caller.address, status.message());
+                if status.code() == Code::OutOfRange {
+                    return oversized_message(&status, address);
+                }
                 tracing::warn!(target: LOG, "Stream read from {address} failed: {reason}");
+                status
             });
             let Some(bytes) = message? else {
                 return Ok(None);

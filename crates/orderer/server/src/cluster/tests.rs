@@ -687,7 +687,7 @@ async fn non_member_message_size_is_limited() {
     let long = consensus_request("fixture", &"\x07".repeat(100_000));
     let call = step(node.address, Some(orderer(4)), long);
     let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
-    assert_eq!(status.code(), tonic::Code::OutOfRange, "{status}");
+    assert_eq!(status.code(), tonic::Code::ResourceExhausted, "{status}");
 }
 
 #[tokio::test]

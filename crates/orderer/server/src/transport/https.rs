@@ -3,7 +3,7 @@
 //!
 //! The caller supplies the router. Every request carries a [`ConnectionSecurity`] extension.
 
-use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
@@ -13,17 +13,22 @@ use hyper::header::{self, HeaderValue};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Entropy, Tasks, http};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+
+use super::rejection::{LINGER_TIMEOUT, LogLimiter, linger};
 
 /// The timeout for a new connection's first byte, and separately for its TLS handshake.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The timeout for reading a request body.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The maximum number of bytes that are discarded from an oversized request body.
+const MAX_DISCARDED_BYTES: usize = 256 << 20;
 
 /// The response that Go's HTTP server sends to a plain HTTP request on a TLS port.
 const PLAIN_HTTP_RESPONSE: &[u8] =
@@ -48,15 +53,18 @@ pub(crate) fn serve(listener: Listener, tasks: &Tasks, tls: Option<ServerTls>, r
         let router = router.layer(Extension(ConnectionSecurity::Plain));
         return http::serve(listener, tasks, router);
     };
+    let (address, limiter) = (listener.address(), Arc::new(LogLimiter::new()));
     http::serve_with(listener, tasks, move |tcp| {
-        let (tls, router) = (tls.clone(), router.clone());
+        let (tls, router, limiter) = (tls.clone(), router.clone(), limiter.clone());
         async move {
             let peer = tcp.peer_addr().ok()?;
-            let accepted = accept_tls(tcp, &tls).await.inspect_err(|reason| {
-                // Health probes and clients that disconnect are not server problems.
-                tracing::debug!(target: "orderer.operations", %peer, %reason, "handshake failed");
-            });
-            let stream = accepted.ok()?;
+            let log_failure = |reason: &str| {
+                if let Some(suppressed) = limiter.admit() {
+                    tracing::warn!(target: "orderer.operations", listener = %address,
+                        "http: TLS handshake error from {peer}: {reason}{suppressed}");
+                }
+            };
+            let stream = accept_tls(tcp, &tls, log_failure).await?;
             let certificates = stream.get_ref().1.peer_certificates();
             let security = ConnectionSecurity::Tls {
                 has_client_certificate: !certificates.unwrap_or_default().is_empty(),
@@ -67,31 +75,34 @@ pub(crate) fn serve(listener: Listener, tasks: &Tasks, tls: Option<ServerTls>, r
 }
 
 /// Performs the TLS handshake. A client that sends plain HTTP receives status 400.
-async fn accept_tls(mut stream: TcpStream, tls: &ServerTls) -> io::Result<TlsStream<TcpStream>> {
+async fn accept_tls(
+    mut stream: TcpStream,
+    tls: &ServerTls,
+    log_failure: impl FnOnce(&str),
+) -> Option<TlsStream<TcpStream>> {
     let mut first_byte = [0];
-    let length = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await??;
-    if length > 0 && first_byte[0].is_ascii_uppercase() {
-        timeout(HANDSHAKE_TIMEOUT, reject_plain_http(&mut stream)).await??;
-        return Err(io::Error::other("the client sent plain HTTP"));
+    // Load balancer probes send no data, and must not be logged as failed handshakes.
+    let Ok(Ok(1)) = timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await else {
+        return None;
+    };
+    if first_byte[0].is_ascii_uppercase() {
+        log_failure("client sent an HTTP request to an HTTPS server");
+        let written = timeout(HANDSHAKE_TIMEOUT, stream.write_all(PLAIN_HTTP_RESPONSE));
+        written.await.ok()?.ok()?;
+        linger(stream).await;
+        return None;
     }
     let (config, rejection) = tls.handshake_config();
-    timeout(HANDSHAKE_TIMEOUT, TlsAcceptor::from(config).accept(stream))
-        .await?
-        .map_err(|error| io::Error::new(error.kind(), failure_text(&error, &rejection)))
-}
-
-async fn reject_plain_http(stream: &mut TcpStream) -> io::Result<()> {
-    stream.write_all(PLAIN_HTTP_RESPONSE).await?;
-    stream.shutdown().await?;
-    // Drain the request. Closing a socket with unread data resets the connection, possibly before
-    // the client has read the response.
-    let mut discard = [0; 4096];
-    for _ in 0..16 {
-        if stream.read(&mut discard).await? == 0 {
-            break;
+    let handshake = TlsAcceptor::from(config).accept(stream).into_fallible();
+    match timeout(HANDSHAKE_TIMEOUT, handshake).await {
+        Ok(Ok(stream)) => return Some(stream),
+        Ok(Err((error, stream))) => {
+            log_failure(&failure_text(&error, &rejection));
+            linger(stream).await;
         }
+        Err(_) => log_failure("the handshake timed out"),
     }
-    Ok(())
+    None
 }
 
 /// The request ID header that Fabric assigns to every HTTP request.
@@ -131,8 +142,8 @@ pub(crate) async fn read_body(
     max_bytes: usize,
 ) -> Result<bytes::Bytes, BodyError> {
     use futures::StreamExt as _;
+    let mut stream = body.into_data_stream();
     let reading = async {
-        let mut stream = body.into_data_stream();
         let mut buffer = Vec::new();
         while let Some(chunk) = stream.next().await {
             let chunk = chunk.map_err(|_| BodyError::Incomplete)?;
@@ -143,9 +154,22 @@ pub(crate) async fn read_body(
         }
         Ok(buffer.into())
     };
-    timeout(BODY_TIMEOUT, reading)
+    let result = timeout(BODY_TIMEOUT, reading)
         .await
-        .unwrap_or(Err(BodyError::Incomplete))
+        .unwrap_or(Err(BodyError::Incomplete));
+    if result == Err(BodyError::TooLarge) {
+        // A client that is still sending would get a connection reset instead of the response.
+        let draining = async {
+            let mut discarded = 0;
+            while discarded < MAX_DISCARDED_BYTES
+                && let Ok(Some(Ok(chunk))) = timeout(LINGER_TIMEOUT, stream.next()).await
+            {
+                discarded += chunk.len();
+            }
+        };
+        let _ = timeout(BODY_TIMEOUT, draining).await;
+    }
+    result
 }
 
 /// An error from reading a request body. The messages match Go's.

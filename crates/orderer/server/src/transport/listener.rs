@@ -40,6 +40,7 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
+use super::rejection::{LogLimiter, linger};
 use crate::metrics::Grpc;
 
 /// The maximum number of open connections per listener.
@@ -178,6 +179,7 @@ impl Listener {
             accepted,
             force_close: force_close.clone(),
             connections: Arc::default(),
+            failed_handshakes: LogLimiter::new(),
             opened: metrics.conn_opened.clone(),
             closed: metrics.conn_closed.clone(),
         });
@@ -209,6 +211,7 @@ struct Acceptor {
     accepted: mpsc::Sender<io::Result<Connection>>,
     force_close: CancellationToken,
     connections: Arc<AtomicUsize>,
+    failed_handshakes: LogLimiter,
     opened: IntCounter,
     closed: IntCounter,
 }
@@ -262,7 +265,7 @@ impl Acceptor {
         let started = Instant::now();
         let (config, rejection) = tls.handshake_config();
         let handshake = TlsAcceptor::from(config).accept(ReadAheadStream::new(tcp));
-        match handshake.await {
+        match handshake.into_fallible().await {
             Ok(stream) => {
                 let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
                 let certificate = presented
@@ -273,15 +276,18 @@ impl Acceptor {
                     "Server TLS handshake completed in {}", GoDuration::from(started.elapsed()));
                 self.admit_connection(Either::Right(Box::new(stream)), address, certificate)
             }
-            Err(error) => {
-                tracing::error!(
-                    target: LOG_TARGET,
-                    server = %self.options.server,
-                    remoteaddress = %address,
-                    "Server TLS handshake failed in {} with error {}",
-                    GoDuration::from(started.elapsed()),
-                    failure_text(&error, &rejection)
-                );
+            Err((error, stream)) => {
+                if let Some(suppressed) = self.failed_handshakes.admit() {
+                    tracing::error!(
+                        target: LOG_TARGET,
+                        server = %self.options.server,
+                        remoteaddress = %address,
+                        "Server TLS handshake failed in {} with error {}{suppressed}",
+                        GoDuration::from(started.elapsed()),
+                        failure_text(&error, &rejection)
+                    );
+                }
+                linger(stream).await;
                 None
             }
         }

@@ -4,6 +4,7 @@
 use std::fs;
 use std::process::Command;
 
+use quorate_fabric::envelope::RawEnvelope;
 use quorate_orderer_admin::grpc::SeekTarget;
 use quorate_testkit::poll::TIMEOUT;
 use rustix::process::Signal;
@@ -12,7 +13,7 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use crate::orderer::single::seek;
-use crate::orderer::support::{CallEvent, CallStatus, Delivery, Node, bytes};
+use crate::orderer::support::{CallEvent, CallStatus, Delivery, HttpClient, Node, bytes};
 
 /// The metrics that the integration tests of Fabric v2.5 and v3.1 expect at their StatsD server.
 const AWAITED: &[&str] = &[
@@ -104,4 +105,47 @@ async fn startup_failure_is_reported() {
     assert!(stderr.starts_with("failed to parse config: "), "{stderr}");
     let reason = "'General' has invalid keys: ListenHost";
     assert!(stderr.contains(reason), "{stderr}");
+}
+
+#[tokio::test]
+async fn rejections_are_logged_and_answered_with_the_reason() {
+    let orderer = Node::on_free_ports(0)
+        .with("GENERAL_MAXRECVMSGSIZE", "1000")
+        .start()
+        .await;
+
+    let mut call = orderer.connect().await.broadcast().await;
+    call.send(RawEnvelope::new(&[0; 1997], &[]).encoded().clone());
+    let CallStatus(code, reason) = call.response().await.unwrap_err();
+    let expected = "grpc: received message larger than max (2000 vs. 1000)";
+    assert_eq!((code, reason.as_str()), (8, expected));
+    orderer.wait_for_log(expected).await;
+
+    let response = orderer.admin().join(&vec![0; 8 << 20]).await;
+    let expected = "increase ChannelParticipation.MaxRequestBodySize";
+    assert!(response.body.contains(expected), "{response:?}");
+    orderer.wait_for_log(expected).await;
+
+    let anonymous = HttpClient::new(orderer.ports.admin, None);
+    let error = anonymous
+        .try_request("POST", "/", &[], &[0; 50_000])
+        .await
+        .unwrap_err();
+    assert!(error.to_string().contains("CertificateRequired"), "{error}");
+    orderer
+        .wait_for_log("tls: client didn't provide a certificate")
+        .await;
+
+    for (port, line) in [
+        (orderer.ports.admin, "http: TLS handshake error"),
+        (orderer.ports.general, "Server TLS handshake failed"),
+    ] {
+        for _ in 0..100 {
+            let _ = HttpClient::plain(port)
+                .try_request("GET", "/", &[], b"")
+                .await;
+        }
+        orderer.wait_for_log(line).await;
+        assert!(orderer.log().matches(line).count() <= 60, "{line}");
+    }
 }

@@ -9,7 +9,7 @@ use futures::stream;
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, HeaderMap};
 
-use crate::transport::https::read_body;
+use crate::transport::https::{BodyError, read_body};
 
 /// The name of the form part that contains the config block.
 pub(super) const BLOCK_PART: &str = "config-block";
@@ -31,6 +31,11 @@ pub(super) enum FormError {
     MediaType(&'static str),
     #[error("cannot read form from request body: {0}")]
     Unreadable(String),
+    #[error(
+        "cannot read form from request body: http: request body too large: the limit is {0} \
+         bytes; increase ChannelParticipation.MaxRequestBodySize"
+    )]
+    TooLarge(usize),
     #[error("form does not contains part key: {0}")]
     MissingPart(&'static str),
     #[error("form contains too many parts")]
@@ -72,7 +77,10 @@ pub(super) async fn read_file(
     }
     let body = read_body(body, max_bytes)
         .await
-        .map_err(|error| unreadable(&error))?;
+        .map_err(|error| match error {
+            BodyError::TooLarge => FormError::TooLarge(max_bytes),
+            BodyError::Incomplete => unreadable(&error),
+        })?;
     let malformed = |_| unreadable(&"multipart: NextPart: EOF");
 
     let mut form = multer::Multipart::new(stream::iter([Ok::<_, Infallible>(body)]), boundary);

@@ -248,6 +248,11 @@ async fn responses_match_fabric_recordings() {
         }
         assert_eq!(headers, expected, "{name}");
         let bytes = to_bytes(response.into_body(), 1 << 20).await.unwrap();
+        let advice =
+            ": the limit is 1048576 bytes; increase ChannelParticipation.MaxRequestBodySize";
+        let text = std::str::from_utf8(&bytes).unwrap();
+        assert_eq!(text.contains(advice), name == "join-too-large", "{name}");
+        let bytes = text.replace(advice, "").into_bytes();
         if case["method"] != "HEAD" {
             assert_eq!(
                 std::str::from_utf8(&bytes).unwrap(),

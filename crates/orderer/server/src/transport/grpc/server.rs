@@ -21,6 +21,7 @@ use super::call_metrics::{CallTracker, StreamMetrics};
 use super::codec::ServerCodec;
 use crate::metrics::Grpc as GrpcMetrics;
 use crate::transport::listener::Peer;
+use crate::transport::rejection::oversized_message;
 
 /// The log target that Fabric uses for failures to send a block.
 const LOG_TARGET: &str = "common.deliver";
@@ -189,27 +190,21 @@ impl<R: WireResponse> StreamingService<RawEnvelope> for MethodCall<R> {
             return std::future::ready(Err(Status::internal("the call has already been started")));
         };
         let caller = request.extensions().get::<Peer>().cloned();
+        let caller = caller.unwrap_or_else(unknown_caller);
+        let (address, limit) = (caller.address, self.max_response_bytes);
         let record_request = call.request_recorder();
         let requests = request.into_inner().map(move |request| {
             request
                 .inspect(|_| record_request())
-                .map_err(map_to_go_code)
+                .map_err(|status| match status.code() {
+                    Code::OutOfRange => oversized_message(&status, address),
+                    _ => status,
+                })
         });
-        let caller = caller.unwrap_or_else(unknown_caller);
-        let (address, limit) = (caller.address, self.max_response_bytes);
         let validate = move |response: R| check_response_size(response, limit, address);
         let responses = handler(caller, requests.boxed());
         let responses = with_call_metrics(responses, call, permit, validate);
         std::future::ready(Ok(tonic::Response::new(responses)))
-    }
-}
-
-/// Replaces tonic's `OUT_OF_RANGE` for an oversized message with `RESOURCE_EXHAUSTED`, the code
-/// that Go's gRPC library uses.
-fn map_to_go_code(status: Status) -> Status {
-    match status.code() {
-        Code::OutOfRange => Status::resource_exhausted(status.message()),
-        _ => status,
     }
 }
 
