@@ -104,7 +104,11 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         }
         Some(Command::Start) | None => {}
     }
-    let loaded = match config::load(&environment) {
+    let loaded = match arguments.config_path {
+        Some(_) => config::load(&environment),
+        None => config::load_with_fallback(&environment),
+    };
+    let loaded = match loaded {
         Ok(loaded) => loaded,
         Err(reason) => {
             // Scripts depend on this wording, which is that of Fabric's orderer.

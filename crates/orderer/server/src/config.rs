@@ -1,10 +1,10 @@
-//! The orderer's configuration: the `orderer.yaml` of Hyperledger Fabric v2.5, `ORDERER_…`
+//! The orderer's configuration: the `orderer.yaml` of Fabric v2.5 or v3, `ORDERER_…`
 //! environment overrides, and an additional `Quorate` section.
 //!
 //! [`load`] finds the file in the same way as Fabric and returns a [`LoadedConfig`]. It contains
 //! the [`Options`], with defaults applied and paths made absolute, and the notices to log once
-//! logging is initialised. This module opens only the configuration file. Missing certificates and
-//! ports in use are detected later, by the components that use them.
+//! logging is initialised. Missing certificates and ports in use are detected later, by
+//! the components that use them.
 //!
 //! The parser accepts what Fabric's parser accepts: keys in any letter case, numbers and booleans
 //! as strings, Go durations (`5s`, `1m0s`, `250ms`), sizes such as `1 MB`, and lists written as
@@ -177,6 +177,7 @@ impl Options {
                  section from the configuration",
             );
         }
+        let bootstrap = general.bootstrap_method;
         Self {
             general,
             debug: Debug::read(root.section("Debug")),
@@ -184,7 +185,10 @@ impl Options {
             file_ledger,
             operations: Operations::read(root.section("Operations")),
             metrics: Metrics::read(root.section("Metrics")),
-            channel_participation: ChannelParticipation::read(root.section("ChannelParticipation")),
+            channel_participation: ChannelParticipation::read(
+                root.section("ChannelParticipation"),
+                bootstrap,
+            ),
             admin: Admin::read(root.section("Admin")),
             quorate: Quorate::read(root.section("Quorate")),
         }
@@ -232,7 +236,7 @@ impl Options {
     }
 
     /// Returns the certificate and key files for connecting to other orderers. Uses those of
-    /// `General.Cluster` if set, and otherwise those of `General.TLS`.
+    /// `General.Cluster` if set, and otherwise those of `General.TLS` or of the cluster listener.
     ///
     /// # Errors
     /// Returns an error if `General.Cluster` sets only one of the two files, or if neither section
@@ -242,6 +246,13 @@ impl Options {
         let tls = &self.general.tls;
         match (&cluster.client_certificate, &cluster.client_private_key) {
             (Some(certificate), Some(key)) => Ok((certificate.clone(), key.clone())),
+            (None, None)
+                if !tls.enabled
+                    && !tls.certificate.as_deref().is_some_and(Path::exists)
+                    && let Some(listener) = self.cluster_listener()? =>
+            {
+                Ok((listener.certificate, listener.private_key))
+            }
             (None, None) => match (&tls.certificate, &tls.private_key) {
                 (Some(certificate), Some(key)) => Ok((certificate.clone(), key.clone())),
                 _ => Err(conflict_error(
@@ -281,8 +292,12 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, Opti
         Some(path) if !path.is_empty() => vec![PathBuf::from(path)],
         _ => CONFIG_DIRECTORIES.iter().map(PathBuf::from).collect(),
     };
-    for dir in &directories {
-        let path = dir.join(CONFIG_FILE);
+    let names = [CONFIG_FILE, "orderer.yml"];
+    for (dir, name) in directories
+        .iter()
+        .flat_map(|dir| names.map(|name| (dir, name)))
+    {
+        let path = dir.join(name);
         let unreadable = |source| OptionsError::Unreadable {
             path: path.clone(),
             source,
@@ -292,11 +307,11 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, Opti
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(unreadable(error)),
         };
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         file.take(MAX_CONFIG_BYTES + 1)
-            .read_to_string(&mut text)
+            .read_to_end(&mut bytes)
             .map_err(unreadable)?;
-        if text.len() as u64 > MAX_CONFIG_BYTES {
+        if bytes.len() as u64 > MAX_CONFIG_BYTES {
             return Err(OptionsError::Yaml {
                 path,
                 reason: format!("the file exceeds the limit of {MAX_CONFIG_BYTES} bytes"),
@@ -305,11 +320,46 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, Opti
         // Relative paths are joined to this directory and must stay valid if the working directory
         // changes.
         let dir = std::path::absolute(dir).map_err(unreadable)?;
-        return parse(&text, &dir, environment);
+        let text = decode_text(bytes).map_err(unreadable)?;
+        return parse_file(&text, &dir, name, environment);
     }
     let searched = directories.iter().map(|dir| dir.display().to_string());
     let searched = Vec::from_iter(searched).join(", ");
     Err(OptionsError::NotFound { searched })
+}
+
+/// Like [`load`], but continues with [`CONFIG_DIRECTORIES`] if the directory named by
+/// [`CONFIG_PATH_VARIABLE`] has no configuration file, as Fabric's orderer does at startup.
+///
+/// # Errors
+/// Returns the errors of [`load`].
+pub fn load_with_fallback(
+    environment: &BTreeMap<String, String>,
+) -> Result<LoadedConfig, OptionsError> {
+    let not_found = match load(environment) {
+        Err(error @ OptionsError::NotFound { .. }) => error,
+        other => return other,
+    };
+    let mut environment = environment.clone();
+    environment.remove(CONFIG_PATH_VARIABLE);
+    let mut loaded = match load(&environment) {
+        Err(OptionsError::NotFound { .. }) => return Err(not_found),
+        other => other?,
+    };
+    let warning = format!("using {}: {not_found}", loaded.file.display());
+    loaded.notices.push(ConfigNotice::Warning(warning));
+    Ok(loaded)
+}
+
+/// Decodes a YAML file, which is in UTF-8 unless it starts with a UTF-16 byte order mark.
+fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
+    let unit = match bytes[..] {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8(bytes).map_err(io::Error::other),
+    };
+    let units: Vec<u16> = bytes[2..].as_chunks().0.iter().copied().map(unit).collect();
+    String::from_utf16(&units).map_err(io::Error::other)
 }
 
 /// Parses the text of a configuration file located in `dir`, and applies the `ORDERER_…` overrides
@@ -323,9 +373,19 @@ pub fn parse(
     dir: &Path,
     environment: &BTreeMap<String, String>,
 ) -> Result<LoadedConfig, OptionsError> {
-    let file = dir.join(CONFIG_FILE);
+    parse_file(text, dir, CONFIG_FILE, environment)
+}
+
+fn parse_file(
+    text: &str,
+    dir: &Path,
+    name: &str,
+    environment: &BTreeMap<String, String>,
+) -> Result<LoadedConfig, OptionsError> {
+    let file = dir.join(name);
     let tree = viper::parse_yaml(text, &file)?;
-    let (options, notices) = viper::decode(&tree, dir, environment, Options::read)?;
+    let (options, mut notices) = viper::decode(&tree, dir, environment, Options::read)?;
+    notices.extend(logging::format_warning(environment));
     Ok(LoadedConfig {
         fabric_conflicts: portability::fabric_conflicts(&tree, environment, &options.consensus),
         options,

@@ -34,7 +34,8 @@ pub struct General {
     /// `MaxSendMsgSize`: the maximum size of a gRPC message sent to a client, in bytes. Defaults to
     /// 100 MiB.
     pub max_send_msg_size: u32,
-    /// `BootstrapMethod`: how the orderer obtains its first channel. Defaults to `file`.
+    /// `BootstrapMethod`: how the orderer obtains its first channel. Defaults to `file` if the
+    /// bootstrap file exists, and otherwise to `none`.
     pub bootstrap_method: BootstrapMethod,
     /// `BootstrapFile`: the file with the system channel's block, used with
     /// [`BootstrapMethod::File`]. Defaults to `genesisblock`.
@@ -54,22 +55,24 @@ pub struct General {
 impl General {
     pub(super) fn read(section: Section<'_>) -> Self {
         let listen_address = section.text_or_log_default("ListenAddress", "127.0.0.1");
-        let listen_port = match section.number("ListenPort", u16::MAX) {
+        let listen_port = match section.port("ListenPort") {
             0 => section.log_default("ListenPort", 7050),
             port => port,
         };
         let (bootstrap_method, bootstrap_file) = read_bootstrap(&section);
-        let profile = section.section("Profile");
+        let profile = section.section("Profile").used_if(false);
         profile.text("Address");
         if profile.boolean("Enabled") {
             section.warn("General.Profile is ignored: Quorate does not include Go's profiler");
         }
-        // Fabric v3's settings for the reconnection backoff between orderers. Quorate uses its own
-        // backoff.
-        if section.has("Backoff") {
+        // With the values of Fabric's sample file, a restarted consenter would wait for up to two
+        // minutes until the leader reconnects.
+        let backoff = section.section("Backoff").used_if(false);
+        let delays = ["BaseDelay", "Multiplier", "MaxDelay"].map(|key| backoff.text(key));
+        if delays.iter().any(|text| !text.is_empty()) {
             section.info(
                 "General.Backoff is ignored: connections to an unreachable orderer are retried \
-                 within seconds",
+                 within a second",
             );
         }
         Self {
@@ -108,11 +111,13 @@ fn read_bootstrap(section: &Section<'_>) -> (BootstrapMethod, PathBuf) {
         ("none", BootstrapMethod::None),
     ];
     let old_method = section.text("GenesisMethod");
-    let method = if section.text("BootstrapMethod").is_empty() && !old_method.is_empty() {
+    let method = if !section.text("BootstrapMethod").is_empty() {
+        Some(section.choice("BootstrapMethod", &METHODS))
+    } else if !old_method.is_empty() {
         section.warn("General.GenesisMethod should be replaced by General.BootstrapMethod");
-        section.choice("GenesisMethod", &METHODS)
+        Some(section.choice("GenesisMethod", &METHODS))
     } else {
-        section.choice("BootstrapMethod", &METHODS)
+        None
     };
     let old_file = section.path("GenesisFile");
     let file = match (section.path("BootstrapFile"), old_file) {
@@ -123,6 +128,17 @@ fn read_bootstrap(section: &Section<'_>) -> (BootstrapMethod, PathBuf) {
         }
         (None, None) => section.resolve("genesisblock"),
     };
+    // Fabric v2.5 defaults to `file`, and needs the file to create a ledger. Fabric v3 defaults to
+    // `none`. An inaccessible file counts as present, so that startup reports the error.
+    let method = method.unwrap_or_else(|| {
+        if file.try_exists().unwrap_or(true) {
+            section.log_default("BootstrapMethod", "file");
+            return BootstrapMethod::File;
+        }
+        let default = format!("none, because {} does not exist", file.display());
+        section.log_default("BootstrapMethod", default);
+        BootstrapMethod::None
+    });
     (method, file)
 }
 
@@ -148,8 +164,10 @@ pub struct Tls {
 
 impl Tls {
     pub(super) fn read(section: Section<'_>) -> Self {
+        let enabled = section.boolean("Enabled");
+        let section = section.used_if(enabled);
         let tls = Self {
-            enabled: section.boolean("Enabled"),
+            enabled,
             private_key: section.path("PrivateKey"),
             certificate: section.path("Certificate"),
             root_cas: section.paths("RootCAs"),
@@ -232,12 +250,12 @@ impl Cluster {
             count => count,
         };
         // Accept and ignore this key, which Fabric v3 uses only for BFT channels.
-        section.has("ReplicationPolicy");
+        section.text("ReplicationPolicy");
         // Fabric's documentation uses this name for `ReplicationPullTimeout`.
         let pull_timeout = section.seconds_or("PullTimeout", 5);
         Self {
             listen_address: section.text("ListenAddress"),
-            listen_port: section.number("ListenPort", u16::MAX),
+            listen_port: section.port("ListenPort"),
             server_certificate: section.path("ServerCertificate"),
             server_private_key: section.path("ServerPrivateKey"),
             client_certificate: section.path("ClientCertificate"),
@@ -309,18 +327,21 @@ impl Bccsp {
         }
         section.has("PKCS11");
         let software = section.section("SW");
-        let hash = software.text_or("Hash", "SHA2");
-        let security = software.number("Security", MAX_INT32);
-        if !hash.eq_ignore_ascii_case("SHA2") || !matches!(security, 0 | 256) {
-            let reason = format!(
-                "and Security are `{}` and {security}, but only SHA2 and 256 are supported",
-                excerpt(&hash)
-            );
-            software.reject("Hash", &reason);
-        }
+        read_hash(&software);
         Self {
             key_store: software.section("FileKeyStore").path("KeyStore"),
         }
+    }
+}
+
+/// Reads a provider's default hash function, which does not apply to signatures in Fabric either.
+fn read_hash(provider: &Section<'_>) {
+    let hash = provider.text_or("Hash", "SHA2");
+    let security = provider.number("Security", MAX_INT32);
+    if !hash.eq_ignore_ascii_case("SHA2") || !matches!(security, 0 | 256) {
+        let hash = excerpt(&hash);
+        let reason = format!("is `{hash}` with Security {security}, but blocks use SHA-256");
+        provider.ignore("Hash", &reason);
     }
 }
 

@@ -7,13 +7,26 @@ use quorate_runtime::Metrics;
 use quorate_runtime::telemetry::{self, FabricFormat, Layout, Level, LogSpec};
 
 use super::value::excerpt;
-use super::{LogFormat, Options, OptionsError};
+use super::{ConfigNotice, LogFormat, Options, OptionsError};
 
 /// The environment variable that sets the log levels.
 pub const LOGGING_SPEC_VARIABLE: &str = "FABRIC_LOGGING_SPEC";
 
 /// The environment variable that sets the log line format: a Fabric format string or `json`.
 pub const LOGGING_FORMAT_VARIABLE: &str = "FABRIC_LOGGING_FORMAT";
+
+/// A log format of Fabric that the default format replaces.
+const LOGFMT: &str = "logfmt";
+
+/// Returns a warning if the environment selects a log format that is not supported.
+pub(super) fn format_warning(environment: &BTreeMap<String, String>) -> Option<ConfigNotice> {
+    (environment.get(LOGGING_FORMAT_VARIABLE)? == LOGFMT).then(|| {
+        ConfigNotice::Warning(format!(
+            "{LOGGING_FORMAT_VARIABLE} is ignored: {LOGFMT} is not supported; use json or a \
+             format string"
+        ))
+    })
+}
 
 /// Builds the options for [`telemetry::init`]. Logs go to standard error, in Fabric's format unless
 /// another is configured, and are counted in `metrics`. The default format uses colours only if
@@ -45,18 +58,12 @@ pub fn logging_options(
     let layout = match variable(LOGGING_FORMAT_VARIABLE) {
         _ if options.quorate.log_format == LogFormat::Json => Layout::Json,
         Some("json") => Layout::Json,
-        Some("logfmt") => {
-            return Err(invalid_variable(
-                LOGGING_FORMAT_VARIABLE,
-                &"the log format logfmt is not supported; use json or a format string",
-            ));
-        }
-        Some(text) => Layout::Fabric(
+        Some(text) if text != LOGFMT => Layout::Fabric(
             text.parse()
                 .map_err(|error| invalid_variable(LOGGING_FORMAT_VARIABLE, &error))?,
         ),
-        None if colours => Layout::Fabric(FabricFormat::default()),
-        None => Layout::Fabric(FabricFormat::default().without_colours()),
+        _ if colours => Layout::Fabric(FabricFormat::default()),
+        _ => Layout::Fabric(FabricFormat::default().without_colours()),
     };
     Ok(telemetry::Options {
         spec,
@@ -111,7 +118,7 @@ mod tests {
             "invalid logging specification 'a=loud': bad segment 'a=loud'; correct or unset FABRIC_LOGGING_SPEC"
         );
         assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "%{pid}")], &options, true).is_err());
-        assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "logfmt")], &options, true).is_err());
+        assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "logfmt")], &options, true).is_ok());
         options.quorate.log_format = LogFormat::Json;
         let layout = [(LOGGING_FORMAT_VARIABLE, "%{message}")];
         let from_section = configure(&layout, &options, true).unwrap();

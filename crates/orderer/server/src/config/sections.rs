@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_consensus::{DEFAULT_WAL_BYTES, MIN_WAL_BYTES};
 
-use super::general::Tls;
+use super::general::{BootstrapMethod, Tls};
 use super::viper::Section;
 
 /// The `FileLedger` section of `orderer.yaml`, which sets where blocks are stored.
@@ -120,10 +120,19 @@ pub struct Operations {
 impl Operations {
     pub(super) fn read(section: Section<'_>) -> Self {
         Self {
-            listen_address: section.text_or("ListenAddress", "127.0.0.1:0"),
+            listen_address: listen_address(&section),
             tls: Tls::read(section.section("TLS")),
         }
     }
+}
+
+/// Reads the address of an HTTP endpoint. As in Go, an empty port selects a free one.
+fn listen_address(section: &Section<'_>) -> String {
+    let mut address = section.text_or("ListenAddress", "127.0.0.1:0");
+    if address.ends_with(':') {
+        address.push('0');
+    }
+    address
 }
 
 /// The `Metrics` section of `orderer.yaml`, which selects how metrics are exported.
@@ -142,9 +151,15 @@ impl Metrics {
             ("prometheus", MetricsProvider::Prometheus),
             ("statsd", MetricsProvider::Statsd),
         ];
+        // As in Fabric, an unknown provider disables metrics.
+        let section = section.used_if(false);
+        let provider = section.choice("Provider", &providers);
+        let statsd = section
+            .section("Statsd")
+            .used_if(provider == MetricsProvider::Statsd);
         Self {
-            provider: section.choice("Provider", &providers),
-            statsd: Statsd::read(section.section("Statsd")),
+            provider,
+            statsd: Statsd::read(statsd),
         }
     }
 }
@@ -176,7 +191,14 @@ pub struct Statsd {
 
 impl Statsd {
     fn read(section: Section<'_>) -> Self {
-        let networks = [("udp", StatsdNetwork::Udp), ("tcp", StatsdNetwork::Tcp)];
+        let networks = [
+            ("udp", StatsdNetwork::Udp),
+            ("udp4", StatsdNetwork::Udp),
+            ("udp6", StatsdNetwork::Udp),
+            ("tcp", StatsdNetwork::Tcp),
+            ("tcp4", StatsdNetwork::Tcp),
+            ("tcp6", StatsdNetwork::Tcp),
+        ];
         Self {
             network: section.choice("Network", &networks),
             address: section.text_or("Address", "127.0.0.1:8125"),
@@ -199,8 +221,8 @@ pub enum StatsdNetwork {
 /// removing channels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChannelParticipation {
-    /// `Enabled`: whether the channel participation API is available. Defaults to `false`, in which
-    /// case every request gets status 503.
+    /// `Enabled`: whether the channel participation API is available. If not, every request gets
+    /// status 503. Defaults to `true` unless the orderer bootstraps a system channel.
     pub enabled: bool,
     /// `MaxRequestBodySize`: the maximum size of a join request's body, in bytes. Defaults to 1
     /// MiB.
@@ -208,9 +230,22 @@ pub struct ChannelParticipation {
 }
 
 impl ChannelParticipation {
-    pub(super) fn read(section: Section<'_>) -> Self {
+    pub(super) fn read(section: Section<'_>, bootstrap: BootstrapMethod) -> Self {
+        // Fabric v2.5 defaults to a system channel and no API. Fabric v3 has only the API.
+        let is_needed = bootstrap == BootstrapMethod::None;
+        let enabled = if section.is_set("Enabled") {
+            section.boolean("Enabled")
+        } else {
+            section.log_default("Enabled", is_needed)
+        };
+        if is_needed && !enabled {
+            section.warn(
+                "ChannelParticipation.Enabled is false, so osnadmin cannot manage channels; \
+                 Fabric v3 ignores this setting, but Fabric v2.5 and Quorate apply it",
+            );
+        }
         Self {
-            enabled: section.boolean("Enabled"),
+            enabled,
             max_request_body_size: section.size_or("MaxRequestBodySize", u32::MAX, 1 << 20),
         }
     }
@@ -230,7 +265,7 @@ pub struct Admin {
 impl Admin {
     pub(super) fn read(section: Section<'_>) -> Self {
         let admin = Self {
-            listen_address: section.text_or("ListenAddress", "127.0.0.1:0"),
+            listen_address: listen_address(&section),
             tls: Tls::read(section.section("TLS")),
         };
         // Fabric rejects this too. The admin API has no other authentication, so TLS without client

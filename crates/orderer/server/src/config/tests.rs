@@ -433,7 +433,7 @@ fn unknown_keys_are_rejected_with_fabric_message() {
     );
     let text = error_message(
         "Generall: {}\nGeneral:\n  TLS: {enabled: false, Enabled: false}\n  Keepalive: {A: 1, B: 2}\n\
-         Consensus: {waldir: /a, WALDir: /b}\n",
+         Consensus: {waldir: /a, WalDir: /b}\n",
     );
     for line in [
         "* 'Consensus' has invalid keys: WALDir (WALDir is specified twice)",
@@ -451,12 +451,12 @@ fn all_invalid_values_are_reported_together() {
         r"
 General:
   ListenPort: 70000
-  TLS: {Enabled: perhaps, RootCAs: {File: x}}
-  Keepalive: []
+  TLS: {Enabled: perhaps}
+  Keepalive: [1]
   BootstrapMethod: provisional
   BCCSP: {Default: PKCS11}
   Authentication: {TimeWindow: fortnight}
-  Cluster: {TLSHandshakeTimeShift: -5m}
+  Cluster: {RootCAs: {File: x}, ListenPort: -1}
 Operations: {TLS: {Enabled: true, Certificate: x}}
 ChannelParticipation: {MaxRequestBodySize: 5 GB}
 Quorate: {Ack: never}
@@ -466,12 +466,12 @@ Quorate: {Ack: never}
     for expected in [
         "'General.ListenPort' is `70000`, which is not a whole number from 0 to 65535",
         "'General.TLS.Enabled' is `perhaps`, which is neither true nor false",
-        "'General.TLS.RootCAs' must be a list of file names, but is a section",
+        "'General.Cluster.RootCAs' must be a list of file names, but is a section",
         "'General.Keepalive' must be a section with keys, but is a list",
         "'General.BootstrapMethod' is `provisional`, but must be one of file, none",
         "'General.BCCSP.Default' is `PKCS11`, but only SW is supported",
         "'General.Authentication.TimeWindow' is `fortnight`, which is not a duration",
-        "'General.Cluster.TLSHandshakeTimeShift' is `-5m`, which must not be negative",
+        "'General.Cluster.ListenPort' is `-1`, which is not a whole number",
         "'Operations.TLS.PrivateKey' is not set, but TLS is enabled in this section",
         "'ChannelParticipation.MaxRequestBodySize' is `5 GB`, which is not a size",
         "'Quorate.Ack' is `never`, but must be one of enqueued, committed",
@@ -562,7 +562,7 @@ fn config_is_loaded_from_fabric_cfg_path() {
     let error = load(&variables).unwrap_err();
     assert!(matches!(error, OptionsError::Yaml { .. }), "{error}");
     assert!(!error.to_string().contains("hunter2"), "{error}");
-    std::fs::write(&file, [0xff, 0xfe]).unwrap();
+    std::fs::write(&file, [0xff, 0xff]).unwrap();
     assert!(matches!(
         load(&variables),
         Err(OptionsError::Unreadable { .. })
@@ -611,8 +611,8 @@ fn admin_tls_without_client_auth_is_rejected() {
 fn inline_private_key_is_rejected_without_being_shown() {
     let pem = "-----BEGIN PRIVATE KEY-----\nhunter2\n-----END PRIVATE KEY-----";
     for variable in [
-        "ORDERER_GENERAL_TLS_PRIVATEKEY",
-        "ORDERER_GENERAL_TLS_ROOTCAS",
+        "ORDERER_GENERAL_CLUSTER_CLIENTPRIVATEKEY",
+        "ORDERER_GENERAL_CLUSTER_ROOTCAS",
         "ORDERER_GENERAL_LOCALMSPDIR",
         "ORDERER_GENERAL_LISTENPORT",
     ] {

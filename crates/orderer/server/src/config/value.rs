@@ -80,21 +80,36 @@ pub(super) fn parse_duration(text: &str) -> Result<(Duration, bool), ValueError>
     if let Ok(nanos) = trimmed.parse::<u64>() {
         return Ok((Duration::from_nanos(nanos), nanos != 0));
     }
-    if trimmed.starts_with('-') {
+    if let Some(nanos) = parse_float(trimmed) {
+        return Ok((Duration::from_nanos(nanos), nanos != 0));
+    }
+    if trimmed
+        .strip_prefix('-')
+        .is_some_and(|rest| rest.parse::<GoDuration>().is_ok() || parse_float(rest).is_some())
+    {
         return Err(ValueError::Negative);
     }
     let duration = trimmed.parse().ok().and_then(GoDuration::to_std);
     Ok((duration.ok_or(ValueError::Duration)?, false))
 }
 
-/// Parses an integer of at most `max`, like Go's `strconv.ParseUint` with base 0. An empty string
-/// is zero.
+/// Parses a non-negative number and drops its fraction, as Fabric does for an integer setting.
+fn parse_float(text: &str) -> Option<u64> {
+    let float = text.parse::<f64>().ok()?;
+    (0.0..u64::MAX as f64)
+        .contains(&float)
+        .then_some(float as u64)
+}
+
+/// Parses an integer of at most `max`, like Go's `strconv.ParseInt` with base 0. An empty string
+/// is zero. As in Fabric, booleans and fractions are converted.
 pub(super) fn parse_number(text: &str, max: u64) -> Result<u64, ValueError> {
     let trimmed = text.trim();
     if trimmed.is_empty() {
         return Ok(0);
     }
-    let lower = trimmed.to_ascii_lowercase();
+    let magnitude = trimmed.strip_prefix(['+', '-']).unwrap_or(trimmed);
+    let lower = magnitude.to_ascii_lowercase().replace('_', "");
     let (digits, base) = match lower.get(..2) {
         Some("0x") => (&lower[2..], 16),
         Some("0o") => (&lower[2..], 8),
@@ -102,8 +117,13 @@ pub(super) fn parse_number(text: &str, max: u64) -> Result<u64, ValueError> {
         _ if lower.len() > 1 && lower.starts_with('0') => (&lower[1..], 8),
         _ => (lower.as_str(), 10),
     };
-    match u64::from_str_radix(digits, base) {
-        Ok(parsed) if parsed <= max && !digits.starts_with('+') => Ok(parsed),
+    let parsed = u64::from_str_radix(digits, base)
+        .ok()
+        .or_else(|| parse_float(&lower))
+        .or_else(|| lower.parse::<bool>().ok().map(u64::from));
+    match parsed {
+        Some(1..) if trimmed.starts_with('-') => Err(ValueError::Negative),
+        Some(parsed) if parsed <= max => Ok(parsed),
         _ => Err(ValueError::Number { max }),
     }
 }
@@ -120,7 +140,12 @@ pub(super) fn parse_size(text: &str, max: u64) -> Result<u64, ValueError> {
         "k" | "kb" => 10,
         "m" | "mb" => 20,
         "g" | "gb" => 30,
-        _ => return parse_number(trimmed, max).map_err(|_| ValueError::Size { max }),
+        _ => {
+            return parse_number(trimmed, max).map_err(|error| match error {
+                ValueError::Negative => error,
+                _ => ValueError::Size { max },
+            });
+        }
     };
     let count = count.parse::<u64>().ok();
     match count.and_then(|count| count.checked_mul(1 << shift)) {
@@ -130,12 +155,15 @@ pub(super) fn parse_size(text: &str, max: u64) -> Result<u64, ValueError> {
 }
 
 /// Parses a boolean in the formats of Go's `strconv.ParseBool` and YAML 1.1. An empty string is
-/// `false`.
+/// `false`, and a number other than zero is `true`.
 pub(super) fn parse_bool(text: &str) -> Result<bool, ValueError> {
     match text.trim().to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Ok(true),
         "0" | "f" | "false" | "n" | "no" | "off" | "" => Ok(false),
-        _ => Err(ValueError::Boolean),
+        other => other
+            .parse::<f64>()
+            .map(|number| number != 0.0)
+            .map_err(|_| ValueError::Boolean),
     }
 }
 
@@ -221,7 +249,7 @@ mod tests {
         assert_eq!(parse_number("0x1b8a", 65535), Ok(7050));
         assert_eq!(parse_number("010", 65535), Ok(8));
         assert_eq!(parse_number("", 65535), Ok(0));
-        for invalid_text in ["65536", "-1", "7050.0", "0x", "+1", "seven"] {
+        for invalid_text in ["65536", "-1", "0x", "nan", "seven"] {
             assert!(parse_number(invalid_text, 65535).is_err(), "{invalid_text}");
         }
         assert_eq!(parse_bool("TRUE"), Ok(true));

@@ -8,15 +8,18 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::fs::File;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_runtime::config::{self, MAX_PROBLEMS, OnUnknownKeys, Report, nearest};
-use quorate_runtime::hocon::{Kind, Origin, Value};
+use quorate_runtime::Secret;
+use quorate_runtime::config::{self, MAX_PROBLEMS, OnUnknownKeys, REDACTED, Report, nearest};
+use quorate_runtime::hocon::{Kind, Object, Origin, Value};
 use serde_json::Value as Json;
 
 use super::value::{self, ValueError, excerpt};
-use super::{ConfigNotice, OptionsError};
+use super::{ConfigNotice, MAX_CONFIG_BYTES, OptionsError};
 
 /// The prefix of all environment variables that override settings.
 const VARIABLE_PREFIX: &str = "ORDERER";
@@ -34,6 +37,16 @@ const SECTIONS: [&str; 10] = [
     "Admin",
     "Quorate",
     "Kafka",
+];
+
+/// The prefixes of the keys whose relative paths Fabric resolves against the working directory.
+const WORKING_DIRECTORY_KEYS: [&str; 6] = [
+    "General.Cluster.Server",
+    "General.BCCSP.",
+    "Debug.",
+    "Consensus.",
+    "Operations.",
+    "Admin.",
 ];
 
 /// Parses `text`, which is the content of the YAML file `file`.
@@ -102,6 +115,9 @@ pub(super) fn decode<T>(
         walker: config::Section::root(context.section_value("", tree), &context.report),
         context: &context,
         tolerates_unknown_keys: false,
+        members: tree.as_object(),
+        is_used: true,
+        is_secret: false,
     });
     context.warn_about_unknown_variables();
     let summary = context.report.finish().map_err(|error| {
@@ -132,6 +148,7 @@ impl Context<'_> {
         match &value.kind {
             Kind::Object(_) => return Some(value),
             Kind::Null => {}
+            Kind::Array(items) if items.is_empty() => {}
             // Go's encoders write an empty string for an absent section.
             Kind::String(text) if text.is_empty() => {}
             _ => {
@@ -172,22 +189,48 @@ impl Context<'_> {
 pub(super) struct Section<'a> {
     walker: config::Section<'a>,
     context: &'a Context<'a>,
+    members: Option<&'a Object>,
     tolerates_unknown_keys: bool,
+    is_used: bool,
+    is_secret: bool,
 }
 
 impl<'a> Section<'a> {
     /// Returns the subsection `key`, which is empty if the file does not contain it.
     pub(super) fn section(&self, key: &str) -> Self {
+        self.subsection(key, self.walker.value(key))
+    }
+
+    /// Returns the sections in the list `key`. A single section is a list of one.
+    pub(super) fn sections(&self, key: &str) -> Vec<Self> {
+        let items = self.walker.value(key).map(|value| match &value.kind {
+            Kind::Array(items) => &items[..],
+            _ => std::slice::from_ref(value),
+        });
+        let items = items.unwrap_or_default().iter();
+        items.map(|item| self.subsection(key, Some(item))).collect()
+    }
+
+    fn subsection(&self, key: &str, value: Option<&'a Value>) -> Self {
         let path = self.walker.full_key(key);
-        let value = self
-            .walker
-            .value(key)
-            .and_then(|value| self.context.section_value(&path, value));
+        let value = value.and_then(|value| self.context.section_value(&path, value));
         Self {
             walker: self.walker.external_section(key, value),
-            context: self.context,
-            tolerates_unknown_keys: self.tolerates_unknown_keys,
+            members: value.and_then(Value::as_object),
+            ..*self
         }
+    }
+
+    /// Makes invalid values cause warnings instead of errors, unless the section `is_used`.
+    pub(super) fn used_if(mut self, is_used: bool) -> Self {
+        self.is_used = is_used;
+        self
+    }
+
+    /// Keeps unknown keys out of messages, because a typing error can turn a secret into a key.
+    pub(super) fn containing_secret(mut self) -> Self {
+        self.is_secret = true;
+        self
     }
 
     /// Makes unknown keys in this section and its subsections cause warnings instead of errors.
@@ -200,6 +243,11 @@ impl<'a> Section<'a> {
     /// value.
     pub(super) fn has(&self, key: &str) -> bool {
         self.walker.has(key)
+    }
+
+    /// Returns whether the file or the environment gives `key` a value.
+    pub(super) fn is_set(&self, key: &str) -> bool {
+        self.has(key) | self.env_override(key).is_some()
     }
 
     /// Returns the name of the environment variable that overrides `key`.
@@ -236,17 +284,32 @@ impl<'a> Section<'a> {
             .is_ok()
     }
 
+    /// Returns the value of `key`, which never appears in a message.
+    pub(super) fn secret(&self, key: &str) -> Secret {
+        Secret::new(self.unchecked_text(key))
+    }
+
     fn unchecked_text(&self, key: &str) -> String {
         let value = self.walker.value(key);
-        let text = self.env_override(key).or_else(|| {
-            let value = value?;
-            if value.text().is_none() {
-                let reason = format!("must be a scalar value, but is {}", describe(value));
-                self.reject(key, &reason);
-            }
-            value.text()
+        let file_override = self.env_override(&format!("{key}.File"));
+        if let Some(text) = self.env_override(key).or_else(|| value?.text()) {
+            return text.to_owned();
+        }
+        // Fabric replaces `{File: name}` with the content of that file.
+        let file = file_override.or_else(|| {
+            let members = value?.as_object()?;
+            members.get("File").or_else(|| members.get("file"))?.text()
         });
-        text.unwrap_or_default().to_owned()
+        let reason = match (file, value) {
+            (Some(file), _) => match read_value(file) {
+                Ok(text) => return text,
+                Err(error) => format!("refers to a file that cannot be read: {error}"),
+            },
+            (None, Some(value)) => format!("must be a scalar value, but is {}", describe(value)),
+            (None, None) => return String::new(),
+        };
+        self.reject(key, &reason);
+        String::new()
     }
 
     fn nonempty_text(&self, key: &str) -> Option<String> {
@@ -274,11 +337,28 @@ impl<'a> Section<'a> {
         (!name.is_empty()).then(|| self.checked_path(key, &name))
     }
 
-    /// Resolves `name`, a value of `key`, and records an error if it is not safe to log. The path
-    /// is returned even then, so that the key is not also reported as unset.
+    /// Resolves `name`, a value of `key`. If it is not safe to log, records an error and returns a
+    /// placeholder, so that the key is not also reported as unset.
     fn checked_path(&self, key: &str, name: &str) -> PathBuf {
-        self.check_loggable(key, name);
-        self.resolve(name)
+        if !self.check_loggable(key, name) {
+            return self.resolve(REDACTED);
+        }
+        let (path, key) = (self.resolve(name), self.walker.full_key(key));
+        if WORKING_DIRECTORY_KEYS
+            .iter()
+            .any(|prefix| key.starts_with(prefix))
+            && !path.exists()
+            && let Ok(existing) = std::path::absolute(name)
+            && existing.exists()
+        {
+            self.warn(format!(
+                "{key} is resolved against the working directory, as in Fabric; specify the \
+                 absolute path {}",
+                existing.display()
+            ));
+            return existing;
+        }
+        path
     }
 
     /// Returns the value of `key` as a list of resolved paths.
@@ -302,6 +382,8 @@ impl<'a> Section<'a> {
                     }
                 }
             }
+            (None, Some(Kind::Object(members)))
+                if members.values().all(|member| member.kind == Kind::Null) => {}
             (None, Some(_)) => self.reject(key, "must be a list of file names, but is a section"),
             (None, None) => {}
         }
@@ -316,9 +398,18 @@ impl<'a> Section<'a> {
         self.parsed(key, value::parse_bool)
     }
 
-    /// Returns the integer value of `key`, which must not exceed `max`, or 0 if the key is unset.
-    pub(super) fn number<T: Into<u64> + TryFrom<u64>>(&self, key: &str, max: T) -> T {
-        narrow(self.parsed(key, |text| value::parse_number(text, max.into())))
+    /// Returns the integer value of `key`, reduced to at most `max`, or 0 if the key is unset.
+    pub(super) fn number(&self, key: &str, max: u32) -> u32 {
+        let number = self.parsed(key, |text| value::parse_number(text, u64::MAX));
+        narrow(number.min(max.into()))
+    }
+
+    /// Returns the value of `key` as a TCP port, or 0 if the key is unset.
+    pub(super) fn port(&self, key: &str) -> u16 {
+        let max = u16::MAX.into();
+        narrow(self.parsed(key, |text| {
+            value::parse_number(text, max).map_err(|_| ValueError::Number { max })
+        }))
     }
 
     /// Returns the value of `key` as a size of at most `max` bytes, or `default` if the key is
@@ -379,7 +470,11 @@ impl<'a> Section<'a> {
             return T::default();
         }
         parse(&text).unwrap_or_else(|error| {
-            self.reject(key, &format!("is `{}`, which {error}", excerpt(&text)));
+            let reason = format!("is `{}`, which {error}", excerpt(&text));
+            match error {
+                ValueError::Negative => self.ignore(key, &reason),
+                _ => self.reject(key, &reason),
+            }
             T::default()
         })
     }
@@ -399,8 +494,17 @@ impl<'a> Section<'a> {
         self.context.report.add_warning(None, "", text);
     }
 
+    /// Records a warning that the value of `key` has no effect.
+    pub(super) fn ignore(&self, key: &str, reason: &str) {
+        let name = self.walker.full_key(key);
+        self.warn(format!("{name} is ignored: it {reason}"));
+    }
+
     /// Records an error about the value of `key`, and names the environment variable that set it.
     pub(super) fn reject(&self, key: &str, reason: &str) {
+        if !self.is_used {
+            return self.ignore(key, reason);
+        }
         let name = self.walker.full_key(key);
         let reason = match self.env_override(key) {
             Some(_) => format!("{reason} (set by {})", self.variable_name(key)),
@@ -413,20 +517,33 @@ impl<'a> Section<'a> {
 impl Drop for Section<'_> {
     fn drop(&mut self) {
         let (mut names, mut hints) = (Vec::new(), String::new());
-        for (name, _) in self.walker.unknown_members() {
+        for (name, value) in self.walker.unknown_members() {
             let similar = self.walker.similar_key(name);
-            // Never tolerated: the two values could name different WAL or key directories.
             let is_duplicate = similar
                 .as_ref()
                 .is_some_and(|known| known.eq_ignore_ascii_case(name));
+            // Fabric prefers its own spelling of a key. Between two other spellings it chooses at
+            // random, and they could name different WAL or key directories.
+            let preferred = similar.as_ref().and_then(|known| self.members?.get(known));
+            let is_ambiguous =
+                is_duplicate && preferred.is_none_or(|value| value.kind == Kind::Null);
+            let shown = excerpt(if self.is_secret { REDACTED } else { name });
             let (name, hint) = match similar {
                 Some(known) if is_duplicate => {
                     (known.clone(), format!(" ({known} is specified twice)"))
                 }
-                Some(known) => (excerpt(name), format!(" (did you mean {known}?)")),
-                None => (excerpt(name), String::new()),
+                Some(known) => (shown, format!(" (did you mean {known}?)")),
+                None => (shown, String::new()),
             };
-            if self.tolerates_unknown_keys && !is_duplicate {
+            // Fabric drops keys without a value before it checks their names.
+            let is_tolerated =
+                value.kind == Kind::Null || self.tolerates_unknown_keys && !is_ambiguous;
+            if is_tolerated && is_duplicate {
+                let name = self.walker.full_key(&name);
+                self.warn(format!(
+                    "{name} is specified twice; the other spelling is ignored"
+                ));
+            } else if is_tolerated {
                 let name = self.walker.full_key(&name);
                 self.warn(format!("{name} is not a known key and is ignored{hint}"));
             } else if names.len() < MAX_PROBLEMS {
@@ -441,6 +558,12 @@ impl Drop for Section<'_> {
                 .add_problem(None, self.walker.path(), reason);
         }
     }
+}
+
+/// Reads a value from `file`, without a final line break.
+fn read_value(file: &str) -> std::io::Result<String> {
+    let text = std::io::read_to_string(File::open(file)?.take(MAX_CONFIG_BYTES))?;
+    Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
 /// Converts a number that was already checked against a maximum of type `T`.

@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_fabric::config::ChannelConfig;
-use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{
     CertificateSummary, ClientAuth, ClientTls, Credentials, MutualTlsError, Roots, ServerTls,
 };
 use quorate_identity::x509::{self, Certificate, ChainOptions, ExtendedUsage, Pool};
+use quorate_identity::{UnixTime, pem};
 use quorate_runtime::Clock;
+use tracing::warn;
 
-use super::OrdererError;
+use super::{LOG_TARGET, OrdererError};
 use crate::config::{Options, Tls};
 use crate::registrar::TrustStore;
 
@@ -46,9 +47,18 @@ impl TlsConfigs {
 
     pub(super) fn load(options: &Options, clock: &Clock) -> Result<Self, OrdererError> {
         let general = &options.general;
-        let client_roots = read_files("General.TLS.ClientRootCAs", &general.tls.client_root_cas)?;
-        let mut cluster_roots = read_files("General.Cluster.RootCAs", &general.cluster.root_cas)?;
-        cluster_roots.extend(read_files("General.TLS.RootCAs", &general.tls.root_cas)?);
+        let mut client_roots = Vec::new();
+        let mut cluster_roots = read_cas("General.Cluster.RootCAs", &general.cluster.root_cas)?;
+        // Like Fabric, read only the files that are used. The others often do not exist.
+        if general.tls.enabled {
+            cluster_roots.extend(read_cas("General.TLS.RootCAs", &general.tls.root_cas)?);
+            if general.tls.client_auth_required {
+                client_roots = read_cas("General.TLS.ClientRootCAs", &general.tls.client_root_cas)?;
+            } else if !general.tls.client_root_cas.is_empty() {
+                warn!(target: LOG_TARGET,
+                    "General.TLS.ClientRootCAs is ignored: ClientAuthRequired is false");
+            }
+        }
         let trust = TrustStore::new(client_roots, cluster_roots)
             .map(Arc::new)
             .map_err(tls_error("General.TLS and General.Cluster"))?;
@@ -188,7 +198,10 @@ fn endpoint_tls(
     tls: &Tls,
     clock: &Clock,
 ) -> Result<Option<ServerTls>, OrdererError> {
-    let pems = read_files(section, &tls.client_root_cas)?;
+    if !tls.enabled {
+        return Ok(None);
+    }
+    let pems = read_cas(section, &tls.client_root_cas)?;
     let roots = Roots::from_pem(pems.iter().map(Vec::as_slice)).map_err(tls_error(section))?;
     let client_auth = if tls.client_auth_required {
         ClientAuth::Required
@@ -239,8 +252,25 @@ fn tls_error(section: &'static str) -> impl Fn(MutualTlsError) -> OrdererError {
     move |source| OrdererError::Tls { section, source }
 }
 
-fn read_files(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
-    files.iter().map(|file| read_file(key, file)).collect()
+/// Returns each valid CA certificate in `files` as PEM. Like Go, skips everything else.
+fn read_cas(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
+    let mut pems = Vec::new();
+    for file in files {
+        let (text, earlier) = (read_file(key, file)?, pems.len());
+        let file = file.display();
+        for block in pem::all(&text).filter(|block| block.label == "CERTIFICATE") {
+            match Certificate::from_der(&block.bytes) {
+                Ok(certificate) => pems.push(certificate.to_pem().into_bytes()),
+                Err(error) => {
+                    warn!(target: LOG_TARGET, "{key}: a certificate in {file} is ignored: {error}");
+                }
+            }
+        }
+        if pems.len() == earlier {
+            warn!(target: LOG_TARGET, "{key}: {file} contains no valid PEM certificate");
+        }
+    }
+    Ok(pems)
 }
 
 fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, OrdererError> {
