@@ -33,7 +33,7 @@ use std::path::{Path, PathBuf};
 use viper::Section;
 
 pub use general::{
-    Authentication, Bccsp, BootstrapMethod, Cluster, General, Keepalive, Throttling, Tls,
+    Authentication, Bccsp, BootstrapMethod, Cluster, General, Keepalive, Pkcs11, Throttling, Tls,
 };
 pub use logging::{LOGGING_FORMAT_VARIABLE, LOGGING_SPEC_VARIABLE, logging_options};
 pub use sections::{

@@ -78,6 +78,12 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Operators send requests one at a time, and each channel reports its halt once.
 const MAX_REQUESTS: usize = 64;
 
+/// The message that is signed to test the signing key. It is not a valid Fabric message.
+pub(crate) const SIGNER_PROBE: &[u8] = b"\0Quorate signing key probe";
+
+/// The interval between tests of a signing key that can fail.
+pub(crate) const SIGNER_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The resources and settings that all channels of an orderer share.
 pub(crate) struct RegistrarContext {
     /// The block stores of all channels.

@@ -11,6 +11,7 @@
 //! [`preflight()`] and [`export()`] reuse stages of the startup for a migration from or to Fabric.
 
 mod export;
+mod identity;
 mod preflight;
 mod storage;
 mod takeover;
@@ -29,7 +30,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use quorate_blockstore::{Ledgers, StoreError};
 use quorate_consensus::WalError;
-use quorate_fabric::msp::{LocalMsp, MspDirError, Signer};
+use quorate_fabric::msp::{MspDirError, Signer};
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{MutualTlsError, ServerTls};
 use quorate_orderer_admin::status::{CertificateExpiry, OrdererOverview, STARTING};
@@ -41,6 +42,8 @@ use tonic::service::Routes;
 use tracing::{info, warn};
 
 pub use self::export::{ExportError, ExportedChannel, export};
+pub use self::identity::HsmKeyError;
+use self::identity::LocalIdentity;
 pub use self::preflight::{PreflightReport, preflight};
 use self::storage::Storage;
 pub use self::takeover::TakeoverError;
@@ -125,6 +128,9 @@ pub enum OrdererError {
     /// The local MSP directory cannot be loaded.
     #[error("General.LocalMSPDir: failed to get local MSP identity")]
     Msp(#[from] MspDirError),
+    /// The signing key in the HSM cannot be used.
+    #[error("General.BCCSP.PKCS11: cannot use the signing key in the HSM")]
+    Hsm(#[from] HsmKeyError),
     /// The orderer's signing certificate has expired.
     #[error(
         "the signing identity expired {days} day(s) ago; renew the certificate in \
@@ -235,10 +241,14 @@ impl Orderer {
             tasks,
             ..
         } = &context;
-        let local = load_identity(&options.general)?;
+        let general = options.general.clone();
+        let local = blocking("loading the identity", move || {
+            LocalIdentity::load(&general)
+        })
+        .await??;
         check_expiry(&local, options, clock)?;
         let tls = TlsConfigs::load(options, clock)?;
-        let mut certificates = vec![("enrollment", local.expires_at())];
+        let mut certificates = vec![("enrollment", local.expires_at)];
         certificates.extend(tls.certificate_expiries());
         for (role, not_after) in &certificates {
             track_expiry(role, *not_after, clock, tasks);
@@ -261,6 +271,7 @@ impl Orderer {
             certificates: certificates.clone(),
         }));
         let (health, readiness) = context.serve_operations(operations_port, &tls, state.clone());
+        local.monitor(&health, clock, tasks);
 
         let storage = Storage::open(&context).await?;
         let (ledgers, log) = (storage.ledgers.clone(), storage.log.clone());
@@ -270,7 +281,7 @@ impl Orderer {
             std::future::ready(failure.map_or(Ok(()), |reason| Err(reason.into())))
         });
 
-        let resources = context.registrar_context(storage, Arc::new(local), &tls);
+        let resources = context.registrar_context(storage, local.signer, &tls);
         let (transport, checker) = (resources.transport.clone(), resources.checker.clone());
         // With a system channel, starting the registrar may take a long time.
         let registrar = tokio::select! {
@@ -553,7 +564,7 @@ pub fn puller_context(
     tasks: &Tasks,
 ) -> Result<PullerContext, OrdererError> {
     let tls = TlsConfigs::load(options, clock)?;
-    let signer = Arc::new(load_identity(&options.general)?);
+    let signer = LocalIdentity::load(&options.general)?.signer;
     let context = new_puller_context(&options.general, &tls, signer, clock, entropy, tasks);
     Ok(context)
 }
@@ -576,13 +587,6 @@ fn new_puller_context(
         entropy: entropy.clone(),
         tasks: tasks.clone(),
     }
-}
-
-fn load_identity(general: &config::General) -> Result<LocalMsp, MspDirError> {
-    let dir = &general.local_msp_dir;
-    let key_store = general.bccsp.key_store.clone();
-    let key_store = key_store.unwrap_or_else(|| dir.join("keystore"));
-    LocalMsp::load_with_key_store(dir, &general.local_msp_id, &key_store)
 }
 
 /// The state that `/healthz/detailed` reports in addition to the health checks.
@@ -642,9 +646,13 @@ fn overview_provider(state: Arc<ArcSwap<OverviewState>>, shared: Operations) -> 
 
 /// Returns an error if the signing certificate has expired, because blocks signed with it would be
 /// rejected. Only logs a warning if expiry checks are disabled.
-fn check_expiry(local: &LocalMsp, options: &Options, clock: &Clock) -> Result<(), OrdererError> {
+fn check_expiry(
+    local: &LocalIdentity,
+    options: &Options,
+    clock: &Clock,
+) -> Result<(), OrdererError> {
     const DAY: i64 = 24 * 60 * 60;
-    let seconds_left = local.expires_at().0 - clock.now_seconds();
+    let seconds_left = local.expires_at.0 - clock.now_seconds();
     if seconds_left >= 0 {
         return Ok(());
     }

@@ -23,7 +23,7 @@ pub enum HsmError {
     },
     /// The HSM has no PKCS#11 token (partition) with the configured label.
     #[error("the hardware security module has no token {token:?}; the token is unplugged or \
-         unreachable, or `tokenLabel` is wrong (available tokens: {})", format_labels(.available))]
+         unreachable, or its label is wrong (available tokens: {})", format_labels(.available))]
     TokenMissing {
         /// The configured token label.
         token: String,
@@ -33,7 +33,7 @@ pub enum HsmError {
     /// The HSM token rejected the login PIN as wrong, expired or locked.
     #[error(
         "the token {token:?} rejected the PIN ({reason}); the login is not retried, to avoid \
-         locking the token; correct `pin` and restart the node"
+         locking the token; correct the configured PIN and restart"
     )]
     PinRejected {
         /// The label of the token.
@@ -96,7 +96,8 @@ pub enum HsmError {
     },
     /// The request timed out, either in the HSM or while it was queued.
     #[error(
-        "the hardware security module did not respond within {} ms (cryptoServiceTimeout)",
+        "the hardware security module did not respond within {} ms (on a node, the limit is \
+         cryptoServiceTimeout)",
         .after.as_millis()
     )]
     TimedOut {

@@ -22,10 +22,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cryptoki::object::ObjectClass;
 use quorate_identity::{PublicKey, RemoteError, RemoteSigner, SignatureScheme, SigningKey};
 use quorate_runtime::Secret;
 
 pub use error::HsmError;
+use token::KeyName;
 use workers::WorkerPool;
 
 /// The default timeout for one HSM request (`cryptoServiceTimeout`).
@@ -158,12 +160,34 @@ impl Hsm {
                 });
             }
         }
+        Ok(self.remote_key(KeyName::Label(label.to_owned()), public))
+    }
+
+    /// Returns a signing key backed by the private key whose `CKA_ID` is `id`, or `None` if there
+    /// is none. If that key does not belong to `public`, signing fails. Blocks the calling thread.
+    ///
+    /// # Errors
+    /// Returns an error if the HSM is unavailable or several private keys have this ID.
+    pub fn signing_key_by_id(
+        &self,
+        id: &[u8],
+        public: &PublicKey,
+    ) -> Result<Option<SigningKey>, HsmError> {
+        let name = KeyName::Id(id.to_vec());
+        let key = self.remote_key(name.clone(), public);
+        let found = self.workers.run(true, move |session| {
+            session.find_unique(ObjectClass::PRIVATE_KEY, &name)
+        })?;
+        Ok(found.map(|_| key))
+    }
+
+    fn remote_key(&self, name: KeyName, public: &PublicKey) -> SigningKey {
         let signer = HsmSigner {
             hsm: self.clone(),
-            label: label.to_owned(),
+            name,
             scheme: public.scheme(),
         };
-        Ok(SigningKey::remote(public.clone(), Arc::new(signer)))
+        SigningKey::remote(public.clone(), Arc::new(signer))
     }
 }
 
@@ -171,17 +195,17 @@ impl Hsm {
 #[derive(Debug)]
 struct HsmSigner {
     hsm: Hsm,
-    label: String,
+    name: KeyName,
     scheme: SignatureScheme,
 }
 
 impl RemoteSigner for HsmSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
-        let (label, scheme, message) = (self.label.clone(), self.scheme, message.to_vec());
+        let (name, scheme, message) = (self.name.clone(), self.scheme, message.to_vec());
         let sign = move || {
             self.hsm
                 .workers
-                .run(true, move |session| session.sign(&label, scheme, &message))
+                .run(true, move |session| session.sign(&name, scheme, &message))
         };
         run_blocking(sign).map_err(RemoteError::from)
     }

@@ -1,6 +1,7 @@
 //! Operations on a PKCS#11 token: looking up keys by label, signing and key generation.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use cryptoki::mechanism::Mechanism;
 use cryptoki::mechanism::eddsa::{EddsaParams, EddsaSignatureScheme};
@@ -25,6 +26,22 @@ const ED25519_OID: [u8; 5] = [0x06, 0x03, 0x2b, 0x65, 0x70];
 /// The DER tag of the OCTET STRING that wraps a public key's curve point.
 const OCTET_STRING: u8 = 0x04;
 
+/// The attribute by which a key is found in a token.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum KeyName {
+    Label(String),
+    Id(Vec<u8>),
+}
+
+impl fmt::Display for KeyName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Label(label) => f.write_str(label),
+            Self::Id(id) => id.iter().try_for_each(|byte| write!(f, "{byte:02x}")),
+        }
+    }
+}
+
 /// A PKCS#11 session that is logged in to a token.
 #[derive(Debug)]
 pub(crate) struct TokenSession {
@@ -33,8 +50,8 @@ pub(crate) struct TokenSession {
     /// The PKCS#11 library's initialisation count when this session was opened. Reinitialising the
     /// library invalidates older sessions.
     pub(crate) generation: u64,
-    /// A cache of the PKCS#11 handles of the token's private keys, by key label.
-    handles: BTreeMap<String, ObjectHandle>,
+    /// A cache of the PKCS#11 handles of the token's private keys.
+    handles: BTreeMap<KeyName, ObjectHandle>,
 }
 
 impl TokenSession {
@@ -47,14 +64,14 @@ impl TokenSession {
         }
     }
 
-    /// Signs `message` with the private key that has this label, and returns the 64-byte signature.
+    /// Signs `message` with the private key that has this name, and returns the 64-byte signature.
     pub(crate) fn sign(
         &mut self,
-        label: &str,
+        name: &KeyName,
         scheme: SignatureScheme,
         message: &[u8],
     ) -> Result<Vec<u8>, HsmError> {
-        let key = self.private_key(label)?;
+        let key = self.private_key(name)?;
         let signed = match scheme {
             SignatureScheme::EcdsaP256 => {
                 let digest = SecureHash::sha256(message);
@@ -68,61 +85,66 @@ impl TokenSession {
         Ok(signed?)
     }
 
-    fn private_key(&mut self, label: &str) -> Result<ObjectHandle, HsmError> {
-        if let Some(handle) = self.handles.get(label) {
+    fn private_key(&mut self, name: &KeyName) -> Result<ObjectHandle, HsmError> {
+        if let Some(handle) = self.handles.get(name) {
             return Ok(*handle);
         }
-        let Some(handle) = self.find_unique(ObjectClass::PRIVATE_KEY, label)? else {
+        let Some(handle) = self.find_unique(ObjectClass::PRIVATE_KEY, name)? else {
             // Treat this as a transient failure. Only keys that existed earlier are used for
             // signing, and a token that is removed during a search appears empty.
             let reason = format!(
-                "the key {label:?} is no longer visible in the token {:?}; reconnect the \
+                "the key \"{name}\" is no longer visible in the token {:?}; reconnect the \
                  token or restore the key",
                 self.token
             );
             return Err(HsmError::Unavailable { reason });
         };
-        self.handles.insert(label.to_owned(), handle);
+        self.handles.insert(name.clone(), handle);
         Ok(handle)
     }
 
-    fn find(&self, class: ObjectClass, label: &str) -> Result<Vec<ObjectHandle>, HsmError> {
+    fn find(&self, class: ObjectClass, name: &KeyName) -> Result<Vec<ObjectHandle>, HsmError> {
         let template = [
             Attribute::Class(class),
-            Attribute::Label(label.as_bytes().to_vec()),
+            match name {
+                KeyName::Label(label) => Attribute::Label(label.as_bytes().to_vec()),
+                KeyName::Id(id) => Attribute::Id(id.clone()),
+            },
         ];
         Ok(self.session.find_objects(&template)?)
     }
 
-    fn find_unique(
+    pub(crate) fn find_unique(
         &self,
         class: ObjectClass,
-        label: &str,
+        name: &KeyName,
     ) -> Result<Option<ObjectHandle>, HsmError> {
-        match *self.find(class, label)? {
+        match *self.find(class, name)? {
             [] => Ok(None),
             [handle] => Ok(Some(handle)),
             _ => Err(HsmError::AmbiguousLabel {
                 token: self.token.clone(),
-                label: label.to_owned(),
+                label: name.to_string(),
             }),
         }
     }
 
     /// Returns whether any private or public key has this label.
     pub(crate) fn has_label(&self, label: &str) -> Result<bool, HsmError> {
-        let private = self.find(ObjectClass::PRIVATE_KEY, label)?;
-        let public = self.find(ObjectClass::PUBLIC_KEY, label)?;
+        let name = KeyName::Label(label.to_owned());
+        let private = self.find(ObjectClass::PRIVATE_KEY, &name)?;
+        let public = self.find(ObjectClass::PUBLIC_KEY, &name)?;
         Ok(!private.is_empty() || !public.is_empty())
     }
 
     /// Returns the public key of the key pair with this label. Returns `None` unless both the
     /// private and the public key exist.
     pub(crate) fn public_key(&self, label: &str) -> Result<Option<PublicKey>, HsmError> {
-        if self.find_unique(ObjectClass::PRIVATE_KEY, label)?.is_none() {
+        let name = KeyName::Label(label.to_owned());
+        if self.find_unique(ObjectClass::PRIVATE_KEY, &name)?.is_none() {
             return Ok(None);
         }
-        let Some(handle) = self.find_unique(ObjectClass::PUBLIC_KEY, label)? else {
+        let Some(handle) = self.find_unique(ObjectClass::PUBLIC_KEY, &name)? else {
             return Ok(None);
         };
         match self.read_public_key(handle)? {
@@ -147,7 +169,8 @@ impl TokenSession {
                 continue;
             };
             let label = String::from_utf8_lossy(&label).into_owned();
-            if self.find(ObjectClass::PRIVATE_KEY, &label)?.is_empty() {
+            let name = KeyName::Label(label.clone());
+            if self.find(ObjectClass::PRIVATE_KEY, &name)?.is_empty() {
                 continue;
             }
             if let Some(public) = self.read_public_key(handle)? {

@@ -213,15 +213,11 @@ impl LocalMsp {
         Self::load_with_key_store(dir, msp_id, &dir.join("keystore"))
     }
 
-    /// Loads an MSP directory whose private key is in the separate directory `key_store`.
+    /// Loads an MSP directory and the identity in its `signcerts`, without a private key.
     ///
     /// # Errors
     /// Returns an error if a required file is missing or invalid.
-    pub fn load_with_key_store(
-        dir: &Path,
-        msp_id: &str,
-        key_store: &Path,
-    ) -> Result<Self, MspDirError> {
+    pub fn load_without_key(dir: &Path, msp_id: &str) -> Result<(Arc<Msp>, Identity), MspDirError> {
         let signing_pems = required_pem_files(&dir.join("signcerts"), "signer certificate")?;
         let config = msp_config_from_dir(dir, msp_id)?;
         // Fabric 3 applies its latest rules to a local MSP. A node only signs with it, so a
@@ -240,6 +236,19 @@ impl LocalMsp {
                 msp_id: msp_id.to_owned(),
                 source: Box::new(source),
             })?;
+        Ok((msp, identity))
+    }
+
+    /// Loads an MSP directory whose private key is in the separate directory `key_store`.
+    ///
+    /// # Errors
+    /// Returns an error if a required file is missing or invalid.
+    pub fn load_with_key_store(
+        dir: &Path,
+        msp_id: &str,
+        key_store: &Path,
+    ) -> Result<Self, MspDirError> {
+        let (msp, identity) = Self::load_without_key(dir, msp_id)?;
         let certificate = identity.certificate().clone();
         let Some(key) = find_key(key_store, &certificate)? else {
             return Err(MspDirError::NoKey {

@@ -433,5 +433,5 @@ fn signed_envelope(
         ..ChannelHeaderMessage::default()
     };
     envelope::sign(&header, data, &nonce, context.signer)
-        .map_err(|error| Rejection::new(Status::InternalServerError, error.to_string()))
+        .map_err(|error| Rejection::new(Status::ServiceUnavailable, error.to_string()))
 }

@@ -181,6 +181,9 @@ pub enum Halt {
     /// Another consenter addressed this orderer by this different Raft ID. This happens if the
     /// orderer missed being removed and added again.
     WrongId(RaftId),
+    /// The channel stopped because it could not sign a committed block. It can restart from its
+    /// WAL when the signing key is available again.
+    SigningFailed(String),
     /// The channel stopped because of a failure that needs an operator's attention.
     Failed(String),
 }

@@ -30,7 +30,7 @@ use quorate_fabric::{BlockNumber, raftpb};
 use quorate_runtime::tasks::error_chain;
 
 use super::activity::ActivityTracker;
-use super::assembly::Tip;
+use super::assembly::{AssemblyError, Tip};
 use super::chain::{AppendedBlock, ApplyError, Chain};
 use super::committed::CommittedEntries;
 use super::consenters::first_candidate;
@@ -591,6 +591,9 @@ impl Channel {
                 }
             }
             Ok(None) => {}
+            Err(error @ ApplyError::Assembly(AssemblyError::Signature { .. })) => {
+                self.halt(Halt::SigningFailed(error_chain(&error)));
+            }
             Err(error) => self.fail(error_chain(&error)),
         }
     }

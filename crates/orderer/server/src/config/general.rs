@@ -1,8 +1,11 @@
 //! The `General` section of `orderer.yaml`. Each type is followed by the function that reads its
 //! keys and applies their defaults.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
+
+use quorate_runtime::Secret;
 
 use super::value::excerpt;
 use super::viper::Section;
@@ -303,33 +306,64 @@ impl Keepalive {
     }
 }
 
-/// `General.BCCSP`: the settings of Fabric's cryptographic service provider. Only the `SW` provider
-/// with SHA-256 is supported.
+/// `General.BCCSP`: the settings of Fabric's cryptographic service provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Bccsp {
     /// `SW.FileKeyStore.KeyStore`: a directory to search for private keys, in addition to the MSP's
     /// own `keystore`.
     pub key_store: Option<PathBuf>,
+    /// `PKCS11`: the HSM that holds the signing key, or `None` unless `Default` is `PKCS11`.
+    pub pkcs11: Option<Pkcs11>,
 }
 
 impl Bccsp {
     fn read(section: Section<'_>) -> Self {
         // The valid keys differ between Fabric builds.
         let section = section.tolerating_unknown_keys();
-        let provider = section.text_or("Default", "SW");
-        if !provider.eq_ignore_ascii_case("SW") {
-            let provider = excerpt(&provider);
-            let reason = format!(
-                "is `{provider}`, but only SW is supported: private keys must be files in the MSP \
-                 directory"
-            );
-            section.reject("Default", &reason);
+        let uses_hsm = section.choice("Default", &[("SW", false), ("PKCS11", true)]);
+        let pkcs11 = Pkcs11::read(section.section("PKCS11").used_if(uses_hsm));
+        if uses_hsm && pkcs11.library.as_os_str().is_empty() {
+            section.reject("PKCS11.Library", "is not set; specify the HSM's library");
         }
-        section.has("PKCS11");
         let software = section.section("SW");
         read_hash(&software);
         Self {
             key_store: software.section("FileKeyStore").path("KeyStore"),
+            pkcs11: uses_hsm.then_some(pkcs11),
+        }
+    }
+}
+
+/// `General.BCCSP.PKCS11`: the location of a signing key in an HSM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pkcs11 {
+    /// `Library`: the vendor's PKCS#11 library, passed unchanged to the dynamic loader.
+    pub library: PathBuf,
+    /// `Label`: the label of the token.
+    pub label: String,
+    /// `Pin`: the user PIN of the token.
+    pub pin: Secret,
+    /// `KeyIds`: the `CKA_ID` of keys, by subject key identifier (SKI) in lower-case hexadecimal.
+    pub key_ids: BTreeMap<String, String>,
+    /// `AltID`: the `CKA_ID` of a key that `KeyIds` does not list. If `None`, the ID is the SKI.
+    pub alt_id: Option<String>,
+}
+
+impl Pkcs11 {
+    fn read(section: Section<'_>) -> Self {
+        let section = section.containing_secret();
+        read_hash(&section);
+        // The orderer generates no keys, and always verifies signatures in software.
+        for key in ["Immutable", "SoftwareVerify", "FileKeyStore"] {
+            section.is_set(key);
+        }
+        let key_id = |entry: Section<'_>| (entry.text("SKI").to_lowercase(), entry.text("ID"));
+        Self {
+            library: section.text("Library").into(),
+            label: section.text("Label"),
+            pin: section.secret("Pin"),
+            key_ids: section.sections("KeyIds").into_iter().map(key_id).collect(),
+            alt_id: Some(section.text("AltID")).filter(|id| !id.is_empty()),
         }
     }
 }

@@ -192,6 +192,7 @@ fn every_key_sets_its_option() {
             local_msp_id: "OrdererMSP".to_owned(),
             bccsp: Bccsp {
                 key_store: Some(path("/etc/orderer/keys")),
+                pkcs11: None,
             },
             authentication: Authentication {
                 time_window: Duration::from_secs(960),
@@ -469,7 +470,7 @@ Quorate: {Ack: never}
         "'General.Cluster.RootCAs' must be a list of file names, but is a section",
         "'General.Keepalive' must be a section with keys, but is a list",
         "'General.BootstrapMethod' is `provisional`, but must be one of file, none",
-        "'General.BCCSP.Default' is `PKCS11`, but only SW is supported",
+        "'General.BCCSP.PKCS11.Library' is not set",
         "'General.Authentication.TimeWindow' is `fortnight`, which is not a duration",
         "'General.Cluster.ListenPort' is `-1`, which is not a whole number",
         "'Operations.TLS.PrivateKey' is not set, but TLS is enabled in this section",

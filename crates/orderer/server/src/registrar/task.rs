@@ -26,7 +26,7 @@ use super::join::JoinBlock;
 use super::system::RegistrarChannelCreator;
 use super::{
     ChannelRole, ChannelTable, Consenter, Inactive, LOG, Registrar, RegistrarContext,
-    RegistrarError, channel_info, overview,
+    RegistrarError, SIGNER_PROBE, SIGNER_PROBE_INTERVAL, channel_info, overview,
 };
 use crate::api::participation::{
     ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError,
@@ -63,6 +63,8 @@ pub(super) enum RegistrarRequest {
     Remove(String, oneshot::Sender<Result<RemovalWaiter, RemoveError>>),
     /// This orderer has stopped ordering a channel of which it was a consenter.
     Halted(String, RoleEpoch, Halt),
+    /// The signing key works again, after its failure stopped the channel.
+    SignerRecovered(String, RoleEpoch),
     /// A follower has pulled a block that removes this orderer from the consenters.
     Removed(String, RoleEpoch),
     /// This orderer has stopped following a channel, because it became a consenter or has pulled
@@ -522,6 +524,14 @@ impl RegistrarTask {
                 RegistrarRequest::Halted(name, epoch, halt) => {
                     self.on_halted(&name, epoch, halt).await
                 }
+                RegistrarRequest::SignerRecovered(name, epoch) => {
+                    if self.is_current(&name, epoch) {
+                        info!(target: LOG, channel = %name, "Restarting channel {name}");
+                        self.entries[&name].tasks.stop(STOP_TIMEOUT).await;
+                        self.context.transport.remove(&name);
+                        self.open_channel(&name, None).await;
+                    }
+                }
                 RegistrarRequest::Removed(name, epoch) => {
                     if self.is_current(&name, epoch) {
                         self.retire_group(&name).await;
@@ -727,6 +737,10 @@ impl RegistrarTask {
                 }
                 None
             }
+            Halt::SigningFailed(reason) => {
+                self.suspend_until_signer_recovers(name, reason);
+                None
+            }
             Halt::Removed => {
                 self.retire_group(name).await;
                 Some(FollowTarget::CurrentHeight)
@@ -758,6 +772,34 @@ impl RegistrarTask {
         }
         stopped.log_stopped();
         self.log_if_follower(name);
+    }
+
+    /// Marks a halted channel as failed, and requests its restart once the signing key works.
+    fn suspend_until_signer_recovers(&mut self, name: &str, reason: String) {
+        let Some(entry) = self.entries.get_mut(name) else {
+            return;
+        };
+        error!(target: LOG, channel = %name,
+            "Channel {name} is stopped until the signing key is available: {reason}");
+        entry.role = mark_failed(name, &entry.role, false, reason);
+        let recovered = RegistrarRequest::SignerRecovered(name.to_owned(), entry.epoch);
+        let (context, requests) = (self.context.clone(), self.requests.clone());
+        let probing = async move {
+            loop {
+                context.clock.sleep(SIGNER_PROBE_INTERVAL).await;
+                let signer = context.signer.clone();
+                if let Ok(Ok(_)) = blocking("probe signer", move || signer.sign(SIGNER_PROBE)).await
+                {
+                    break;
+                }
+            }
+            // The receiver is gone if the process is shutting down.
+            let _ = requests.send(recovered).await;
+        };
+        let shutdown = entry.tasks.shutdown().clone();
+        entry.tasks.spawn("wait for the signing key", async move {
+            shutdown.run(probing).await;
+        });
     }
 
     /// Discards the channel's Raft group after this orderer was removed from the consenters. If it

@@ -17,7 +17,7 @@ use quorate_runtime::tasks::error_chain;
 use super::storage::read_bootstrap_block;
 use super::takeover::{OUTDATED, is_outdated};
 use super::tls::TlsConfigs;
-use super::{OrdererError, check_expiry, load_identity};
+use super::{LocalIdentity, OrdererError, check_expiry};
 use crate::channel::consenters::Consenters;
 use crate::config::{BootstrapMethod, Options};
 use crate::registrar::{Incarnations, JoinBlock};
@@ -44,8 +44,7 @@ pub fn preflight(
         subject: "configuration".to_owned(),
         report: PreflightReport::default(),
     };
-    if let Some(local) = checker.check(load_identity(&options.general).map_err(OrdererError::from))
-    {
+    if let Some(local) = checker.check(LocalIdentity::load(&options.general)) {
         checker.check(check_expiry(&local, options, clock));
     }
     checker.tls = checker.check(TlsConfigs::load(options, clock));

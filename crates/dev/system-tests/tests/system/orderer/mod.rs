@@ -8,6 +8,7 @@
 mod benchmarks;
 mod cluster;
 mod hostile;
+mod hsm;
 mod kill;
 mod migration;
 mod operations;

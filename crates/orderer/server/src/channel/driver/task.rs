@@ -9,7 +9,7 @@ use quorate_consensus::{GroupId, Wal, WalError};
 use quorate_fabric::config::CreatedChannel;
 use quorate_runtime::tasks::{TaskFailure, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use super::fetcher::{BlockFetcher, Fetched, Fetcher};
 use super::handle::{ChannelHandle, ControlRequest, Publisher};
@@ -25,6 +25,10 @@ use crate::channel::label::{Label, log};
 use crate::channel::setup::{ChannelSetup, SetupError};
 use crate::channel::state_machine::Channel;
 use crate::channel::status::{Gauges, RaftStatus};
+
+/// Limits the channels that sign blocks at the same time. A channel that waits for an HSM occupies
+/// one of the runtime's 512 blocking threads, and the runtime stalls if none is left.
+static SIGNING_PERMITS: Semaphore = Semaphore::const_new(128);
 
 /// Creates the channels that the blocks of a system channel request.
 pub trait ChannelCreator: Send + Sync + 'static {
@@ -329,7 +333,9 @@ impl Driver {
             // The sender tasks were woken on this thread. Let them run before block signing
             // occupies it.
             tokio::task::yield_now().await;
+            let permit = SIGNING_PERMITS.acquire().await;
             let rest = self.core.actions();
+            drop(permit);
             self.perform_batch(rest).await?;
         }
         Ok(())
