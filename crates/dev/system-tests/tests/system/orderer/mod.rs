@@ -7,6 +7,8 @@
 
 mod benchmarks;
 mod cluster;
+mod configuration;
+mod fabric_v3;
 mod hostile;
 mod hsm;
 mod kill;

@@ -31,6 +31,8 @@ pub(crate) struct HttpResponse {
     /// Keyed by lower-case name.
     pub(crate) headers: BTreeMap<String, String>,
     pub(crate) body: String,
+    /// The body as it was received, for binary responses.
+    pub(crate) raw_body: Vec<u8>,
 }
 
 /// Returns a TLS connector for an orderer, with an optional client certificate and the given ALPN
@@ -128,6 +130,17 @@ impl HttpClient {
         self.request(method, path, &headers, body).await
     }
 
+    /// Submits a configuration update envelope.
+    pub(crate) async fn update(&self, envelope: &[u8]) -> HttpResponse {
+        let (header, body) = form(&[("config-update-envelope", Some("update.pb"), envelope)]);
+        self.request("PUT", CHANNELS, &[header], &body).await
+    }
+
+    pub(crate) async fn fetch(&self, channel: &str, block: &str) -> HttpResponse {
+        self.get(&format!("{CHANNELS}/{channel}/blocks/{block}"))
+            .await
+    }
+
     /// Joins a channel with this block.
     pub(crate) async fn join(&self, block: &[u8]) -> HttpResponse {
         let (header, body) = form(&[("config-block", Some("join.block"), block)]);
@@ -176,8 +189,8 @@ async fn exchange(
 }
 
 fn read(received: &[u8]) -> Option<HttpResponse> {
-    let received = String::from_utf8_lossy(received);
-    let (head, body) = received.split_once("\r\n\r\n")?;
+    let text = String::from_utf8_lossy(received);
+    let (head, body) = text.split_once("\r\n\r\n")?;
     let mut lines = head.split("\r\n");
     let status = lines.next()?.split(' ').nth(1)?.parse().ok()?;
     let headers: BTreeMap<String, String> = lines
@@ -192,6 +205,7 @@ fn read(received: &[u8]) -> Option<HttpResponse> {
         status,
         headers,
         body,
+        raw_body: received.get(head.len() + 4..)?.to_vec(),
     })
 }
 
