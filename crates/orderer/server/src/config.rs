@@ -320,7 +320,7 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, Opti
         // Relative paths are joined to this directory and must stay valid if the working directory
         // changes.
         let dir = std::path::absolute(dir).map_err(unreadable)?;
-        let text = decode_text(bytes).map_err(unreadable)?;
+        let text = quorate_fabric::yaml::text(&bytes);
         return parse_file(&text, &dir, name, environment);
     }
     let searched = directories.iter().map(|dir| dir.display().to_string());
@@ -351,17 +351,6 @@ pub fn load_with_fallback(
     Ok(loaded)
 }
 
-/// Decodes a YAML file, which is in UTF-8 unless it starts with a UTF-16 byte order mark.
-fn decode_text(bytes: Vec<u8>) -> io::Result<String> {
-    let unit = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes).map_err(io::Error::other),
-    };
-    let units: Vec<u16> = bytes[2..].as_chunks().0.iter().copied().map(unit).collect();
-    String::from_utf16(&units).map_err(io::Error::other)
-}
-
 /// Parses the text of a configuration file located in `dir`, and applies the `ORDERER_…` overrides
 /// from `environment`. Relative paths are resolved against `dir`.
 ///
@@ -383,8 +372,9 @@ fn parse_file(
     environment: &BTreeMap<String, String>,
 ) -> Result<LoadedConfig, OptionsError> {
     let file = dir.join(name);
-    let tree = viper::parse_yaml(text, &file)?;
+    let (tree, warnings) = viper::parse_yaml(text, &file)?;
     let (options, mut notices) = viper::decode(&tree, dir, environment, Options::read)?;
+    notices.extend(warnings);
     notices.extend(logging::format_warning(environment));
     Ok(LoadedConfig {
         fabric_conflicts: portability::fabric_conflicts(&tree, environment, &options.consensus),

@@ -15,15 +15,23 @@ pub const LOGGING_SPEC_VARIABLE: &str = "FABRIC_LOGGING_SPEC";
 /// The environment variable that sets the log line format: a Fabric format string or `json`.
 pub const LOGGING_FORMAT_VARIABLE: &str = "FABRIC_LOGGING_FORMAT";
 
-/// A log format of Fabric that the default format replaces.
-const LOGFMT: &str = "logfmt";
+/// Parses a value of `FABRIC_LOGGING_FORMAT`. Returns `None` if the format is not supported.
+fn parse_layout(text: &str) -> Option<Layout> {
+    match text {
+        "json" => Some(Layout::Json),
+        "logfmt" => None,
+        _ => text.parse().ok().map(Layout::Fabric),
+    }
+}
 
 /// Returns a warning if the environment selects a log format that is not supported.
 pub(super) fn format_warning(environment: &BTreeMap<String, String>) -> Option<ConfigNotice> {
-    (environment.get(LOGGING_FORMAT_VARIABLE)? == LOGFMT).then(|| {
+    let text = environment.get(LOGGING_FORMAT_VARIABLE)?;
+    (!text.is_empty() && parse_layout(text).is_none()).then(|| {
         ConfigNotice::Warning(format!(
-            "{LOGGING_FORMAT_VARIABLE} is ignored: {LOGFMT} is not supported; use json or a \
-             format string"
+            "{LOGGING_FORMAT_VARIABLE} is ignored: `{}` is not supported; use json or a format \
+             string with Fabric's verbs",
+            excerpt(text)
         ))
     })
 }
@@ -33,7 +41,7 @@ pub(super) fn format_warning(environment: &BTreeMap<String, String>) -> Option<C
 /// `colours` is `true`.
 ///
 /// # Errors
-/// Returns an error if an environment variable has an invalid value. The message is Fabric's,
+/// Returns an error if `FABRIC_LOGGING_SPEC` has an invalid value. The message is Fabric's,
 /// followed by the variable's name.
 pub fn logging_options(
     options: &Options,
@@ -55,15 +63,11 @@ pub fn logging_options(
         Some(text) => LogSpec::fabric(text)
             .map_err(|error| invalid_variable(LOGGING_SPEC_VARIABLE, &error))?,
     };
-    let layout = match variable(LOGGING_FORMAT_VARIABLE) {
+    let layout = match variable(LOGGING_FORMAT_VARIABLE).and_then(parse_layout) {
         _ if options.quorate.log_format == LogFormat::Json => Layout::Json,
-        Some("json") => Layout::Json,
-        Some(text) if text != LOGFMT => Layout::Fabric(
-            text.parse()
-                .map_err(|error| invalid_variable(LOGGING_FORMAT_VARIABLE, &error))?,
-        ),
-        _ if colours => Layout::Fabric(FabricFormat::default()),
-        _ => Layout::Fabric(FabricFormat::default().without_colours()),
+        Some(layout) => layout,
+        None if colours => Layout::Fabric(FabricFormat::default()),
+        None => Layout::Fabric(FabricFormat::default().without_colours()),
     };
     Ok(telemetry::Options {
         spec,
@@ -117,7 +121,7 @@ mod tests {
             error.to_string(),
             "invalid logging specification 'a=loud': bad segment 'a=loud'; correct or unset FABRIC_LOGGING_SPEC"
         );
-        assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "%{pid}")], &options, true).is_err());
+        assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "%{pid}")], &options, true).is_ok());
         assert!(configure(&[(LOGGING_FORMAT_VARIABLE, "logfmt")], &options, true).is_ok());
         options.quorate.log_format = LogFormat::Json;
         let layout = [(LOGGING_FORMAT_VARIABLE, "%{message}")];

@@ -151,12 +151,10 @@ impl Metrics {
             ("prometheus", MetricsProvider::Prometheus),
             ("statsd", MetricsProvider::Statsd),
         ];
+        let statsd = section.section("Statsd");
         // As in Fabric, an unknown provider disables metrics.
-        let section = section.used_if(false);
-        let provider = section.choice("Provider", &providers);
-        let statsd = section
-            .section("Statsd")
-            .used_if(provider == MetricsProvider::Statsd);
+        let provider = section.used_if(false).choice("Provider", &providers);
+        let statsd = statsd.used_if(provider == MetricsProvider::Statsd);
         Self {
             provider,
             statsd: Statsd::read(statsd),

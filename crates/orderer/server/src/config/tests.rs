@@ -563,7 +563,8 @@ fn config_is_loaded_from_fabric_cfg_path() {
     let error = load(&variables).unwrap_err();
     assert!(matches!(error, OptionsError::Yaml { .. }), "{error}");
     assert!(!error.to_string().contains("hunter2"), "{error}");
-    std::fs::write(&file, [0xff, 0xff]).unwrap();
+    std::fs::remove_file(&file).unwrap();
+    std::fs::create_dir(&file).unwrap();
     assert!(matches!(
         load(&variables),
         Err(OptionsError::Unreadable { .. })
@@ -648,4 +649,86 @@ fn invalid_override_names_its_variable() {
     let error = parse_with("", &[("ORDERER_GENERAL_LISTENPORT", "99999")]).unwrap_err();
     let expected = "from 0 to 65535 (set by ORDERER_GENERAL_LISTENPORT)";
     assert!(error.to_string().ends_with(expected), "{error}");
+}
+
+#[test]
+fn bootstrap_file_selects_the_defaults_of_fabric_v2() {
+    let dir = tempfile::tempdir().unwrap();
+    let read = |text| {
+        let options = parse(text, dir.path(), &BTreeMap::new()).unwrap().options;
+        (
+            options.general.bootstrap_method,
+            options.channel_participation.enabled,
+        )
+    };
+    assert_eq!(read(""), (BootstrapMethod::None, true));
+    assert_eq!(
+        read("ChannelParticipation: {Enabled: false}"),
+        (BootstrapMethod::None, false)
+    );
+    std::fs::write(dir.path().join("genesisblock"), "").unwrap();
+    assert_eq!(read(""), (BootstrapMethod::File, false));
+}
+
+#[test]
+fn files_are_found_as_in_fabric() {
+    let dir = tempfile::tempdir().unwrap();
+    let id = dir.path().join("id");
+    std::fs::write(&id, "MillMSP\n").unwrap();
+    // `src` exists only in the working directory.
+    let text =
+        format!("\u{feff}General: {{LocalMSPID: {{File: {id:?}}}}}\nConsensus: {{WALDir: src}}");
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let variables = environment(&[
+        (CONFIG_PATH_VARIABLE, dir.path().to_str().unwrap()),
+        ("ORDERER_METRICS_STATSD_PREFIX_FILE", id.to_str().unwrap()),
+    ]);
+    for bytes in [utf16, text.into_bytes()] {
+        std::fs::write(dir.path().join("orderer.yml"), bytes).unwrap();
+        let options = load(&variables).unwrap().options;
+        assert_eq!(options.general.local_msp_id, "MillMSP");
+        assert_eq!(options.metrics.statsd.prefix, "MillMSP");
+        assert_eq!(
+            options.consensus.wal_dir,
+            std::path::absolute("src").unwrap()
+        );
+    }
+}
+
+#[test]
+fn doubtful_values_cause_warnings() {
+    for (text, expected) in [
+        ("General: {ListenPort: 1, ListenPort: 2}", "ListenPort"),
+        ("General: {Throttling: {Rate: -1}}", "Rate is ignored"),
+        ("Consensus: {WALDir: /a, waldir: /b}", "specified twice"),
+        ("Metrics: {Provider: none}", "Provider is ignored"),
+    ] {
+        let notices = parse_with(text, &[]).unwrap().notices;
+        assert!(
+            warnings(&notices).concat().contains(expected),
+            "{notices:?}"
+        );
+    }
+}
+
+#[test]
+fn secrets_never_appear_in_messages() {
+    for entry in [
+        "Pin: hunter2",
+        "Pin:hunter2",
+        "Pin=hunter2: a",
+        "Pin: a,hunter2",
+        "Pin: *hunter2",
+        "Pin: !!int hunter2",
+        "Pin: !hunter2 ",
+        "Pin: [hunter2]",
+        "Pin: hunter2, Pin: hunter2",
+        "Pin: \"hunter2",
+    ] {
+        let text =
+            format!("General: {{BCCSP: {{Default: PKCS11, PKCS11: {{Library: a, {entry}}}}}}}");
+        let unused_key = [("ORDERER_GENERAL_TLS_PRIVATEKEY", "-----BEGIN hunter2")];
+        let result = format!("{:?}", parse_with(&text, &unused_key));
+        assert!(!result.contains("hunter2"), "{entry}: {result}");
+    }
 }

@@ -13,6 +13,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use quorate_fabric::yaml::{self, Dialect};
 use quorate_runtime::Secret;
 use quorate_runtime::config::{self, MAX_PROBLEMS, OnUnknownKeys, REDACTED, Report, nearest};
 use quorate_runtime::hocon::{Kind, Object, Origin, Value};
@@ -49,19 +50,24 @@ const WORKING_DIRECTORY_KEYS: [&str; 6] = [
     "Admin.",
 ];
 
-/// Parses `text`, which is the content of the YAML file `file`.
-pub(super) fn parse_yaml(text: &str, file: &Path) -> Result<Value, OptionsError> {
-    let document: Option<Json> = serde_saphyr::from_str(text).map_err(|error| {
-        // Omit the source excerpt around the error, which may contain a PIN.
-        let message = error.to_string();
-        let first_line = message.lines().map(str::trim).find(|line| !line.is_empty());
-        OptionsError::Yaml {
+/// Parses `text`, which is the content of the YAML file `file`. Also returns warnings. As in
+/// Fabric, keys without a value are dropped.
+pub(super) fn parse_yaml(
+    text: &str,
+    file: &Path,
+) -> Result<(Value, Vec<ConfigNotice>), OptionsError> {
+    let (document, warnings) =
+        yaml::parse(text, Dialect::Lenient).map_err(|error| OptionsError::Yaml {
             path: file.to_owned(),
-            reason: excerpt(first_line.unwrap_or("unknown error")),
-        }
-    })?;
+            reason: excerpt(&error.to_string()),
+        })?;
     let origin = Origin::file(file.to_string_lossy().into());
-    Ok(to_value(document.unwrap_or_default(), &origin))
+    let notice =
+        |text: String| ConfigNotice::Warning(format!("{}, {}", file.display(), excerpt(&text)));
+    Ok((
+        to_value(document, &origin),
+        warnings.into_iter().map(notice).collect(),
+    ))
 }
 
 /// Converts parsed YAML so that every scalar is a string, because Viper, Fabric's configuration
@@ -70,12 +76,7 @@ fn to_value(node: Json, origin: &Origin) -> Value {
     let convert = |node| to_value(node, origin);
     let kind = match node {
         Json::Null => Kind::Null,
-        Json::Bool(value) => Kind::String(value.to_string()),
-        // A whole number may be written as a float, such as `1e3`.
-        Json::Number(number) => Kind::String(match number.as_f64() {
-            Some(float) if number.is_f64() => float.to_string(),
-            _ => number.to_string(),
-        }),
+        Json::Bool(_) | Json::Number(_) => Kind::String(node.to_string()),
         Json::String(text) => Kind::String(text),
         Json::Array(items) => Kind::Array(items.into_iter().map(convert).collect()),
         Json::Object(members) => {
@@ -213,6 +214,7 @@ impl<'a> Section<'a> {
 
     fn subsection(&self, key: &str, value: Option<&'a Value>) -> Self {
         let path = self.walker.full_key(key);
+        let value = value.filter(|value| self.is_used || value.as_object().is_some());
         let value = value.and_then(|value| self.context.section_value(&path, value));
         Self {
             walker: self.walker.external_section(key, value),
@@ -382,8 +384,7 @@ impl<'a> Section<'a> {
                     }
                 }
             }
-            (None, Some(Kind::Object(members)))
-                if members.values().all(|member| member.kind == Kind::Null) => {}
+            (None, Some(Kind::Object(members))) if members.is_empty() => {}
             (None, Some(_)) => self.reject(key, "must be a list of file names, but is a section"),
             (None, None) => {}
         }
@@ -517,7 +518,7 @@ impl<'a> Section<'a> {
 impl Drop for Section<'_> {
     fn drop(&mut self) {
         let (mut names, mut hints) = (Vec::new(), String::new());
-        for (name, value) in self.walker.unknown_members() {
+        for (name, _) in self.walker.unknown_members() {
             let similar = self.walker.similar_key(name);
             let is_duplicate = similar
                 .as_ref()
@@ -525,8 +526,7 @@ impl Drop for Section<'_> {
             // Fabric prefers its own spelling of a key. Between two other spellings it chooses at
             // random, and they could name different WAL or key directories.
             let preferred = similar.as_ref().and_then(|known| self.members?.get(known));
-            let is_ambiguous =
-                is_duplicate && preferred.is_none_or(|value| value.kind == Kind::Null);
+            let is_ambiguous = is_duplicate && preferred.is_none();
             let shown = excerpt(if self.is_secret { REDACTED } else { name });
             let (name, hint) = match similar {
                 Some(known) if is_duplicate => {
@@ -535,9 +535,7 @@ impl Drop for Section<'_> {
                 Some(known) => (shown, format!(" (did you mean {known}?)")),
                 None => (shown, String::new()),
             };
-            // Fabric drops keys without a value before it checks their names.
-            let is_tolerated =
-                value.kind == Kind::Null || self.tolerates_unknown_keys && !is_ambiguous;
+            let is_tolerated = self.tolerates_unknown_keys && !is_ambiguous;
             if is_tolerated && is_duplicate {
                 let name = self.walker.full_key(&name);
                 self.warn(format!(
