@@ -17,7 +17,7 @@ use quorate_runtime::tasks::error_chain;
 use super::storage::read_bootstrap_block;
 use super::takeover::{OUTDATED, is_outdated};
 use super::tls::TlsConfigs;
-use super::{LocalIdentity, OrdererError, check_expiry};
+use super::{LocalIdentity, check_expiry};
 use crate::channel::consenters::Consenters;
 use crate::config::{BootstrapMethod, Options};
 use crate::registrar::{Incarnations, JoinBlock};
