@@ -73,6 +73,13 @@ pub enum StoreError {
         /// A description of the process that holds the lock, with its PID if known.
         holder: String,
     },
+    /// A running Fabric orderer has locked this WAL segment.
+    #[error(
+        "{} is in use by another process; stop Fabric's orderer, or set a different \
+         Consensus.WALDir",
+        .0.display()
+    )]
+    WalInUse(PathBuf),
     /// The block to append is not the next block of the chain.
     #[error("cannot append block {number} to channel {channel:?}: {reason}")]
     NotNextBlock {

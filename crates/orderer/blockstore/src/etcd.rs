@@ -24,6 +24,8 @@ use quorate_consensus::snapshots::is_own_file;
 use quorate_consensus::{MAX_ENTRY_BYTES, MemberState, Snapshot, eraftpb};
 use quorate_fabric::raftpb::{self, RaftpbError};
 use quorate_fabric::wire::{FieldReader, Value};
+use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
 
 use crate::StoreError;
 use crate::error::IoContext;
@@ -225,18 +227,36 @@ impl EtcdFiles<'_> {
         create(self.wal_dir, channel, &file_name(0, 0, ".wal"), &wal.bytes)
     }
 
-    /// Moves the WALs and snapshots of all channels to [`crate::ownership::SET_ASIDE_DIR`]. This
-    /// includes removed channels, whose files Fabric keeps. Files of other kinds stay in place.
+    /// Checks that no Fabric orderer has a WAL open, as one with another ledger directory could.
+    ///
+    /// # Errors
+    /// Returns [`StoreError::WalInUse`], or another error if a file cannot be opened.
+    pub fn check_unused(&self) -> Result<(), StoreError> {
+        for channel in channel_dirs(self.wal_dir)? {
+            let dir = self.wal_dir.join(channel);
+            let mut names = list_names(&dir)?.into_iter();
+            if let Some(last) = names.rfind(|name| numbers(name, ".wal").is_some()) {
+                let path = dir.join(last);
+                let file = File::open(&path).context("open", &path)?;
+                // etcd locks with `fcntl`, which is independent of `File::try_lock`.
+                let locked = fcntl_lock(&file, FlockOperation::NonBlockingLockShared);
+                if matches!(locked, Err(Errno::AGAIN | Errno::ACCESS)) {
+                    return Err(StoreError::WalInUse(path));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the WALs and snapshots of the selected channels to
+    /// [`crate::ownership::SET_ASIDE_DIR`]. Files of other kinds stay in place.
     ///
     /// # Errors
     /// Returns an error if a file cannot be read or moved.
-    pub fn set_aside(&self) -> Result<(), StoreError> {
+    pub fn set_aside(&self, is_selected: impl Fn(&String) -> bool) -> Result<(), StoreError> {
         for (root, suffix) in [(self.wal_dir, ".wal"), (self.snap_dir, ".snap")] {
-            for channel in list_names(root)? {
+            for channel in channel_dirs(root)?.into_iter().filter(&is_selected) {
                 let dir = root.join(&channel);
-                if crate::ledgers::check_name(&channel).is_err() || !dir.is_dir() {
-                    continue;
-                }
                 let mut names = list_names(&dir)?;
                 names.retain(|name| {
                     let is_preallocated = ["0.tmp", "1.tmp"].contains(&name.as_str());
@@ -253,6 +273,12 @@ impl EtcdFiles<'_> {
         }
         Ok(())
     }
+}
+
+fn channel_dirs(root: &Path) -> Result<Vec<String>, StoreError> {
+    let mut names = list_names(root)?;
+    names.retain(|name| crate::ledgers::check_name(name).is_ok() && root.join(name).is_dir());
+    Ok(names)
 }
 
 fn file_name(first: u64, second: u64, suffix: &str) -> String {

@@ -47,8 +47,13 @@ impl SnapshotFiles {
         // An operator may have deleted the directory, which must not stop the group.
         fs::create_dir_all(&self.dir)?;
         let name = format!("{:016x}-{:016x}.snap", snapshot.term.0, snapshot.index.0);
+        let path = self.dir.join(name);
+        // Keep the file of another program. The WAL has this snapshot too.
+        if path.is_file() && !is_own_file(&path) {
+            return Ok(());
+        }
         fail::fail_point!("snapshot::before_create");
-        let mut file = File::create(self.dir.join(name))?;
+        let mut file = File::create(path)?;
         fail::fail_point!("snapshot::after_create");
         file.write_all(&encode_snapshot_file(snapshot))?;
         fail::fail_point!("snapshot::after_write");
@@ -166,7 +171,7 @@ mod tests {
     #[test]
     fn foreign_file_is_never_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let name = "0000000000000001-0000000000000001.snap";
+        let name = "0000000000000002-0000000000000001.snap";
         fs::write(dir.path().join(name), b"\x08foreign").unwrap();
         let files = SnapshotFiles::open(dir.path()).unwrap();
         (1..=7).for_each(|index| files.save(&snapshot(index)).unwrap());

@@ -158,9 +158,9 @@ fn set_aside_keeps_every_copy_and_leaves_other_files() {
     // The name of a SmartBFT segment.
     let other = "0000000000000001.wal";
     fs::write(root.join(CHANNEL).join(other), "other").unwrap();
-    files.set_aside().unwrap();
+    files.set_aside(|_| true).unwrap();
     files.write(CHANNEL, &sample()).unwrap();
-    files.set_aside().unwrap();
+    files.set_aside(|_| true).unwrap();
     assert_eq!(list_names(&root.join(CHANNEL)).unwrap(), [other]);
     assert_eq!(
         list_names(&root.join("_fabric").join(CHANNEL)).unwrap(),

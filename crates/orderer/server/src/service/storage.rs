@@ -14,7 +14,7 @@ use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Entropy, in_use};
 use tracing::info;
 
-use super::takeover::Takeover;
+use super::takeover::{Takeover, TakeoverError};
 use super::{LOG_TARGET, OrdererContext, OrdererError};
 use crate::config::{self, BootstrapMethod, Options};
 use crate::metrics::{InstrumentedDisk, OrdererMetrics};
@@ -104,6 +104,8 @@ pub(super) fn open_storage(
     }
     let ledgers =
         Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;
+    let files = options.consensus.fabric_files();
+    files.check_unused().map_err(TakeoverError::from)?;
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
     let dir = wal.join(WAL_SUBDIR);
     let disk = DirectoryDisk::open(&dir).map_err(dir_error("Consensus.WALDir", &dir))?;
@@ -112,7 +114,7 @@ pub(super) fn open_storage(
     let opened = Wal::open(disk, wal_options);
     let (log, groups) = opened.map_err(|source| OrdererError::Wal { dir, source })?;
     let takeover = Takeover {
-        files: options.consensus.fabric_files(),
+        files,
         ledgers: &ledgers,
         incarnations: &incarnations,
         log: &log,

@@ -49,13 +49,19 @@ pub(super) struct Takeover<'a> {
 
 impl Takeover<'_> {
     pub(super) fn run(&self) -> Result<(), TakeoverError> {
-        for channel in self.ledgers.channels()? {
-            if self.files.wal_dir.join(&channel).is_dir() {
-                self.import(&channel)?;
+        let (channels, ownership) = (self.ledgers.channels()?, self.ledgers.ownership());
+        for channel in &channels {
+            if self.files.wal_dir.join(channel).is_dir() {
+                self.import(channel)?;
             }
         }
-        self.ledgers.ownership().finish_takeover()?;
-        Ok(self.files.set_aside()?)
+        // Fabric keeps the files of removed channels. If it has not run on these ledgers, a WAL
+        // without a ledger may instead mean that `FileLedger.Location` is wrong.
+        if ownership.fabric_has_run() {
+            self.files.set_aside(|name| !channels.contains(name))?;
+        }
+        ownership.finish_takeover()?;
+        Ok(self.files.set_aside(|name| channels.contains(name))?)
     }
 
     fn import(&self, channel: &str) -> Result<(), TakeoverError> {

@@ -289,3 +289,14 @@ fn settings_that_fabric_reads_differently_are_listed() {
         assert_contains(&listed, expected);
     }
 }
+
+#[test]
+fn wal_without_a_ledger_is_moved_only_in_a_takeover() {
+    let mut site = Installation::of_orderer(0);
+    site.options.file_ledger.location = site.path("wrong");
+    site.open().unwrap();
+    assert!(site.path(SEGMENT).exists());
+    site.write("wrong/index/CURRENT", b"");
+    site.open().unwrap();
+    assert!(!site.path(SEGMENT).exists());
+}

@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use quorate_testkit::directory;
+use rustix::fs::{FlockOperation, fcntl_lock};
 
 use crate::command::CommandOutput;
 use crate::orderer::support::{Node, orderer_admin};
@@ -68,4 +69,15 @@ async fn sole_consenter_takes_over_and_commands_show_progress() {
         let kept = fs::read_dir(node.data(part).join("_fabric/fixture1/1"));
         assert_eq!(kept.unwrap().count(), 1);
     }
+}
+
+#[tokio::test]
+async fn locked_fabric_wal_prevents_startup() {
+    let mut node = Node::on_free_ports(0);
+    directory::copy(&fixture("storage/v2.5.16"), &node.data("")).unwrap();
+    let path = node.data("wal/fixture1/0000000000000000-0000000000000000.wal");
+    let segment = fs::File::options().write(true).open(&path).unwrap();
+    fcntl_lock(&segment, FlockOperation::LockExclusive).unwrap();
+    node.assert_start_fails("stop Fabric's orderer").await;
+    assert!(path.exists());
 }
