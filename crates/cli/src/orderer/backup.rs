@@ -65,7 +65,8 @@ pub(super) fn back_up(
     let location = arguments.ledgers.location(environment)?;
     let mut failed = Vec::new();
     let channels = arguments.ledgers.channels(&location)?;
-    let _lock = ownership::lock_if_ledger(&arguments.to).context("cannot write the backup")?;
+    let _lock = ownership::lock_if_ledger(&arguments.to)
+        .context("cannot write the backup there; choose another directory")?;
     let mut unfinished = backup::unfinished(&arguments.to)?;
     let started = unfinished.iter().chain(&channels).cloned().collect();
     backup::set_unfinished(&arguments.to, &started)?;

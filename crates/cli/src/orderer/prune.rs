@@ -79,8 +79,8 @@ pub(super) async fn run(
     }
     // Write a verified, durable copy first. Only blocks in that copy may be removed.
     let archive = chain_dir(&arguments.archive, channel);
-    let _lock =
-        ownership::lock_if_ledger(&arguments.archive).context("cannot write the archive")?;
+    let _lock = ownership::lock_if_ledger(&arguments.archive)
+        .context("cannot write the archive there; choose another directory")?;
     let extent = CopyExtent::WholeFilesBelow(below);
     let archived = Progress::of_bytes(&format!("archiving {channel}"), |progress| {
         copy(&dir, &archive, channel, extent, progress)
