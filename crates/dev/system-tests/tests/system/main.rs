@@ -13,6 +13,7 @@
 mod channel_tool;
 mod cluster;
 mod command;
+mod fabric_programs;
 mod failpoints;
 mod faults;
 mod notary_cluster;

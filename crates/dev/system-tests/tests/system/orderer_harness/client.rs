@@ -251,11 +251,12 @@ pub(crate) fn edit_raft(config: &mut Config, edit: impl FnOnce(&mut ConfigMetada
     });
 }
 
-/// Returns the name of a transaction, or `None` for a configuration envelope.
+/// Returns the name of a transaction, or `None` for a configuration envelope or a real chaincode
+/// transaction, which has a header extension.
 pub(crate) fn words(payload: &Payload) -> Option<String> {
     let header = payload.header.as_ref()?;
     let header = ChannelHeader::decode(header.channel_header.as_slice()).unwrap();
-    (header.r#type == HeaderType::EndorserTransaction as i32)
+    (header.r#type == HeaderType::EndorserTransaction as i32 && header.extension.is_empty())
         .then(|| String::from_utf8(payload.data.clone()).unwrap())
 }
 
