@@ -10,7 +10,7 @@ use quorate_orderer_admin::desired::{
     DesiredBatchSize, DesiredConfig, DesiredOrderer, DesiredOrganization, DesiredRaft,
     DesiredRaftOptions, DesiredState, ListChange, ListEdit, Scalar,
 };
-use quorate_orderer_admin::reconfigure::Reconfiguration;
+use quorate_orderer_admin::reconfigure::{Reconfiguration, ReconfigureError};
 
 use super::access::ChannelAccess;
 use super::reconfigure::UpdateOptions;
@@ -125,7 +125,14 @@ enum State {
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let desired = arguments.settings.desired()?;
-    let change = async |channel: &Reconfiguration<'_>| Ok(channel.apply(&desired).await?);
+    let enables_v3_0 = desired.capabilities.get("V3_0") == Some(&true);
+    let change = async |channel: &Reconfiguration<'_>| match channel.apply(&desired).await {
+        Err(ReconfigureError::Config(error)) if enables_v3_0 => bail!(
+            "{error}; V3_0 requires an endpoint for every orderer organisation (--endpoint) and \
+             no global addresses (--remove-global-addresses)"
+        ),
+        outcome => Ok(outcome?),
+    };
     let (options, access) = (&arguments.options, &arguments.access);
     options.run(access, PathBuf::new(), change).await?;
     Ok(ExitCode::SUCCESS)

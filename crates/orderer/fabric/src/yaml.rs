@@ -16,7 +16,6 @@ use std::fmt;
 use serde::de::{self, DeserializeOwned};
 
 pub use scalar::size;
-pub use tree::repair_spacing;
 
 /// The maximum number of warnings about one file.
 const MAX_WARNINGS: usize = 100;

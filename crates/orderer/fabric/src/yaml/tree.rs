@@ -60,8 +60,7 @@ pub(super) fn read(text: &str, context: &Context<'_>) -> Result<Node, YamlError>
 
 /// Adds white space that the YAML standard requires but Go's parsers do not. Line numbers and
 /// values stay the same.
-#[must_use]
-pub fn repair_spacing(text: &str) -> String {
+fn repair_spacing(text: &str) -> String {
     let mut text = text.to_owned();
     for _ in 0..MAX_REPAIRS {
         let Some((offset, count)) = missing_spaces(&text) else {

@@ -125,6 +125,9 @@ fn risky_options_produce_warnings() {
     assert_warns("HeartbeatTick: 1", "HeartbeatTick: 3", &words);
     let words = ["AbsoluteMaxBytes is 99 MiB", "MaxRecvMsgSize"];
     assert_warns("AbsoluteMaxBytes: 10 MB", "AbsoluteMaxBytes: 99 MB", &words);
+    assert_warns("Port: 21060", "Port: 70000", &["highest port is 65535"]);
+    let twice = "Port: 1\n            Port: 21060";
+    assert_warns("Port: 21060", twice, &["Port is already set"]);
     let words = ["two consenters have the address 127.0.0.1:21050"];
     assert_warns("Port: 21060", "Port: 21050", &words);
     let words = [

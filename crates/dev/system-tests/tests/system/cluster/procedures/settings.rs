@@ -10,6 +10,25 @@ use crate::orderer_harness::CHANNEL;
 use crate::orderer_harness::client::transaction;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn v3_0_requires_removing_the_global_addresses() {
+    let network = Network::start(1, 1, &SETTINGS).await;
+    let operator = Operator::new(&network, 0);
+    fs::write(operator.file("global.yaml"), "Orderer: {Addresses: [a:1]}").unwrap();
+    let org1 = format!("Org1MSP={}", operator.file(ORG1_ADMIN[3]).display());
+    let update = ["update", "global.yaml", "--sign-as", &org1];
+    let outcome = operator.channel(&update).await;
+    outcome.assert_success(&[]);
+    let enable = ["set", "--capability", "channel=V3_0", "--dry-run"];
+    let outcome = operator.channel(&enable).await;
+    outcome.assert_failure(&["not allowed with V3_0", "--remove-global-addresses"]);
+    let outcome = operator
+        .channel(&["set", "--remove-global-addresses"])
+        .await;
+    outcome.assert_success(&["in effect"]);
+    operator.channel(&enable).await.assert_success(&["+ V3_0"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_change_by_flags_and_by_file() {
     let network = Network::start(1, 1, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
