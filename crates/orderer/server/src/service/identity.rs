@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_fabric::msp::{Identity, LocalMsp, SignError, Signer};
+use quorate_fabric::msp::{Identity, LocalMsp, SignError, Signer, msp_dir_warnings};
 use quorate_hsm::{DEFAULT_SESSIONS, Hsm, HsmError};
 use quorate_identity::{
     PublicKey, SecureHash, SignatureScheme, SigningError, SigningKey, UnixTime,
@@ -15,7 +15,7 @@ use quorate_identity::{
 use quorate_runtime::operations::Health;
 use quorate_runtime::tasks::{blocking, lock};
 use quorate_runtime::{Clock, Tasks};
-use tracing::{error, info};
+use tracing::{error, info, warn};
 
 use super::{LOG_TARGET, OrdererError};
 use crate::config::{General, Pkcs11};
@@ -63,6 +63,9 @@ impl LocalIdentity {
     /// Loads the identity and checks that its key is usable. Blocks the calling thread.
     pub(super) fn load(general: &General) -> Result<Self, OrdererError> {
         let (dir, msp_id) = (&general.local_msp_dir, &general.local_msp_id);
+        for warning in msp_dir_warnings(dir) {
+            warn!(target: LOG_TARGET, "{warning}");
+        }
         if let Some(options) = &general.bccsp.pkcs11 {
             let (_, identity) = LocalMsp::load_without_key(dir, msp_id)?;
             let signer = Arc::new(HsmSigner::open(options, &identity)?);
