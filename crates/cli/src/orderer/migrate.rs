@@ -1,4 +1,4 @@
-//! `quorate orderer preflight` and `quorate orderer export`: migration from and to Fabric's orderer.
+//! `quorate orderer preflight` and `quorate orderer export`: migration from and to Fabric.
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;

@@ -171,8 +171,9 @@ impl Profile {
         Self::from_yaml_and_environment(configtx, name, &|_| None)
     }
 
-    /// Like [`Profile::from_yaml`], but variables such as `CONFIGTX_PROFILES_P_ORDERER_BATCHTIMEOUT`
-    /// override the keys of the file. `variable` returns the value of an environment variable.
+    /// Like [`Profile::from_yaml`], but variables such as
+    /// `CONFIGTX_PROFILES_P_ORDERER_BATCHTIMEOUT` override the keys of the file. `variable` returns
+    /// the value of an environment variable.
     ///
     /// # Errors
     /// As [`Profile::from_yaml`].
@@ -200,7 +201,7 @@ impl Profile {
         Ok(Self { settings, warnings })
     }
 
-    /// Returns warnings about doubtful YAML in `configtx.yaml` and in the profile's MSP directories.
+    /// Returns warnings about doubtful YAML in `configtx.yaml` and the profile's MSP directories.
     #[must_use]
     pub fn warnings(&self, files: &DiskFiles) -> Vec<String> {
         let profile = &self.settings;

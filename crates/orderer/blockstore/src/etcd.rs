@@ -1,12 +1,13 @@
 //! Reads and writes a channel's Raft state in etcd's file formats, which Fabric's orderer uses.
 //!
 //! ```text
-//! <WALDir>/<channel>/<sequence>-<first index>.wal   frames: length u64 · record · padding to 8 bytes
+//! <WALDir>/<channel>/<sequence>-<first index>.wal   frames: length u64 · record · padding
 //! <SnapDir>/<channel>/<term>-<index>.snap           a checksum and a raftpb.Snapshot
 //! ```
 //!
-//! The top byte of a frame's length holds the size of the padding. Each record has the CRC-32C of
-//! the data of all records so far. Segments are preallocated, so a length of zero ends a segment.
+//! Frames are padded to a multiple of 8 bytes. The top byte of a frame's length holds the size of
+//! the padding. Each record has the CRC-32C of the data of all records so far. Segments are
+//! preallocated, so a length of zero ends a segment.
 //!
 //! Start reading at [`EtcdFiles`].
 
@@ -33,6 +34,7 @@ use crate::files::{list_names, sync_dir};
 use crate::ownership::set_aside;
 use crate::recovery::is_zero_filled;
 
+// The values of `Record::kind`.
 const METADATA: i64 = 1;
 const ENTRY: i64 = 2;
 const HARD_STATE: i64 = 3;
@@ -227,7 +229,8 @@ impl EtcdFiles<'_> {
         create(self.wal_dir, channel, &file_name(0, 0, ".wal"), &wal.bytes)
     }
 
-    /// Checks that no Fabric orderer has a WAL open, as one with another ledger directory could.
+    /// Checks that no Fabric orderer has a WAL open. The ledger's lock does not exclude an orderer
+    /// that has the same `Consensus.WALDir` and another `FileLedger.Location`.
     ///
     /// # Errors
     /// Returns [`StoreError::WalInUse`], or another error if a file cannot be opened.

@@ -9,7 +9,7 @@
 //! * [`ChainReader`] scans a chain's files read-only, without relying on the index.
 //! * [`verify`] checks hashes and signatures, both of received blocks and of block files.
 //! * [`backup`] copies chains and detects forks between copies.
-//! * [`ownership`] and [`etcd`] pass the directories and the Raft state from and to Fabric's orderer.
+//! * [`ownership`] and [`etcd`] pass the directories and the Raft state from and to Fabric.
 //!
 //! Callers must verify a block's signatures, policies and consenter metadata before appending it.
 //! The store checks only the block number and the previous hash.

@@ -2,9 +2,10 @@
 //! an export.
 //!
 //! Fabric keeps its block index in the LevelDB database `<location>/index`, and locks the file
-//! `LOCK` in it. Quorate takes the same lock and moves the database aside, because it would be stale
-//! after the first append. Fabric does not start if that directory is neither empty nor a database.
-//! It therefore cannot start until an export has emptied the directory, and then rebuilds its index.
+//! `LOCK` in it. Quorate takes the same lock and moves the database aside, because it would be
+//! stale after the first append. Fabric does not start if that directory is neither empty nor a
+//! database. It therefore cannot start until an export has emptied the directory, and then rebuilds
+//! its index.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind};
@@ -26,7 +27,8 @@ const LOCK_FILE: &str = "LOCK";
 const TAKEOVER_FILE: &str = "takeover.quorate";
 
 const NOTICE_FILE: &str = "README.quorate";
-const NOTICE: &str = "Quorate has the Raft state of these ledgers, so Fabric's orderer cannot start.\n\
+const NOTICE: &str = "Quorate has the Raft state of these ledgers, so Fabric's orderer cannot \
+    start.\n\
     Do not delete this directory. To return to Fabric, run: quorate orderer export --to fabric\n";
 
 /// Quorate's exclusive use of a ledger directory. Holds Fabric's lock until it is dropped.
@@ -55,7 +57,8 @@ impl Ownership {
         ownership.create(NOTICE_FILE, NOTICE)?;
         let mut names = list_names(&ownership.dir)?;
         names.retain(|name| ![LOCK_FILE, NOTICE_FILE, TAKEOVER_FILE].contains(&name.as_str()));
-        // The manifest goes first, so that Fabric cannot open a part of the database.
+        // Reverse order moves `MANIFEST-*` first, so that Fabric cannot open a part of the
+        // database.
         names.reverse();
         set_aside(location, INDEX_DIR, &names)?;
         Ok(ownership)

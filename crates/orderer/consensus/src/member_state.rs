@@ -58,7 +58,7 @@ impl MemberState {
         (ours.term > theirs.term || same_vote) && self.end() >= other.end()
     }
 
-    /// Applies the rules for a leader's snapshot and entries to this state.
+    /// Validates the snapshot and the entries as if a leader had sent them.
     ///
     /// # Errors
     /// Returns the first rule that the state breaks.

@@ -3,8 +3,8 @@
 //!
 //! The WAL already contains each group's newest snapshot. These files exist for operators and tools
 //! that expect snapshot files, and as a history. No temporary files are used: a partially written
-//! file fails its checksum and is removed when the directory is next opened. Fabric's snapshot files
-//! have the same names, and are never removed.
+//! file fails its checksum and is removed when the directory is next opened. Fabric's snapshot
+//! files have the same names, and are never removed.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -70,7 +70,7 @@ impl SnapshotFiles {
         Ok(())
     }
 
-    /// Durably removes the snapshot files in `dir`, and then `dir` itself if it is empty.
+    /// Durably removes this crate's snapshot files in `dir`, and then `dir` if it is empty.
     pub fn remove_all(dir: &Path) -> io::Result<()> {
         if !dir.try_exists()? {
             return Ok(());

@@ -1,10 +1,9 @@
 //! The orderer's configuration: the `orderer.yaml` of Fabric v2.5 or v3, `ORDERER_…`
 //! environment overrides, and an additional `Quorate` section.
 //!
-//! [`load`] finds the file in the same way as Fabric and returns a [`LoadedConfig`]. It contains
-//! the [`Options`], with defaults applied and paths made absolute, and the notices to log once
-//! logging is initialised. Missing certificates and ports in use are detected later, by
-//! the components that use them.
+//! [`load`] finds the file and returns a [`LoadedConfig`]. It contains the [`Options`], with
+//! defaults applied and paths made absolute, and the notices to log once logging is initialised.
+//! Missing certificates and ports in use are detected later, by the components that use them.
 //!
 //! The parser accepts what Fabric's parser accepts: keys in any letter case, numbers and booleans
 //! as strings, Go durations (`5s`, `1m0s`, `250ms`), sizes such as `1 MB`, and lists written as

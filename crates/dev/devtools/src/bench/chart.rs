@@ -122,7 +122,7 @@ pub(super) fn render_bars(groups: &[BarGroup], caption: &str) -> String {
     document(y, &svg)
 }
 
-/// Checks that a chart can be written to `file`, so that a wrong path is reported before a long run.
+/// Checks that a chart can be written to `file`, to report a wrong path before a long run.
 pub(super) fn check_writable(file: &Path) -> Result<()> {
     let opened = fs::File::options().create(true).append(true).open(file);
     opened.with_context(|| format!("cannot write {}", file.display()))?;

@@ -4,9 +4,9 @@
 //! Messages are signed in advance, so the result covers only the ordering service and the
 //! connections to it. The senders and the reader share the CPU cores with the orderers.
 //!
-//! Options select four other measurements: a comparison with Fabric's orderer (`--fabric`), the cost
-//! of many idle channels (`--channels`), catch-up and restart with a large ledger (`--stored`), and
-//! leader failover (`--kill-leader`).
+//! Options select four other measurements: a comparison with Fabric's orderer (`--fabric`), the
+//! cost of many idle channels (`--channels`), catch-up and restart with a large ledger
+//! (`--stored`), and leader failover (`--kill-leader`).
 
 mod catch_up;
 mod channels;

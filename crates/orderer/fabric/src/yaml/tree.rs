@@ -71,8 +71,8 @@ fn repair_spacing(text: &str) -> String {
     text
 }
 
-/// Returns the offset and number of the first missing spaces: before a comment, or at the start of a
-/// line that continues a quoted string or a collection in brackets.
+/// Returns the offset and number of the first missing spaces: before a comment, or at the start of
+/// a line that continues a quoted string or a collection in brackets.
 fn missing_spaces(text: &str) -> Option<(usize, usize)> {
     const INDENT: usize = 32;
     let mut open = Vec::new();

@@ -227,7 +227,7 @@ impl BlockId {
             "oldest" => Self::Oldest,
             "newest" => Self::Newest,
             "config" => Self::Config,
-            // Fabric converts a signed number, and its ledger takes the maximum as the last block.
+            // Fabric casts -1 to `u64::MAX`, which selects the last block of its ledger.
             _ => match text.parse::<i64>().ok()? {
                 -1 => Self::Newest,
                 number => Self::Number(BlockNumber(number.cast_unsigned())),
@@ -242,7 +242,8 @@ pub enum AccessError {
     /// This orderer has no channel with that name.
     #[error("channel does not exist")]
     ChannelNotExist,
-    /// This orderer is not a consenter of the channel, or is still onboarding.
+    /// This orderer is not a consenter of the channel, or is still onboarding. The message is
+    /// Fabric's.
     #[error("channel is not ready, he is a follower")]
     Follower,
     /// The channel is being removed.

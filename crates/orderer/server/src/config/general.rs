@@ -353,7 +353,8 @@ impl Pkcs11 {
     fn read(section: Section<'_>) -> Self {
         let section = section.containing_secret();
         read_hash(&section);
-        // The orderer generates no keys, and always verifies signatures in software.
+        // The orderer generates no keys, and always verifies signatures in software. Reading these
+        // settings only marks them as known.
         for key in ["Immutable", "SoftwareVerify", "FileKeyStore"] {
             section.is_set(key);
         }

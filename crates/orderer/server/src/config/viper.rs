@@ -249,6 +249,7 @@ impl<'a> Section<'a> {
 
     /// Returns whether the file or the environment gives `key` a value.
     pub(super) fn is_set(&self, key: &str) -> bool {
+        // `|` runs both calls, which mark the key and its variable as known.
         self.has(key) | self.env_override(key).is_some()
     }
 

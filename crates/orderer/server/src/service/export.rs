@@ -67,7 +67,7 @@ pub enum ExportError {
     Incarnation(#[from] IncarnationError),
 }
 
-/// What an export has left for one channel.
+/// The result of exporting one channel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExportedChannel {
     /// The channel's name.
@@ -96,7 +96,7 @@ pub fn export(
         ownership::lock_if_ledger(location)?;
         return Ok(None);
     }
-    // This recovers from a crash, completes removals, and takes back an interrupted export.
+    // This recovers from a crash, completes removals, and rolls back an interrupted export.
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let storage = open_storage(options, &metrics, clock.clone(), entropy).map_err(Box::new)?;
     let (ledgers, incarnations) = (&storage.ledgers, &storage.incarnations);

@@ -14,7 +14,7 @@ use tracing::{error, info};
 use super::LOG_TARGET;
 use crate::registrar::{IncarnationError, Incarnations};
 
-/// Describes a state for which [`is_outdated`] holds.
+/// The message for a state for which [`is_outdated`] returns `true`.
 pub(super) const OUTDATED: &str = "the WAL of the only consenter is older than its ledger";
 
 /// An I/O error while Fabric's Raft state is imported. The next start repeats the import.
@@ -39,6 +39,7 @@ pub(super) fn is_outdated(state: &MemberState, newest: &Block) -> bool {
         && state.members().len() == 1
 }
 
+/// The import of all channels. It runs at every start, and before an export.
 pub(super) struct Takeover<'a> {
     pub(super) files: EtcdFiles<'a>,
     pub(super) ledgers: &'a Ledgers,

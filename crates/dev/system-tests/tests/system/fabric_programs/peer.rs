@@ -27,7 +27,8 @@ pub(super) const PEER_SETTINGS: ChannelSpec = ChannelSpec {
     preferred_max_bytes: 8 << 10,
     ..SETTINGS
 };
-/// How long the client waits for a transaction, which an election can lose, before it sends another.
+/// How long the client waits for a commit before it sends the next transaction. A transaction can
+/// be lost in an election.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The validation code of a transaction that the peer has applied to its state.
 const VALID: u8 = 0;
@@ -123,8 +124,8 @@ impl<'a> Peer<'a> {
             // The peer cannot build events for blocks that contain the envelopes of a `Load`.
             let approve = format!(
                 "lifecycle chaincode approveformyorg {definition} --version 1 --waitForEvent=false \
-                 --package-id {padding} -o 127.0.0.1:{port} --tls \
-                 --cafile crypto/ordererOrganizations/orderer.test/tlsca/tlsca.orderer.test-cert.pem"
+                 --package-id {padding} -o 127.0.0.1:{port} --tls --cafile \
+                 crypto/ordererOrganizations/orderer.test/tlsca/tlsca.orderer.test-cert.pem"
             );
             let query = format!("lifecycle chaincode queryapproved {definition}");
             let is_committed = async || self.client(&query).await.code == 0;
@@ -143,7 +144,7 @@ impl<'a> Peer<'a> {
         }
     }
 
-    /// Waits until [`Self::transact`] has committed as many more transactions as there are orderers.
+    /// Waits until [`Self::transact`] has committed one more transaction per orderer.
     pub(super) async fn wait_for_commits(&self) {
         let goal = *self.committed.borrow() + self.orderer_ports.len();
         until("the peer commits", async || {

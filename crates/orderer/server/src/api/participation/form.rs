@@ -17,12 +17,12 @@ pub(super) const BLOCK_PART: &str = "config-block";
 /// The name of the form part that contains the configuration update.
 pub(super) const UPDATE_PART: &str = "config-update-envelope";
 
-/// The number of unexpected parts in a request's multipart form after which parsing
-/// stops. A single unexpected part already makes the form invalid.
+/// The number of unexpected parts in a request's multipart form after which parsing stops. A single
+/// unexpected part already makes the form invalid.
 const MAX_PARTS: usize = 8;
 
-/// The reason why the multipart form of a request is rejected. The API returns the
-/// message to the client.
+/// The reason why the multipart form of a request is rejected. The API returns the message to the
+/// client.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FormError {
     #[error("unsupported Content-Type: [{}]", .0.join(" "))]
