@@ -5,6 +5,7 @@
 //! crate's storage adapter, and the public input and output types.
 
 mod bootstrap;
+mod history;
 mod recovery;
 mod store;
 mod validation;
@@ -18,6 +19,7 @@ use raft::{RawNode, SnapshotStatus, StateRole};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
+use self::history::HistoryCheck;
 use self::recovery::{TermProbe, is_term_probe};
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::RaftStorage;
@@ -79,6 +81,9 @@ pub const MAX_COMMITTED_BYTES: u64 = 16 << 20;
 /// caught up. If a leader relies on entries that this member does not have, the WAL was lost, and
 /// [`Group::step`] returns [`GroupError::WalLost`]. The member notifies the leader, which resends
 /// the entries.
+///
+/// A founding member that has lost all its data looks like a member of a new group.
+/// [`Group::create_or_rejoin`] therefore asks the other members whether the group has history.
 pub struct Group {
     id: GroupId,
     options: Options,
@@ -92,6 +97,9 @@ pub struct Group {
     /// The requests with which a member that lost its WAL asks the others for the current term. Set
     /// until it has learned the term.
     term_probe: Option<TermProbe>,
+    /// The responses so far to the question whether the group is new. Used only in the state
+    /// [`RecoveryState::Bootstrapping`].
+    history_check: HistoryCheck,
     /// The group's initial state, which must be its first write to the WAL.
     bootstrap_write: Option<WalWrite>,
     /// The sequence number of the most recent batch of work ([`Ready`]) returned to the caller.
@@ -147,6 +155,7 @@ impl Group {
     pub fn tick(&mut self) {
         if self.node.raft.state != StateRole::Leader {
             self.check_caught_up();
+            self.tick_history_check();
             if matches!(self.recovery_state, RecoveryState::Joining(_)) {
                 self.abstain_ticks = self.abstain_ticks.saturating_sub(1);
                 if self.abstain_ticks == 0 {
@@ -230,6 +239,9 @@ impl Group {
         message.priority = 0;
         message.deprecated_priority = 0;
 
+        if self.step_history_check(&message) {
+            return Ok(());
+        }
         self.detect_wal_loss(&message)?;
         self.update_catch_up_target(&message);
         if self.term_probe.is_some() {
@@ -400,11 +412,11 @@ impl Group {
         }
         // The group must not vote, acknowledge or apply anything until its bootstrap write is
         // durable.
-        let is_bootstrapping = self
+        let awaits_first_write = self
             .pending_writes
             .front()
             .is_some_and(|write| write.raft_ready_number.is_none());
-        if is_bootstrapping || (!self.node.has_ready() && !self.recovery_state_changed) {
+        if awaits_first_write || (!self.node.has_ready() && !self.recovery_state_changed) {
             return Ok(None);
         }
         let mut raft = self.node.ready();

@@ -69,12 +69,16 @@ impl MemberState {
 
 impl Wal {
     /// Reads the complete state of a group that is not running. Returns `None` if the member is
-    /// still recovering from WAL loss, because its state then lacks earlier votes and entries.
+    /// recovering from WAL loss or has not ruled it out, because its state may lack earlier votes
+    /// and entries.
     ///
     /// # Errors
     /// Returns an error if the entries cannot be read.
     pub fn export(&self, group: &RecoveredGroup) -> Result<Option<MemberState>, WalError> {
-        if matches!(group.recovery_state, RecoveryState::Recovering(_)) {
+        if matches!(
+            group.recovery_state,
+            RecoveryState::Recovering(_) | RecoveryState::Bootstrapping
+        ) {
             return Ok(None);
         }
         let mut state = MemberState {

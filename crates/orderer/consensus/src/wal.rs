@@ -95,12 +95,15 @@ pub(crate) enum RecoveryState {
     Joining(CatchUpTarget),
     /// The member is known to have lost its WAL and has not caught up yet.
     Recovering(CatchUpTarget),
+    /// The member has the initial log of a new group, but the other members have not confirmed
+    /// that the group is new.
+    Bootstrapping,
 }
 
 impl RecoveryState {
     pub(crate) fn catch_up_target(self) -> Option<CatchUpTarget> {
         match self {
-            Self::Normal => None,
+            Self::Normal | Self::Bootstrapping => None,
             Self::Joining(target) | Self::Recovering(target) => Some(target),
         }
     }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use raft::eraftpb::{Entry, HardState};
 use raft::{Config, RawNode};
 
+use super::history::HistoryCheck;
 use super::recovery::TermProbe;
 use super::store::RaftStorage;
 use super::{
@@ -68,6 +69,27 @@ impl Group {
         };
         let mut group = Self::start(id, options, store, RecoveryState::Normal, LogIndex::ZERO)?;
         group.bootstrap_write = Some(bootstrap_write);
+        Ok(group)
+    }
+
+    /// Like [`Group::create`], for a caller that cannot know whether the group is new.
+    ///
+    /// The member neither votes nor campaigns until the other members have confirmed that the group
+    /// has held no election. If it has, the member recovers as after
+    /// [`Group::rejoin_after_wal_loss`].
+    pub fn create_or_rejoin(
+        id: GroupId,
+        options: Options,
+        members: &[RaftId],
+        entry_reader: Arc<dyn EntryReader>,
+    ) -> Result<Self, GroupError> {
+        let mut group = Self::create(id, options, members, entry_reader)?;
+        if members.len() > 1
+            && let Some(write) = &mut group.bootstrap_write
+        {
+            group.recovery_state = RecoveryState::Bootstrapping;
+            write.recovery_state = Some(group.recovery_state);
+        }
         Ok(group)
     }
 
@@ -224,6 +246,7 @@ impl Group {
             recovery_state_changed: false,
             term_probe: matches!(recovery_state, RecoveryState::Recovering(_))
                 .then(TermProbe::default),
+            history_check: HistoryCheck::default(),
             bootstrap_write: None,
             number: 0,
             pending_writes: VecDeque::new(),

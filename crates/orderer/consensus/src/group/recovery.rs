@@ -58,6 +58,18 @@ pub(super) fn is_term_probe(message: &Message) -> bool {
     message.msg_type == MessageType::MsgRequestPreVote && message.term == 1
 }
 
+/// Builds a request for the current term. A pre-vote request for term 1 has no side effects, and
+/// its rejection carries the recipient's current term.
+pub(super) fn term_probe(from: RaftId, to: RaftId) -> Message {
+    Message {
+        msg_type: MessageType::MsgRequestPreVote,
+        from: from.0,
+        to: to.0,
+        term: 1,
+        ..Default::default()
+    }
+}
+
 impl Group {
     /// Requests the current term from the other members if this member is recovering from WAL loss
     /// and does not know it yet. Call this on every tick with the application's member list,
@@ -80,15 +92,7 @@ impl Group {
         let Some(TermProbe { pending, .. }) = &self.term_probe else {
             return &[];
         };
-        // A pre-vote request for term 1 has no side effects, and its rejection carries the
-        // recipient's current term.
-        let requests = pending.iter().map(|&to| Message {
-            msg_type: MessageType::MsgRequestPreVote,
-            from: own_id.0,
-            to: to.0,
-            term: 1,
-            ..Default::default()
-        });
+        let requests = pending.iter().map(|&to| term_probe(own_id, to));
         self.node.raft.msgs.extend(requests);
         pending
     }
@@ -188,7 +192,7 @@ impl Group {
             target.index = target.index.max(message.index);
         }
         self.set_recovery_state(match self.recovery_state {
-            RecoveryState::Normal => RecoveryState::Normal,
+            RecoveryState::Normal | RecoveryState::Bootstrapping => return,
             RecoveryState::Joining(previous) => RecoveryState::Joining(target.max(previous)),
             RecoveryState::Recovering(previous) => RecoveryState::Recovering(target.max(previous)),
         });
@@ -213,7 +217,7 @@ impl Group {
         match self.recovery_state {
             RecoveryState::Normal => false,
             RecoveryState::Joining(_) => self.abstain_ticks > 0,
-            RecoveryState::Recovering(_) => true,
+            RecoveryState::Recovering(_) | RecoveryState::Bootstrapping => true,
         }
     }
 

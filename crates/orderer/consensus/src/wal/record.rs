@@ -123,6 +123,7 @@ pub(super) fn put(
                 RecoveryState::Normal => 0,
                 RecoveryState::Joining(_) => 1,
                 RecoveryState::Recovering(_) => 2,
+                RecoveryState::Bootstrapping => 3,
             });
             if let Some(target) = recovery_state.catch_up_target() {
                 put_u64(out, target.term);
@@ -292,6 +293,7 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
             0 => RecoveryState::Normal,
             1 => RecoveryState::Joining(take_catch_up_target(&mut rest)?),
             2 => RecoveryState::Recovering(take_catch_up_target(&mut rest)?),
+            3 => RecoveryState::Bootstrapping,
             _ => return Err(Malformed("unknown recovery state")),
         }),
         KIND_INSTALL => Record::Install(take_snapshot(&mut rest)?),
@@ -442,6 +444,7 @@ mod tests {
             Just(Record::Remove),
             prop_oneof![
                 Just(RecoveryState::Normal),
+                Just(RecoveryState::Bootstrapping),
                 catch_up_targets().prop_map(RecoveryState::Joining),
                 catch_up_targets().prop_map(RecoveryState::Recovering)
             ]

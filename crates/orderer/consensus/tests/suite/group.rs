@@ -95,6 +95,14 @@ impl Cluster {
         self.add(id, group, log);
     }
 
+    /// Starts a founding member that does not know whether the group is new.
+    fn create_or_rejoin(&mut self, id: u64) {
+        let (ids, log) = ([1, 2, 3].map(RaftId), Wal::in_memory());
+        let group = Group::create_or_rejoin(group_id(id), options(id), &ids, Arc::new(log.clone()));
+        self.add(id, group.unwrap(), log);
+        self.settle();
+    }
+
     fn join(&mut self, id: u64) {
         let log = Wal::in_memory();
         let group = Group::join(group_id(id), options(id), Arc::new(log.clone())).unwrap();
@@ -390,6 +398,59 @@ fn recovering_member_does_not_vote() {
     cluster.propose(leader, "b");
     assert_eq!(cluster.texts(2), ["a", "b"]);
     cluster.transfer_leadership(leader, 2);
+}
+
+#[test]
+fn wiped_founder_does_not_elect_lagging_member() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
+        cluster.cut = vec![3];
+        cluster.propose(1, "acknowledged");
+        cluster.cut = vec![1];
+        cluster.create_or_rejoin(2);
+        if restarts {
+            cluster.restart(2);
+        }
+        cluster.tick(100);
+        assert_eq!(cluster.group(3).status().role.leader, RaftId::NONE);
+        cluster.cut = vec![];
+        cluster.tick(100);
+        for id in 1..=3 {
+            assert_eq!(cluster.texts(id), ["acknowledged"]);
+            assert!(cluster.group(id).can_vote());
+        }
+    }
+}
+
+#[test]
+fn wiped_majority_waits_for_slow_member_with_history() {
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
+    cluster.propose(1, "a");
+    cluster.cut = vec![1];
+    cluster.create_or_rejoin(2);
+    cluster.create_or_rejoin(3);
+    cluster.tick(5);
+    cluster.group(2).campaign();
+    cluster.settle();
+    assert!(!cluster.is_leader(2));
+    cluster.cut = vec![];
+    cluster.tick(10);
+    assert_eq!([cluster.texts(2), cluster.texts(3)], [["a"], ["a"]]);
+}
+
+#[test]
+fn new_group_starts_with_all_members_or_later_with_a_majority() {
+    for (started, ticks, votes) in [(3, 1, true), (2, 9, false), (2, 10, true), (1, 50, false)] {
+        let mut cluster = Cluster::new(&[]);
+        (1..=started).for_each(|id| cluster.create_or_rejoin(id));
+        cluster.tick(ticks);
+        cluster.restart(1);
+        assert_eq!(cluster.group(1).can_vote(), votes, "{started}, {ticks}");
+        cluster.tick(60);
+        (started + 1..=3).for_each(|id| cluster.create_or_rejoin(id));
+        cluster.tick(10);
+        assert!((1..=3).all(|id| cluster.group(id).can_vote()));
+    }
 }
 
 #[test]
@@ -716,6 +777,8 @@ fn send_forged_messages(seed: u64) {
     }
     if rng.random_bool(0.2) {
         cluster.wipe(size);
+    } else if rng.random_bool(0.2) {
+        cluster.create_or_rejoin(size);
     }
     for _ in 0..60 {
         let to = if rng.random_bool(0.1) {

@@ -391,11 +391,23 @@ impl StoredChain {
             Group::from_snapshot(id, options, snapshot, entries)?
         } else if self.store.height() == BlockNumber(1) {
             is_new_group = true;
-            Group::create(id, options, members, entries)?
-        } else {
+            Group::create_or_rejoin(id, options, members, entries)?
+        } else if self.is_newest_addition(options.id)? {
             Group::join(id, options, entries)?
+        } else {
+            Group::rejoin_after_wal_loss(id, options, entries)?
         };
         Ok((incarnation, group, is_new_group))
+    }
+
+    /// Returns whether `raft_id` is the consenter that a configuration update added last. The group
+    /// may need its vote before it has ever run. Any other consenter without Raft state is assumed
+    /// to have lost it.
+    fn is_newest_addition(&self, raft_id: RaftId) -> Result<bool, StartError> {
+        let founders = self.previous_config(BlockNumber(1))?;
+        let founders = founders.map_or(0, |(_, genesis)| genesis.raft_metadata().consenters.len());
+        let next_id = self.metadata()?.unwrap_or_default().next_consenter_id;
+        Ok(raft_id.0 > founders as u64 && raft_id.0.saturating_add(1) == next_id)
     }
 }
 
@@ -415,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn recent_rotation_is_found_in_ledger() {
+    fn recent_addition_and_rotation_are_found_in_ledger() {
         let dir = tempfile::tempdir().unwrap();
         let ledgers = Ledgers::open(dir.path()).unwrap();
         let store = ledgers.get_or_create("fixture").unwrap();
@@ -437,6 +449,8 @@ mod tests {
         }
         store.sync().unwrap();
         let chain = StoredChain::read(store).unwrap().unwrap();
+        let is_new = [2, 3, 4].map(|id| chain.is_newest_addition(RaftId(id)).unwrap());
+        assert_eq!(is_new, [false, false, true]);
         let timestamp = created_at(&blocks[9]).unwrap();
         let rotated =
             |now| chain.members_before_recent_rotation(&consenters(&blocks[9]), UnixTime(now));

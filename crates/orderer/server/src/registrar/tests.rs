@@ -122,14 +122,15 @@ async fn initial_readiness(resources: RegistrarContext, tasks: Tasks) -> (String
     (report.status, reason.unwrap_or_default())
 }
 
-/// WAL loss must block a rolling update. A joining orderer must not, because it is ready as soon as
+/// WAL loss must block a rolling update. A new channel must not, because it is ready as soon as
 /// there is a leader.
 #[tokio::test]
-async fn readiness_distinguishes_wal_loss_from_joining() {
+async fn readiness_distinguishes_wal_loss_from_new_channel() {
     for (height, wal_lost, expected) in [
         (2, true, "recovering"),
         (1, true, "recovering"),
-        (2, false, "leaderless"),
+        (2, false, "recovering"),
+        (1, false, "leaderless"),
     ] {
         let dir = tempfile::tempdir().unwrap();
         let tasks = Tasks::new("test");
@@ -143,7 +144,7 @@ async fn readiness_distinguishes_wal_loss_from_joining() {
         assert_eq!(status, expected);
         assert_eq!(
             reason.contains("no WAL for channel fixture and is waiting"),
-            wal_lost,
+            expected == "recovering",
             "{reason}"
         );
     }

@@ -65,6 +65,29 @@ async fn wiped_orderer_recovers_by_rejoining() {
     check_load(&network, &ALL, load).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: the tests of `quorate-consensus` cover the protocol"]
+async fn wiped_orderer_joined_with_genesis_block_does_not_vote() {
+    let (mut network, load, leader) = start_loaded(&SETTINGS, 25, 50).await;
+    let (wiped, lagging) = ((leader + 1) % 3, (leader + 2) % 3);
+    network.orderers[lagging].kill();
+    load.wait_for_progress(50).await;
+    network.orderers[leader].kill();
+    network.orderers[wiped].wipe();
+    network.run(lagging).await;
+    network.run_and_join(wiped).await;
+    network.orderers[wiped]
+        .wait_for_log("the group is not new")
+        .await;
+    sleep(2 * failover_limit(&SETTINGS)).await;
+    command(&network.orderers[lagging], &["status"]).assert_failure(&["NO LEADER"]);
+
+    network.run(leader).await;
+    wait_until_voting(&network, wiped).await;
+    load.wait_for_progress(50).await;
+    check_load(&network, &ALL, load).await;
+}
+
 /// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
 /// orderer that it has lost entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
