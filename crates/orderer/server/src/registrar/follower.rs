@@ -203,6 +203,7 @@ impl FollowerTask {
             FollowTarget::Eviction(number) => Some(*number),
             FollowTarget::Newest => self.max_height(&puller).await.prev(),
         };
+        puller.set_target(target_block.unwrap_or_default());
         info!(target: LOG, channel = %name, height = self.start.store.height().0,
             "Starting to follow the channel");
         let (mut unsynced, mut syncing) = (0, None);

@@ -52,6 +52,10 @@ const FORK_FAILURES_PER_LOG: u32 = 20;
 /// that may be faster.
 const SLOW_BATCH_THRESHOLD: Duration = Duration::from_secs(2);
 
+/// How long replication waits for an orderer that did not have the next block when it was chosen,
+/// if the block is known to exist. An orderer that was only a moment behind delivers it in time.
+const LAGGING_SOURCE_TIMEOUT: Duration = Duration::from_millis(200);
+
 /// How long replication reads blocks from one orderer before it switches to another, if there is
 /// one. The next orderer's blocks must continue the chain, which exposes an orderer that delivers
 /// different blocks than it showed when the chains were compared.
@@ -179,6 +183,10 @@ pub(crate) struct Puller {
     /// The number of attempts to pull that have failed, since the last block was returned, because
     /// the other orderers' chains have forked.
     fork_failures: u32,
+    /// The newest block that the caller knows to exist.
+    target: BlockNumber,
+    /// The newest block that any orderer reported when the current source was chosen.
+    newest_reported: BlockNumber,
 }
 
 /// The process-wide resources needed to pull blocks.
@@ -228,7 +236,15 @@ impl Puller {
             previous_source: None,
             rates: BTreeMap::new(),
             fork_failures: 0,
+            target: BlockNumber::ZERO,
+            newest_reported: BlockNumber::ZERO,
         }
+    }
+
+    /// Declares that the blocks up to `last` exist, so that an orderer that lacks them is not
+    /// waited for.
+    pub(crate) fn set_target(&mut self, last: BlockNumber) {
+        self.target = last;
     }
 
     /// Replaces the orderers to pull from, see [`ChannelConfig::orderer_endpoints`].
@@ -425,7 +441,21 @@ impl Puller {
             Some(session) => session,
             None => self.connect(number).await?,
         };
-        if self.fill_buffer(&mut session, number).await? {
+        let (endpoint, last) = (session.endpoint.clone(), session.last);
+        let is_lagging = last < number && number <= self.target.max(self.newest_reported);
+        let filling = self.fill_buffer(&mut session, number);
+        let keep_session = if is_lagging {
+            let behind = PullError::Behind {
+                requested: number,
+                endpoint,
+                last,
+            };
+            let filled = tokio::time::timeout(LAGGING_SOURCE_TIMEOUT, filling).await;
+            filled.unwrap_or(Err(behind))?
+        } else {
+            filling.await?
+        };
+        if keep_session {
             self.session = Some(session);
         }
         self.ready
@@ -437,6 +467,10 @@ impl Puller {
     /// from it.
     async fn connect(&mut self, number: BlockNumber) -> Result<PullSession, PullError> {
         let found = self.probe(number).await?;
+        self.newest_reported = found
+            .iter()
+            .map(|probed| probed.last)
+            .fold(number, Ord::max);
         let is_tried = |candidate: &ProbedOrderer| self.tried.contains(&candidate.endpoint);
         if found.iter().all(is_tried) {
             self.tried.clear();

@@ -104,6 +104,7 @@ impl BlockFetcher for ChannelReplication {
                     "Cannot read the end of the ledger, so no blocks are pulled");
                 return std::future::pending().await;
             };
+            puller.set_target(last);
             let mut blocks: Vec<StoredBlock> = Vec::new();
             let end = last.min(first.saturating_add(MAX_BLOCKS_PER_FETCH - 1));
             let retry = this.context.puller.options.retry_timeout;

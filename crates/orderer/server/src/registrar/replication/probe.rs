@@ -444,10 +444,8 @@ impl Puller {
                     Status::ServiceUnavailable => PullError::ServiceUnavailable,
                     other => PullError::Status(other.as_str_name().to_owned()),
                 };
-                // The two spaces match Fabric's output, where Go prints a protobuf message with a
-                // trailing space.
                 tracing::warn!(target: LOG, channel = %self.channel,
-                    "Received status:{}  from {}: {failure}",
+                    "Received status:{} from {}: {failure}",
                     status.as_str_name(), session.endpoint);
                 Err(failure)
             }

@@ -358,6 +358,17 @@ async fn puller_switches_away_from_slow_orderer() {
     assert_eq!((slow_server.streams(), fast_server.streams()), (1, 1));
 }
 
+#[tokio::test]
+async fn puller_leaves_orderer_that_is_known_to_be_behind() {
+    let tasks = Tasks::new("");
+    let (behind, _) = serve(0, lagging(10), &tasks).await;
+    let (ahead, _) = serve(1, honest(), &tasks).await;
+    let mut puller = puller(&tasks, &[&behind, &ahead]);
+    puller.tried = BTreeSet::from([ahead]);
+    puller.context.options.pull_timeout = 10 * TIMEOUT;
+    assert_complete_chain(&pull_all(puller).await);
+}
+
 /// A follower probes repeatedly for its whole lifetime, so a leak would accumulate.
 #[tokio::test]
 async fn completed_probe_leaks_no_tasks() {
@@ -566,9 +577,9 @@ async fn deliver_statuses_map_to_errors() {
             assert_eq!(puller.pull(BlockNumber::ZERO).await.unwrap_err(), expected);
         }
         if status == Status::Forbidden {
-            // Fabric's integration tests match this line, including the two spaces.
+            // Fabric's integration tests match this line.
             let line = format!(
-                "WARN Received status:FORBIDDEN  from {address}: forbidden pulling the channel channel={CHANNEL}"
+                "WARN Received status:FORBIDDEN from {address}: forbidden pulling the channel channel={CHANNEL}"
             );
             let logged = log.take();
             assert!(logged.contains(&line), "{logged:#?}");
