@@ -38,8 +38,8 @@ use crate::registrar::follower::{self, FollowTarget, Follower, FollowerStart, Fo
 /// data.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Clusters up to this size deliver blocks even without a leader, as in Fabric. Otherwise one of
-/// two orderers could never deliver alone.
+/// Clusters up to this size keep delivering blocks after they have lost their leader, as in Fabric.
+/// Otherwise one of two orderers could never deliver alone.
 const MAX_SMALL_CLUSTER_SIZE: usize = 2;
 
 /// How many consecutive times a channel may stop because another consenter addressed this orderer
@@ -385,7 +385,7 @@ impl RegistrarTask {
         epoch: RoleEpoch,
         tasks: &Tasks,
     ) -> ChannelRole {
-        let (outage_tx, outage) = watch::channel(false);
+        let (outage_tx, outage) = watch::channel(true);
         let (mut leader, mut view, mut halted) = (handle.leader(), handle.view(), handle.halted());
         let (requests, channel) = (self.requests.clone(), name.to_owned());
         let context = self.context.clone();
@@ -393,6 +393,8 @@ impl RegistrarTask {
         let mut trusted_config = handle.config();
         context.trust.update_channel(name, &trusted_config);
         tasks.spawn(format!("watch channel {name}"), async move {
+            // Clients take a successful Deliver request as the sign that a new channel can order.
+            let mut has_had_leader = false;
             loop {
                 let current_view = view.borrow_and_update().clone();
                 if !Arc::ptr_eq(&trusted_config, &current_view.config) {
@@ -401,10 +403,10 @@ impl RegistrarTask {
                 }
                 let small = current_view.consenters.len() <= MAX_SMALL_CLUSTER_SIZE;
                 let leaderless = *leader.borrow_and_update() == RaftId::NONE;
-                outage_tx.send_if_modified(|outage| {
-                    let previous = std::mem::replace(outage, leaderless && !small);
-                    previous != *outage
-                });
+                has_had_leader |= !leaderless;
+                let is_outage = leaderless && !(small && has_had_leader);
+                outage_tx
+                    .send_if_modified(|outage| std::mem::replace(outage, is_outage) != is_outage);
                 let halt = halted.borrow_and_update().clone();
                 if let Some(halt) = halt {
                     let request = RegistrarRequest::Halted(channel, epoch, halt);

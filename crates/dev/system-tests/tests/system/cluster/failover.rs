@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use quorate_devtools::local_orderers::ChannelSpec;
+use quorate_orderer_admin::grpc::{SeekRequest, SeekTarget};
 use quorate_testkit::poll::{TIMEOUT, until};
 use quorate_testkit::tier;
 use tokio::time::{Instant, sleep};
@@ -32,6 +33,24 @@ async fn stopping_leader_transfers_leadership() {
         assert!(!end.contains("Could not transfer the leadership of every channel"));
     };
     check_failovers(stop, "Raft leader changed: ").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn small_cluster_delivers_only_after_its_first_leader() {
+    let mut network = Network::create(2, 2, &SETTINGS, |_| ()).await;
+    network.run_and_join(0).await;
+    let (client, reader) = (network.orderers[0].client(), network.admin.clone());
+    let request = || SeekRequest::new(CHANNEL, SeekTarget::Oldest, SeekTarget::Oldest);
+    let error = client.deliver(request(), &reader).await.unwrap_err();
+    assert!(error.contains("ServiceUnavailable"), "{error}");
+
+    network.run_and_join(1).await;
+    network.leader(&[0, 1]).await;
+    network.orderers[1].kill();
+    network.orderers[0]
+        .wait_for_log("No leader is present")
+        .await;
+    client.deliver(request(), &reader).await.unwrap();
 }
 
 /// Terminates the leader repeatedly under load, and checks the failover time and that nothing is

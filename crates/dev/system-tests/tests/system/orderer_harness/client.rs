@@ -124,9 +124,19 @@ impl OrdererClient {
                 SeekTarget::Oldest,
                 SeekTarget::Number(BlockNumber(height - 1)),
             )
-        }
-        .sign(reader, &nonce(), Clock::system().now_micros())
-        .unwrap();
+        };
+        self.deliver(request, reader).await
+    }
+
+    /// Returns the blocks that `request` asks for.
+    pub(crate) async fn deliver(
+        &self,
+        request: SeekRequest,
+        reader: &LocalMsp,
+    ) -> Result<Vec<StoredBlock>, String> {
+        let request = request
+            .sign(reader, &nonce(), Clock::system().now_micros())
+            .unwrap();
         let mut client = self.client.clone();
         let work = async {
             let requests = stream::iter([request]).chain(stream::pending());
