@@ -90,6 +90,9 @@ pub struct Submission {
     pub term: Option<Term>,
     /// Whether success is reported when the leader accepts the message or when its block commits.
     pub ack: Ack,
+    /// Whether the client has already received `SUCCESS`, from a Fabric orderer that forwarded the
+    /// message. A rejection would lose the message, so the channel holds it for the next leader.
+    pub is_acknowledged: bool,
 }
 
 /// The reason why a message that was submitted to a channel for ordering failed.

@@ -103,9 +103,9 @@ pub(crate) trait Dispatch: Send + Sync + 'static {
     /// Submits the transactions that another orderer forwards on one stream, and returns their
     /// outcomes in the same order.
     ///
-    /// An error in the input stream is passed on and ends the output stream. The first rejected
-    /// transaction also ends it, unless `continue_on_rejection` is set.
-    fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream;
+    /// An error in the input stream is passed on and ends the output stream. `is_acknowledged` is
+    /// set if the sender, like Fabric's orderer, acknowledges transactions when it forwards them.
+    fn submit(&self, forwarded: ForwardedStream, is_acknowledged: bool) -> OutcomeStream;
 }
 
 /// A transaction received from another consenter of the channel.

@@ -20,7 +20,7 @@ use std::time::Duration;
 use futures::stream::{self, Stream, StreamExt as _};
 use quorate_consensus::Term;
 use quorate_fabric::config::ChannelConfig;
-use quorate_fabric::envelope::{ChannelHeader, RawEnvelope};
+use quorate_fabric::envelope::{ChannelHeader, ChannelId, RawEnvelope};
 use quorate_fabric::msp::Signer;
 use quorate_fabric::proto::common::{HeaderType, Status};
 use quorate_fabric::proto::orderer::BroadcastResponse;
@@ -185,6 +185,7 @@ impl MessageValidator {
             validated_at,
             term: None,
             ack: Ack::Committed,
+            is_acknowledged: false,
         };
         channel.submit(submission).await
     }
@@ -295,12 +296,13 @@ impl MessageValidator {
     /// Each envelope is validated like a client's message, even if the sender claims to have
     /// validated it. One faulty orderer must not be able to put invalid messages into a channel.
     ///
-    /// The stream ends after the first failed transaction unless `continue_on_rejection` is set. An
-    /// input whose channel lookup failed yields that [`SubmitError`] as its outcome.
+    /// `is_acknowledged` is set if the sender reads no outcomes, see
+    /// [`Submission::is_acknowledged`]. An input whose channel lookup failed yields that
+    /// [`SubmitError`] as its outcome.
     pub fn forwarded<S>(
         &self,
         envelopes: S,
-        continue_on_rejection: bool,
+        is_acknowledged: bool,
     ) -> impl Stream<Item = Result<Result<(), SubmitError>, tonic::Status>> + Send + 'static
     where
         S: Stream<Item = Result<ForwardedEnvelope, tonic::Status>> + Send + 'static,
@@ -315,7 +317,12 @@ impl MessageValidator {
             }
         });
         let validator = self.clone();
-        let validate = move |(forwarded, permit)| (validator.validate_forwarded(forwarded), permit);
+        let validate = move |(forwarded, permit)| {
+            (
+                validator.validate_forwarded(forwarded, is_acknowledged),
+                permit,
+            )
+        };
         type Checked = Result<(ChannelHandle, Submission), SubmitError>;
         let queue = |(checked, permit): (Checked, OwnedSemaphorePermit)| async move {
             let queued = match checked {
@@ -341,22 +348,13 @@ impl MessageValidator {
             drop(permit);
             outcome
         };
-        let outcomes = self.pipeline(
-            received,
-            validate,
-            move |(checked, _)| continue_on_rejection || checked.is_ok(),
-            queue,
-            respond,
-        );
-        take_until_inclusive(outcomes, move |outcome| match outcome {
-            Ok(outcome) => outcome.is_err() && !continue_on_rejection,
-            Err(_) => true,
-        })
+        self.pipeline(received, validate, |_| true, queue, respond)
     }
 
     fn validate_forwarded(
         &self,
         (channel, term, envelope): ForwardedEnvelope,
+        is_acknowledged: bool,
     ) -> Result<(ChannelHandle, Submission), SubmitError> {
         let channel = channel?;
         let view = channel.view().borrow().clone();
@@ -367,6 +365,7 @@ impl MessageValidator {
             validated_at: Some(view.config.sequence()),
             term,
             ack: Ack::Enqueued,
+            is_acknowledged,
         };
         Ok((channel, submission))
     }
@@ -424,10 +423,13 @@ pub struct Broadcast {
     metrics: BroadcastMetrics,
 }
 
-/// The label values under which a broadcast envelope is counted in the metrics.
+/// How a broadcast envelope is described in the log and the metrics.
 #[derive(Debug, Clone)]
 struct Labels {
+    /// The channel that the envelope names, shortened and escaped for the log.
     channel: String,
+    /// Whether this orderer serves the channel. Otherwise its name is not used in metrics.
+    is_served: bool,
     kind: String,
 }
 
@@ -550,20 +552,22 @@ impl Broadcast {
     fn find(&self, peer: &str, envelope: &RawEnvelope) -> (Labels, Result<Route, Rejection>) {
         let found = match checks::channel_header(envelope) {
             Ok(header) => {
-                let mut labels = labels(&header);
                 let route = self.resolve_route(&header);
                 let is_unserved = match &route {
                     Ok(route) => !matches!(route, Route::Channel(..)),
                     Err(_) => self.is_unserved(&header),
                 };
-                if is_unserved {
-                    labels.channel = UNKNOWN.to_owned();
-                }
-                (labels, route)
+                (labels(&header, !is_unserved), route)
             }
             Err(rejection) => {
                 let (channel, kind) = (UNKNOWN.to_owned(), UNKNOWN.to_owned());
-                (Labels { channel, kind }, Err(rejection))
+                let is_served = false;
+                let labels = Labels {
+                    channel,
+                    is_served,
+                    kind,
+                };
+                (labels, Err(rejection))
             }
         };
         if let (labels, Err(rejection)) = &found {
@@ -655,6 +659,7 @@ impl Broadcast {
                     validated_at: None,
                     term: None,
                     ack: self.ack,
+                    is_acknowledged: false,
                 };
                 return Ok((channel, submission));
             }
@@ -679,6 +684,7 @@ impl Broadcast {
             validated_at: Some(view.config.sequence()),
             term: None,
             ack: self.ack,
+            is_acknowledged: false,
         };
         Ok((channel, submission))
     }
@@ -711,7 +717,7 @@ impl Broadcast {
             Ok(()) => (Status::Success, String::new()),
             Err(rejection) => (rejection.status, rejection.info),
         };
-        let Labels { channel, kind } = &queued.labels;
+        let Labels { channel, kind, .. } = &queued.labels;
         let message_class = if kind == HeaderType::ConfigUpdate.as_str_name() {
             "config"
         } else {
@@ -745,19 +751,31 @@ impl Broadcast {
 
 impl Labels {
     fn with(&self, status: Status) -> [&str; 3] {
-        [&self.channel, &self.kind, status.as_str_name()]
+        let channel = if self.is_served {
+            &self.channel
+        } else {
+            UNKNOWN
+        };
+        [channel, &self.kind, status.as_str_name()]
     }
 }
 
-fn labels(header: &ChannelHeader) -> Labels {
+fn labels(header: &ChannelHeader, is_served: bool) -> Labels {
     let kind = match HeaderType::try_from(header.header_type) {
         Ok(known) => known.as_str_name().to_owned(),
         // A client can send any type number, so keep labels for a small range only.
         Err(_) if (-1..=99).contains(&header.header_type) => header.header_type.to_string(),
         Err(_) => UNKNOWN.to_owned(),
     };
+    let name = &header.channel_id;
+    let channel = if is_served {
+        name.clone()
+    } else {
+        name.escape_debug().take(ChannelId::MAX_LENGTH).collect()
+    };
     Labels {
-        channel: header.channel_id.clone(),
+        channel,
+        is_served,
         kind,
     }
 }

@@ -64,7 +64,7 @@ pub enum Event {
     /// The shared WAL is too large and this channel uses more than its share. Carries the newest
     /// block, from which the channel takes a snapshot.
     WalTooLarge(Arc<StoredBlock>),
-    /// The result of [`Action::WatchLeader`]: the consenter with this Raft ID is disconnected and
+    /// The result of [`Action::WatchPeer`]: the consenter with this Raft ID is disconnected and
     /// reconnecting failed.
     PeerUnreachable(RaftId),
     /// Another consenter rejected this orderer as a non-member of the channel. Either of the two
@@ -82,8 +82,8 @@ pub enum Event {
         /// The header hash of the block that Raft committed.
         committed: [u8; 32],
     },
-    /// The process is shutting down. The channel accepts no new submissions, and the process may
-    /// exit once [`Channel::is_ready_for_shutdown`] is true.
+    /// The process is shutting down. The channel rejects new submissions from clients, and the
+    /// process may exit once [`Channel::is_ready_for_shutdown`] is true.
     PrepareShutdown,
 }
 
@@ -141,12 +141,13 @@ pub enum Action {
     Reply(Ticket, Result<(), SubmitError>),
     /// Publish the Raft ID of the new leader, or [`RaftId::NONE`] if there is no leader.
     PublishLeader(RaftId),
-    /// Keep a connection to the leader, and send [`Event::PeerUnreachable`] once if connecting
+    /// Keep a connection to a consenter, and send [`Event::PeerUnreachable`] once if connecting
     /// fails for the whole `timeout`. Replaces any earlier watch.
-    WatchLeader {
-        /// The leader's Raft ID, or `None` if there is no leader or this orderer is the leader.
-        leader: Option<RaftId>,
-        /// How long connection attempts must fail before the leader counts as unreachable.
+    WatchPeer {
+        /// The consenter to watch, if any. A follower watches the leader, and the leader watches a
+        /// consenter that it is removing.
+        peer: Option<RaftId>,
+        /// How long connection attempts must fail before the consenter counts as unreachable.
         timeout: Duration,
     },
     /// Publish the new configuration and consenters, against which Broadcast and Deliver requests

@@ -3,7 +3,7 @@
 //! Followers detect a crashed leader. Raft alone notices only the leader's silence, after one to
 //! two times `ElectionTick` ticks, which is five to ten seconds with Fabric's defaults. But when a
 //! process dies, its connections break and new connections fail. Each follower watches for this
-//! ([`Action::WatchLeader`]), waits until a heartbeat is overdue, and then forgets the leader.
+//! ([`Action::WatchPeer`]), waits until a heartbeat is overdue, and then forgets the leader.
 //! PreVote still applies, so an election starts only when a majority has done the same. Safety does
 //! not depend on this mechanism.
 //!
@@ -55,6 +55,8 @@ pub(super) struct FastFailover {
 struct LeaderlessPeriod {
     /// The time at which this follower next starts a Raft election.
     next_campaign: Duration,
+    /// The delay before the next pre-vote is repeated. It doubles each time.
+    pre_vote_backoff: Duration,
     /// The time at which early elections after a leader crash end and only Raft's timeouts apply.
     end: Duration,
     /// This follower's position, from 0, in the order in which followers start elections.
@@ -90,9 +92,8 @@ impl FastFailover {
     /// Requests to be notified if connections to the leader fail, unless this orderer leads.
     pub(super) fn watch_leader(&mut self, outbox: &mut Outbox) {
         self.leader_deadline = None;
-        outbox.push(Action::WatchLeader {
-            leader: Some(self.leader)
-                .filter(|id| *id != RaftId::NONE && *id != self.label.raft_id()),
+        outbox.push(Action::WatchPeer {
+            peer: Some(self.leader).filter(|id| *id != RaftId::NONE && *id != self.label.raft_id()),
             timeout: self.heartbeat_interval,
         });
     }
@@ -178,6 +179,7 @@ impl FastFailover {
             let rank = self.campaign_rank(consenters);
             self.leaderless = Some(LeaderlessPeriod {
                 rank,
+                pre_vote_backoff: heartbeat_interval / 8,
                 contested_term: None,
                 next_campaign: now + heartbeat_interval.saturating_mul(rank) / 2,
                 end: now + heartbeat_interval.saturating_mul(FAILOVER_HEARTBEATS),
@@ -189,16 +191,17 @@ impl FastFailover {
         if leaderless.end <= now {
             self.leaderless = None;
         } else if leaderless.next_campaign <= now {
-            // The other followers may detect the crash slightly later, so repeat the pre-vote
-            // often. Do not restart a real election, because that would discard the votes already
-            // granted.
+            // The other followers may detect the crash slightly later, so repeat the pre-vote soon.
+            // Back off, because Fabric's orderers ignore it until their election timeout. Do not
+            // restart a real election, because that would discard the votes already granted.
             let status = group.status();
             if status.role.state == GroupState::Candidate
                 && leaderless.contested_term != Some(status.term)
             {
                 leaderless.next_campaign = now + heartbeat_interval;
             } else {
-                leaderless.next_campaign = now + heartbeat_interval / 8;
+                leaderless.next_campaign = now + leaderless.pre_vote_backoff;
+                leaderless.pre_vote_backoff = leaderless.pre_vote_backoff.saturating_mul(2);
                 group.campaign();
             }
         }

@@ -12,6 +12,10 @@
 //! because a second attempt no longer matches the configuration version. Messages that a follower
 //! retains ([`Submission::term`]) are the exception: the follower retries them itself.
 //!
+//! A Fabric follower acknowledges a message as soon as it has sent it to the leader
+//! ([`Submission::is_acknowledged`]). If such a message arrives after this orderer has lost
+//! leadership, the orderer *relays* it: it holds the message and forwards it to the next leader.
+//!
 //! Start reading at [`Pipeline`], which moves messages between these parts:
 //!
 //! | Part | Owns |
@@ -38,13 +42,13 @@ use quorate_consensus::{Group, LogIndex, RaftId, Term};
 use quorate_fabric::envelope::RawEnvelope;
 
 pub(super) use self::pipeline::Pipeline;
-use super::Ack;
 use super::activity::ActivityTracker;
 use super::chain::Chain;
 use super::events::{Now, Ticket};
 use super::label::{Label, log};
 use super::outbox::Outbox;
 use super::status::Gauges;
+use super::{Ack, Submission};
 
 /// How long an accepted message is retried. After this time the orderer gives up and reports an
 /// unknown outcome to the submitter.
@@ -64,6 +68,7 @@ pub(super) struct Context<'a> {
     pub leader: RaftId,
     /// Whether a new Raft leader is likely soon, because a failover or leadership transfer runs.
     pub expects_leader_soon: bool,
+    pub is_shutting_down: bool,
     pub is_catching_up: bool,
     /// The Raft log index up to which all entries are applied to the ledger.
     pub applied: LogIndex,
@@ -101,6 +106,19 @@ struct AcceptedMessage {
 }
 
 impl AcceptedMessage {
+    /// Accepts a submission and counts it in the channel's metrics.
+    fn accept(submission: Submission, ticket: Option<Ticket>, cx: &mut Context<'_>) -> Self {
+        cx.counters.normal_proposals_received += 1;
+        Self {
+            envelope: submission.envelope,
+            validated_at: submission.validated_at,
+            term: submission.term,
+            ack: submission.ack,
+            ticket,
+            deadline: cx.now.monotonic + ORDERING_TIMEOUT,
+        }
+    }
+
     /// Validates the message unless it was validated against the current configuration. Returns
     /// `false` if the message is invalid, in which case its submitter has been notified.
     fn revalidate(&mut self, cx: &mut Context<'_>) -> bool {

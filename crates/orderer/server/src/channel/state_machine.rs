@@ -88,13 +88,9 @@ impl Channel {
         if is_first_candidate {
             log!(info, label, "This node is picked to start campaign");
         }
-        let mut group = setup.group;
+        let group = setup.group;
         let status = group.status();
-        // A sole member need not wait for an election timeout.
         let is_sole_member = matches!(&status.members[..], [only] if only.id == setup.raft_id);
-        if is_sole_member {
-            group.campaign();
-        }
         let mut channel = Self {
             now,
             group,
@@ -133,6 +129,7 @@ impl Channel {
         if let Some(snapshot) = channel.group.snapshot().cloned() {
             channel.apply_snapshot(&snapshot);
         }
+        channel.campaign_if_alone();
         Ok(channel)
     }
 
@@ -204,8 +201,12 @@ impl Channel {
     /// which applies backpressure to clients.
     pub fn accepts_submissions(&self) -> bool {
         // A halted channel accepts submissions so that they can be rejected.
-        self.halted
-            || !self.departure.is_shutting_down() && self.pipeline.has_room(self.proposal_limit())
+        self.halted || self.pipeline.has_room(self.proposal_limit()) && !self.awaits_successor()
+    }
+
+    /// Returns whether a shutdown waits for another consenter to become the leader.
+    fn awaits_successor(&self) -> bool {
+        self.departure.is_shutting_down() && !self.departure.is_transfer_done(self.role.leader)
     }
 
     /// Returns whether a [graceful shutdown](Event::PrepareShutdown) is complete: leadership has
@@ -270,7 +271,10 @@ impl Channel {
             Event::StillMember(number) => self.on_membership_confirmed(number),
             Event::RejectedAsNonMember => self.on_rejected_as_non_member(),
             Event::WalTooLarge(newest) => self.force_snapshot(&newest),
-            Event::PeerUnreachable(consenter) => self.failover.on_unreachable(consenter),
+            Event::PeerUnreachable(consenter) => {
+                self.failover.on_unreachable(consenter);
+                self.with_pipeline(|pipeline, cx| pipeline.on_unreachable(consenter, cx));
+            }
             Event::StaleCertificates(ids) => self.activity.set_excluded(ids),
             Event::Forked {
                 number,
@@ -548,6 +552,7 @@ impl Channel {
     // ---- committed entries, snapshots and fetched blocks ----
 
     fn apply_deferred(&mut self) {
+        let mut has_new_membership = false;
         for entry in self.committed.take_deferred() {
             if self.halted {
                 return;
@@ -555,6 +560,7 @@ impl Channel {
             // During a catch-up, blocks must wait for the missing blocks before them. Membership
             // changes cannot wait, because Raft relies on them from this point.
             let is_membership = matches!(entry.kind, CommittedKind::MembershipChange { .. });
+            has_new_membership |= is_membership;
             let term = entry.term;
             if is_membership || !self.committed.is_catching_up() {
                 self.apply(entry);
@@ -564,6 +570,18 @@ impl Channel {
                 self.pipeline.on_entry_applied(term);
                 self.fetch_up_to(last);
             }
+        }
+        if has_new_membership {
+            self.campaign_if_alone();
+        }
+    }
+
+    /// Starts an election if this is the only member, which need not wait for a timeout. Raft
+    /// declines while a committed membership change is not applied.
+    fn campaign_if_alone(&mut self) {
+        let status = self.group.status();
+        if matches!(&status.members[..], [only] if only.id == status.id) {
+            self.group.campaign();
         }
     }
 
@@ -710,6 +728,7 @@ impl Channel {
             now: self.now,
             leader: self.role.leader,
             expects_leader_soon: self.failover.is_in_progress() || self.departure.is_transferring(),
+            is_shutting_down: self.departure.is_shutting_down(),
             is_catching_up: self.committed.is_catching_up(),
             applied: self.committed.applied(),
             chain: &self.chain,

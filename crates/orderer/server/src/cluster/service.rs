@@ -1,7 +1,7 @@
 //! The server side of `Cluster.Step`.
 //!
 //! The messages of a stream are processed in order. By default the server sends no responses, and
-//! the first rejected message ends the stream with gRPC status 2 (`UNKNOWN`) and the reason. A
+//! an undeliverable message ends the stream with gRPC status 2 (`UNKNOWN`) and the reason. A
 //! caller can use the [`super::EXTENSION_HEADER`] header to request a response to each transaction,
 //! or a heartbeat stream that survives rejections. Polling the response stream drives the reading,
 //! so a stream needs no task of its own.
@@ -26,6 +26,7 @@ use super::connection::{GaugeGuard, LOG};
 use super::expiry::ExpiryWatch;
 use super::wire::{self, ConsensusRequest, Step, SubmitRequest};
 use super::{Dispatch, EXTENSION_HEADER, Forwarded, StepError, TransportState};
+use crate::channel::SubmitError;
 use crate::transport::grpc::CallTracker;
 use crate::transport::listener::{Peer, PeerCertificate};
 use crate::transport::raw_codec::RawCodec;
@@ -171,7 +172,7 @@ impl StepCall {
             let is_ok = next.is_ok();
             Some((next, is_ok.then_some(reader)))
         });
-        let outcomes = dispatch.submit(forwarded.boxed(), self.sends_responses);
+        let outcomes = dispatch.submit(forwarded.boxed(), !self.sends_responses);
         let responses = stream::unfold(Some((self, outcomes)), |open| async move {
             let (mut call, mut outcomes) = open?;
             let end = loop {
@@ -188,8 +189,10 @@ impl StepCall {
                     let response = wire::encode_response(&outcome);
                     return Some((Ok(response), Some((call, outcomes))));
                 }
-                if let Err(rejection) = outcome {
-                    break Err(Status::unknown(rejection.to_string()));
+                // An invalid transaction is only dropped, as in Fabric. Ending the stream would
+                // also lose the acknowledged transactions behind it.
+                if let Err(SubmitError::Unavailable(reason)) = outcome {
+                    break Err(Status::unknown(reason));
                 }
             };
             call.finish(end).err().map(|status| (Err(status), None))

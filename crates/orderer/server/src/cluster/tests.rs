@@ -146,7 +146,7 @@ impl Dispatch for Recorder {
         Ok(())
     }
 
-    fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream {
+    fn submit(&self, forwarded: ForwardedStream, is_acknowledged: bool) -> OutcomeStream {
         let (sender, stuck) = (self.received.clone(), self.stuck);
         let outcomes = forwarded.then(move |forwarded| {
             let sender = sender.clone();
@@ -162,7 +162,7 @@ impl Dispatch for Recorder {
                 if stuck {
                     std::future::pending::<()>().await;
                 }
-                if continue_on_rejection && forwarded.envelope.payload().is_empty() {
+                if !is_acknowledged && forwarded.envelope.payload().is_empty() {
                     return Ok(Err(Rejection::new(Status::BadRequest, "empty").into()));
                 }
                 Ok(Ok(()))

@@ -134,7 +134,7 @@ impl Dispatch for Registrar {
         Ok(())
     }
 
-    fn submit(&self, forwarded: ForwardedStream, continue_on_rejection: bool) -> OutcomeStream {
+    fn submit(&self, forwarded: ForwardedStream, is_acknowledged: bool) -> OutcomeStream {
         let registrar = self.clone();
         let envelopes = forwarded.map(move |forwarded| {
             // The sender's validation sequence is ignored: every transaction is revalidated.
@@ -145,7 +145,7 @@ impl Dispatch for Registrar {
             Ok((handle, forwarded.term, forwarded.envelope))
         });
         let checker = &self.context.checker;
-        checker.forwarded(envelopes, continue_on_rejection).boxed()
+        checker.forwarded(envelopes, is_acknowledged).boxed()
     }
 }
 

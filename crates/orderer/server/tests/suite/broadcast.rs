@@ -27,6 +27,7 @@ use quorate_orderer::channel::{
 use quorate_orderer::config::ChannelOptions;
 use quorate_orderer::metrics::OrdererMetrics;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_testkit::log_capture::LogCapture;
 use tokio::time::timeout;
 
 use crate::fixtures::{client_msp, json, orderer_msp, read, read_named};
@@ -322,5 +323,16 @@ async fn enqueued_message_is_acknowledged_and_ordered() {
     assert_eq!(statuses(&responses), [Status::Success]);
     orderer.wait_for_height(2).await;
     assert_eq!(orderer.envelopes(1), [message]);
+    orderer.stop().await;
+}
+
+#[tokio::test]
+async fn unknown_channel_is_named_in_the_log_but_not_in_metrics() {
+    let orderer = Orderer::start(&[], Ack::Enqueued).await;
+    let log = LogCapture::start(|_| true);
+    orderer.send(vec![unsigned_message(&orderer)]).await;
+    let lines = log.take().join("\n");
+    assert!(lines.contains("[channel: fixture1] Rejecting"), "{lines}");
+    assert!(!orderer.metrics.render().contains("fixture1"));
     orderer.stop().await;
 }

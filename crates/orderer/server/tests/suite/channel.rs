@@ -12,7 +12,7 @@ use quorate_orderer::channel::{Ack, Halt};
 use quorate_testkit::tier;
 use rand::RngExt as _;
 
-use crate::fixtures::{json, read_named, recorded_update};
+use crate::fixtures::{json, read, read_named, recorded_update};
 use crate::simulated::{
     Outcome, Sent, Simulation, genesis_with, genesis_with_snapshots_every, options_update,
 };
@@ -736,6 +736,18 @@ fn forked_ledger_is_detected() {
     }
 }
 
+/// Forces elections until `id` is the leader, and waits until it knows the active consenters.
+fn force_leader(world: &mut Simulation, id: u64) {
+    while world.leader() != Some(id) {
+        let leader = world.leader().unwrap();
+        world.cut_off(leader);
+        wait_for_other_leader(world, leader, 20);
+        world.cut.clear();
+        world.run_until("agreement on the leader", 20, elected);
+    }
+    world.advance(4000);
+}
+
 /// An update that removes the leader is proposed after a leadership transfer and acknowledged on
 /// commit. It is not lost even if no successor is reachable at first.
 #[test]
@@ -743,15 +755,7 @@ fn an_update_that_removes_the_leader_is_not_lost() {
     for seed in 0..tier::scale(4, 10) {
         let mut world = Simulation::new(400 + seed);
         grow_to_four(&mut world);
-        // Force elections until id 1 is the leader.
-        while world.leader() != Some(1) {
-            let leader = world.leader().unwrap();
-            world.cut_off(leader);
-            wait_for_other_leader(&mut world, leader, 20);
-            world.cut.clear();
-            world.run_until("agreement on the leader", 20, elected);
-        }
-        world.advance(4000);
+        force_leader(&mut world, 1);
         let removal = recorded_update("06-remove-consenter-orderer0");
         let outcome = world.update(1, &removal).unwrap();
         if seed % 2 == 1 {
@@ -1103,4 +1107,101 @@ fn oversized_config_block_is_rejected_and_ordering_continues() {
         matches!(outcome, Outcome::Rejected(reason) if reason.contains("entry size limit")),
         "{outcome:?}"
     );
+}
+
+#[test]
+fn sole_consenter_leads_before_its_first_tick() {
+    let genesis = StoredBlock::decode(read("genesis/fixture1.block")).unwrap();
+    let mut world = Simulation::with_genesis(1, genesis);
+    for _ in 0..2 {
+        let started = world.now;
+        world.run_until("a leader", 20, elected);
+        assert!(world.now - started < HEARTBEAT / 4);
+        world.advance(1_000);
+        world.crash(1);
+        world.restart(1);
+    }
+}
+
+#[test]
+fn removal_does_not_wait_for_unreachable_consenter() {
+    let mut world = Simulation::new(2_000);
+    grow_to_four(&mut world);
+    // Stop between ticks, when the leader has just received a response from every consenter.
+    world.advance(4000);
+    let leader = world.leader().unwrap();
+    order_a_block(&mut world, leader);
+    world.crash(1);
+    let started = world.now;
+    let removal = recorded_update("06-remove-consenter-orderer0");
+    world.update(leader, &removal).unwrap();
+    world.run_until("the membership change", 5, |world| {
+        world.nodes[&leader].core.raft_status().status.members.len() == 3
+    });
+    assert!(world.now - started < HEARTBEAT / 2);
+}
+
+#[test]
+fn unanswered_pre_votes_back_off() {
+    let mut world = Simulation::new(2_100);
+    let leader = elect_with_active_consenters(&mut world);
+    let survivor = leader % 3 + 1;
+    world.crash(leader);
+    world.crash(survivor % 3 + 1);
+    let before = world.nodes[&survivor].sends;
+    world.advance(1_800);
+    let rounds = (world.nodes[&survivor].sends - before) / 2;
+    assert!((3..=7).contains(&rounds), "{rounds}");
+}
+
+/// Messages from a Fabric follower keep arriving for a moment after the leader has changed.
+#[test]
+fn departing_leader_relays_acknowledged_messages() {
+    for is_removed in [false, true] {
+        let mut world = Simulation::new(2_200);
+        grow_to_four(&mut world);
+        force_leader(&mut world, 1);
+        let mut sent = vec![world.forward_from_fabric(1, b"first")];
+        if is_removed {
+            let removal = recorded_update("06-remove-consenter-orderer0");
+            world.update(1, &removal).unwrap();
+        } else {
+            world.resign(1);
+        }
+        let has_left = |world: &Simulation| world.nodes[&1].core.is_ready_for_shutdown();
+        for number in 0_u64..100 {
+            assert!(!has_left(&world), "{is_removed}");
+            sent.push(world.forward_from_fabric(1, &number.to_be_bytes()));
+            world.advance(1);
+        }
+        world.run_until("the departure", 3, |world| {
+            has_left(world) || world.view(1).consenters.len() == 3
+        });
+        world.crash(1);
+        world.advance(3_000);
+        assert!(all_acknowledged(&world), "{is_removed}");
+        assert_none_lost_or_duplicated(&world, &sent, 2_200);
+    }
+}
+
+#[test]
+fn leaderless_member_holds_a_limited_amount_for_the_next_leader() {
+    let mut world = Simulation::new(2_300);
+    let held = world.forward_from_fabric(1, b"held");
+    let direct = world.send(1, b"direct", Ack::Enqueued);
+    assert!(matches!(
+        world.outcomes[direct.outcome],
+        Outcome::Rejected(_)
+    ));
+    world.run_until("the block", 5, |world| {
+        world.ordered().contains_key(&held.envelope)
+    });
+
+    world.cut_off(1);
+    world.advance(5_000);
+    let is_held = [(); 2].map(|()| {
+        let sent = world.forward_from_fabric(1, &vec![0; 32 << 20]);
+        world.is_acknowledged(sent.outcome)
+    });
+    assert_eq!(is_held, [true, false]);
 }

@@ -73,6 +73,8 @@ pub(crate) struct Node {
     pub(crate) catch_up_requests: u64,
     /// The number of messages the node forwarded to the leader.
     pub(crate) forwards: u64,
+    /// The number of consensus messages that the node sent.
+    pub(crate) sends: u64,
     /// The number of times the node requested a leader watch. Probes from earlier requests are
     /// dropped.
     watch_requests: u64,
@@ -258,17 +260,15 @@ impl Simulation {
             next_due: 0,
             decided_blocks: Vec::new(),
         };
-        for id in 1..=3 {
+        let founders = config_of(std::slice::from_ref(&genesis)).0;
+        let founders = 1..=founders.raft_metadata().consenters.len() as u64;
+        let members = Vec::from_iter(founders.clone().map(RaftId));
+        for id in founders {
             let disk = Arc::new(SimDisk::new(seed ^ id));
             let (log, _) = Wal::open_inline(disk.clone(), WalOptions::default()).unwrap();
             let chain = vec![genesis.clone()];
             let options = raft_options(id, &config_of(&chain).0);
-            let group = Group::create(
-                GROUP,
-                options,
-                &[1, 2, 3].map(RaftId),
-                Arc::new(log.clone()),
-            );
+            let group = Group::create_or_rejoin(GROUP, options, &members, Arc::new(log.clone()));
             world.add(id, chain, group.unwrap(), true, log, disk);
         }
         world
@@ -310,6 +310,7 @@ impl Simulation {
             snapshots: 0,
             catch_up_requests: 0,
             forwards: 0,
+            sends: 0,
             watch_requests: 0,
             log,
             disk,
@@ -389,7 +390,9 @@ impl Simulation {
             Some(found) => Group::recover(found, options, applied, entries).unwrap(),
             // The node crashed before its first WAL write.
             None if id > 3 => Group::join(GROUP, options, entries).unwrap(),
-            None => Group::create(GROUP, options, &[1, 2, 3].map(RaftId), entries).unwrap(),
+            None => {
+                Group::create_or_rejoin(GROUP, options, &[1, 2, 3].map(RaftId), entries).unwrap()
+            }
         };
         self.add(id, chain, group, false, log, disk);
     }
@@ -453,8 +456,27 @@ impl Simulation {
             validated_at,
             term: None,
             ack,
+            is_acknowledged: false,
         };
         self.enqueue(node, submission)
+    }
+
+    /// Signs `data` and passes it to a node as a Fabric follower would, which has acknowledged it.
+    pub(crate) fn forward_from_fabric(&mut self, node: u64, data: &[u8]) -> Sent {
+        let (envelope, ack) = (self.envelope(data), Ack::Enqueued);
+        let submission = Submission {
+            envelope: envelope.clone(),
+            kind: MessageKind::Normal,
+            validated_at: Some(self.view(node).config.sequence()),
+            term: None,
+            ack,
+            is_acknowledged: true,
+        };
+        Sent {
+            envelope: envelope.encoded().clone(),
+            outcome: self.enqueue(node, submission),
+            ack,
+        }
     }
 
     pub(crate) fn view(&self, node: u64) -> &View {
@@ -500,6 +522,7 @@ impl Simulation {
             validated_at: Some(view.config.sequence()),
             term: None,
             ack: Ack::Enqueued,
+            is_acknowledged: false,
         })
     }
 
@@ -784,6 +807,7 @@ impl Simulation {
                     payload,
                     metadata,
                 } => {
+                    node.sends += 1;
                     let payload = Bytes::from(payload.concat());
                     if self.is_cut(id, to) || self.rng.random_range(0..100) < self.loss {
                         continue;
@@ -829,6 +853,7 @@ impl Simulation {
                             validated_at,
                             term,
                             ack: Ack::Enqueued,
+                            is_acknowledged: false,
                         };
                         self.schedule(to, Delivery::Submit(submission));
                         Ok(())
@@ -843,10 +868,10 @@ impl Simulation {
                     self.schedule(id, Delivery::Pull(first.0, last.0, catch_up_requests));
                 }
                 Action::Halt(halt) => node.halted = Some(halt),
-                Action::WatchLeader { leader, timeout } => {
+                Action::WatchPeer { peer, timeout } => {
                     node.watch_requests += 1;
-                    if let Some(leader) = leader {
-                        self.schedule_probe(id, leader.0, timeout);
+                    if let Some(peer) = peer {
+                        self.schedule_probe(id, peer.0, timeout.max(Duration::from_millis(1)));
                     }
                 }
                 Action::PublishLeader(_)

@@ -283,27 +283,12 @@ fn caller(name: &str) -> Option<Identity> {
     })
 }
 
-/// `Step` results that differ from Fabric's, because Quorate validates forwarded envelopes again.
-const VERIFIED_AGAIN: &[(&str, &str)] = &[
-    (
-        "submit-bad-signature",
-        "closed with gRPC status 2 Unknown: implicit policy evaluation failed - 0 sub-policies were satisfied, but this policy requires 1 of the 'Writers' sub-policies to be satisfied: permission denied",
-    ),
-    (
-        "submit-garbage-envelope",
-        "closed with gRPC status 2 Unknown: could not determine channel ID: error unmarshalling Payload: proto: cannot parse invalid wire-format data",
-    ),
-    (
-        "submit-nil-envelope",
-        "closed with gRPC status 2 Unknown: could not determine channel ID: header not set",
-    ),
-];
-
 async fn step(orderer: &Node, case: &Value) -> Option<String> {
     let mut case = case.clone();
     let name = text(&case, "name").to_owned();
-    if let Some((_, ours)) = VERIFIED_AGAIN.iter().find(|(other, _)| *other == name) {
-        case["result"] = (*ours).into();
+    if name == "submit-no-leader" {
+        // Fabric closes the stream. Quorate holds the message for the next leader.
+        case["result"] = "open".into();
     }
     let case = &case;
     let request = match case["request"].as_str() {

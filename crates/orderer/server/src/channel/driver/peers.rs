@@ -56,12 +56,12 @@ pub trait Peers: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), ForwardError>>;
 }
 
-/// A channel's access to its other consenters, with its running forwards and its leader monitor.
+/// A channel's access to its other consenters, with its running forwards and the watched peer.
 pub(super) struct PeerLink {
     peers: Arc<dyn Peers>,
     forwards: FuturesUnordered<BoxFuture<'static, Event>>,
-    /// Resolves when connections to the channel's current leader keep failing.
-    leader_watch: Option<BoxFuture<'static, Event>>,
+    /// Resolves when connections to the watched consenter keep failing.
+    peer_watch: Option<BoxFuture<'static, Event>>,
     /// The consenters last reported to the channel as still using pre-rotation TLS certificates.
     rotated: Vec<RaftId>,
     next_poll: Duration,
@@ -72,7 +72,7 @@ impl PeerLink {
         Self {
             peers,
             forwards: FuturesUnordered::new(),
-            leader_watch: None,
+            peer_watch: None,
             rotated: Vec::new(),
             next_poll: Duration::ZERO,
         }
@@ -88,21 +88,21 @@ impl PeerLink {
         self.forwards.push(event.boxed());
     }
 
-    pub(super) fn watch(&mut self, leader: Option<RaftId>, timeout: Duration) {
-        self.leader_watch = leader.map(|leader| {
-            let unreachable = self.peers.wait_unreachable(leader, timeout);
-            let event = unreachable.map(move |()| Event::PeerUnreachable(leader));
+    pub(super) fn watch(&mut self, peer: Option<RaftId>, timeout: Duration) {
+        self.peer_watch = peer.map(|peer| {
+            let unreachable = self.peers.wait_unreachable(peer, timeout);
+            let event = unreachable.map(move |()| Event::PeerUnreachable(peer));
             event.boxed()
         });
     }
 
-    /// Waits until forwarding a transaction to the leader completes or the leader becomes
+    /// Waits until forwarding a transaction to the leader completes or the watched peer becomes
     /// unreachable. Cancellation-safe.
     pub(super) async fn next_event(&mut self) -> Event {
         tokio::select! {
             Some(forwarded) = self.forwards.next() => forwarded,
-            unreachable = await_optional(self.leader_watch.as_mut()) => {
-                self.leader_watch = None;
+            unreachable = await_optional(self.peer_watch.as_mut()) => {
+                self.peer_watch = None;
                 unreachable
             }
         }

@@ -91,6 +91,10 @@ impl Submissions {
         (count > 0).then(|| Event::Submit(batch.collect()))
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.receiver.is_empty()
+    }
+
     pub(super) fn reply(&mut self, ticket: Ticket, result: SubmitResult) {
         if let Some(response) = self.submitters.remove(&ticket) {
             // The submitter may no longer be waiting.

@@ -221,6 +221,7 @@ impl Driver {
             // Perform all pending actions before waiting for the next event.
             self.perform_actions().await?;
             if self.core.is_ready_for_shutdown()
+                && self.submissions.is_empty()
                 && let Some(shutdown_waiter) = self.shutdown_waiter.take()
             {
                 // The requester may no longer be waiting.
@@ -377,7 +378,7 @@ impl Driver {
                 } => self.peers.forward(id, to, transaction),
                 Action::Reply(ticket, result) => self.submissions.reply(ticket, result),
                 Action::PublishLeader(leader) => self.publisher.set_leader(leader),
-                Action::WatchLeader { leader, timeout } => self.peers.watch(leader, timeout),
+                Action::WatchPeer { peer, timeout } => self.peers.watch(peer, timeout),
                 Action::PublishView(view) => self.publisher.set_view(view),
                 Action::SetMembers(members) => self.peers.transport().connect(members),
                 Action::FetchBlocks { first, last } => self.fetcher.fetch(first, last),

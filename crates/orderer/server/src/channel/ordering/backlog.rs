@@ -7,6 +7,12 @@ use crate::channel::Submission;
 use crate::channel::events::Ticket;
 use crate::channel::label::log;
 
+/// No more messages are held for the next leader while this many wait for a retry.
+const MAX_HELD_MESSAGES: usize = 65_536;
+
+/// No more messages are held for the next leader while this many bytes wait for a retry.
+const MAX_HELD_BYTES: usize = 32 << 20;
+
 /// The new submissions and the retries that wait to be ordered or forwarded, each in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
@@ -14,6 +20,7 @@ pub(super) struct Backlog {
     parked: VecDeque<(Ticket, Submission)>,
     /// Accepted messages that must be ordered or forwarded again.
     retries: VecDeque<AcceptedMessage>,
+    retry_bytes: usize,
     forwarding_paused: bool,
 }
 
@@ -26,6 +33,10 @@ impl Backlog {
         !self.parked.is_empty()
     }
 
+    pub(super) fn has_retries(&self) -> bool {
+        !self.retries.is_empty()
+    }
+
     pub(super) fn park(&mut self, ticket: Ticket, submission: Submission) {
         self.parked.push_back((ticket, submission));
     }
@@ -35,13 +46,21 @@ impl Backlog {
     }
 
     pub(super) fn retry(&mut self, messages: impl IntoIterator<Item = AcceptedMessage>) {
-        self.retries.extend(messages);
+        for message in messages {
+            self.retry_bytes += message.envelope.encoded().len();
+            self.retries.push_back(message);
+        }
+    }
+
+    /// Returns whether another message may be held for the next leader.
+    pub(super) fn can_hold(&self) -> bool {
+        self.retries.len() < MAX_HELD_MESSAGES && self.retry_bytes < MAX_HELD_BYTES
     }
 
     /// Queues a message for another ordering attempt, and forwards no such messages to the leader
     /// until [`Self::resume_forwarding`].
     pub(super) fn retry_later(&mut self, message: AcceptedMessage) {
-        self.retries.push_back(message);
+        self.retry([message]);
         self.forwarding_paused = true;
     }
 
@@ -54,13 +73,18 @@ impl Backlog {
     }
 
     pub(super) fn next_retry(&mut self) -> Option<AcceptedMessage> {
-        self.retries.pop_front()
+        let message = self.retries.pop_front()?;
+        self.retry_bytes -= message.envelope.encoded().len();
+        Some(message)
     }
 
     /// Drops the oldest messages that wait for another ordering attempt, if they have timed out.
     pub(super) fn expire(&mut self, cx: &mut Context<'_>) {
         let now = cx.now.monotonic;
-        while let Some(message) = self.retries.pop_front_if(|message| message.deadline <= now) {
+        let is_expired = |message: &AcceptedMessage| message.deadline <= now;
+        while self.retries.front().is_some_and(is_expired)
+            && let Some(message) = self.next_retry()
+        {
             log!(
                 warn,
                 cx.label,
@@ -78,6 +102,7 @@ impl Backlog {
 
     /// Drops the messages that wait for another ordering attempt, and returns their tickets.
     pub(super) fn drain_retries(&mut self) -> impl Iterator<Item = Ticket> {
+        self.retry_bytes = 0;
         tickets(self.retries.drain(..))
     }
 }

@@ -64,6 +64,13 @@ impl Forwarder {
         self.forwards.is_empty() && self.waiters.by_ticket.is_empty()
     }
 
+    /// Returns whether a message whose client has already received `SUCCESS` is being forwarded.
+    pub(super) fn has_acknowledged(&self) -> bool {
+        self.forwards.values().any(
+            |forward| matches!(forward, PendingForward::Normal(message) if message.ticket.is_none()),
+        )
+    }
+
     pub(super) fn can_forward(&self) -> bool {
         self.forwards.len() < MAX_FORWARDS
     }
@@ -209,7 +216,7 @@ impl Forwarder {
             ForwardError::Failed(reason) if message.ticket.is_some() => {
                 cx.outbox.reply_unavailable(message.ticket, &reason);
             }
-            // This orderer acknowledged the message while it was the leader, so it must retry. Wait
+            // The client has already received `SUCCESS`, so this orderer must retry. Wait
             // for the next tick, or a dead leader would cause a busy loop.
             ForwardError::Failed(_) => backlog.retry_later(message),
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_consensus::{MembershipChange, RaftId};
 
 use super::Context;
+use crate::channel::events::Action;
 use crate::channel::label::log;
 
 /// The addition or removal of a Raft member that this leader is proposing, if any.
@@ -21,15 +22,22 @@ impl MembershipProposal {
     /// Starts a Raft membership change. The removal of another member is left to
     /// [`Self::propose_removal_if_ready`], and any other change is proposed at once.
     pub(super) fn start(change: MembershipChange, cx: &mut Context<'_>) -> Self {
-        let removes_other =
-            matches!(change, MembershipChange::Remove(id) if id != cx.label.raft_id());
-        if !removes_other {
-            propose(change, cx);
-        }
-        let deadline = cx.now.monotonic + cx.chain.timing().heartbeat_interval();
+        let removal_deadline = match change {
+            MembershipChange::Remove(id) if id != cx.label.raft_id() => {
+                cx.outbox.push(Action::WatchPeer {
+                    peer: Some(id),
+                    timeout: Duration::ZERO,
+                });
+                Some(cx.now.monotonic + cx.chain.timing().heartbeat_interval())
+            }
+            _ => {
+                propose(change, cx);
+                None
+            }
+        };
         Self {
             change: Some(change),
-            removal_deadline: removes_other.then_some(deadline),
+            removal_deadline,
         }
     }
 
@@ -54,6 +62,14 @@ impl MembershipProposal {
         if !is_behind || deadline <= cx.now.monotonic {
             self.removal_deadline = None;
             propose(change, cx);
+        }
+    }
+
+    /// Proposes the delayed removal of `peer` at once, because its connection is down.
+    pub(super) fn on_unreachable(&mut self, peer: RaftId, cx: &mut Context<'_>) {
+        let removal = MembershipChange::Remove(peer);
+        if self.change == Some(removal) && self.removal_deadline.take().is_some() {
+            propose(removal, cx);
         }
     }
 

@@ -13,7 +13,7 @@ use super::forwarding::Forwarder;
 use super::membership::{MembershipProposal, unfinished_change};
 use super::proposer::{ProposeError, Proposer};
 use super::updates::ConfigUpdates;
-use super::{AcceptedMessage, Context, ORDERING_TIMEOUT, ProposalLimit, STOPPED, tickets};
+use super::{AcceptedMessage, Context, ProposalLimit, STOPPED, tickets};
 use crate::channel::assembly::Tip;
 use crate::channel::checks::MessageKind;
 use crate::channel::events::{ForwardId, Ticket};
@@ -29,6 +29,10 @@ const NO_LEADER: &str = "no Raft leader";
 const WRONG_TERM: &str =
     "this orderer is not the leader of the Raft term to which the message is restricted";
 
+/// How long after the last acknowledged message from a Fabric follower more may be in transit, to
+/// this orderer or from it to the next leader. Fabric's protocol has no receipts to wait for.
+const RELAY_QUIET_PERIOD: Duration = Duration::from_millis(500);
+
 /// All messages that a channel is batching, proposing or forwarding.
 #[derive(Debug)]
 pub(in crate::channel) struct Pipeline {
@@ -40,6 +44,9 @@ pub(in crate::channel) struct Pipeline {
     updates: ConfigUpdates,
     /// The newest Raft term from which this orderer has applied a log entry.
     applied_term: Term,
+    /// Set while messages that Fabric followers have acknowledged may be in transit: the time after
+    /// which none is expected. Until then this orderer must not leave the channel.
+    relay_deadline: Option<Duration>,
 }
 
 impl Pipeline {
@@ -52,6 +59,7 @@ impl Pipeline {
             forwarder: Forwarder::default(),
             updates: ConfigUpdates::default(),
             applied_term: Term::ZERO,
+            relay_deadline: None,
         }
     }
 
@@ -62,6 +70,7 @@ impl Pipeline {
             && !self.proposer.has_in_flight()
             && self.forwarder.is_idle()
             && self.updates.is_empty()
+            && self.relay_deadline.is_none()
     }
 
     /// Returns whether another submission could be ordered or forwarded now.
@@ -94,9 +103,14 @@ impl Pipeline {
         submission: Submission,
         cx: &mut Context<'_>,
     ) {
-        if cx.leader == RaftId::NONE && !cx.expects_leader_soon {
-            cx.outbox.reply_unavailable([ticket], NO_LEADER);
-        } else if submission.kind == MessageKind::Config {
+        if submission.is_acknowledged {
+            self.relay_deadline = Some(cx.now.monotonic + RELAY_QUIET_PERIOD);
+        } else if cx.is_shutting_down {
+            return cx.outbox.reply_unavailable([ticket], STOPPED);
+        } else if cx.leader == RaftId::NONE && !cx.expects_leader_soon {
+            return cx.outbox.reply_unavailable([ticket], NO_LEADER);
+        }
+        if submission.kind == MessageKind::Config {
             cx.counters.config_proposals_received += 1;
             self.updates.accept(ticket, submission, cx);
         } else if cx.leader != RaftId::NONE && !self.backlog.has_parked() && self.can_dispatch(cx) {
@@ -121,9 +135,10 @@ impl Pipeline {
         } else if cx.leader != RaftId::NONE {
             self.forward_pending(cx);
         } else {
-            if !cx.expects_leader_soon {
-                cx.outbox
-                    .reply_unavailable(self.backlog.drain_parked(), NO_LEADER);
+            while !cx.expects_leader_soon
+                && let Some((ticket, submission)) = self.backlog.next_parked()
+            {
+                self.accept_normal(ticket, submission, cx);
             }
             return;
         }
@@ -143,19 +158,21 @@ impl Pipeline {
         }
     }
 
+    /// Orders, forwards or holds a normal message, or rejects it if none of these is possible.
     fn accept_normal(&mut self, ticket: Ticket, submission: Submission, cx: &mut Context<'_>) {
+        if submission.is_acknowledged && !self.proposer.is_leading() && self.backlog.can_hold() {
+            cx.outbox.reply([ticket], Ok(()));
+            self.backlog
+                .retry([AcceptedMessage::accept(submission, None, cx)]);
+            return self.forward_retries(cx);
+        }
+        if cx.leader == RaftId::NONE {
+            return cx.outbox.reply_unavailable([ticket], NO_LEADER);
+        }
         if !self.proposer.may_order_in(submission.term) {
             return cx.outbox.reply_unavailable([ticket], WRONG_TERM);
         }
-        cx.counters.normal_proposals_received += 1;
-        let message = AcceptedMessage {
-            envelope: submission.envelope,
-            validated_at: submission.validated_at,
-            term: submission.term,
-            ack: submission.ack,
-            ticket: Some(ticket),
-            deadline: cx.now.monotonic + ORDERING_TIMEOUT,
-        };
+        let message = AcceptedMessage::accept(submission, Some(ticket), cx);
         if self.proposer.is_leading() {
             self.order(message, cx);
         } else {
@@ -177,14 +194,21 @@ impl Pipeline {
 
     // ---- follower ----
 
-    fn forward_pending(&mut self, cx: &mut Context<'_>) {
-        while !self.backlog.is_forwarding_paused()
+    fn forward_retries(&mut self, cx: &mut Context<'_>) {
+        while cx.leader != RaftId::NONE
+            && !self.backlog.is_forwarding_paused()
             && self.forwarder.can_forward()
             && let Some(message) = self.next_retry(cx.outbox)
         {
             self.forwarder.forward(message, &mut self.backlog, cx);
         }
-        while self.forwarder.can_forward()
+    }
+
+    fn forward_pending(&mut self, cx: &mut Context<'_>) {
+        self.forward_retries(cx);
+        // An update may remove this orderer, and the leader would then reject what it relays.
+        while self.relay_deadline.is_none()
+            && self.forwarder.can_forward()
             && let Some((id, transaction)) = self.updates.next_queued(cx)
         {
             let retry_at = cx.now.monotonic + cx.chain.timing().election_timeout();
@@ -381,11 +405,13 @@ impl Pipeline {
             "Config block just committed {verb} node {id}, pause accepting transactions till \
              config change is applied"
         );
-        // Only a leader repeats the proposal. Raft rejects the single attempt of a follower.
-        let proposal = MembershipProposal::start(change, cx);
         if self.proposer.is_leading() {
-            self.membership = proposal;
+            self.membership = MembershipProposal::start(change, cx);
         }
+    }
+
+    pub(in crate::channel) fn on_unreachable(&mut self, peer: RaftId, cx: &mut Context<'_>) {
+        self.membership.on_unreachable(peer, cx);
     }
 
     pub(in crate::channel) fn on_membership_applied(&mut self, change: MembershipChange) {
@@ -402,6 +428,21 @@ impl Pipeline {
         self.forwarder.tick(cx);
         self.updates.tick(cx);
         self.backlog.expire(cx);
+        self.tick_relay(cx);
+    }
+
+    /// Ends the relay period when it has expired, and extends it while messages are held up.
+    fn tick_relay(&mut self, cx: &Context<'_>) {
+        let Some(deadline) = self.relay_deadline else {
+            return;
+        };
+        // Messages may be waiting in the channel's queue while a leader cannot order.
+        let is_paused = self.proposer.is_leading() && !self.can_order(cx.limit);
+        if is_paused || self.backlog.has_retries() || self.forwarder.has_acknowledged() {
+            self.relay_deadline = Some(cx.now.monotonic + RELAY_QUIET_PERIOD);
+        } else if deadline <= cx.now.monotonic {
+            self.relay_deadline = None;
+        }
     }
 
     /// Fails all pending submissions because the channel is stopping.
