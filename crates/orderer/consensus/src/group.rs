@@ -97,7 +97,7 @@ pub struct Group {
     /// The requests with which a member that lost its WAL asks the others for the current term. Set
     /// until it has learned the term.
     term_probe: Option<TermProbe>,
-    /// The responses so far to the question whether the group is new. Used only in the state
+    /// The responses so far to the question whether this member is new. Used only in the state
     /// [`RecoveryState::Bootstrapping`].
     history_check: HistoryCheck,
     /// The group's initial state, which must be its first write to the WAL.
@@ -153,9 +153,9 @@ impl Group {
 
     /// Advances the group's logical clock by one tick.
     pub fn tick(&mut self) {
+        self.tick_history_check();
         if self.node.raft.state != StateRole::Leader {
             self.check_caught_up();
-            self.tick_history_check();
             if matches!(self.recovery_state, RecoveryState::Joining(_)) {
                 self.abstain_ticks = self.abstain_ticks.saturating_sub(1);
                 if self.abstain_ticks == 0 {

@@ -96,14 +96,17 @@ pub(crate) enum RecoveryState {
     /// The member is known to have lost its WAL and has not caught up yet.
     Recovering(CatchUpTarget),
     /// The member has the initial log of a new group, but the other members have not confirmed
-    /// that the group is new.
+    /// that it has never run before.
     Bootstrapping,
+    /// Like `Normal`, but the group started without some founding members, and this member has not
+    /// seen them run. Bit `n` stands for Raft id `n`.
+    AwaitingFounders(u64),
 }
 
 impl RecoveryState {
     pub(crate) fn catch_up_target(self) -> Option<CatchUpTarget> {
         match self {
-            Self::Normal | Self::Bootstrapping => None,
+            Self::Normal | Self::Bootstrapping | Self::AwaitingFounders(_) => None,
             Self::Joining(target) | Self::Recovering(target) => Some(target),
         }
     }

@@ -74,9 +74,8 @@ impl Group {
 
     /// Like [`Group::create`], for a caller that cannot know whether the group is new.
     ///
-    /// The member neither votes nor campaigns until the other members have confirmed that the group
-    /// has held no election. If it has, the member recovers as after
-    /// [`Group::rejoin_after_wal_loss`].
+    /// The member neither votes nor campaigns until the other members have confirmed that it has
+    /// not run before. Otherwise it recovers as after [`Group::rejoin_after_wal_loss`].
     pub fn create_or_rejoin(
         id: GroupId,
         options: Options,

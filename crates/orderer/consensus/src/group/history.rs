@@ -1,12 +1,15 @@
-//! Finds out whether a group is new, before a founding member without any data takes part in it.
+//! Finds out whether a founding member without any data has taken part in its group before.
 //!
 //! The member may be new, or it may have voted and acknowledged entries before its disk was wiped.
-//! It asks the other members for their terms. A term after the first shows that the group has held
-//! an election, so the member [recovers](super::recovery) as if it had lost its WAL.
+//! It asks the other members. A member *confirms* that it is new in one of two ways:
 //!
-//! The group counts as new once all members are known to be in the first term. After an election
-//! timeout a majority is enough, so that a group can start while a member is down. History is
-//! therefore missed if a majority has none and no other member responds in that time.
+//! * It is still in the first term, so it knows of no election.
+//! * The group started without the asking member, and it has not seen that member run since.
+//!
+//! After any other response, the member [recovers](super::recovery) as if it had lost its WAL. It
+//! counts as new once all members have confirmed. After an election timeout a majority is enough,
+//! so that a group can start while a member is down. A loss is therefore missed if only members
+//! that never saw the wiped one respond in that time.
 //!
 //! The members cannot all end up recovering: a later term requires the pre-votes of a majority,
 //! and a member grants one only after it has durably completed this check.
@@ -29,67 +32,119 @@ const FIRST_TERM: u64 = 1;
 /// term and knows of no history.
 const NEW_GROUP_CONTEXT: Bytes = Bytes::from_static(b"NewGroup");
 
-/// The progress of asking the other members whether the group is new.
+/// The value of the `context` field, in a term probe or its response, by which the sender reports
+/// that it has never seen the recipient run.
+const NEVER_SEEN_CONTEXT: Bytes = Bytes::from_static(b"NeverSeen");
+
+/// The progress of asking the other members whether this member is new.
 #[derive(Default)]
 pub(super) struct HistoryCheck {
-    in_first_term: BTreeSet<RaftId>,
+    confirmed: BTreeSet<RaftId>,
+    /// Whether a confirming member is past the first term, so that this member starts late.
+    is_late: bool,
     ticks: usize,
 }
 
+/// Returns the bit for `id` in [`RecoveryState::AwaitingFounders`]. A member without a bit is never
+/// confirmed as a late starter.
+fn founder_bit(id: RaftId) -> u64 {
+    if id.0 < u64::BITS.into() {
+        1 << id.0
+    } else {
+        0
+    }
+}
+
 impl Group {
-    /// Repeats the request for the terms of the members that have not responded.
+    /// Probes the members that have not confirmed, or that this member has never seen run.
     pub(super) fn tick_history_check(&mut self) {
-        if self.recovery_state != RecoveryState::Bootstrapping {
-            return;
+        match self.recovery_state {
+            RecoveryState::Bootstrapping => {
+                self.history_check.ticks += 1;
+                self.send_probes(self.unconfirmed_members(), &NEW_GROUP_CONTEXT);
+                self.finish_history_check_if_confirmed();
+            }
+            // Followers do not otherwise exchange messages, so they would miss a late start.
+            RecoveryState::AwaitingFounders(absent) => {
+                let mut members = self.node.store().members().to_vec();
+                members.retain(|id| absent & founder_bit(*id) != 0);
+                self.send_probes(members, &NEVER_SEEN_CONTEXT);
+            }
+            _ => {}
         }
-        self.history_check.ticks += 1;
-        for to in self.unconfirmed_members() {
+    }
+
+    /// Processes a message for this member's check or for that of its sender. Returns whether the
+    /// message needs no further processing.
+    pub(super) fn step_history_check(&mut self, message: &Message) -> bool {
+        let from = RaftId(message.from);
+        let is_question = is_term_probe(message) && message.context == NEW_GROUP_CONTEXT;
+        let is_unseen = message.context == NEVER_SEEN_CONTEXT;
+        match self.recovery_state {
+            RecoveryState::Bootstrapping => {
+                let is_response =
+                    message.msg_type == MessageType::MsgRequestPreVoteResponse && message.reject;
+                if is_question {
+                    self.respond(from, Bytes::new());
+                    self.confirm(from, FIRST_TERM);
+                } else if is_response && (message.term == FIRST_TERM || is_unseen) {
+                    self.confirm(from, message.term);
+                } else if is_response && message.term > FIRST_TERM {
+                    self.start_recovery(from, message.term);
+                }
+                true
+            }
+            RecoveryState::AwaitingFounders(absent) if absent & founder_bit(from) != 0 => {
+                if is_question {
+                    self.respond(from, NEVER_SEEN_CONTEXT);
+                } else {
+                    self.await_founders(absent & !founder_bit(from));
+                }
+                is_question
+            }
+            // Unlike other probes, this one does not mean that its sender lacks a WAL.
+            _ => is_unseen && is_term_probe(message) && self.term_probe.is_some(),
+        }
+    }
+
+    fn send_probes(&mut self, members: Vec<RaftId>, context: &Bytes) {
+        for to in members {
             self.node.raft.msgs.push(Message {
-                context: NEW_GROUP_CONTEXT,
+                context: context.clone(),
                 ..term_probe(self.options.id, to)
             });
         }
-        self.finish_history_check_if_confirmed();
     }
 
-    /// Examines a message for its sender's term while the check runs. Returns whether the message
-    /// needs no further processing.
-    pub(super) fn step_history_check(&mut self, message: &Message) -> bool {
-        if self.recovery_state != RecoveryState::Bootstrapping {
-            return false;
-        }
-        let from = RaftId(message.from);
-        let sender_term = match message.msg_type {
-            _ if is_term_probe(message) && message.context == NEW_GROUP_CONTEXT => {
-                self.node.raft.msgs.push(Message {
-                    msg_type: MessageType::MsgRequestPreVoteResponse,
-                    reject: true,
-                    ..term_probe(self.options.id, from)
-                });
-                FIRST_TERM
-            }
-            // A member that has lost its WAL must not rely on this member's term.
-            _ if is_term_probe(message) => return true,
-            // A pre-vote request carries the term that its sender would start.
-            MessageType::MsgRequestPreVote => message.term.saturating_sub(1),
-            MessageType::MsgRequestPreVoteResponse if !message.reject => return true,
-            _ => message.term,
+    fn respond(&mut self, to: RaftId, context: Bytes) {
+        let response = Message {
+            msg_type: MessageType::MsgRequestPreVoteResponse,
+            reject: true,
+            term: self.node.raft.term,
+            context,
+            ..term_probe(self.options.id, to)
         };
-        if sender_term > FIRST_TERM {
-            self.start_recovery(from, sender_term);
-            return false;
-        }
-        if sender_term == FIRST_TERM && self.node.store().members().contains(&from) {
-            self.history_check.in_first_term.insert(from);
+        self.node.raft.msgs.push(response);
+    }
+
+    fn confirm(&mut self, member: RaftId, term: u64) {
+        if self.node.store().members().contains(&member) {
+            self.history_check.confirmed.insert(member);
+            self.history_check.is_late |= term > FIRST_TERM;
             self.finish_history_check_if_confirmed();
         }
-        is_term_probe(message) || self.recovery_state == RecoveryState::Bootstrapping
+    }
+
+    fn await_founders(&mut self, absent: u64) {
+        self.set_recovery_state(match absent {
+            0 => RecoveryState::Normal,
+            _ => RecoveryState::AwaitingFounders(absent),
+        });
     }
 
     fn unconfirmed_members(&self) -> Vec<RaftId> {
         let mut members = self.node.store().members().to_vec();
-        members
-            .retain(|id| *id != self.options.id && !self.history_check.in_first_term.contains(id));
+        members.retain(|id| *id != self.options.id && !self.history_check.confirmed.contains(id));
         members
     }
 
@@ -99,11 +154,17 @@ impl Group {
         if log.applied < log.committed {
             return;
         }
-        let unconfirmed = self.unconfirmed_members().len();
-        let has_majority = 2 * unconfirmed < self.node.store().members().len();
+        let unconfirmed = self.unconfirmed_members();
+        let has_majority = 2 * unconfirmed.len() < self.node.store().members().len();
         let has_waited = self.history_check.ticks >= self.options.election_tick;
-        if unconfirmed == 0 || (has_majority && has_waited) {
-            self.set_recovery_state(RecoveryState::Normal);
+        if unconfirmed.is_empty() || (has_majority && has_waited) {
+            // A member that starts late cannot know whether the silent members have run.
+            let absent = unconfirmed.into_iter().map(founder_bit).sum();
+            self.await_founders(if self.history_check.is_late {
+                0
+            } else {
+                absent
+            });
         }
     }
 

@@ -192,7 +192,9 @@ impl Group {
             target.index = target.index.max(message.index);
         }
         self.set_recovery_state(match self.recovery_state {
-            RecoveryState::Normal | RecoveryState::Bootstrapping => return,
+            RecoveryState::Normal
+            | RecoveryState::Bootstrapping
+            | RecoveryState::AwaitingFounders(_) => return,
             RecoveryState::Joining(previous) => RecoveryState::Joining(target.max(previous)),
             RecoveryState::Recovering(previous) => RecoveryState::Recovering(target.max(previous)),
         });
@@ -215,7 +217,7 @@ impl Group {
     /// or acknowledgements.
     pub(super) fn is_abstaining(&self) -> bool {
         match self.recovery_state {
-            RecoveryState::Normal => false,
+            RecoveryState::Normal | RecoveryState::AwaitingFounders(_) => false,
             RecoveryState::Joining(_) => self.abstain_ticks > 0,
             RecoveryState::Recovering(_) | RecoveryState::Bootstrapping => true,
         }

@@ -124,7 +124,11 @@ pub(super) fn put(
                 RecoveryState::Joining(_) => 1,
                 RecoveryState::Recovering(_) => 2,
                 RecoveryState::Bootstrapping => 3,
+                RecoveryState::AwaitingFounders(_) => 4,
             });
+            if let RecoveryState::AwaitingFounders(absent) = recovery_state {
+                put_u64(out, *absent);
+            }
             if let Some(target) = recovery_state.catch_up_target() {
                 put_u64(out, target.term);
                 put_u64(out, target.index);
@@ -294,6 +298,7 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
             1 => RecoveryState::Joining(take_catch_up_target(&mut rest)?),
             2 => RecoveryState::Recovering(take_catch_up_target(&mut rest)?),
             3 => RecoveryState::Bootstrapping,
+            4 => RecoveryState::AwaitingFounders(take_u64(&mut rest)?),
             _ => return Err(Malformed("unknown recovery state")),
         }),
         KIND_INSTALL => Record::Install(take_snapshot(&mut rest)?),
@@ -445,6 +450,7 @@ mod tests {
             prop_oneof![
                 Just(RecoveryState::Normal),
                 Just(RecoveryState::Bootstrapping),
+                any::<u64>().prop_map(RecoveryState::AwaitingFounders),
                 catch_up_targets().prop_map(RecoveryState::Joining),
                 catch_up_targets().prop_map(RecoveryState::Recovering)
             ]

@@ -423,6 +423,27 @@ fn wiped_founder_does_not_elect_lagging_member() {
 }
 
 #[test]
+fn founder_replaces_a_lost_leader_only_on_its_first_start() {
+    for has_run in [false, true] {
+        let mut cluster = Cluster::new(&[]);
+        cluster.create_or_rejoin(1);
+        cluster.create_or_rejoin(2);
+        cluster.tick(10);
+        cluster.elect(1);
+        cluster.propose(1, "a");
+        if has_run {
+            cluster.create_or_rejoin(3);
+            cluster.tick(3);
+        }
+        cluster.cut = vec![1];
+        cluster.restart(2);
+        cluster.create_or_rejoin(3);
+        cluster.tick(100);
+        assert_eq!(cluster.is_leader(2), !has_run);
+    }
+}
+
+#[test]
 fn wiped_majority_waits_for_slow_member_with_history() {
     let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.propose(1, "a");
