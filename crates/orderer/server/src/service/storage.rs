@@ -14,7 +14,7 @@ use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Entropy, in_use};
 use tracing::info;
 
-use super::takeover::{Takeover, TakeoverError};
+use super::takeover::{Takeover, TakeoverError, check_directories};
 use super::{LOG_TARGET, OrdererContext, OrdererError};
 use crate::config::{self, BootstrapMethod, Options};
 use crate::metrics::{InstrumentedDisk, OrdererMetrics};
@@ -106,6 +106,7 @@ pub(super) fn open_storage(
         Ledgers::open_with_metrics(&options.file_ledger.location, metrics.ledger.per_chain())?;
     let files = options.consensus.fabric_files();
     files.check_unused().map_err(TakeoverError::from)?;
+    check_directories(options, &ledgers, &clock)?;
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
     let dir = wal.join(WAL_SUBDIR);
     let disk = DirectoryDisk::open(&dir).map_err(dir_error("Consensus.WALDir", &dir))?;

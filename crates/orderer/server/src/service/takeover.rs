@@ -3,21 +3,26 @@
 //! A channel's incarnation file decides which WAL is current. An import writes it last, and an
 //! export deletes it last, so both can be repeated after a crash. See decision 0039.
 
+use std::path::PathBuf;
+
 use quorate_blockstore::etcd::{EtcdError, EtcdFiles};
 use quorate_blockstore::{Ledgers, StoreError};
 use quorate_consensus::{GroupId, MemberState, Wal, WalError};
 use quorate_fabric::block;
+use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::Block;
-use quorate_runtime::Entropy;
+use quorate_runtime::{Clock, Entropy};
 use tracing::{error, info};
 
-use super::LOG_TARGET;
+use super::tls::TlsConfigs;
+use super::{LOG_TARGET, OrdererError};
+use crate::config::Options;
 use crate::registrar::{IncarnationError, Incarnations};
 
 /// The message for a state for which [`is_outdated`] returns `true`.
 pub(super) const OUTDATED: &str = "the WAL of the only consenter is older than its ledger";
 
-/// An I/O error while Fabric's Raft state is imported. The next start repeats the import.
+/// An error while Fabric's Raft state is imported. The next start repeats the import.
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
     /// One of Fabric's files cannot be read or moved.
@@ -29,6 +34,48 @@ pub enum TakeoverError {
     /// The ID of the channel's Raft group cannot be read or written.
     #[error(transparent)]
     Incarnation(#[from] IncarnationError),
+    /// A directory that Fabric's orderer creates for each channel that it orders does not exist.
+    #[error(
+        "{} does not exist, although this orderer is a consenter of that channel. Set both keys \
+         to the absolute paths that Fabric's orderer used. If the files are lost, create the \
+         directory and leave it empty",
+        .0.display()
+    )]
+    MissingDirectory(PathBuf),
+}
+
+/// Refuses a takeover with a wrong `Consensus.WALDir` or `SnapDir`. It would record the Raft state
+/// as lost, and correcting the path would not undo that.
+pub(super) fn check_directories(
+    options: &Options,
+    ledgers: &Ledgers,
+    clock: &Clock,
+) -> Result<(), OrdererError> {
+    if !ledgers.ownership().fabric_has_run() {
+        return Ok(());
+    }
+    let (files, joins) = (options.consensus.fabric_files(), ledgers.join_blocks()?);
+    let tls = TlsConfigs::load(options, clock)?;
+    for channel in ledgers.channels()? {
+        let dirs = [files.wal_dir.join(&channel), files.snap_dir.join(&channel)];
+        if let Some(missing) = dirs.into_iter().find(|dir| !dir.is_dir())
+            && !joins.contains_key(&channel)
+            && !Incarnations::exists(&options.file_ledger.location, &channel)
+            && !matches!(files.read(&channel), Ok(Some(_)))
+            && current_config(ledgers, &channel).is_some_and(|config| tls.is_consenter(&config))
+        {
+            return Err(TakeoverError::MissingDirectory(missing).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns `None` for an empty or damaged ledger, which the registrar handles.
+fn current_config(ledgers: &Ledgers, channel: &str) -> Option<ChannelConfig> {
+    let store = ledgers.get(channel).ok()??;
+    let number = store.last_config_number().unwrap_or_default();
+    let stored = store.read(number).ok()??;
+    ChannelConfig::from_block(&stored.block()).ok()
 }
 
 /// Returns whether a member would elect itself and reuse the Raft indexes of blocks up to `newest`.

@@ -138,6 +138,28 @@ fn takeover_imports_the_state_and_keeps_every_file() {
 }
 
 #[test]
+fn takeover_with_a_wrong_directory_can_be_repeated() {
+    for name in ["wal/fixture1", "snap/fixture1"] {
+        let site = Installation::of_orderer(0);
+        let state = site.fabric_state();
+        fs::rename(site.path(name), site.path("elsewhere")).unwrap();
+        assert_contains(&error_chain(&site.open().err().unwrap()), name);
+        fs::rename(site.path("elsewhere"), site.path(name)).unwrap();
+        assert_eq!(site.own_state(), state);
+    }
+}
+
+#[test]
+fn empty_directory_confirms_that_the_state_is_lost() {
+    for name in ["wal/fixture1", "snap/fixture1"] {
+        let site = Installation::of_orderer(0);
+        fs::remove_dir_all(site.path(name)).unwrap();
+        fs::create_dir(site.path(name)).unwrap();
+        assert_eq!(site.own_state(), None);
+    }
+}
+
+#[test]
 fn export_writes_what_fabric_continued_from() {
     let site = Installation::of_orderer(0);
     let (snapshots, state) = (contents(&site.path("snap/fixture1")), site.own_state());
