@@ -168,7 +168,9 @@ impl Checker<'_> {
         // A running orderer may write or delete a file while it is being read.
         let retry = |_| files.read(channel);
         match self.check(files.read(channel).or_else(retry).or_else(retry)) {
-            Some(Some(state)) if is_outdated(&state, newest) => self.problem(OUTDATED),
+            Some(Some(state)) if is_required && is_outdated(&state, newest) => {
+                self.problem(OUTDATED)
+            }
             Some(None) if is_required => self.problem(&format!(
                 "this consenter has no WAL in {}; set Consensus.WALDir and Consensus.SnapDir to \
                  the absolute paths that Fabric's orderer uses",

@@ -110,7 +110,7 @@ pub(super) fn open_storage(
     let incarnations = Incarnations::open(&options.file_ledger.location)?;
     let dir = wal.join(WAL_SUBDIR);
     let disk = DirectoryDisk::open(&dir).map_err(dir_error("Consensus.WALDir", &dir))?;
-    let disk = Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock));
+    let disk = Arc::new(InstrumentedDisk::new(disk, &metrics.etcd, clock.clone()));
     let wal_options = WalOptions::with_size_limit(options.quorate.max_wal_bytes, entropy.bytes());
     let opened = Wal::open(disk, wal_options);
     let (log, groups) = opened.map_err(|source| OrdererError::Wal { dir, source })?;
@@ -119,6 +119,8 @@ pub(super) fn open_storage(
         ledgers: &ledgers,
         incarnations: &incarnations,
         log: &log,
+        options,
+        clock: &clock,
         entropy,
     };
     takeover.run()?;

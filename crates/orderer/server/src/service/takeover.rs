@@ -92,6 +92,8 @@ pub(super) struct Takeover<'a> {
     pub(super) ledgers: &'a Ledgers,
     pub(super) incarnations: &'a Incarnations,
     pub(super) log: &'a Wal,
+    pub(super) options: &'a Options,
+    pub(super) clock: &'a Clock,
     pub(super) entropy: &'a Entropy,
 }
 
@@ -151,6 +153,11 @@ impl Takeover<'_> {
                 .newest()
                 .is_some_and(|newest| is_outdated(&state, &newest.block()))
         {
+            // Fabric keeps the WAL of a removed consenter. The remaining member is another orderer,
+            // which needs this one's vote if it is added again.
+            if self.is_follower(channel) {
+                return Ok(());
+            }
             return self.mark_lost(channel, OUTDATED);
         }
         let (term, last) = (state.hard_state.term, state.end().1);
@@ -160,6 +167,13 @@ impl Takeover<'_> {
         info!(target: LOG_TARGET, channel,
             "Imported Fabric's Raft state of channel {channel}: term {term}, last index {last}");
         Ok(())
+    }
+
+    /// Returns whether the channel's configuration is known not to list this orderer.
+    fn is_follower(&self, channel: &str) -> bool {
+        let tls = TlsConfigs::load(self.options, self.clock).ok();
+        tls.zip(current_config(self.ledgers, channel))
+            .is_some_and(|(tls, config)| !tls.is_consenter(&config))
     }
 
     /// Records a group that is not in the WAL, so that the consenter recovers before it votes.

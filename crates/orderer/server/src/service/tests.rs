@@ -212,6 +212,17 @@ fn outdated_wal_is_neither_imported_nor_exported() {
 }
 
 #[test]
+fn old_wal_of_a_removed_consenter_is_not_lost_state() {
+    let site = Installation::of_orderer(1);
+    site.run_fabric(SECOND);
+    site.write(SEGMENT, &fs::read(fixture(FIRST).join(SEGMENT)).unwrap());
+    assert_eq!(site.problems(), "");
+    let storage = site.open().unwrap();
+    assert!(storage.incarnations.read(CHANNEL).unwrap().is_none());
+    assert_eq!(site.fabric_state(), None);
+}
+
+#[test]
 fn restore_keeps_the_state_in_fabrics_wal() {
     let site = Installation::of_orderer(0);
     let (state, backup) = (site.fabric_state(), fixture(FIRST).join("ledger"));
