@@ -210,6 +210,7 @@ impl FollowerTask {
         let mut estimator = RateEstimator::default();
         // The ledger height of the most recent source.
         let mut source_height = None;
+        let mut source_has_more = false;
         loop {
             let height = self.start.store.height();
             // Append buffered blocks first, so that they share one sync with the earlier blocks.
@@ -225,7 +226,9 @@ impl FollowerTask {
                     last.await?;
                 }
                 self.finish_onboarding().await?;
-                let is_member = (self.start.is_member)(&self.start.config);
+                // In an outdated configuration, a wiped consenter can look like the one that was
+                // added last, which votes without recovery.
+                let is_member = !source_has_more && (self.start.is_member)(&self.start.config);
                 if is_member {
                     info!(target: LOG, channel = %name, height = height.0,
                         "This orderer is now a consenter of the channel");
@@ -240,6 +243,7 @@ impl FollowerTask {
                 // The puller has logged the error. A target that was only reported by another
                 // orderer is unverified, so fall back to the blocks that exist.
                 Err(failure) => {
+                    source_has_more = false;
                     if matches!(
                         self.start.target,
                         FollowTarget::Eviction(_) | FollowTarget::Newest
@@ -267,6 +271,8 @@ impl FollowerTask {
             self.start.store.append(&block)?;
             unsynced += 1;
             source_height = puller.source_height().or(source_height);
+            source_has_more = self.start.keep_following
+                && source_height.is_some_and(|end| block.number().saturating_add(1) < end);
             self.report_progress(&mut estimator, target_block, source_height);
             if let Some(config) = config {
                 self.adopt_config(config, &mut puller);

@@ -863,43 +863,60 @@ async fn updated_sources_take_effect() {
     assert_eq!(server2.streams(), 1);
 }
 
-#[tokio::test]
-async fn stalled_follower_reports_progress() {
-    let tasks = Tasks::new("test");
+/// Returns a follower that is joined with the genesis block and pulls only from `source`.
+fn follower_of(source: &str, dir: &Path, tasks: &Tasks) -> FollowerStart {
     let genesis = StoredBlock::decode(chain().swap_remove(0)).unwrap();
-    // Point the channel's orderer endpoints at an unreachable address.
     let config = ChannelConfig::from_block(&genesis.block()).unwrap();
     let mut config = config.proto().clone();
+    // No configuration in the chain may replace the endpoints.
+    config.sequence = HEIGHT;
     let channel = config.channel_group.as_mut().unwrap();
     let orderers = channel.groups.get_mut("Orderer").unwrap();
     let organisation = orderers.groups.get_mut("OrdererOrg").unwrap();
-    let unreachable = OrdererAddresses {
-        addresses: vec!["127.0.0.1:1".to_owned()],
-    };
-    organisation.values.get_mut("Endpoints").unwrap().value = unreachable.encode_to_vec();
-
-    let dir = tempfile::tempdir().unwrap();
-    let ledgers = Ledgers::open(dir.path()).unwrap();
+    let addresses = vec![source.to_owned()];
+    organisation.values.get_mut("Endpoints").unwrap().value =
+        OrdererAddresses { addresses }.encode_to_vec();
+    let ledgers = Ledgers::open(dir).unwrap();
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
-    let (clock, time) = Clock::manual(0);
-    let start = FollowerStart {
+    FollowerStart {
         name: CHANNEL.to_owned(),
         store: ledgers.get_or_create(CHANNEL).unwrap(),
         ledgers,
         config: Arc::new(ChannelConfig::new(CHANNEL, config).unwrap()),
         chain_config: None,
         target: FollowTarget::Block(genesis),
-        puller: PullerContext {
-            clock,
-            ..context(&tasks)
-        },
+        puller: context(tasks),
         metrics: metrics.replication.clone(),
         is_member: Arc::new(|_| false),
         keep_following: true,
         creator: None,
         on_removed: Box::new(|| ()),
         on_finished: Box::new(|| ()),
-    };
+    }
+}
+
+#[tokio::test]
+async fn follower_reaches_its_source_before_it_becomes_a_consenter() {
+    let (tasks, dir) = (Tasks::new("test"), tempfile::tempdir().unwrap());
+    let (address, _) = serve(1, lagging(4), &tasks).await;
+    let mut start = follower_of(&address, dir.path(), &tasks);
+    start.puller.options.buffer_bytes = 1;
+    start.is_member = Arc::new(|_| true);
+    let (store, (done, finished)) = (start.store.clone(), tokio::sync::oneshot::channel());
+    start.on_finished = Box::new(move || done.send(()).unwrap());
+    let _follower = follower::start(start, &tasks);
+    timeout(TIMEOUT, finished).await.unwrap().unwrap();
+    assert_eq!(store.height(), BlockNumber(4));
+}
+
+#[tokio::test]
+async fn stalled_follower_reports_progress() {
+    let (tasks, dir) = (Tasks::new("test"), tempfile::tempdir().unwrap());
+    let metrics = OrdererMetrics::new(&Metrics::new(), false);
+    let (clock, time) = Clock::manual(0);
+    let mut start = follower_of("127.0.0.1:1", dir.path(), &tasks);
+    start.puller.clock = clock;
+    start.metrics = metrics.replication.clone();
     let follower = follower::start(start, &tasks);
     let reported = async {
         loop {
