@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 use quorate_orderer::config::{self, ConfigNotice};
 use quorate_orderer::service;
 use quorate_runtime::tasks::error_chain;
-use quorate_runtime::{Clock, Entropy};
+use quorate_runtime::{Clock, Entropy, Metrics, telemetry};
 use rustix::fs::{Access, access};
 
 use crate::progress::Progress;
@@ -26,12 +26,20 @@ enum Target {
     Fabric,
 }
 
+/// Shows the warnings that the server's own code logs while a command runs it.
+fn log_warnings(options: &config::Options) -> Result<impl Sized + use<>> {
+    let mut logging = config::logging_options(options, &BTreeMap::new(), &Metrics::new(), false)?;
+    logging.console = Some(telemetry::Level::Warn);
+    Ok(telemetry::init(&logging)?)
+}
+
 pub(super) fn export(
     arguments: &ExportArguments,
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
     let Target::Fabric = arguments.to;
     let loaded = config::load(environment)?;
+    let _logs = log_warnings(&loaded.options)?;
     // Every ledger is open at once, as in a running orderer.
     crate::service::raise_file_limit();
     let progress = Progress::new();
@@ -83,12 +91,13 @@ pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCo
         }
     };
     let options = &loaded.options;
+    let _logs = log_warnings(options)?;
     let progress = Progress::bytes();
     let mut report = service::preflight(options, &Clock::system(), &mut |channel, done, total| {
         progress.update(&format!("verifying {channel}"), done, total);
     });
     drop(progress);
-    let registry = quorate_runtime::Metrics::new();
+    let registry = Metrics::new();
     if let Err(error) = config::logging_options(options, environment, &registry, false) {
         report
             .problems

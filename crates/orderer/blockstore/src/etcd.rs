@@ -15,7 +15,7 @@
 mod tests;
 
 use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader, Read};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -352,14 +352,7 @@ fn read_segment(
             .first_chunk()
             .map_or(0, |bytes| u64::from_le_bytes(*bytes));
         // A segment gets its name only after its first records are durable.
-        if header == 0
-            && offset > 0
-            && input
-                .fill_buf()
-                .context("read", path)?
-                .iter()
-                .all(|byte| *byte == 0)
-        {
+        if header == 0 && offset > 0 && is_zero_filled(&file, offset + 8).context("read", path)? {
             return Ok(());
         }
         let length = header & (u64::MAX >> 8);

@@ -108,6 +108,15 @@ fn torn_write_is_ignored_only_at_the_end() {
 }
 
 #[test]
+fn zeroed_region_before_more_data_is_not_the_end() {
+    let written = Written::new();
+    let path = written.extend(&[entry(3, 8)]);
+    let bytes = [fs::read(&path).unwrap(), vec![0; 100_000], vec![1]].concat();
+    fs::write(&path, bytes).unwrap();
+    assert!(written.read().is_err());
+}
+
+#[test]
 fn missing_entries_and_snapshots_are_detected() {
     let written = Written::new();
     written.extend(&[entry(3, 9)]);

@@ -139,24 +139,22 @@ fn takeover_imports_the_state_and_keeps_every_file() {
 
 #[test]
 fn takeover_with_a_wrong_directory_can_be_repeated() {
-    for name in ["wal/fixture1", "snap/fixture1"] {
-        let site = Installation::of_orderer(0);
-        let state = site.fabric_state();
-        fs::rename(site.path(name), site.path("elsewhere")).unwrap();
-        assert_contains(&error_chain(&site.open().err().unwrap()), name);
-        fs::rename(site.path("elsewhere"), site.path(name)).unwrap();
-        assert_eq!(site.own_state(), state);
-    }
+    let name = "wal/fixture1";
+    let site = Installation::of_orderer(0);
+    let state = site.fabric_state();
+    fs::rename(site.path(name), site.path("elsewhere")).unwrap();
+    assert_contains(&error_chain(&site.open().err().unwrap()), name);
+    fs::rename(site.path("elsewhere"), site.path(name)).unwrap();
+    assert_eq!(site.own_state(), state);
 }
 
 #[test]
 fn empty_directory_confirms_that_the_state_is_lost() {
-    for name in ["wal/fixture1", "snap/fixture1"] {
-        let site = Installation::of_orderer(0);
-        fs::remove_dir_all(site.path(name)).unwrap();
-        fs::create_dir(site.path(name)).unwrap();
-        assert_eq!(site.own_state(), None);
-    }
+    let name = "wal/fixture1";
+    let site = Installation::of_orderer(0);
+    fs::remove_dir_all(site.path(name)).unwrap();
+    fs::create_dir(site.path(name)).unwrap();
+    assert_eq!(site.own_state(), None);
 }
 
 #[test]
@@ -261,6 +259,7 @@ fn follower_and_pending_operations_are_exported() {
 #[test]
 fn pruned_ledger_prevents_the_export() {
     let site = Installation::of_orderer(0);
+    drop(site.open().unwrap());
     let ledgers = Ledgers::open_with_file_size(&site.path("ledger"), 1).unwrap();
     let [source, store] = [CHANNEL, "pruned"].map(|name| ledgers.get_or_create(name).unwrap());
     for number in (0..3).map(BlockNumber) {

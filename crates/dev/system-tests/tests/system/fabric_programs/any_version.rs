@@ -154,7 +154,7 @@ async fn neither_program_starts_on_live_directories_of_the_other() {
         intruder.assert_start_fails(reason).await;
         tool(owner, &["export", "--to", "fabric"])
             .await
-            .assert_failure(&[]);
+            .assert_failure(&["in use"]);
         assert_eq!(index(), before);
 
         network.crash_and_restart(0).await;
