@@ -16,7 +16,7 @@ use super::certificates::{
 };
 use super::duration::GoDuration;
 use super::error::{Context, decode, reject};
-use super::{BFT, ChannelConfig, ConfigError, ETCDRAFT};
+use super::{BFT, BFT_UNSUPPORTED, ChannelConfig, ConfigError, ETCDRAFT};
 use crate::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 
 /// The total size in bytes of the blocks written between two Raft snapshots, if the channel does
@@ -247,6 +247,9 @@ pub fn check_creation(
     now: UnixTime,
 ) -> Result<(), ConfigError> {
     let validate = || -> Result<(), ConfigError> {
+        if new.consensus_type() == BFT {
+            return reject(BFT_UNSUPPORTED);
+        }
         let Some(metadata) = changed_metadata(new)? else {
             return Ok(());
         };

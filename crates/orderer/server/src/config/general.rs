@@ -325,6 +325,10 @@ impl Bccsp {
         if uses_hsm && pkcs11.library.as_os_str().is_empty() {
             section.reject("PKCS11.Library", "is not set; specify the HSM's library");
         }
+        // A failed login counts towards the token's lockout.
+        if uses_hsm && pkcs11.pin == Secret::new(String::new()) {
+            section.reject("PKCS11.Pin", "is not set; specify the token's user PIN");
+        }
         let software = section.section("SW");
         read_hash(&software);
         Self {

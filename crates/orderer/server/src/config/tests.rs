@@ -463,7 +463,7 @@ ChannelParticipation: {MaxRequestBodySize: 5 GB}
 Quorate: {Ack: never}
 ",
     );
-    assert_eq!(text.matches("\n* ").count(), 11, "{text}");
+    assert_eq!(text.matches("\n* ").count(), 12, "{text}");
     for expected in [
         "'General.ListenPort' is `70000`, which is not a whole number from 0 to 65535",
         "'General.TLS.Enabled' is `perhaps`, which is neither true nor false",
@@ -471,6 +471,7 @@ Quorate: {Ack: never}
         "'General.Keepalive' must be a section with keys, but is a list",
         "'General.BootstrapMethod' is `provisional`, but must be one of file, none",
         "'General.BCCSP.PKCS11.Library' is not set",
+        "'General.BCCSP.PKCS11.Pin' is not set",
         "'General.Authentication.TimeWindow' is `fortnight`, which is not a duration",
         "'General.Cluster.ListenPort' is `-1`, which is not a whole number",
         "'Operations.TLS.PrivateKey' is not set, but TLS is enabled in this section",
@@ -731,4 +732,13 @@ fn secrets_never_appear_in_messages() {
         let result = format!("{:?}", parse_with(&text, &unused_key));
         assert!(!result.contains("hunter2"), "{entry}: {result}");
     }
+}
+
+#[test]
+fn ambiguous_wal_directory_is_rejected() {
+    // Tests run in the crate's directory, which also has a `src`.
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join("src")).unwrap();
+    let error = parse("Consensus: {WALDir: src}", dir.path(), &BTreeMap::new()).unwrap_err();
+    assert!(error.to_string().contains("could mean"), "{error}");
 }

@@ -346,16 +346,25 @@ impl<'a> Section<'a> {
         if !self.check_loggable(key, name) {
             return self.resolve(REDACTED);
         }
-        let (path, key) = (self.resolve(name), self.walker.full_key(key));
+        let (path, full_key) = (self.resolve(name), self.walker.full_key(key));
+        // Choosing the wrong one of two Raft directories would look like the loss of the WAL.
+        if full_key.starts_with("Consensus.")
+            && let (Ok(ours), Ok(fabrics)) = (path.canonicalize(), Path::new(name).canonicalize())
+            && ours != fabrics
+        {
+            let (ours, fabrics) = (ours.display(), fabrics.display());
+            let reason = format!("could mean {ours} or {fabrics}; specify an absolute path");
+            self.reject(key, &reason);
+        }
         if WORKING_DIRECTORY_KEYS
             .iter()
-            .any(|prefix| key.starts_with(prefix))
+            .any(|prefix| full_key.starts_with(prefix))
             && !path.exists()
             && let Ok(existing) = std::path::absolute(name)
             && existing.exists()
         {
             self.warn(format!(
-                "{key} is resolved against the working directory, as in Fabric; specify the \
+                "{full_key} is resolved against the working directory, as in Fabric; specify the \
                  absolute path {}",
                 existing.display()
             ));
