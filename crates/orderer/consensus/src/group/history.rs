@@ -91,6 +91,10 @@ impl Group {
                     self.confirm(from, message.term);
                 } else if is_response && message.term > FIRST_TERM {
                     self.start_recovery(from, message.term);
+                } else if message.msg_type == MessageType::MsgHeartbeat && self.has_waited() {
+                    // Too few founders have confirmed, and they may have left the group for good.
+                    // Recovery asks the current members instead.
+                    self.start_recovery(from, message.term);
                 }
                 true
             }
@@ -142,6 +146,10 @@ impl Group {
         });
     }
 
+    fn has_waited(&self) -> bool {
+        self.history_check.ticks >= self.options.election_tick
+    }
+
     fn unconfirmed_members(&self) -> Vec<RaftId> {
         let mut members = self.node.store().members().to_vec();
         members.retain(|id| *id != self.options.id && !self.history_check.confirmed.contains(id));
@@ -156,8 +164,7 @@ impl Group {
         }
         let unconfirmed = self.unconfirmed_members();
         let has_majority = 2 * unconfirmed.len() < self.node.store().members().len();
-        let has_waited = self.history_check.ticks >= self.options.election_tick;
-        if unconfirmed.is_empty() || (has_majority && has_waited) {
+        if unconfirmed.is_empty() || (has_majority && self.has_waited()) {
             // A member that starts late cannot know whether the silent members have run.
             let absent = unconfirmed.into_iter().map(founder_bit).sum();
             self.await_founders(if self.history_check.is_late {

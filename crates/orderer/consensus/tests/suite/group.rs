@@ -444,6 +444,25 @@ fn founder_replaces_a_lost_leader_only_on_its_first_start() {
 }
 
 #[test]
+fn founder_recovers_after_the_other_founders_have_left() {
+    let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
+    for id in [4, 5] {
+        cluster.change_members(1, Add(RaftId(id))).unwrap();
+        cluster.join(id);
+        cluster.tick(5);
+    }
+    cluster.transfer_leadership(1, 4);
+    for id in [1, 2] {
+        cluster.change_members(4, Remove(RaftId(id))).unwrap();
+        cluster.settle();
+        cluster.nodes.remove(&id);
+    }
+    cluster.create_or_rejoin(3);
+    cluster.tick(30);
+    assert!(cluster.group(3).can_vote());
+}
+
+#[test]
 fn wiped_majority_waits_for_slow_member_with_history() {
     let mut cluster = Cluster::led_by_first(&[1, 2, 3]);
     cluster.propose(1, "a");
