@@ -8,8 +8,8 @@
 //!
 //! After any other response, the member [recovers](super::recovery) as if it had lost its WAL. It
 //! counts as new once all members have confirmed. After an election timeout a majority is enough,
-//! so that a group can start while a member is down. A loss is therefore missed if only members
-//! that never saw the wiped one respond in that time.
+//! so that a group can start while a member is down. Half are enough for a member that starts late.
+//! A loss is therefore missed if only members that never saw the wiped one respond in that time.
 //!
 //! The members cannot all end up recovering: a later term requires the pre-votes of a majority,
 //! and a member grants one only after it has durably completed this check.
@@ -163,8 +163,11 @@ impl Group {
             return;
         }
         let unconfirmed = self.unconfirmed_members();
-        let has_majority = 2 * unconfirmed.len() < self.node.store().members().len();
-        if unconfirmed.is_empty() || (has_majority && self.has_waited()) {
+        let founders = self.node.store().members().len();
+        // A running group may have added members, with which half of the founders are a majority.
+        let has_enough = 2 * unconfirmed.len() < founders
+            || (2 * unconfirmed.len() == founders && self.history_check.is_late);
+        if unconfirmed.is_empty() || (has_enough && self.has_waited()) {
             // A member that starts late cannot know whether the silent members have run.
             let absent = unconfirmed.into_iter().map(founder_bit).sum();
             self.await_founders(if self.history_check.is_late {
