@@ -6,6 +6,7 @@
 
 mod bootstrap;
 mod history;
+mod member_state;
 mod recovery;
 mod store;
 mod validation;
@@ -20,10 +21,11 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 
 use self::history::HistoryCheck;
+pub use self::member_state::MemberState;
 use self::recovery::{TermProbe, is_term_probe};
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::RaftStorage;
-pub(crate) use self::validation::validate_state;
+use self::validation::validate_state;
 pub use self::validation::{MAX_ENTRY_BYTES, MAX_MEMBERS, MessageError};
 pub use self::values::{
     CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, Options, Ready, Role,

@@ -16,7 +16,6 @@
 pub mod disk;
 mod group;
 mod logger;
-mod member_state;
 mod membership;
 mod numbers;
 #[cfg(feature = "simulation")]
@@ -24,13 +23,13 @@ pub mod simulation;
 pub mod snapshots;
 mod wal;
 
+pub use group::MemberState;
 pub use group::{
     CATCH_UP_ENTRIES, CommittedEntry, CommittedKind, Group, GroupError, GroupState,
     JOIN_ABSTAIN_TIMEOUTS, MAX_CACHED_BYTES, MAX_COMMITTED_BYTES, MAX_ENTRY_BYTES, MAX_MEMBERS,
     MemberProgress, MessageError, Options, Ready, Role, Status,
 };
 pub use logger::LOG_TARGET;
-pub use member_state::MemberState;
 pub use membership::{EntryError, MAX_MEMBERSHIP_CONTEXT_BYTES, MembershipChange};
 pub use numbers::{LogIndex, RaftId, Term};
 pub use raft::eraftpb;
