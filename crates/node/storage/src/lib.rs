@@ -30,6 +30,7 @@ mod failpoints;
 mod filter;
 mod instances;
 pub mod lease;
+mod logins;
 mod mark;
 pub mod migrate;
 mod options;

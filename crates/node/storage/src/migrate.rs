@@ -44,7 +44,7 @@ struct CoreMigration {
 
 /// The migrations of the node's own tables, oldest first. One that is compatible with an earlier
 /// release must not alter `leases`, because that would block the renewals of running instances.
-const CORE_VERSIONS: [CoreMigration; 8] = [
+const CORE_VERSIONS: [CoreMigration; 9] = [
     CoreMigration {
         description: "core node tables",
         sql: include_str!("migrations/0001-core.sql"),
@@ -83,6 +83,11 @@ const CORE_VERSIONS: [CoreMigration; 8] = [
     CoreMigration {
         description: "replica of a notary cluster",
         sql: include_str!("migrations/0008-notary-replica.sql"),
+        oldest_compatible: 7,
+    },
+    CoreMigration {
+        description: "tables and indexes for the web console",
+        sql: include_str!("migrations/0009-console.sql"),
         oldest_compatible: 7,
     },
 ];

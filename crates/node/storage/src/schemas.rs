@@ -12,7 +12,7 @@ use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 
 /// Table names that are reserved for the node and that applications cannot use.
-const CORE_TABLES: [&str; 38] = [
+const CORE_TABLES: &[&str] = &[
     "archived_transactions",
     "archives",
     "attachments",
@@ -31,6 +31,7 @@ const CORE_TABLES: [&str; 38] = [
     "journal",
     "lease_history",
     "leases",
+    "login_key",
     "notary_history",
     "notary_log_configuration",
     "notary_replica",
@@ -42,6 +43,7 @@ const CORE_TABLES: [&str; 38] = [
     "partitions",
     "quorate_migrations",
     "recovered_client_tags",
+    "revoked_logins",
     "rpc_audit",
     "settings",
     "transactions",

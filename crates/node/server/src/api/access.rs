@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -215,7 +216,7 @@ pub struct Caller {
     pub user: Arc<str>,
     /// The IP address and port that the call came from.
     pub origin: String,
-    /// The interface that the call came through: gRPC or JSON over HTTP.
+    /// The interface that the call came through: gRPC, JSON over HTTP or the console.
     pub interface: &'static str,
     /// The trace span of this RPC call and its parent span, if tracing is enabled.
     pub trace: Option<FlowTrace>,
@@ -335,6 +336,10 @@ impl Users {
         unknown.cloned().collect()
     }
 
+    pub(super) fn password_digest(&self, user: &str) -> Option<SecureHash> {
+        self.users.get(user).map(|entry| entry.password)
+    }
+
     fn verify_password(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
         let given = digest(password);
         let Some((name, entry)) = self.users.get_key_value(user) else {
@@ -351,19 +356,42 @@ impl Users {
 #[derive(Clone)]
 pub(super) struct Connection {
     pub(super) peer: std::net::SocketAddr,
+    pub(super) is_tls: bool,
     verified: Arc<Mutex<Option<(SecureHash, Caller)>>>,
+    has_login_session: Arc<AtomicBool>,
 }
 
 impl Connection {
     pub(super) fn new(peer: std::net::SocketAddr) -> Self {
         Self {
             peer,
+            is_tls: false,
             verified: Arc::default(),
+            has_login_session: Arc::default(),
+        }
+    }
+
+    pub(super) fn with_tls(self, is_tls: bool) -> Self {
+        Self { is_tls, ..self }
+    }
+
+    fn caller(
+        &self,
+        user: Arc<str>,
+        permissions: Arc<Permissions>,
+        interface: &'static str,
+    ) -> Caller {
+        Caller {
+            user,
+            origin: self.peer.to_string(),
+            interface,
+            trace: None,
+            permissions,
         }
     }
 
     pub(super) fn has_logged_in(&self) -> bool {
-        lock(&self.verified).is_some()
+        lock(&self.verified).is_some() || self.has_login_session.load(Ordering::Relaxed)
     }
 }
 
@@ -414,30 +442,51 @@ impl Authenticator {
             let message = "the authorization header is not valid Basic authentication";
             RpcError::new(ErrorCode::Unauthenticated, message)
         })?;
+        let caller = self.log_in(connection, &user, &password, interface, now)?;
+        *verified = Some((header_hash, caller.clone()));
+        Ok(caller)
+    }
+
+    /// Verifies a password, within the rate limits for failed logins.
+    pub(super) fn log_in(
+        &self,
+        connection: &Connection,
+        user: &str,
+        password: &str,
+        interface: &'static str,
+        now: Instant,
+    ) -> Result<Caller, RpcError> {
         let address = connection.peer.ip();
         let mut logins = lock(&self.logins);
-        let delay = logins.required_delay(&user, address, now);
+        let delay = logins.required_delay(user, address, now);
         if !delay.is_zero() {
             let seconds = delay.as_secs() + 1;
             let message = "too many failed logins from this address";
             let remedy = format!("try again in {seconds} s, or from another address");
             return Err(RpcError::new(ErrorCode::TooManyAttempts, message).with_remedy(remedy));
         }
-        let Some((user, permissions)) = self.users.verify_password(&user, &password) else {
-            logins.record_failure(&user, address, now);
+        let Some((user, permissions)) = self.users.verify_password(user, password) else {
+            logins.record_failure(user, address, now);
             let message = "the user name or the password is wrong";
             return Err(RpcError::new(ErrorCode::Unauthenticated, message));
         };
         logins.record_success(&user, address);
-        let caller = Caller {
-            user,
-            origin: connection.peer.to_string(),
-            interface,
-            trace: None,
-            permissions,
-        };
-        *verified = Some((header_hash, caller.clone()));
-        Ok(caller)
+        Ok(connection.caller(user, permissions, interface))
+    }
+
+    /// Returns the caller for a verified login session, or `None` if the user does not exist.
+    pub(super) fn resume(&self, connection: &Connection, user: &str) -> Option<Caller> {
+        let (name, entry) = self.users.users.get_key_value(user)?;
+        connection.has_login_session.store(true, Ordering::Relaxed);
+        Some(connection.caller(
+            name.clone(),
+            entry.permissions.clone(),
+            super::CONSOLE_INTERFACE,
+        ))
+    }
+
+    pub(super) fn has_user(&self, user: &str) -> bool {
+        self.users.users.contains_key(user)
     }
 
     /// Returns the configured user named in an `authorization` header, without checking the

@@ -20,7 +20,7 @@ use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::{Authenticator, Caller, Connection};
-use super::{AuditedCall, NodeOperations, RpcOptions};
+use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions};
 
 /// The maximum number of RPC calls that the node executes concurrently.
 const MAX_CONCURRENT_CALLS: usize = 4096;
@@ -83,14 +83,7 @@ pub struct RpcDispatcher {
 }
 
 impl RpcDispatcher {
-    pub(super) fn new(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Self {
-        for operation in options.users.unknown_operations() {
-            tracing::warn!(
-                %operation,
-                "an RPC user's permission names an operation that this node does not have; \
-                 the permission grants nothing"
-            );
-        }
+    pub(crate) fn new(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Self {
         Self {
             node,
             authenticator: Authenticator::new(options.users),
@@ -139,18 +132,39 @@ impl RpcDispatcher {
             && let Some(authorization) = authorization
         {
             let user = self.authenticator.claimed_user(authorization);
-            let path = request.uri.path();
-            let method_path: String = path.chars().take(MAX_LOGGED_METHOD_CHARS).collect();
-            tracing::warn!(
-                target: AUDIT_TARGET,
-                user = user.as_deref().unwrap_or("(unknown)"),
-                origin = %connection.peer,
-                method = ?method_path,
-                outcome = %error.code,
-                "RPC login failed"
-            );
+            log_failed_login(user.as_deref(), connection, request.uri.path(), error);
         }
         result
+    }
+
+    /// Verifies the password of a console login, and writes the outcome to the audit log.
+    pub(super) fn log_in(
+        &self,
+        connection: &Connection,
+        user: &str,
+        password: &str,
+    ) -> RpcResult<Caller> {
+        let (authenticator, now) = (&self.authenticator, Instant::now());
+        let result = authenticator.log_in(connection, user, password, CONSOLE_INTERFACE, now);
+        match &result {
+            Ok(caller) => log_call(caller, "login", None, &result),
+            Err(error) => {
+                let user = authenticator.has_user(user).then_some(user);
+                log_failed_login(user, connection, "/console/login", error);
+            }
+        }
+        result
+    }
+
+    /// Returns the caller for a verified login session, or `None` if the user does not exist.
+    pub(super) fn resume(&self, connection: &Connection, user: &str) -> Option<Caller> {
+        self.authenticator.resume(connection, user)
+    }
+
+    /// Starts a new trace for the caller's next call, if tracing is enabled.
+    pub(super) fn traced(&self, mut caller: Caller) -> Caller {
+        caller.trace = self.traces.is_enabled().then(|| self.new_call_trace(None));
+        caller
     }
 
     /// Logs `hello`, an RPC client's first call on a connection, and returns the incarnation of the
@@ -394,7 +408,20 @@ impl RpcDispatcher {
 /// The log target of audit lines, which lets operators filter or redirect them.
 const AUDIT_TARGET: &str = "quorate::audit";
 
-fn log_call<T>(
+/// `user` is `None` for an unknown name, which may be a password typed into the wrong field.
+fn log_failed_login(user: Option<&str>, connection: &Connection, path: &str, error: &RpcError) {
+    let method_path: String = path.chars().take(MAX_LOGGED_METHOD_CHARS).collect();
+    tracing::warn!(
+        target: AUDIT_TARGET,
+        user = user.unwrap_or("(unknown)"),
+        origin = %connection.peer,
+        method = ?method_path,
+        outcome = %error.code,
+        "RPC login failed"
+    );
+}
+
+pub(super) fn log_call<T>(
     caller: &Caller,
     method: &'static str,
     subject: Option<&str>,

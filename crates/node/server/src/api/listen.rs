@@ -92,11 +92,10 @@ impl Listener {
                 address: options.address.clone(),
                 source,
             })?;
-        let tls = options.tls.as_ref().map(|config| {
-            let mut config = rustls::ServerConfig::clone(config);
-            config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-            TlsAcceptor::from(Arc::new(config))
-        });
+        let tls = options
+            .tls
+            .as_ref()
+            .map(|config| tls_acceptor(config, protocols));
         Ok(Self {
             listener,
             tls,
@@ -123,7 +122,7 @@ impl Listener {
         let (owner, limit) = (tasks.clone(), self.max_connections);
         let slots = Slots::new(limit);
         let admit = move |stream, peer| {
-            let connection = access::Connection::new(peer);
+            let connection = access::Connection::new(peer).with_tls(self.tls.is_some());
             let Some(slot) = slots.try_acquire(connection.clone(), |old| !old.has_logged_in())
             else {
                 tracing::warn!(
@@ -189,7 +188,17 @@ async fn unauthenticated_after(delay: Duration, connection: &access::Connection)
     }
 }
 
-async fn handshake(stream: TcpStream, tls: Option<&TlsAcceptor>) -> io::Result<Box<dyn IoStream>> {
+/// Returns an acceptor that may negotiate these ALPN protocols.
+pub(super) fn tls_acceptor(config: &rustls::ServerConfig, protocols: &[&[u8]]) -> TlsAcceptor {
+    let mut config = config.clone();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    TlsAcceptor::from(Arc::new(config))
+}
+
+pub(super) async fn handshake(
+    stream: TcpStream,
+    tls: Option<&TlsAcceptor>,
+) -> io::Result<Box<dyn IoStream>> {
     stream.set_nodelay(true)?;
     let Some(tls) = tls else {
         return Ok(Box::new(stream));

@@ -3,16 +3,19 @@
 //! The methods are declared in the table in [`quorate_rpc::methods`]. [`RpcServer`] and
 //! [`WebServer`] build their routes from that table and only translate requests. Both pass every
 //! call to one [`RpcDispatcher`], which checks credentials, permissions and limits, and writes the
-//! audit log. The dispatcher then calls the node's [`NodeOperations`].
+//! audit log. The dispatcher then calls the node's [`NodeOperations`]. The web console is a third
+//! transport, in the same process: see [`ConsoleHost`].
 //!
 //! `queries` implements the methods that need only the database and the network map. `operations`
 //! (the active instance) and `read_only` implement what differs, and fall back to `queries`.
 
 mod access;
+mod console;
 mod dispatcher;
 mod feed;
 mod grpc;
 mod listen;
+pub(crate) mod logins;
 mod openapi;
 pub(crate) mod operations;
 pub(crate) mod queries;
@@ -29,6 +32,7 @@ use quorate_rpc::{RpcResult, async_trait};
 use quorate_runtime::{Clock, Entropy, Traces};
 
 pub use access::{Caller, RpcUser, Users, UsersError};
+pub use console::{ConsoleApi, ConsoleHost, ConsolePort, ConsoleUser};
 pub use dispatcher::RpcDispatcher;
 pub use grpc::RpcServer;
 pub use listen::ListenOptions;
@@ -67,7 +71,7 @@ pub trait NodeOperations: Operations<Caller> + 'static {
 pub struct AuditedCall {
     /// The name of the calling user.
     pub user: Arc<str>,
-    /// The interface that the call came through: [`GRPC_INTERFACE`] or [`WEB_INTERFACE`].
+    /// The interface that the call came through, such as [`GRPC_INTERFACE`].
     pub interface: &'static str,
     /// The name of the RPC operation.
     pub action: &'static str,
@@ -83,6 +87,9 @@ pub const GRPC_INTERFACE: &str = "quorate.rpc.v1.NodeRpc";
 
 /// The interface name in the audit records of calls to the HTTP API.
 pub const WEB_INTERFACE: &str = "JSON over HTTP";
+
+/// The interface name in the audit records of the web console's calls.
+pub const CONSOLE_INTERFACE: &str = "console";
 
 /// The settings shared by the gRPC and HTTP servers.
 pub struct RpcOptions {
@@ -105,5 +112,12 @@ pub struct RpcOptions {
 /// Share one dispatcher between the gRPC and HTTP servers, so that failed logins on both count
 /// towards the same limits.
 pub fn new_dispatcher(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Arc<RpcDispatcher> {
+    for operation in options.users.unknown_operations() {
+        tracing::warn!(
+            %operation,
+            "an RPC user's permission names an operation that this node does not have; \
+             the permission grants nothing"
+        );
+    }
     Arc::new(RpcDispatcher::new(node, options))
 }

@@ -9,7 +9,7 @@ use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, VaultQuery, VaultUpdate};
 use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
 use quorate_rpc::methods::Operations;
-use quorate_rpc::{ErrorCode, RpcError, RpcResult, api, async_trait};
+use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{AttachmentFilter, FlowRecord, Store};
@@ -50,6 +50,8 @@ pub(crate) struct Queries {
     pub(crate) applications: Arc<Applications>,
     pub(crate) clock: Clock,
     pub(crate) instance_info: Arc<InstanceInfo>,
+    /// The methods that work in every role. A command's process has none.
+    pub(crate) instance_operations: Option<Arc<dyn Operations<Caller>>>,
 }
 
 impl Queries {
@@ -263,6 +265,13 @@ impl Queries {
 
 #[async_trait]
 impl Operations<Caller> for Queries {
+    fn fallback(&self, method: Method) -> RpcResult<&dyn Operations<Caller>> {
+        self.instance_operations.as_deref().ok_or_else(|| {
+            let message = format!("{method} needs a running node");
+            RpcError::new(ErrorCode::Unimplemented, message)
+        })
+    }
+
     async fn finished_flows(
         &self,
         caller: &Caller,

@@ -30,6 +30,7 @@ use serde::de::DeserializeOwned;
 
 use super::WEB_INTERFACE;
 use super::access::Caller;
+use super::console::ConsoleHost;
 use super::dispatcher::{RpcDispatcher, ServerState};
 use super::feed::{self, Feed};
 use super::listen::{ListenOptions, Listener};
@@ -46,13 +47,21 @@ const EVENT_KEEP_ALIVE: Duration = Duration::from_secs(15);
 /// An HTTP server whose port is bound but not yet served.
 pub struct WebServer {
     port: Listener,
+    console: Option<ConsoleHost>,
 }
 
 impl WebServer {
     /// Binds the HTTP port.
     pub async fn bind(options: &ListenOptions) -> Result<Self, BindError> {
         let port = Listener::open("web server", options, &[b"http/1.1"]).await?;
-        Ok(Self { port })
+        Ok(Self {
+            port,
+            console: None,
+        })
+    }
+
+    pub(crate) fn with_console(self, console: Option<ConsoleHost>) -> Self {
+        Self { console, ..self }
     }
 
     /// Returns the bound address, including the actual port.
@@ -65,10 +74,14 @@ impl WebServer {
     pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("web");
         let shutdown = owner.shutdown().clone();
-        let router = router(ServerState {
+        let state = ServerState {
             dispatcher,
             shutdown,
-        });
+        };
+        let console = self
+            .console
+            .map(|console| console.routes(Some(state.clone())));
+        let router = router(state).merge(console.unwrap_or_default());
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())
             .header_read_timeout(HEADER_TIMEOUT);
@@ -286,6 +299,7 @@ async fn page(State(web): State<ServerState>) -> (StatusCode, Html<String>) {
          <style>body{{font:16px/1.5 system-ui,sans-serif;max-width:40em;margin:4em auto;\
          padding:0 1em}}</style>\
          <h1>{name}</h1><p>Quorate node, release {release}: <b>{state}</b>.</p>\
+         <p><a href=\"console/\">Open the console</a>.</p>\
          <p>The API is below <code>{}</code>; \
          <a href=\"/openapi.json\">openapi.json</a> describes it.</p></html>",
         openapi::PREFIX

@@ -24,6 +24,7 @@ use super::notary::SharedNotaryDatabase;
 use super::prepared::{
     LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
 };
+use crate::api::ConsoleHost;
 use crate::api::queries::InstanceInfo;
 use crate::config::NodeConfiguration;
 use crate::error::NodeError;
@@ -155,6 +156,7 @@ impl Node {
             agreed: map.agreed(),
         };
         let accepted = agreement.load_state().await?;
+        let login_key = store.login_key().await?;
         // Spawn tasks only after the last step that can fail, so that the caller can try again.
         follow_promotions(&store, &tasks);
         if let Some(shared) = &notary_database {
@@ -195,6 +197,9 @@ impl Node {
                 entropy: options.entropy,
                 metrics: options.metrics,
                 instance_info: Arc::new(instance_info),
+                instance_operations: None,
+                console: None,
+                login_key,
             },
             health: options.health,
             readiness: options.readiness,
@@ -214,6 +219,13 @@ impl Node {
     #[must_use]
     pub fn with_control(mut self, control: NodeControl) -> Self {
         self.control = control;
+        self
+    }
+
+    /// Makes the node serve a web console.
+    #[must_use]
+    pub fn with_console(mut self, console: ConsoleHost) -> Self {
+        self.prepared.console = Some(console);
         self
     }
 

@@ -13,6 +13,7 @@ mod compatibility;
 pub mod control;
 mod database;
 mod instance;
+mod instance_api;
 mod instances;
 mod key_health;
 mod membership;

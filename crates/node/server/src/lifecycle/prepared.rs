@@ -7,13 +7,15 @@ use std::sync::atomic::AtomicBool;
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
-use quorate_identity::{NodeKeys, TlsParty, UnixTime};
+use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime};
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::Store;
 use tokio::sync::watch;
 
 use super::cluster_worker::NotaryCluster;
+use super::instance_api::InstanceOperations;
 use super::notary::SharedNotaryDatabase;
+use crate::api::ConsoleHost;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::config::NodeConfiguration;
 use crate::error::NodeError;
@@ -51,6 +53,12 @@ pub(crate) struct PreparedNode {
     pub(crate) entropy: Entropy,
     pub(crate) metrics: Metrics,
     pub(crate) instance_info: Arc<InstanceInfo>,
+    /// The RPC methods that work in every role. They exist once the node runs.
+    pub(super) instance_operations: Option<Arc<InstanceOperations>>,
+    pub(super) console: Option<ConsoleHost>,
+    /// The key of the console's login sessions. It is read at startup, so that users can log in
+    /// during a database outage.
+    pub(super) login_key: HmacKey,
     /// Whether the startup option to pause all existing flows has yet to be applied. They are
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.
@@ -66,6 +74,10 @@ impl PreparedNode {
             applications: Arc::clone(&self.applications),
             clock: self.clock.clone(),
             instance_info: Arc::clone(&self.instance_info),
+            instance_operations: self
+                .instance_operations
+                .clone()
+                .map(|operations| operations as _),
         }
     }
 

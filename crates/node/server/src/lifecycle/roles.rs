@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::active::{ActiveNode, ServiceTasks};
 use super::control::READ_ONLY;
 use super::instance::Node;
+use super::instance_api::InstanceOperations;
 use super::instances::Instances;
 use super::membership::Membership;
 use super::ownership::Ownership;
@@ -27,7 +28,7 @@ use super::prepared::PreparedNode;
 use super::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use super::renewal::renew_until_lost;
 use super::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
-use super::rpc_servers::{ListenAddresses, start_rpc_servers};
+use super::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
 use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, poll_interval};
 use super::startup::STOP_TIMEOUT;
 use crate::api::read_only::ReadOnlyOperations;
@@ -82,6 +83,9 @@ impl Node {
         self.control
             .set_instances(Instances::new(&self.prepared, self.holder.clone()));
         self.control.register_quarantine_check(&self.health);
+        let operations = Arc::new(InstanceOperations::new(&self));
+        connect_console(&self.prepared, operations.clone(), tasks)?;
+        self.prepared.instance_operations = Some(operations);
         let result = if self.prepared.configuration.read_only {
             serve_read_only(&self.prepared, &reporter, tasks, &mut on_event).await
         } else {

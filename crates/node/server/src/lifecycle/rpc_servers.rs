@@ -6,6 +6,7 @@ use std::sync::Arc;
 use quorate_runtime::{Tasks, Traces, in_use};
 
 use super::prepared::PreparedNode;
+use crate::api::logins::Logins;
 use crate::api::{
     ListenOptions, NodeOperations, RpcDispatcher, RpcOptions, RpcServer, Users, WebServer,
     new_dispatcher,
@@ -32,15 +33,10 @@ pub(super) async fn start_rpc_servers(
     tasks: &Tasks,
 ) -> Result<(SocketAddr, Option<SocketAddr>, Arc<RpcDispatcher>), NodeError> {
     let configuration = &prepared.configuration;
-    let options = RpcOptions {
-        users: Users::new(configuration.rpc_users.iter().cloned())?,
-        legal_name: prepared.instance_info.legal_name.clone(),
-        release: prepared.instance_info.release.clone(),
-        traces,
-        entropy: prepared.entropy.clone(),
-        clock: prepared.clock.clone(),
-    };
-    let dispatcher = new_dispatcher(operations, options);
+    if let Some(instance) = &prepared.instance_operations {
+        instance.set_serving(&operations);
+    }
+    let dispatcher = new_dispatcher(operations, rpc_options(prepared, traces)?);
     // Both servers carry the same passwords, so both use the same TLS configuration.
     let listen = |address: String| ListenOptions::new(address, prepared.rpc_tls.clone());
     let options = listen(configuration.rpc.address.to_string());
@@ -51,8 +47,47 @@ pub(super) async fn start_rpc_servers(
         let options = listen(address.to_string());
         let server = in_use::retry_bind(|| WebServer::bind(&options)).await?;
         web = Some(server.address());
+        let server = server.with_console(prepared.console.clone());
         server.serve(tasks, Arc::clone(&dispatcher));
     }
     rpc.serve(tasks, Arc::clone(&dispatcher));
     Ok((address, web, dispatcher))
+}
+
+/// Lets users log in to the console. On the operations port, they can call only `operations`.
+pub(super) fn connect_console(
+    prepared: &PreparedNode,
+    operations: Arc<dyn NodeOperations>,
+    tasks: &Tasks,
+) -> Result<(), NodeError> {
+    let Some(console) = &prepared.console else {
+        return Ok(());
+    };
+    let options = rpc_options(prepared, Traces::disabled())?;
+    let logins = Logins {
+        key: prepared.login_key.clone(),
+        users: options.users.clone(),
+        store: prepared.store.clone(),
+        clock: prepared.clock.clone(),
+        entropy: prepared.entropy.clone(),
+    };
+    let dispatcher = Arc::new(RpcDispatcher::new(operations, options));
+    console.connect(
+        logins,
+        prepared.rpc_tls.as_deref(),
+        dispatcher,
+        tasks.shutdown().clone(),
+    );
+    Ok(())
+}
+
+fn rpc_options(prepared: &PreparedNode, traces: Traces) -> Result<RpcOptions, NodeError> {
+    Ok(RpcOptions {
+        users: Users::new(prepared.configuration.rpc_users.iter().cloned())?,
+        legal_name: prepared.instance_info.legal_name.clone(),
+        release: prepared.instance_info.release.clone(),
+        traces,
+        entropy: prepared.entropy.clone(),
+        clock: prepared.clock.clone(),
+    })
 }

@@ -280,6 +280,8 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
          DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
          DROP TABLE archives; DROP TABLE archived_transactions;
          DROP TABLE notary_replica; DROP TABLE notary_log_configuration; DROP TABLE notary_history;
+         DROP TABLE login_key; DROP TABLE revoked_logins;
+         DELETE FROM settings WHERE name = 'oldestCompatible quorate 9';
          DELETE FROM settings WHERE name = 'oldestCompatible quorate 8'",
     )
     .await;

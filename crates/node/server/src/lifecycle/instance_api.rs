@@ -1,0 +1,65 @@
+//! The RPC methods about a node's instances, which work in every role.
+//!
+//! A serving instance reaches them through the fallback of its other operations. The console on
+//! the operations port has only these.
+
+use std::sync::{Arc, Mutex, Weak};
+
+use quorate_rpc::methods::Operations;
+use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, async_trait};
+use quorate_runtime::tasks::lock;
+
+use super::instance::Node;
+use crate::api::{AuditedCall, Caller, NodeOperations};
+
+/// Implements the methods that need no lease. It lives as long as the process.
+pub(crate) struct InstanceOperations {
+    /// Whether the configuration requires calls to be recorded in the database.
+    is_audited: bool,
+    /// The operations of the RPC servers, while this instance serves.
+    serving: Mutex<Option<Weak<dyn NodeOperations>>>,
+}
+
+impl InstanceOperations {
+    pub(super) fn new(node: &Node) -> Self {
+        Self {
+            is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
+            serving: Mutex::default(),
+        }
+    }
+
+    pub(super) fn set_serving(&self, operations: &Arc<dyn NodeOperations>) {
+        *lock(&self.serving) = Some(Arc::downgrade(operations));
+    }
+
+    fn serving(&self) -> Option<Arc<dyn NodeOperations>> {
+        let operations = lock(&self.serving).as_ref()?.upgrade()?;
+        operations.ready().is_ok().then_some(operations)
+    }
+}
+
+#[async_trait]
+impl NodeOperations for InstanceOperations {
+    fn records_calls(&self) -> bool {
+        self.is_audited
+    }
+
+    /// Only an active instance can write audit records. The others only log their queries, as a
+    /// read-only node does, and reject changes.
+    async fn record_call(&self, call: AuditedCall) -> RpcResult<()> {
+        let method = call.action.parse::<Method>();
+        let is_query = method.is_ok_and(|method| method.spec().read_only);
+        match self.serving().filter(|serving| serving.records_calls()) {
+            Some(serving) => serving.record_call(call).await,
+            None if is_query || !call.allowed => Ok(()),
+            None => {
+                let message = "RPC auditing is on, and only an active instance can record a change";
+                let error = RpcError::new(ErrorCode::Conflict, message);
+                Err(error.with_remedy("use the console of an active instance"))
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Operations<Caller> for InstanceOperations {}
