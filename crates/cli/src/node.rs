@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use quorate_flow::App;
+use quorate_node::api::ConsoleHost;
 use quorate_node::config::NodeConfiguration;
 use quorate_node::control::{ControlRequest, NodeControl, check_not_running};
 use quorate_node::{
@@ -39,7 +40,7 @@ use quorate_runtime::listener::Listener;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::telemetry::{self, FileOptions, LogSpec};
-use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, http, in_use};
+use quorate_runtime::{Clock, Entropy, Metrics, Tasks, host, in_use};
 use quorate_storage::{Error as StoreError, SchemaError};
 
 use self::configuration::NodeLocation;
@@ -279,6 +280,7 @@ async fn serve(
     let metrics = Metrics::new();
     let health = Health::new();
     let readiness = Readiness::new();
+    let console = ConsoleHost::new(quorate_console::node::router());
     if let Some(address) = &configuration.operations_address {
         let address = address.to_string();
         let server = in_use::retry_bind(|| Listener::bind("operations endpoint", &address)).await?;
@@ -294,7 +296,7 @@ async fn serve(
             },
             clock: Clock::system(),
         };
-        http::serve(server, &tasks, operations.router());
+        console.serve_operations(server, &tasks, operations.router());
     }
     let organisation = configuration.my_legal_name.organisation().to_owned();
     let mut starting = Some(started);
@@ -343,7 +345,7 @@ async fn serve(
     let prepared = shutdown.run(Box::pin(prepare_when_available)).await;
     let node = match prepared.transpose()? {
         None => return Ok(stop_during_startup(&tasks).await),
-        Some(Ok(node)) => node.with_control(control),
+        Some(Ok(node)) => node.with_control(control).with_console(console),
         Some(Err(problem)) => {
             let error = anyhow!(problem);
             return Ok(report_failure(&error, FailureReason::CONFIGURATION));

@@ -8,6 +8,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod bench;
+pub mod console_client;
 pub mod demo;
 mod holdings;
 pub mod http;

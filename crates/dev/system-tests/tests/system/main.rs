@@ -13,6 +13,7 @@
 mod channel_tool;
 mod cluster;
 mod command;
+mod console;
 mod fabric_programs;
 mod failpoints;
 mod faults;

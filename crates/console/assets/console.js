@@ -1,0 +1,213 @@
+// Live updates, charts, form submission and the theme switch. The server renders everything else.
+(() => {
+  "use strict";
+
+  const REFRESH_INTERVAL_MS = 2000;
+  // A frozen instance accepts connections but never responds.
+  const REFRESH_TIMEOUT_MS = 8000;
+  const SUBMIT_TIMEOUT_MS = 130000;
+  const RECONNECT_INTERVAL_MS = 500;
+  const CHART_HEIGHT = 150;
+
+  const root = document.documentElement;
+  const byId = (id) => document.getElementById(id);
+  const sleep = (millis) => new Promise((resolve) => setTimeout(resolve, millis));
+  const parse = (html) => new DOMParser().parseFromString(html, "text/html");
+
+  function showProblem(text) {
+    // A screen reader would announce an unchanged text again.
+    if (byId("connection").textContent !== text) byId("connection").textContent = text;
+  }
+
+  // Theme
+
+  const prefersDark = matchMedia("(prefers-color-scheme: dark)");
+  const systemTheme = () => (prefersDark.matches ? "dark" : "light");
+
+  function applyTheme() {
+    root.dataset.theme = localStorage.getItem("theme") ?? systemTheme();
+    for (const chart of charts.values()) chart.redraw(false);
+  }
+
+  function switchTheme() {
+    const theme = root.dataset.theme === "dark" ? "light" : "dark";
+    if (theme === systemTheme()) localStorage.removeItem("theme");
+    else localStorage.setItem("theme", theme);
+    applyTheme();
+  }
+
+  // Charts. An element with an id and a `data-chart` attribute holds this JSON:
+  // {"times": [Unix seconds], "series": [{"label": text, "values": [number or null]}]}
+
+  const charts = new Map();
+  const colour = (name) => () => getComputedStyle(root).getPropertyValue(name);
+  const clockTime = (seconds) => new Date(seconds * 1000).toISOString().slice(11, 19);
+  const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
+
+  function createChart(element, series, data) {
+    const axis = {
+      stroke: colour("--muted"),
+      font: `11px ${getComputedStyle(element).fontFamily}`,
+      ticks: { show: false },
+      grid: { stroke: colour("--border"), width: 1 },
+    };
+    // Without a cursor, the legend shows the latest values.
+    const value = (chart, hovered, line, index) => {
+      const shown = index === null ? chart.data[line].at(-1) : hovered;
+      return shown == null ? "–" : compact.format(shown);
+    };
+    const lines = series.map(({ label }, index) => {
+      const stroke = colour(`--series-${index + 1}`);
+      return { label, value, stroke, fill: () => `${stroke()}14`, width: 1.5, points: { show: false } };
+    });
+    const options = {
+      width: element.clientWidth,
+      height: CHART_HEIGHT,
+      series: [{}, ...lines],
+      cursor: { y: false, drag: { x: false } },
+      scales: { y: { range: (_chart, _min, max) => [0, Math.max(max * 1.15, 1)] } },
+      axes: [
+        { ...axis, size: 24, space: 80, grid: { show: false }, values: (_, ticks) => ticks.map(clockTime) },
+        { ...axis, size: 40, values: (_, ticks) => ticks.map(compact.format) },
+      ],
+    };
+    return new uPlot(options, data, element);
+  }
+
+  function drawCharts() {
+    for (const [element, chart] of charts) {
+      if (element.isConnected) continue;
+      chart.destroy();
+      charts.delete(element);
+    }
+    for (const element of document.querySelectorAll("[data-chart]")) {
+      const { times, series } = JSON.parse(element.dataset.chart);
+      const data = [times, ...series.map(({ values }) => values)];
+      if (!charts.has(element)) charts.set(element, createChart(element, series, data));
+      charts.get(element).setSize({ width: element.clientWidth, height: CHART_HEIGHT });
+      charts.get(element).setData(data);
+    }
+  }
+
+  // Live updates. The page is fetched again, and each element with an id and a `data-live`
+  // attribute is updated in place. Polling keeps no state on the server, so any instance can respond.
+
+  let isPaused = false;
+  let updatedAt = Date.now();
+  const liveRegions = () => [...document.querySelectorAll("[data-live]")];
+
+  const morphCallbacks = {
+    // uPlot owns the content of a chart.
+    beforeNodeMorphed(current, next) {
+      if (!charts.has(current)) return true;
+      current.dataset.chart = next.dataset.chart;
+      return false;
+    },
+    beforeAttributeUpdated: (name) => name !== "open",
+  };
+
+  // Resolves to the status and the document, or to null if no instance responds.
+  async function fetchPage(url) {
+    try {
+      const response = await fetch(url, {
+        headers: { "X-Console-Refresh": "1" },
+        signal: AbortSignal.timeout(REFRESH_TIMEOUT_MS),
+      });
+      return { status: response.status, page: parse(await response.text()) };
+    } catch {
+      return null;
+    }
+  }
+
+  async function refresh() {
+    const result = await fetchPage(location.href);
+    if (result?.status !== 200) {
+      const reason = result?.page.getElementById("error-message")?.textContent;
+      const since = clockTime(updatedAt / 1000);
+      showProblem(`Reconnecting: ${reason ?? "the server does not respond"}. This page is from ${since} UTC.`);
+      return;
+    }
+    for (const region of liveRegions()) {
+      const next = result.page.getElementById(region.id);
+      // This is another page: the session has ended, or an error has cleared.
+      if (!next) return location.reload();
+      Idiomorph.morph(region, next, { callbacks: morphCallbacks });
+    }
+    updatedAt = Date.now();
+    showProblem("");
+    drawCharts();
+  }
+
+  async function refreshWhileLive() {
+    while (liveRegions().length > 0) {
+      byId("live")?.removeAttribute("hidden");
+      await sleep(REFRESH_INTERVAL_MS);
+      if (!isPaused && !document.hidden) await refresh();
+    }
+    byId("live")?.setAttribute("hidden", "");
+  }
+
+  function switchLive() {
+    isPaused = !isPaused;
+    byId("live").textContent = isPaused ? "Paused" : "Live";
+    byId("live").classList.toggle("paused", isPaused);
+  }
+
+  // Forms. During a failover, the browser's own submission would end on its error page and lose
+  // the input. An action such as a handover even causes one.
+
+  async function submit(form, button) {
+    const response = await fetch(form.getAttribute("action") ?? location.href, {
+      method: "POST",
+      headers: { "X-Console-Submit": "1" },
+      body: new URLSearchParams(new FormData(form, button)),
+      signal: AbortSignal.timeout(SUBMIT_TIMEOUT_MS),
+    });
+    const destination = response.headers.get("Location");
+    if (destination) return openWhenAvailable(destination);
+    const page = parse(await response.text());
+    const error = page.getElementById("error");
+    if (error) {
+      showProblem([...error.querySelectorAll("p")].map((line) => line.textContent).join("; "));
+    } else {
+      byId("main").replaceChildren(...page.getElementById("main").childNodes);
+      (byId("main").querySelector("[aria-invalid], [type=password]") ?? byId("main")).focus();
+    }
+  }
+
+  async function openWhenAvailable(url) {
+    while (((await fetchPage(url))?.status ?? 503) >= 502) {
+      showProblem("The request was accepted. Waiting for an instance to respond at this address.");
+      await sleep(RECONNECT_INTERVAL_MS);
+    }
+    location.assign(url);
+  }
+
+  async function onSubmit(event) {
+    const form = event.target;
+    if (form.getAttribute("method") !== "post") return;
+    event.preventDefault();
+    if (form.ariaBusy) return;
+    form.ariaBusy = "true";
+    try {
+      await submit(form, event.submitter);
+    } catch {
+      showProblem("The server did not respond, and the request may have taken effect. You can send it again.");
+    }
+    form.ariaBusy = null;
+  }
+
+  // Before the first paint, so that a dark page does not flash.
+  applyTheme();
+  prefersDark.addEventListener("change", applyTheme);
+  addEventListener("submit", onSubmit);
+  addEventListener("resize", drawCharts);
+  addEventListener("beforeunload", () => root.classList.add("loading"));
+  addEventListener("pageshow", () => root.classList.remove("loading"));
+  addEventListener("DOMContentLoaded", () => {
+    byId("theme")?.addEventListener("click", switchTheme);
+    byId("live")?.addEventListener("click", switchLive);
+    drawCharts();
+    refreshWhileLive();
+  });
+})();

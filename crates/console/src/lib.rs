@@ -1,0 +1,16 @@
+//! The web consoles of the node and the orderer: server-rendered pages below `/console/`.
+//!
+//! The console stores nothing. A node's pages call the RPC API as the user who has logged in, so
+//! the node enforces permissions and writes the audit log.
+//!
+//! A handler returns a `Page`, which holds one rendered template from `templates/`. Each console's
+//! middleware then adds the navigation. All pages are in one directory and all links are relative,
+//! so the console works below any path prefix. `assets/console.js` refreshes the elements that have
+//! a `data-live` attribute.
+//!
+//! Start reading at [`node::router`], and at `page` for what the two consoles share.
+
+mod format;
+pub mod node;
+mod page;
+mod site;

@@ -1,0 +1,7 @@
+//! The failover pages.
+
+use axum::Router;
+
+pub(super) fn routes() -> Router {
+    Router::new()
+}

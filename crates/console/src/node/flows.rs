@@ -1,0 +1,7 @@
+//! The flows pages.
+
+use axum::Router;
+
+pub(super) fn routes() -> Router {
+    Router::new()
+}

@@ -1,0 +1,287 @@
+//! Login, logout, cookies and CSRF protection. Start reading at [`authenticate_and_frame`].
+
+use std::time::Duration;
+
+use askama::Template;
+use axum::body::{Body, to_bytes};
+use axum::extract::{Query, Request};
+use axum::http::header::{COOKIE, SET_COOKIE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Form, Router};
+use cookie::{Cookie, SameSite};
+use quorate_identity::SecureHash;
+use quorate_node::api::ConsoleApi;
+use serde::Deserialize;
+
+use super::action::{Notice, done};
+use super::session::Session;
+use crate::format;
+use crate::page::{Frame, Page, PageError};
+
+/// The maximum size of a form, in bytes. The limit is lower before the user has logged in.
+const MAX_FORM_BYTES: usize = 256 * 1024;
+const MAX_LOGIN_FORM_BYTES: usize = 8 * 1024;
+/// How long a browser may take to send a form.
+const FORM_TIMEOUT: Duration = Duration::from_secs(10);
+/// The request header with which `console.js` marks the refresh of an open page.
+const REFRESH_HEADER: &str = "x-console-refresh";
+/// The request header with which `console.js` marks a form. The script opens the next page itself,
+/// once an instance responds, so it receives status 204 with a `Location` instead of a redirect.
+const SUBMIT_HEADER: &str = "x-console-submit";
+
+const SESSION_COOKIE: &str = "session";
+const NOTICE_COOKIE: &str = "notice";
+
+pub(super) fn routes() -> Router {
+    Router::new()
+        .route("/login", get(login_page).post(log_in))
+        .route("/logout", post(log_out))
+}
+
+/// The middleware of all pages. It requires a login session, checks forms, and adds the frame.
+pub(super) async fn authenticate_and_frame(request: Request, next: Next) -> Response {
+    let mut frame = Frame {
+        server: "Node",
+        ..Frame::default()
+    };
+    let is_from_script = request.headers().contains_key(SUBMIT_HEADER);
+    let mut response = authenticate(request, next, &mut frame)
+        .await
+        .into_response();
+    if is_from_script && response.status() == StatusCode::SEE_OTHER {
+        *response.status_mut() = StatusCode::NO_CONTENT;
+    }
+    frame.wrap(response).await
+}
+
+async fn authenticate(
+    mut request: Request,
+    next: Next,
+    frame: &mut Frame,
+) -> Result<Response, PageError> {
+    let api = api_of(&request)?;
+    frame.name = api.legal_name().organisation().to_owned();
+    let cookies = Cookies::new(&api, request.headers());
+    let is_query = request.method().is_safe();
+    let mut session = None;
+    if request.uri().path() != "/login" {
+        let token = cookies.get(request.headers(), SESSION_COOKIE);
+        session = Session::resume(&api, &token.unwrap_or_default()).await;
+        let Some(session) = &session else {
+            return Ok(redirect_to_login(&request, &cookies));
+        };
+        frame.navigation = super::navigation(api.port);
+        frame.has_search = session.is_on_web_port();
+        frame.user = Some(session.name().to_owned());
+        frame.csrf_token = Some(session.csrf_token());
+        request.extensions_mut().insert(session.clone());
+    }
+    if !is_query {
+        request = check_form(request, session.as_ref()).await?;
+    } else if !request.headers().contains_key(REFRESH_HEADER) {
+        frame.notice = cookies.get(request.headers(), NOTICE_COOKIE);
+    }
+    let mut response = next.run(request).await;
+    if let Some(Notice(notice)) = response.extensions_mut().remove() {
+        cookies.set(&mut response, NOTICE_COOKIE, Some(notice));
+    } else if frame.notice.is_some() {
+        cookies.set(&mut response, NOTICE_COOKIE, None);
+    }
+    Ok(response)
+}
+
+/// Returns the node's API, unless the node is still starting or the connection is not secure enough.
+fn api_of(request: &Request) -> Result<ConsoleApi, PageError> {
+    let Some(api) = request.extensions().get::<ConsoleApi>() else {
+        let message = "this instance is starting, or is waiting for its database";
+        let error = PageError::new(StatusCode::SERVICE_UNAVAILABLE, message);
+        return Err(error.with_remedy("see /readyz on this port for the reason"));
+    };
+    if api.requires_tls && !api.is_tls() {
+        let error = PageError::new(
+            StatusCode::FORBIDDEN,
+            "this node accepts logins only over TLS",
+        );
+        return Err(
+            error.with_remedy("change http:// to https:// in the address, and keep the port")
+        );
+    }
+    Ok(api.clone())
+}
+
+fn redirect_to_login(request: &Request, cookies: &Cookies) -> Response {
+    let (path, query) = (request.uri().path(), request.uri().query());
+    let page = path.strip_prefix('/').unwrap_or(path);
+    if page.contains('/') {
+        // The relative URL of the login page would be wrong here.
+        return PageError::not_found("the console has no such page").into_response();
+    }
+    if !request.method().is_safe() {
+        let mut response = Redirect::to("login").into_response();
+        let notice = "Your session has ended, so nothing was changed.";
+        cookies.set(&mut response, NOTICE_COOKIE, Some(notice.to_owned()));
+        return response;
+    }
+    let next = query.map_or_else(|| page.to_owned(), |query| format!("{page}?{query}"));
+    Redirect::to(&format::url("login", &[("next", &next)])).into_response()
+}
+
+/// Rejects a form from another origin, and one that lacks the session's CSRF token.
+async fn check_form(request: Request, session: Option<&Session>) -> Result<Request, PageError> {
+    let forbidden = |message| {
+        PageError::new(StatusCode::FORBIDDEN, message).with_remedy("reload the page and try again")
+    };
+    let (parts, body) = request.into_parts();
+    if is_cross_origin(&parts.headers) {
+        return Err(forbidden(
+            "the form was sent from another site, or a proxy has changed the Host header",
+        ));
+    }
+    let limit = session.map_or(MAX_LOGIN_FORM_BYTES, |_| MAX_FORM_BYTES);
+    let Ok(Ok(body)) = tokio::time::timeout(FORM_TIMEOUT, to_bytes(body, limit)).await else {
+        return Err(PageError::invalid(format!(
+            "the form is incomplete or larger than {limit} bytes"
+        )));
+    };
+    let token = form_urlencoded::parse(&body).find(|(name, _)| name == "csrf");
+    let token = token.map(|(_, token)| token).unwrap_or_default();
+    if session.is_some_and(|session| !session.is_csrf_token(&token)) {
+        return Err(forbidden(
+            "the form's CSRF token is missing or belongs to another session",
+        ));
+    }
+    Ok(Request::from_parts(parts, Body::from(body)))
+}
+
+/// Prefers `Sec-Fetch-Site`, which does not depend on a proxy keeping `Host`. Browsers send it only
+/// over HTTPS and to localhost. A request with neither header is not from a browser.
+fn is_cross_origin(headers: &HeaderMap) -> bool {
+    let header = |name| Some(headers.get(name)?.to_str().unwrap_or_default());
+    match (header("sec-fetch-site"), header("origin")) {
+        (Some(site), _) => !matches!(site, "same-origin" | "none"),
+        (None, Some(origin)) => {
+            (origin.split_once("://")).is_none_or(|(_, host)| Some(host) != header("host"))
+        }
+        (None, None) => false,
+    }
+}
+
+/// Reads and writes the cookies of one node.
+struct Cookies {
+    /// Differs between nodes, because a browser shares cookies between the ports of a host.
+    prefix: String,
+    is_secure: bool,
+}
+
+impl Cookies {
+    fn new(api: &ConsoleApi, headers: &HeaderMap) -> Self {
+        let node = SecureHash::sha256(api.legal_name().to_string().as_bytes()).to_string();
+        // This header need not be trusted, because it can only make the cookie stricter.
+        let forwarded = headers.get("x-forwarded-proto");
+        Self {
+            prefix: format!("quorate-{}-", &node[..8]),
+            is_secure: api.is_tls() || forwarded.is_some_and(|protocol| protocol == "https"),
+        }
+    }
+
+    fn get(&self, headers: &HeaderMap, name: &str) -> Option<String> {
+        (headers.get_all(COOKIE).iter())
+            .map(|header| String::from_utf8_lossy(header.as_bytes()))
+            .flat_map(Cookie::split_parse_encoded)
+            .flatten()
+            .find(|cookie| cookie.name().strip_prefix(&self.prefix) == Some(name))
+            .map(|cookie| cookie.value().to_owned())
+    }
+
+    /// Sets or removes a cookie. It has no `Path`, so the browser limits it to the console's
+    /// directory, including any path prefix (RFC 6265, section 5.1.4).
+    fn set(&self, response: &mut Response, name: &str, value: Option<String>) {
+        let mut cookie = Cookie::build(format!("{}{name}", self.prefix))
+            .http_only(true)
+            .same_site(SameSite::Strict)
+            .secure(self.is_secure)
+            .build();
+        match value {
+            Some(value) => cookie.set_value(value),
+            None => cookie.make_removal(),
+        }
+        let header = HeaderValue::try_from(cookie.encoded().to_string());
+        let header = header.expect("a percent-encoded cookie is a valid header value");
+        response.headers_mut().append(SET_COOKIE, header);
+    }
+}
+
+#[derive(Default, Template)]
+#[template(path = "login.html")]
+struct LoginForm {
+    user: String,
+    error: Option<PageError>,
+}
+
+#[derive(Deserialize)]
+struct Credentials {
+    user: String,
+    password: String,
+}
+
+/// The page to open after the login.
+#[derive(Deserialize)]
+struct Destination {
+    #[serde(default)]
+    next: String,
+}
+
+impl Destination {
+    /// Returns a URL that cannot leave the console's directory.
+    fn url(&self) -> String {
+        let page = self.next.split('?').next().unwrap_or_default();
+        let is_page = page.chars().all(|c| c.is_ascii_lowercase() || c == '-');
+        match is_page && self.next.chars().all(|c| c.is_ascii_graphic()) {
+            true => format!("./{}", self.next),
+            false => "./".to_owned(),
+        }
+    }
+}
+
+async fn login_page() -> Result<Page, PageError> {
+    Page::new("", "Log in", &LoginForm::default())
+}
+
+async fn log_in(
+    Extension(api): Extension<ConsoleApi>,
+    Query(destination): Query<Destination>,
+    headers: HeaderMap,
+    Form(Credentials { user, password }): Form<Credentials>,
+) -> Response {
+    match api.log_in(&user, &password).map_err(PageError::from) {
+        Ok(token) => {
+            let mut response = Redirect::to(&destination.url()).into_response();
+            Cookies::new(&api, &headers).set(&mut response, SESSION_COOKIE, Some(token));
+            response
+        }
+        Err(error) => {
+            let (status, error) = (error.status, Some(error));
+            (status, Page::new("", "Log in", &LoginForm { user, error })).into_response()
+        }
+    }
+}
+
+async fn log_out(
+    Extension(api): Extension<ConsoleApi>,
+    session: Session,
+    headers: HeaderMap,
+) -> Response {
+    let message = match session.log_out().await {
+        Ok(()) => "You have logged out.",
+        Err(_) => {
+            "This browser has logged out. The instance cannot write to its database, so a copy of \
+             the session cookie would stay valid until it expires."
+        }
+    };
+    let mut response = done("login", message);
+    Cookies::new(&api, &headers).set(&mut response, SESSION_COOKIE, None);
+    response
+}

@@ -1,0 +1,7 @@
+//! The network pages.
+
+use axum::Router;
+
+pub(super) fn routes() -> Router {
+    Router::new()
+}
