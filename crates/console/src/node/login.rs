@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use askama::Template;
 use axum::body::{Body, to_bytes};
-use axum::extract::{Query, Request};
+use axum::extract::{OriginalUri, Query, Request};
 use axum::http::header::{COOKIE, SET_COOKIE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
@@ -115,7 +115,8 @@ fn api_of(request: &Request) -> Result<ConsoleApi, PageError> {
 fn redirect_to_login(request: &Request, cookies: &Cookies) -> Response {
     let (path, query) = (request.uri().path(), request.uri().query());
     let page = path.strip_prefix('/').unwrap_or(path);
-    if page.contains('/') {
+    let original = request.extensions().get::<OriginalUri>();
+    if page.contains('/') || original.is_some_and(|uri| uri.path().contains("//")) {
         // The relative URL of the login page would be wrong here.
         return PageError::not_found("the console has no such page").into_response();
     }

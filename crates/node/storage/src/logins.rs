@@ -1,12 +1,17 @@
 //! What the instances of a node share about the console's login sessions.
 
+use std::time::Duration;
+
 use quorate_identity::HmacKey;
 use quorate_ledger::Timestamp;
 
 use crate::Store;
 use crate::error::{Error, ErrorContext};
-use crate::lease::begin_turn;
+use crate::lease::begin;
 use crate::sql::values;
+
+/// How long a revocation waits for SQLite's write lock.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Store {
     /// Returns the secret key that authenticates login sessions. It never changes.
@@ -34,7 +39,7 @@ impl Store {
         now: Timestamp,
     ) -> Result<(), Error> {
         let operation = "revoking a login session";
-        let mut connection = begin_turn(self, &[]).await?;
+        let mut connection = begin(self, LOCK_TIMEOUT).await?;
         let sql = "DELETE FROM revoked_logins WHERE expires_at < $1";
         connection
             .execute(operation, sql, values![now.as_micros()])

@@ -39,6 +39,8 @@ pub(crate) struct Logins {
     pub(crate) key: HmacKey,
     pub(crate) users: Users,
     pub(crate) store: Store,
+    /// Whether this instance must not write to its database.
+    pub(crate) is_read_only: bool,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
 }
@@ -71,6 +73,12 @@ impl Logins {
     }
 
     pub(super) async fn revoke(&self, claims: &Claims) -> RpcResult<()> {
+        if self.is_read_only {
+            return Err(RpcError::new(
+                ErrorCode::Unimplemented,
+                "this node is read-only",
+            ));
+        }
         let revoking = self
             .store
             .revoke_login(&claims.id, claims.expires_at, self.now());

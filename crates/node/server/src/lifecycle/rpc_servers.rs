@@ -68,6 +68,7 @@ pub(super) fn connect_console(
         key: prepared.login_key.clone(),
         users: options.users.clone(),
         store: prepared.store.clone(),
+        is_read_only: prepared.configuration.read_only,
         clock: prepared.clock.clone(),
         entropy: prepared.entropy.clone(),
     };

@@ -34,7 +34,7 @@ pub(super) async fn update(
 
 /// Opens a connection and starts a transaction. On SQLite, it fails with a transient error if the
 /// write lock is not available within `timeout`.
-pub(super) async fn begin(store: &Store, timeout: Duration) -> Result<Connection, Error> {
+pub(crate) async fn begin(store: &Store, timeout: Duration) -> Result<Connection, Error> {
     let (database, deadline) = (store.database(), Instant::now() + timeout);
     let mut connection = database.connect(ConnectionPurpose::Candidate).await?;
     let attempts = async {
@@ -56,7 +56,7 @@ pub(super) async fn begin(store: &Store, timeout: Duration) -> Result<Connection
 
 /// Starts a transaction that holds the write turn, so that no instance commits or acquires a lease
 /// until it ends. `ending` lists the leases that the caller is about to revoke.
-pub(crate) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
+pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
     let locked = evicting(store, ending, async {
         let mut connection = begin(store, TAKEOVER_TIMEOUT).await?;
         let (operation, sql) = (

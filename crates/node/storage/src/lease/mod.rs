@@ -34,7 +34,7 @@ pub(crate) use fence::fenced_error;
 pub use fence::{Fence, release, renew, set_profile};
 pub use flags::{set_drained, set_preferred};
 pub use holder::{Holder, ProcessIdentity};
-pub(crate) use locking::begin_turn;
+pub(crate) use locking::begin;
 pub(crate) use rows::active_holders;
 pub use rows::{Lease, LeaseTerm, all, current, history};
 

@@ -1,8 +1,10 @@
 //! Login sessions, CSRF protection and rate limiting.
 
+use std::process::Command;
+
 use anyhow::Result;
 use quorate_devtools::console_client::ConsoleClient;
-use quorate_devtools::local_network::{Engine, NodeSpec, RPC_USER};
+use quorate_devtools::local_network::{Engine, NodeSpec, RPC_USER, run};
 
 use super::{VIEWER, log_in};
 use crate::faults::support::network::{Network, party_b_pair};
@@ -18,7 +20,7 @@ async fn has_session(client: &ConsoleClient, port: u16) -> Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn session_is_valid_on_all_instances_until_logout_or_new_password() -> Result<()> {
+async fn session_is_valid_on_all_instances_until_it_ends() -> Result<()> {
     let nodes = [party_b_pair().with_config(VIEWER)];
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;
     let active = network.node("PartyB-1").ports.web;
@@ -42,6 +44,11 @@ async fn session_is_valid_on_all_instances_until_logout_or_new_password() -> Res
     node.start_standby().await?;
     assert!(has_session(&second, standby).await?);
     assert!(!has_session(&viewer, standby).await?);
+
+    node.kill()?;
+    node.clock = Some("+13h");
+    node.start_standby().await?;
+    assert!(!has_session(&second, standby).await?);
     network.finish().await
 }
 
@@ -115,5 +122,44 @@ async fn forged_requests_and_password_guessing_are_rejected() -> Result<()> {
         let form = [("user", "viewer"), ("password", password)];
         assert_eq!(anonymous.post("login", &form).await?.status, status);
     }
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_ports_require_tls_and_audit_calls_if_rpc_does() -> Result<()> {
+    let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyA")])?;
+    let node = network.node("PartyA");
+    let password = node.directory.join("password");
+    std::fs::write(&password, "key-store-secret")?;
+    let mut generate = node.command(&["generate-rpc-ssl-settings", "--host", "127.0.0.1"]);
+    run(generate.arg("--key-store-password-file").arg(password))?;
+    let settings = r#"
+        enterpriseConfiguration.auditService.eventsToRecord = RPC
+        rpcSettings.useSsl = true
+        rpcSettings.ssl.keyStorePath = "certificates/rpcsslkeystore.json"
+        rpcSettings.ssl.keyStorePassword = key-store-secret"#;
+    node.configure(&format!("{}{settings}", node.configuration))?;
+    node.start().await?;
+
+    let plain = ConsoleClient::anonymous(node.ports.operations);
+    assert_eq!(plain.post("login", &CREDENTIALS).await?.status, 403);
+    for port in [node.ports.web, node.ports.operations] {
+        let pages = run(Command::new("curl")
+            .args(["--include", "--location", "--noproxy", "*", "--cookie", ""])
+            .args([
+                "--data",
+                &format!("user={RPC_USER}&password={RPC_USER}"),
+                "--cacert",
+            ])
+            .arg(node.directory.join("certificates/export/rpcssltrust.pem"))
+            .arg(format!("https://127.0.0.1:{port}/console/login")))?;
+        assert!(
+            pages.contains("; Secure") && pages.contains("Log out"),
+            "{pages}"
+        );
+    }
+    let audit = node.run_database(&["rpc-audit"])?;
+    let calls = audit.lines().filter(|line| line.contains("nodeOverview"));
+    assert_eq!(calls.count(), 2, "{audit}");
     network.finish().await
 }
