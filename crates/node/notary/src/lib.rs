@@ -16,12 +16,14 @@
 
 mod check;
 pub mod cluster;
+mod conflicts;
 mod metrics;
 mod queue;
 mod responses;
 mod service;
 mod uniqueness;
 
+pub use conflicts::{Conflict, RecentConflicts};
 pub use metrics::NotaryMetrics;
 pub use queue::NotaryHandle;
 pub use responses::Identity;

@@ -7,16 +7,20 @@ use quorate_runtime::metrics::{BATCH_BUCKETS, DURATION_BUCKETS};
 /// The Prometheus metrics of the notary service.
 #[derive(Clone)]
 pub struct NotaryMetrics {
-    pub(crate) commits: IntCounter,
-    pub(crate) conflicts: IntCounter,
+    /// The number of signed requests.
+    pub commits: IntCounter,
+    /// The number of requests whose states were already spent.
+    pub conflicts: IntCounter,
     pub(crate) rejections: IntCounter,
     pub(crate) overloads: IntCounter,
     pub(crate) states: IntCounter,
     pub(crate) retries: IntCounter,
-    pub(crate) queue: IntGauge,
+    /// The number of requests that wait for a batch.
+    pub queue: IntGauge,
     pub(crate) eta: IntGauge,
     pub(crate) batch_size: Histogram,
-    pub(crate) batch_duration: Histogram,
+    /// The seconds from the start of each batch until its results are durable.
+    pub batch_duration: Histogram,
     pub(crate) sign: Histogram,
 }
 

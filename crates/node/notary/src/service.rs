@@ -14,6 +14,7 @@ use quorate_storage::{NotaryEntry, NotaryResult, Queued, ResponseBuilder};
 use tokio::sync::oneshot;
 
 use crate::check::{ValidatedRequest, full_transaction_required, validate_request};
+use crate::conflicts::RecentConflicts;
 use crate::metrics::NotaryMetrics;
 use crate::queue::{
     DeclinedRequest, Job, NotaryHandle, Queue, QueueLimits, ReturnAddress, Ticket, queue,
@@ -95,6 +96,7 @@ pub struct Service {
     directory: Directory,
     clock: Clock,
     metrics: NotaryMetrics,
+    conflicts: RecentConflicts,
     queue: Queue,
     /// A notarisation request that was dequeued but is not in a batch yet, for example because it
     /// did not fit in the previous batch.
@@ -168,10 +170,16 @@ impl Service {
             directory,
             clock,
             metrics,
+            conflicts: RecentConflicts::default(),
             queue,
             carried_over: None,
         };
         (service, handle)
+    }
+
+    /// Returns the list to which the service adds its conflicts.
+    pub fn conflicts(&self) -> RecentConflicts {
+        self.conflicts.clone()
     }
 
     /// Spawns the service task, which runs until shutdown or until the provider fails permanently.
@@ -439,6 +447,7 @@ impl Service {
             Err(rejection) => return Ok(Err(rejection)),
         };
         self.record_metrics(requests, &results);
+        self.conflicts.record(now, &entries, &results);
         sink(queued);
         if callers.is_empty() {
             return Ok(Ok(()));

@@ -4,6 +4,8 @@
 //! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
+mod overview;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
@@ -20,6 +22,12 @@ use quorate_ledger::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+
+pub use self::overview::{
+    ActivitySample, DatabaseOverview, InstanceOverview, NodeHealth, NodeOverview, NodeWarning,
+    NotaryConflict, NotaryCounters, NotaryOverview, NotaryStatus, NotaryWorker, PeerOverview,
+    Reachability,
+};
 
 /// The maximum length of a client id (the idempotency key of a flow start), in bytes.
 pub const MAX_CLIENT_ID_BYTES: usize = 128;

@@ -514,6 +514,18 @@ methods! {
         aliases: &["notaryPartyFromX500Name"],
     }
 
+    /// Probes the workers of all notaries. On a notary, also returns its workers' counters, lag and
+    /// recent conflicts. A worker that responds slowly is `unknown` until the call is repeated.
+    NotaryStatus {
+        call: fn notary_status() -> api::NotaryStatus,
+        name: "notaryStatus",
+        help: "Show the notaries' workers, and this notary's lag and recent conflicts",
+        read_only: true,
+        http: Get "/notary-status",
+        grpc: { NotaryStatus(Empty {}) -> NotaryStatusReply },
+        policy: default,
+    }
+
     /// Returns the current network parameters and any proposed update.
     NetworkParameters {
         call: fn network_parameters() -> api::NetworkParameters,
@@ -553,6 +565,30 @@ methods! {
         policy: default,
         usage: "name: \"O=…, L=…, C=…\"",
         aliases: &["partyFromName"],
+    }
+
+    /// Returns the outbound queue of each peer for which a message was ever queued.
+    PeerQueues {
+        call: fn peer_queues() -> Vec<api::PeerQueue>,
+        name: "peerQueues",
+        help: "Show the outbound message queue of each peer",
+        read_only: true,
+        http: Get "/peer-queues",
+        grpc: { PeerQueues(Empty {}) -> PeerQueueList },
+        policy: default,
+    }
+
+    /// Returns the node's health, warnings, topology and recent activity. Available in every role.
+    /// If a database does not respond, the result says so.
+    NodeOverview {
+        call: fn node_overview() -> api::NodeOverview,
+        name: "nodeOverview",
+        help: "Show the node's health, warnings, topology and recent activity",
+        read_only: true,
+        http: Get "/overview",
+        grpc: { NodeOverview(Empty {}) -> NodeOverviewReply },
+        policy: default,
+        always_available: true,
     }
 
     /// Returns the current time according to the node's clock.

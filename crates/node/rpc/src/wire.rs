@@ -470,6 +470,43 @@ message!(api::ParametersUpdate => ParametersUpdate {
 });
 message!(api::Lease => Lease { resource, holder, generation, renewed_at });
 message!(api::PeerQueue => PeerQueue { peer, queued, connected, oldest_at, last_error });
+wrapper!(Vec<api::PeerQueue> => PeerQueueList.queues);
+message!(api::NodeOverview => NodeOverviewReply {
+    legal_name, instance, mode, health, summary, warnings, instances, databases, notaries, peers,
+    peer_count, activity,
+});
+enumeration!(NodeHealth {
+    Healthy,
+    Degraded,
+    Unavailable
+});
+message!(api::NodeWarning => NodeWarning { code, critical, message, remedy });
+message!(api::InstanceOverview => InstanceOverview {
+    instance, role, release, partitions, drained, preferred,
+});
+message!(api::DatabaseOverview => DatabaseOverview {
+    engine, url, failure, quarantine, replicas, slots, synchronous,
+});
+enumeration!(Reachability {
+    Unknown,
+    Up,
+    NotSigning,
+    Down
+});
+message!(api::PeerOverview => PeerOverview { name, reachability, queued, stalled });
+message!(api::NotaryOverview => NotaryOverview { name, validating, kind, workers });
+message!(api::NotaryWorker => NotaryWorker {
+    name, reachability, round_trip_micros, problem, counters,
+});
+message!(api::NotaryCounters => NotaryCounters {
+    signed, conflicts, queued, applied_blocks, lag_blocks,
+});
+message!(api::NotaryStatus => NotaryStatusReply { notaries, conflicts });
+message!(api::NotaryConflict => NotaryConflict { at, worker, requester, tx, state, state_count });
+message!(api::ActivitySample => ActivitySample {
+    at, interval_millis, active, completed, failed, mean_micros, p95_micros, unfinished, outbound,
+    notarised, notary_batch_micros, notary_queued,
+});
 message!(api::AppInfo => App { name, version });
 message!(api::Diagnostics => DiagnosticsReply {
     version, revision, platform_version, legal_name, instance, role, lease, flows_by_state, queues,

@@ -95,6 +95,18 @@ impl ActiveOperations {
         }
     }
 
+    /// Fills in the status of the connections, which only the owner of each queue has.
+    async fn add_links(&self, queues: &mut [api::PeerQueue]) {
+        let peers = queues.iter().map(|queue| queue.peer.clone()).collect();
+        let links = self.cluster.ask_briefly(Request::PeerLinks(peers)).await;
+        for link in links.links {
+            if let Some(queue) = queues.iter_mut().find(|queue| queue.peer == link.peer) {
+                queue.connected = link.connected;
+                queue.last_error = link.last_error;
+            }
+        }
+    }
+
     fn statuses(&self, flows: Vec<FoundFlow>) -> Vec<api::FlowStatus> {
         flows.into_iter().map(|flow| self.status(flow)).collect()
     }
@@ -499,6 +511,12 @@ impl Operations<Caller> for ActiveOperations {
         .await
     }
 
+    async fn peer_queues(&self, _: &Caller) -> RpcResult<Vec<api::PeerQueue>> {
+        let mut queues = self.queries.stored_queues().await?;
+        self.add_links(&mut queues).await;
+        Ok(queues)
+    }
+
     async fn diagnostics(&self, _: &Caller) -> RpcResult<api::Diagnostics> {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
         diagnostics.stops_when_drained = *self.flows.stop_when_drained().borrow();
@@ -507,15 +525,7 @@ impl Operations<Caller> for ActiveOperations {
             let state = to_api_flow_state(status);
             diagnostics.flows_by_state.insert(state, count);
         }
-        let queues = &mut diagnostics.queues;
-        let peers = queues.iter().map(|queue| queue.peer.clone()).collect();
-        let links = self.cluster.ask_briefly(Request::PeerLinks(peers)).await;
-        for link in links.links {
-            if let Some(queue) = queues.iter_mut().find(|queue| queue.peer == link.peer) {
-                queue.connected = link.connected;
-                queue.last_error = link.last_error;
-            }
-        }
+        self.add_links(&mut diagnostics.queues).await;
         Ok(diagnostics)
     }
 

@@ -216,6 +216,19 @@ impl Queries {
         is_draining(&self.store).await.map_err(store_error)
     }
 
+    /// Returns the outbound queues, without the status of their connections.
+    pub(crate) async fn stored_queues(&self) -> RpcResult<Vec<api::PeerQueue>> {
+        let queues = self.store.outbox_peers().await.map_err(store_error)?;
+        let queues = queues.into_iter().map(|queue| api::PeerQueue {
+            queued: queue.waiting,
+            connected: false,
+            oldest_at: queue.oldest_at,
+            last_error: None,
+            peer: queue.peer,
+        });
+        Ok(queues.collect())
+    }
+
     /// Returns the node diagnostics that can be read from the database. These do not include the
     /// status of peer connections.
     pub(crate) async fn stored_diagnostics(&self, role: api::Role) -> RpcResult<api::Diagnostics> {
@@ -226,14 +239,6 @@ impl Queries {
         let lease = leases.filter(|it| it.generation > 0).max_by_key(|it| {
             let is_own = !it.released && it.holder.instance() == id.instance;
             (is_own, !it.released, it.generation)
-        });
-        let queues = self.store.outbox_peers().await.map_err(store_error)?;
-        let queues = queues.into_iter().map(|queue| api::PeerQueue {
-            queued: queue.waiting,
-            connected: false,
-            oldest_at: queue.oldest_at,
-            last_error: None,
-            peer: queue.peer,
         });
         let apps = self.applications.names.iter();
         let apps = apps.map(|(name, version)| api::AppInfo {
@@ -254,7 +259,7 @@ impl Queries {
                 renewed_at: lease.renewed_at,
             }),
             flows_by_state: BTreeMap::new(),
-            queues: queues.collect(),
+            queues: self.stored_queues().await?,
             draining: self.is_draining().await?,
             stops_when_drained: false,
             started_at: id.started_at,
@@ -456,6 +461,10 @@ impl Operations<Caller> for Queries {
 
     async fn party_from_name(&self, _: &Caller, name: X500Name) -> RpcResult<Option<Party>> {
         Ok(self.network.borrow().party(&name).cloned())
+    }
+
+    async fn peer_queues(&self, _: &Caller) -> RpcResult<Vec<api::PeerQueue>> {
+        self.stored_queues().await
     }
 
     async fn current_node_time(&self, _: &Caller) -> RpcResult<Timestamp> {

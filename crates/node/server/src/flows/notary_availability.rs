@@ -41,7 +41,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks a worker whether it can decide notarisation requests.
 #[derive(BorshSerialize, BorshDeserialize)]
-struct IsServing;
+pub(crate) struct IsServing;
 
 impl PeerQuery for IsServing {
     const NAME: &'static str = "notary-serving";

@@ -35,6 +35,7 @@ use crate::error::NodeError;
 use crate::flows::cluster::ClusterFlows;
 use crate::flows::driver::StartError;
 use crate::flows::system::{SystemFlowError, run_flow};
+use crate::network::peer_queries::PeerClient;
 
 /// The name of the file in a new base directory that shows an unfinished restore.
 pub(crate) const RESTORE_MARKER: &str = "restore-in-progress";
@@ -319,6 +320,17 @@ impl NodeControl {
         *lock(&self.inner.pinger) = Some(pinger);
     }
 
+    /// Returns the client for queries to peers, if this instance is active.
+    pub(super) fn peer_client(&self) -> Option<PeerClient> {
+        Some(lock(&self.inner.pinger).as_ref()?.peers.clone())
+    }
+
+    /// Returns why this worker of a notary cluster declines some or all requests, if it does.
+    pub(super) fn notary_problem(&self) -> Option<String> {
+        let status = self.notary_worker().ok()?;
+        status.reason.or(status.clock_problem)
+    }
+
     pub(crate) fn set_notary_worker(&self, status: watch::Receiver<WorkerStatus>) {
         *lock(&self.inner.notary_worker) = Some(status);
     }
@@ -507,7 +519,7 @@ impl NodeControl {
         })
     }
 
-    fn role(&self) -> String {
+    pub(super) fn role(&self) -> String {
         self.inner.report.borrow().status.clone()
     }
 

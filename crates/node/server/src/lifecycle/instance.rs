@@ -91,7 +91,7 @@ impl Node {
         let started_at = Timestamp::from_micros(clock.now_micros());
         let applications = Arc::new(Applications::install(&options.apps)?);
         configuration.check_app_settings(&options.apps)?;
-        let (configuration, keys, bridge_link, rpc_tls, map) = {
+        let (configuration, keys, bridge_link, (rpc_tls, rpc_tls_expiry), map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
                 // In development mode, new keys would take the place of those yet to be restored.
@@ -186,6 +186,7 @@ impl Node {
                 bridge_link,
                 broker,
                 rpc_tls,
+                rpc_tls_expiry,
                 applications,
                 store,
                 notary_database,

@@ -6,14 +6,17 @@
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_rpc::methods::Operations;
-use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, async_trait};
+use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
+use quorate_runtime::Tasks;
 use quorate_runtime::tasks::lock;
 
 use super::instance::Node;
+use super::overview::Overview;
 use crate::api::{AuditedCall, Caller, NodeOperations};
 
 /// Implements the methods that need no lease. It lives as long as the process.
 pub(crate) struct InstanceOperations {
+    overview: Overview,
     /// Whether the configuration requires calls to be recorded in the database.
     is_audited: bool,
     /// The operations of the RPC servers, while this instance serves.
@@ -21,8 +24,9 @@ pub(crate) struct InstanceOperations {
 }
 
 impl InstanceOperations {
-    pub(super) fn new(node: &Node) -> Self {
+    pub(super) fn new(node: &Node, tasks: &Tasks) -> Self {
         Self {
+            overview: Overview::start(&node.prepared, &node.control, node.holder.clone(), tasks),
             is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
             serving: Mutex::default(),
         }
@@ -62,4 +66,12 @@ impl NodeOperations for InstanceOperations {
 }
 
 #[async_trait]
-impl Operations<Caller> for InstanceOperations {}
+impl Operations<Caller> for InstanceOperations {
+    async fn node_overview(&self, _: &Caller) -> RpcResult<api::NodeOverview> {
+        Ok(self.overview.node().await)
+    }
+
+    async fn notary_status(&self, _: &Caller) -> RpcResult<api::NotaryStatus> {
+        Ok(self.overview.notaries().await)
+    }
+}

@@ -157,7 +157,7 @@ impl Instances {
         }
     }
 
-    async fn members(&self) -> Result<Vec<Member>, StoreError> {
+    pub(super) async fn members(&self) -> Result<Vec<Member>, StoreError> {
         let holder = self.holder.clone();
         let mut observer = Candidate::new(&self.store, LEASE_RESOURCE, holder, self.policy);
         observer.observe().await

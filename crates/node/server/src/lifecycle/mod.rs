@@ -19,6 +19,7 @@ mod key_health;
 mod membership;
 mod notary;
 mod offline;
+mod overview;
 mod ownership;
 mod ping;
 mod placement;

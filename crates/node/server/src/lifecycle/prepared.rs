@@ -7,7 +7,7 @@ use std::sync::atomic::AtomicBool;
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
-use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime};
+use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime, x509};
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::Store;
 use tokio::sync::watch;
@@ -39,6 +39,8 @@ pub(crate) struct PreparedNode {
     /// The TLS configuration of the gRPC and HTTP servers. A standby loads it too, so that an
     /// unusable key store is reported before a failover.
     pub(crate) rpc_tls: Option<Arc<rustls::ServerConfig>>,
+    /// When the certificate in `rpc_tls` expires.
+    pub(super) rpc_tls_expiry: Option<UnixTime>,
     pub(crate) applications: Arc<Applications>,
     pub(crate) store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
@@ -155,17 +157,20 @@ impl PreparedNode {
     }
 }
 
-/// Loads the TLS configuration of the gRPC and HTTP servers. Returns `None` if TLS is off.
+/// Loads the TLS configuration of the gRPC and HTTP servers, and the expiry time of its
+/// certificate. Both are `None` if TLS is off.
 pub(crate) fn load_rpc_tls(
     configuration: &NodeConfiguration,
     clock: &Clock,
-) -> Result<Option<Arc<rustls::ServerConfig>>, NodeError> {
+) -> Result<(Option<Arc<rustls::ServerConfig>>, Option<UnixTime>), NodeError> {
     let Some(tls) = &configuration.rpc.tls else {
-        return Ok(None);
+        return Ok((None, None));
     };
     let identity = RpcIdentity::load(&tls.key_store_path, tls.key_store_password.expose())?;
     let clock = certificate_clock(clock);
-    Ok(Some(rpc_server_config(&identity, &[b"h2"], clock)?))
+    let config = rpc_server_config(&identity, &[b"h2"], clock)?;
+    let leaf = x509::Certificate::from_pem(identity.certificates_pem().as_bytes());
+    Ok((Some(config), leaf.ok().map(|leaf| leaf.not_after())))
 }
 
 /// The key of the database setting that records which legal identity owns the database.

@@ -33,7 +33,7 @@ pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One of the databases that a node can have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Database {
+pub(super) enum Database {
     Own,
     SharedNotary,
 }
@@ -162,7 +162,7 @@ impl PreparedNode {
         database == Database::SharedNotary || self.configuration.holds_spent_states(&own)
     }
 
-    fn quarantine_remedy(&self, database: Database) -> &'static str {
+    pub(super) fn quarantine_remedy(&self, database: Database) -> &'static str {
         if self.holds_spent_states(database) {
             "run `quorate notary recover`, or bring back the latest copy of the database"
         } else if self.configuration.notary_ordering().is_some() {

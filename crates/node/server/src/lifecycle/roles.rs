@@ -83,7 +83,7 @@ impl Node {
         self.control
             .set_instances(Instances::new(&self.prepared, self.holder.clone()));
         self.control.register_quarantine_check(&self.health);
-        let operations = Arc::new(InstanceOperations::new(&self));
+        let operations = Arc::new(InstanceOperations::new(&self, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
         self.prepared.instance_operations = Some(operations);
         let result = if self.prepared.configuration.read_only {

@@ -21,6 +21,7 @@ use tokio::sync::watch;
 
 use super::database::ReplicationCheck;
 use super::notary::enforce_sole_provider;
+use super::overview::ReportServer;
 use super::prepared::{PreparedNode, unrecorded_identities};
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
@@ -67,6 +68,8 @@ pub(super) struct Startup<'a> {
     notary_position: OnceLock<PositionWatch>,
     /// Responds to status queries, once this node's notary has been built.
     notary_status: OnceLock<NotaryStatusServer>,
+    /// Reports to the notary's other workers, once this node's notary has been built.
+    notary_reports: OnceLock<ReportServer>,
 }
 
 /// Returns a function that combines a snapshot and this node's settings into the view for flows.
@@ -134,6 +137,7 @@ impl<'a> Startup<'a> {
             notary_worker: OnceLock::new(),
             notary_position: OnceLock::new(),
             notary_status: OnceLock::new(),
+            notary_reports: OnceLock::new(),
         }
     }
 
@@ -275,9 +279,23 @@ impl<'a> Startup<'a> {
         };
         let metrics = NotaryMetrics::new(&prepared.metrics);
         let clock = prepared.clock.clone();
-        Ok(Some(Service::new(
-            identity, options, provider, directory, clock, metrics,
-        )))
+        let notary = identity.party.name.clone();
+        let (service, handle) = Service::new(
+            identity,
+            options,
+            provider,
+            directory,
+            clock,
+            metrics.clone(),
+        );
+        let _ = self.notary_reports.set(ReportServer {
+            notary,
+            network: prepared.network.clone(),
+            metrics,
+            conflicts: service.conflicts(),
+            worker: self.notary_worker.get().map(Worker::status),
+        });
+        Ok(Some((service, handle)))
     }
 
     /// Checks and prepares the database of spent states, and returns its provider and its writer.
@@ -368,6 +386,9 @@ impl<'a> Startup<'a> {
             let is_signing = |it: &watch::Receiver<WorkerStatus>| it.borrow().not_serving.is_none();
             *cleared.borrow() && worker.as_ref().is_none_or(is_signing)
         });
+        if let Some(server) = self.notary_reports.get() {
+            server.clone().register(&mut queries);
+        }
         witness::serve(&mut queries, &prepared.store, &prepared.network);
         let queries = QueryServer::new(prepared.network.clone(), queries);
         let bind = || async {

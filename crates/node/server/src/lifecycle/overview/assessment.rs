@@ -1,0 +1,266 @@
+//! Derives a node's health and warnings from the rest of its overview. It does no I/O.
+
+use std::collections::BTreeSet;
+
+use quorate_flow::PartitionSet;
+use quorate_identity::{Identity, UnixTime};
+use quorate_ledger::Timestamp;
+use quorate_rpc::api::{
+    DatabaseOverview, NodeHealth, NodeOverview, NodeWarning, NotaryWorker, Reachability,
+};
+
+use crate::keys::EXPIRY_WARNING_DAYS;
+use crate::lifecycle::prepared::PreparedNode;
+use crate::lifecycle::quarantine::Database;
+
+const RENEW: &str = "Run `quorate node renew-certificates`, copy `certificates/` to the other \
+    instances, restart them one at a time, and distribute the new node info.";
+const REQUEST_FROM_CA: &str =
+    "Request new certificates for the same keys from the network's CA. The node cannot renew them.";
+const REPLACE_RPC: &str = "Replace the RPC key store, for example with `quorate node \
+    generate-rpc-ssl-settings`, give clients the new certificate, and restart the instance.";
+const REPLACE_LINK: &str =
+    "Generate new keys for the link, install them on the node and its bridges, and restart them.";
+
+/// A certificate path that this instance has loaded.
+struct Certificate {
+    purpose: &'static str,
+    expires: UnixTime,
+    remedy: &'static str,
+}
+
+/// The facts about an instance that do not change while it runs.
+pub(super) struct Assessor {
+    certificates: Vec<Certificate>,
+    /// How to end the quarantine of the node's database, and of the notary workers' shared one.
+    quarantine_remedies: [&'static str; 2],
+}
+
+impl Assessor {
+    pub(super) fn new(prepared: &PreparedNode) -> Self {
+        let (keys, link) = (&prepared.keys, prepared.bridge_link.as_ref());
+        let expiry = |identity: &Identity| identity.path().expires_at();
+        let ca = expiry(keys.node_ca()).min(keys.trust_root().validity().not_after);
+        // A renewal does not help a certificate that expires with its CA.
+        let renewable = |identity: &Identity| Some(expiry(identity)).filter(|it| *it < ca);
+        let certificates = [
+            ("CA", Some(ca), REQUEST_FROM_CA),
+            ("legal identity", renewable(keys.legal_identity()), RENEW),
+            ("P2P TLS", renewable(keys.tls()), RENEW),
+            (
+                "notary service",
+                keys.notary_service().map(expiry),
+                REQUEST_FROM_CA,
+            ),
+            ("RPC TLS", prepared.rpc_tls_expiry, REPLACE_RPC),
+            (
+                "firewall link",
+                link.map(|it| expiry(it.identity())),
+                REPLACE_LINK,
+            ),
+        ];
+        let certificates = certificates
+            .into_iter()
+            .filter_map(|(purpose, expires, remedy)| {
+                expires.map(|expires| Certificate {
+                    purpose,
+                    expires,
+                    remedy,
+                })
+            });
+        let databases = [Database::Own, Database::SharedNotary];
+        Self {
+            certificates: certificates.collect(),
+            quarantine_remedies: databases.map(|it| prepared.quarantine_remedy(it)),
+        }
+    }
+
+    /// Sets the health, summary and warnings. `failure` is from this instance's readiness report.
+    pub(super) fn assess(
+        &self,
+        overview: &mut NodeOverview,
+        failure: Option<String>,
+        is_draining: bool,
+        now: Timestamp,
+    ) {
+        (overview.health, overview.summary) = match outage(overview, failure.is_some()) {
+            Some(reason) => (NodeHealth::Unavailable, reason.to_owned()),
+            None => match degradation(overview, failure.is_some(), is_draining) {
+                Some(reason) => (NodeHealth::Degraded, reason),
+                None => (NodeHealth::Healthy, roles(overview)),
+            },
+        };
+        let databases = overview.databases.iter().zip(self.quarantine_remedies);
+        let databases = databases.filter_map(|(it, remedy)| database_warning(it, remedy));
+        let mut warnings = Vec::from_iter(databases);
+        // A database's warning already gives the cause of the failure.
+        if let Some(failure) = failure.filter(|_| !warnings.iter().any(|it| it.critical)) {
+            let message = format!("This instance cannot serve: {failure}.");
+            let remedy = "Run `quorate explain` with the error code, and check the instance's log.";
+            warnings.push(warning("instance-failure", true, message, remedy));
+        }
+        warnings.extend(
+            self.certificates
+                .iter()
+                .filter_map(|it| expiry_warning(it, now)),
+        );
+        warnings.extend(release_warning(overview));
+        warnings.sort_by_key(|warning| !warning.critical);
+        overview.warnings = warnings;
+    }
+}
+
+fn warning(code: &str, critical: bool, message: String, remedy: &str) -> NodeWarning {
+    NodeWarning {
+        code: code.to_owned(),
+        critical,
+        message,
+        remedy: remedy.to_owned(),
+    }
+}
+
+fn database_warning(database: &DatabaseOverview, quarantine_remedy: &str) -> Option<NodeWarning> {
+    let url = &database.url;
+    if let Some(reason) = &database.quarantine {
+        let message = format!("The database {url} is quarantined: {reason}.");
+        let remedy = format!("To end the quarantine: {quarantine_remedy}.");
+        Some(warning("quarantine", true, message, &remedy))
+    } else if let Some(failure) = &database.failure {
+        let message = format!("This instance cannot read {url}: {failure}.");
+        let remedy = "Check the database server and the network path to it, or promote a \
+            synchronous replica. The instance reconnects automatically.";
+        Some(warning("database-unavailable", true, message, remedy))
+    } else if !database.synchronous && (database.replicas > 0 || database.slots > 0) {
+        let message = format!(
+            "Commits to {url} do not wait for a replica. A database failover can lose them, and \
+             the node then needs a recovery."
+        );
+        let remedy =
+            "Set `synchronous_standby_names` in PostgreSQL, or `synchronous_mode` in Patroni.";
+        Some(warning("asynchronous-replication", false, message, remedy))
+    } else {
+        None
+    }
+}
+
+fn expiry_warning(certificate: &Certificate, now: Timestamp) -> Option<NodeWarning> {
+    let Certificate {
+        purpose,
+        expires,
+        remedy,
+    } = certificate;
+    let days = expires
+        .0
+        .saturating_sub(now.as_seconds())
+        .div_euclid(UnixTime::DAY);
+    let when = match days {
+        EXPIRY_WARNING_DAYS.. => return None,
+        ..0 => "expired".to_owned(),
+        0 | 1 => "expires in less than two days,".to_owned(),
+        _ => format!("expires in {days} days,"),
+    };
+    let message = format!("The {purpose} certificate {when} at {expires}.");
+    Some(warning("certificate-expiry", days < 0, message, remedy))
+}
+
+fn release_warning(overview: &NodeOverview) -> Option<NodeWarning> {
+    let running = overview.instances.iter().filter(|it| it.role != "down");
+    let releases: BTreeSet<_> = running.filter_map(|it| it.release.as_deref()).collect();
+    (releases.len() > 1).then(|| {
+        let releases = Vec::from_iter(releases).join(" and ");
+        let message = format!("The instances run the releases {releases}.");
+        let remedy = "Finish the rolling upgrade: restart the remaining instances with the new \
+            release, one at a time. `quorate node status` lists them.";
+        warning("mixed-releases", false, message, remedy)
+    })
+}
+
+fn count(overview: &NodeOverview, role: &str) -> usize {
+    overview
+        .instances
+        .iter()
+        .filter(|it| it.role == role)
+        .count()
+}
+
+/// Returns why the node is unavailable, if it is.
+fn outage(overview: &NodeOverview, has_failed: bool) -> Option<&'static str> {
+    let databases = || overview.databases.iter();
+    let mut active = overview.instances.iter().filter(|it| it.role == "active");
+    if databases().any(|it| it.quarantine.is_some()) || count(overview, "quarantined") > 0 {
+        Some("A database is quarantined. The node does no work until it is recovered.")
+    } else if databases().any(|it| it.failure.is_some()) {
+        Some("This instance cannot reach a database.")
+    } else if count(overview, "active") == 0 {
+        Some("No instance is active.")
+    } else if has_failed && active.all(|it| it.instance == overview.instance) {
+        Some("The active instance cannot serve.")
+    } else {
+        None
+    }
+}
+
+/// Returns the most important reason why the node is degraded, if it is.
+fn degradation(overview: &NodeOverview, has_failed: bool, is_draining: bool) -> Option<String> {
+    let served: usize = overview
+        .instances
+        .iter()
+        .map(|it| it.partitions.len())
+        .sum();
+    let all = PartitionSet::ALL.len();
+    let is_lost = |worker: &NotaryWorker| {
+        matches!(
+            worker.reachability,
+            Reachability::Down | Reachability::NotSigning
+        )
+    };
+    let notaries = || overview.notaries.iter();
+    let mut own_workers = notaries()
+        .filter(|it| it.kind.is_some())
+        .flat_map(|it| &it.workers);
+    let running = count(overview, "active") + count(overview, "standby");
+    // An operator drains an instance before removing it.
+    let mut instances = overview.instances.iter();
+    let is_one_down = instances.any(|it| it.role == "down" && !it.drained);
+    Some(if has_failed {
+        "This instance cannot serve, but another one is active.".to_owned()
+    } else if served < all {
+        format!("Only {served} of {all} partitions have an active owner.")
+    } else if let Some(notary) = notaries().find(|it| it.workers.iter().all(is_lost)) {
+        format!("The notary {} is unavailable.", notary.name.organisation())
+    } else if is_draining {
+        "Draining mode is on, so no new flow starts.".to_owned()
+    } else if is_one_down {
+        roles(overview)
+    } else if overview.mode != "single" && running < 2 {
+        "No other instance is ready to take over.".to_owned()
+    } else if let Some(worker) = own_workers.find(|it| is_lost(it)) {
+        format!(
+            "The notary worker {} is unavailable.",
+            worker.name.organisation()
+        )
+    } else {
+        let peer = overview.peers.iter().find(|peer| peer.stalled)?;
+        format!(
+            "Messages to {} are not being delivered.",
+            peer.name.organisation()
+        )
+    })
+}
+
+/// Describes the instances of a node whose partitions are all served.
+fn roles(overview: &NodeOverview) -> String {
+    let all = PartitionSet::ALL.len();
+    let mut text = match count(overview, "active") {
+        1 => format!("1 active instance serves all {all} partitions"),
+        active => format!("{active} active instances serve all {all} partitions"),
+    };
+    for (role, state) in [("standby", "on standby"), ("down", "down")] {
+        match count(overview, role) {
+            0 => {}
+            1 => text += &format!("; 1 is {state}"),
+            number => text += &format!("; {number} are {state}"),
+        }
+    }
+    text + "."
+}
