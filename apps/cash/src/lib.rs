@@ -20,7 +20,7 @@ pub mod iou_flows;
 
 use std::sync::Arc;
 
-use quorate_flow::{App, FlowRegistry};
+use quorate_flow::{App, FlowRegistry, Holding};
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
 use serde::Deserialize;
@@ -77,6 +77,17 @@ impl App for CashApp {
 
     fn check_settings(&self, settings: &Value) -> Result<(), serde_json::Error> {
         currencies::Settings::deserialize(settings).map(drop)
+    }
+
+    fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
+        let cash: Cash = state.read().ok()?;
+        Some(Holding {
+            quantity: cash.amount.quantity,
+            decimals: cash.amount.currency.digits().try_into().ok()?,
+            unit: cash.amount.currency.to_string(),
+            owner: cash.owner.owning_key,
+            issuer: Some(cash.issuer.owning_key),
+        })
     }
 
     fn read_state(&self, state: &TransactionState) -> Option<Value> {

@@ -21,6 +21,7 @@ mod context;
 mod doubt;
 mod error;
 mod header;
+mod holding;
 mod ids;
 mod journal;
 mod machine;
@@ -43,6 +44,7 @@ pub use context::{Context, Flow, Responder, Session};
 pub use doubt::{Commitments, UnknownOutcome};
 pub use error::{FlowError, HostError};
 pub use header::API_VERSION;
+pub use holding::Holding;
 pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
 };

@@ -14,6 +14,7 @@ use quorate_ledger::{Contract, TransactionState};
 use crate::arguments::legal_name_fields;
 use crate::context::{Context, Flow, Responder, Session};
 use crate::error::{FlowError, HostError};
+use crate::holding::Holding;
 use crate::state::SharedState;
 
 /// An action outside the ledger that a flow can trigger. Its result is recorded in the flow's
@@ -51,6 +52,15 @@ pub trait App: Send + Sync {
     /// Converts a state into JSON for display to clients and operators. Returns `None` if the state
     /// does not belong to this application or cannot be decoded.
     fn read_state(&self, _state: &TransactionState) -> Option<serde_json::Value> {
+        None
+    }
+    /// Describes a fungible state for display. Returns `None` for any other state.
+    ///
+    /// The node reports balances for the states in a
+    /// [`SelectionIndex`](quorate_ledger::schema::SelectionIndex). It sums the index's amounts and
+    /// reads only one state of each sum, so the index's pool and subpool columns must determine all
+    /// fields of the holding except its quantity.
+    fn read_holding(&self, _state: &TransactionState) -> Option<Holding> {
         None
     }
     /// Validates the section `apps.<name>` of the node's configuration, if there is one. An error

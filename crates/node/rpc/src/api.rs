@@ -4,6 +4,7 @@
 //! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
+mod ledger;
 mod overview;
 
 use std::collections::BTreeMap;
@@ -23,6 +24,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::ledger::{
+    Balance, Balances, Holding, TransactionDetails, TransactionOutline, TransactionStatus,
+    TransactionSummary,
+};
 pub use self::overview::{
     ActivitySample, DatabaseOverview, InstanceOverview, NodeHealth, NodeOverview, NodeWarning,
     NotaryConflict, NotaryCounters, NotaryOverview, NotaryStatus, NotaryWorker, PeerOverview,

@@ -370,6 +370,17 @@ methods! {
                 criteria?: {…}",
     }
 
+    /// Returns the fungible assets that the node owns, by state type, unit and issuer.
+    VaultBalances {
+        call: fn vault_balances() -> api::Balances,
+        name: "vaultBalances",
+        help: "Show the node's balances by unit and issuer",
+        read_only: true,
+        http: Get "/vault/balances",
+        grpc: { VaultBalances(Empty {}) -> Balances },
+        policy: default,
+    }
+
     /// Returns the vault updates after the cursor, oldest first. Waits for the first one.
     ///
     /// The returned cursor is that of the last update, or the starting cursor if there is none.
@@ -407,6 +418,51 @@ methods! {
         policy: default,
         usage: "id: <hash>",
         aliases: &["internalFindVerifiedTransaction", "findTransaction"],
+    }
+
+    /// Returns a transaction with up to 20 each of its inputs, reference states and outputs,
+    /// decoded. Returns `NOT_FOUND` if the transaction is neither stored nor archived.
+    TransactionDetails {
+        call: fn transaction_details(
+            id: TxId,
+            /// The number of inputs, of reference states and of outputs to skip.
+            #[serde(default)] offset: u32,
+        ) -> api::TransactionDetails,
+        name: "transactionDetails",
+        help: "Show a transaction's status and the content of its inputs and outputs",
+        read_only: true,
+        http: Get "/transactions/{id}/details",
+        grpc: {
+            TransactionDetails(TransactionDetailsRequest { id as tx, offset })
+                -> TransactionDetailsReply
+        },
+        policy: default,
+        usage: "id: <hash>, offset?: <n>",
+    }
+
+    /// Lists a transaction and its nearest ancestors in breadth-first order: at most 30
+    /// transactions in 8 generations.
+    Backchain {
+        call: fn backchain(id: TxId) -> Vec<api::TransactionSummary>,
+        name: "backchain",
+        help: "List a transaction and its nearest ancestors",
+        read_only: true,
+        http: Get "/transactions/{id}/backchain",
+        grpc: { Backchain(TransactionRequest { id as tx }) -> TransactionList },
+        policy: default,
+        usage: "id: <hash>",
+    }
+
+    /// Lists the 5 oldest transactions in flight, followed by the transactions of the last 15 vault
+    /// updates, newest first.
+    RecentTransactions {
+        call: fn recent_transactions() -> Vec<api::TransactionSummary>,
+        name: "recentTransactions",
+        help: "List transactions in flight and the last ones that changed the vault",
+        read_only: true,
+        http: Get "/transactions",
+        grpc: { RecentTransactions(Empty {}) -> TransactionList },
+        policy: default,
     }
 
     /// Stores an attachment and returns its id once it is durable. Uploading the same attachment

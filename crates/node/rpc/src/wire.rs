@@ -351,6 +351,27 @@ convert!(api::VaultUpdate => proto::VaultUpdate:
     consumed: Wire::from_proto("consumed", update.consumed)?,
     recorded_at: Wire::from_proto("recorded_at", update.recorded_at)?,
 }));
+message!(api::Holding => Holding { amount, unit, owner, issuer });
+convert!(api::Holding => Option<proto::Holding>:
+    |holding| Some(holding.into_proto()),
+    |field, holding| decode(holding.ok_or_else(|| missing(field))?));
+message!(api::Balance => Balance { state_type, total, states });
+message!(api::Balances => Balances { balances, incomplete });
+enumeration!(TransactionStatus {
+    Final,
+    InFlight,
+    Archived,
+    Missing
+});
+convert!(SignedTransaction => Vec<u8>:
+    |signed| signed.encode(),
+    |field, bytes| SignedTransaction::decode(&bytes).map_err(|error| WireError::new(field, error)));
+message!(api::TransactionDetails => TransactionDetailsReply { status, recorded_at, signed, states });
+message!(api::TransactionOutline => TransactionOutline {
+    commands, input_count, output_count, holdings, parents, parent_count,
+});
+message!(api::TransactionSummary => TransactionSummary { id as tx, status, recorded_at, outline });
+wrapper!(Vec<api::TransactionSummary> => TransactionList.transactions);
 message!(api::AttachmentQuery => AttachmentQuery { uploader, from, until });
 message!(api::AttachmentInfo => AttachmentInfo { id, size, uploader, stored_at });
 

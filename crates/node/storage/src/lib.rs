@@ -80,6 +80,7 @@ pub use options::{
 };
 pub use position::Position;
 pub use queue_reads::{InboxHead, InboxPage, OutboxHead};
+pub use reads::browse::{PoolTotal, TransactionEntry};
 pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,
     MAX_ROWS, OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,

@@ -1,6 +1,7 @@
 //! Reads stored transactions, flows, message queues, attachments and settings. Every list has a
 //! size limit or is read in pages.
 
+pub(crate) mod browse;
 mod takeover;
 
 use std::collections::BTreeMap;
@@ -29,7 +30,7 @@ batch!(READ_TRANSACTIONS, 0, [tx: Bytes],
     "SELECT t.tx_id, t.status, t.recorded_at, t.bytes
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 batch!(WEIGH_TRANSACTIONS, 0, [tx: Bytes],
-    "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT)
+    "SELECT t.tx_id, t.status, CAST(LENGTH(t.bytes) AS BIGINT), t.recorded_at
      FROM {rows} JOIN transactions t ON t.tx_id = d.tx");
 batch!(READ_JOURNALS, 0, [flow: Bytes],
     "SELECT j.flow_id, j.seq, j.entries FROM {rows} JOIN journal j ON j.flow_id = d.flow");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_cash::CashApp;
-use quorate_flow::{App, FlowRegistry};
+use quorate_flow::{App, FlowRegistry, Holding};
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, ContractViolation, LedgerTransaction, TransactionState};
@@ -60,6 +60,10 @@ impl App for SlowCash {
 
     fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
         CashApp.check_settings(settings)
+    }
+
+    fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
+        CashApp.read_holding(state)
     }
 
     fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {

@@ -1,6 +1,8 @@
 //! The RPC queries that need only the database and the network map. They are all that a read-only
 //! node offers, and most of what an active node offers.
 
+mod ledger;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -366,6 +368,27 @@ impl Operations<Caller> for Queries {
             Some(stored.recorded_at),
             |state| self.applications.read_state(state),
         ))
+    }
+
+    async fn vault_balances(&self, _: &Caller) -> RpcResult<api::Balances> {
+        ledger::balances(self).await
+    }
+
+    async fn transaction_details(
+        &self,
+        _: &Caller,
+        id: TxId,
+        offset: u32,
+    ) -> RpcResult<api::TransactionDetails> {
+        ledger::details(self, id, offset).await
+    }
+
+    async fn backchain(&self, _: &Caller, id: TxId) -> RpcResult<Vec<api::TransactionSummary>> {
+        ledger::backchain(self, id).await
+    }
+
+    async fn recent_transactions(&self, _: &Caller) -> RpcResult<Vec<api::TransactionSummary>> {
+        ledger::recent(self).await
     }
 
     async fn attachment_exists(&self, _: &Caller, id: AttachmentId) -> RpcResult<bool> {

@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use quorate_flow::standard::StandardApp;
-use quorate_flow::{App, FlowRegistry, RegistryError, SideEffect};
+use quorate_flow::{App, FlowRegistry, Holding, RegistryError, SideEffect};
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{ContractRegistry, DuplicateContractError, TransactionState};
@@ -125,12 +125,19 @@ impl Applications {
     /// Decodes a state into JSON fields. Returns `None` if no installed application recognises the
     /// state.
     pub(crate) fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
+        self.read_with(|app| app.read_state(state))
+    }
+
+    /// Describes a fungible state. Returns `None` if no installed application recognises it as one.
+    pub(crate) fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
+        self.read_with(|app| app.read_holding(state))
+    }
+
+    fn read_with<T>(&self, read: impl Fn(&dyn App) -> Option<T>) -> Option<T> {
         // The state may come from a counterparty. If application code panics on it, show it without
         // fields.
-        let read = |app: &Arc<dyn App>| {
-            catch_unwind(AssertUnwindSafe(|| app.read_state(state))).unwrap_or_default()
-        };
-        self.apps.iter().find_map(read)
+        let mut apps = self.apps.iter();
+        apps.find_map(|app| catch_unwind(AssertUnwindSafe(|| read(app.as_ref()))).ok()?)
     }
 
     /// Returns the code hash of each contract, by name. Flows put these hashes into new states.

@@ -47,6 +47,31 @@ async fn start_node(store: Store, timeout: Duration) -> (Node, Arc<Selector>) {
     (node, Arc::new(selector))
 }
 
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn browsing_reads_totals_and_recent_transactions(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = start_writer(indexed_store(&db).await, "a").await;
+    let dollars = node.issue("USD", &[1, 3, i64::MAX, i64::MAX, 2, 2]).await;
+    let euros = node.issue("EUR", &[5]).await;
+    let exit = transaction(&[output(&dollars, 0)], []);
+    node.record(&exit).await;
+
+    let totals = node.store.pool_totals(2).await.unwrap().into_iter();
+    let totals = totals.map(|it| (it.quantity, it.states, amount(&it.sample.unwrap())));
+    assert_eq!(Vec::from_iter(totals), [((1 << 64) + 1, 3, 3), (4, 2, 2)]);
+
+    let recent = node.store.recent_transactions(2).await.unwrap();
+    assert_eq!(recent, [exit.id(), euros.id()]);
+    let found = node
+        .store
+        .transactions_within(&recent, &mut 1)
+        .await
+        .unwrap();
+    assert_eq!(found[&exit.id()].transaction, Some(exit));
+    assert_eq!(found[&euros.id()].transaction, None);
+}
+
 fn in_currency(currency: &str) -> Criteria {
     Criteria::column("coin", "currency", Cmp::Equal, currency)
         .and(Criteria::Notaries(vec![notary().name]))

@@ -1,0 +1,233 @@
+//! The RPC queries for browsing the ledger. Counterparties choose the size and shape of
+//! transactions, so each query limits both the items that it returns and the bytes that it loads.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_flow::Holding;
+use quorate_ledger::{StateRef, Timestamp, TxId, WireTransaction};
+use quorate_rpc::api::{TransactionStatus, TransactionSummary};
+use quorate_rpc::{RpcError, RpcResult, api};
+use quorate_storage::TransactionEntry;
+
+use super::{Queries, store_error};
+
+/// A query loads no further transaction once it has loaded this many bytes.
+const LOAD_BUDGET_BYTES: u64 = 2 * 1024 * 1024;
+/// Maximum number of pools of a selection index that the balances cover.
+const MAX_POOLS: u32 = 1_000;
+/// Maximum length of a unit's name, in characters.
+const MAX_UNIT_CHARS: usize = 64;
+
+// The documentation of the RPC methods and their types states the following limits.
+const MAX_IN_FLIGHT: u32 = 5;
+const MAX_RECENT: u32 = 15;
+const MAX_BACKCHAIN_TRANSACTIONS: usize = 30;
+const MAX_BACKCHAIN_GENERATIONS: usize = 8;
+const MAX_OUTLINE_COMMANDS: usize = 3;
+const MAX_OUTLINE_OUTPUTS: usize = 2;
+const MAX_OUTLINE_PARENTS: usize = 5;
+
+pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
+    let pools = node.store.pool_totals(MAX_POOLS + 1).await;
+    let pools = pools.map_err(store_error)?;
+    node.cover_reads().await?;
+    let incomplete = pools.len() > MAX_POOLS as usize || pools.iter().any(|it| it.sample.is_none());
+    let network = node.network.borrow().clone();
+    let is_own = |holding: &Holding| {
+        let mut identities = network.own().identities.iter();
+        identities.any(|identity| identity.party().owning_key == holding.owner)
+    };
+    // An asset has one pool for each notary.
+    let mut sums = BTreeMap::new();
+    for pool in pools {
+        if let Some(state) = pool.sample
+            && let Some(holding) = node.applications.read_holding(&state).filter(is_own)
+        {
+            let Holding {
+                unit,
+                decimals,
+                issuer,
+                owner,
+                ..
+            } = holding.clone();
+            let key = (unit, state.state_type, issuer, owner, decimals);
+            let (_, quantity, states) = sums.entry(key).or_insert((holding, 0_i128, 0_u64));
+            *quantity += pool.quantity;
+            *states += pool.states;
+        }
+    }
+    let mut balances = Vec::new();
+    for ((_, state_type, ..), (holding, quantity, states)) in sums {
+        let total = to_api_holding(quantity, holding);
+        balances.push(api::Balance {
+            state_type,
+            total,
+            states,
+        });
+    }
+    Ok(api::Balances {
+        balances,
+        incomplete,
+    })
+}
+
+pub(super) async fn details(
+    node: &Queries,
+    id: TxId,
+    offset: u32,
+) -> RpcResult<api::TransactionDetails> {
+    let mut loader = Loader::new(node);
+    let entry = loader.load(&[id]).await?.remove(&id);
+    let status = loader.status(id, entry.as_ref()).await?;
+    if status == TransactionStatus::Missing {
+        let message = format!("transaction {id} is not in this node's database");
+        return Err(RpcError::not_found(message));
+    }
+    let recorded_at = entry.as_ref().map(|entry| entry.recorded_at);
+    let signed = entry.and_then(|entry| entry.transaction);
+    let mut states = Vec::new();
+    if let Some(wire) = signed.as_ref().map(|signed| signed.wire()) {
+        let page = offset..offset.saturating_add(api::TransactionDetails::PAGE_SIZE);
+        let mut used: Vec<StateRef> = Vec::new();
+        for list in [wire.inputs(), wire.references()] {
+            used.extend(page.clone().map_while(|index| list.get(index as usize)));
+        }
+        let parents = distinct(used.iter().map(|state| state.tx));
+        let parents = loader.load(&parents).await?;
+        states.extend(used.iter().filter_map(|state| {
+            let parent = parents.get(&state.tx)?.transaction.as_ref()?;
+            parent.wire().output(state.index)
+        }));
+        states.extend(page.map_while(|index| wire.output(index)));
+    }
+    node.cover_reads().await?;
+    Ok(api::TransactionDetails {
+        status,
+        recorded_at,
+        signed,
+        states: states.into_iter().map(|it| node.to_api_state(it)).collect(),
+    })
+}
+
+pub(super) async fn backchain(node: &Queries, id: TxId) -> RpcResult<Vec<TransactionSummary>> {
+    let mut loader = Loader::new(node);
+    let (mut found, mut seen, mut generation) = (Vec::new(), BTreeSet::from([id]), vec![id]);
+    for _ in 0..MAX_BACKCHAIN_GENERATIONS {
+        let summaries = loader.summarise(&generation).await?;
+        let outlines = summaries.iter().flat_map(|summary| &summary.outline);
+        generation = outlines.flat_map(|it| &it.parents).copied().collect();
+        generation.retain(|id| seen.len() < MAX_BACKCHAIN_TRANSACTIONS && seen.insert(*id));
+        found.extend(summaries);
+    }
+    node.cover_reads().await?;
+    Ok(found)
+}
+
+pub(super) async fn recent(node: &Queries) -> RpcResult<Vec<TransactionSummary>> {
+    let any_time = Timestamp::from_micros(i64::MAX);
+    let in_flight = node
+        .store
+        .transactions_in_flight(any_time, None, MAX_IN_FLIGHT);
+    let in_flight = in_flight.await.map_err(store_error)?;
+    let recorded = node.store.recent_transactions(MAX_RECENT).await;
+    let recorded = recorded.map_err(store_error)?;
+    let ids = distinct(in_flight.iter().map(|it| it.tx).chain(recorded));
+    let mut summaries = Loader::new(node).summarise(&ids).await?;
+    summaries.retain(|summary| summary.status != TransactionStatus::Missing);
+    node.cover_reads().await?;
+    Ok(summaries)
+}
+
+/// Loads the transactions of one query within [`LOAD_BUDGET_BYTES`].
+struct Loader<'a> {
+    node: &'a Queries,
+    budget_bytes: u64,
+}
+
+impl<'a> Loader<'a> {
+    fn new(node: &'a Queries) -> Self {
+        Self {
+            node,
+            budget_bytes: LOAD_BUDGET_BYTES,
+        }
+    }
+
+    async fn load(&mut self, ids: &[TxId]) -> RpcResult<BTreeMap<TxId, TransactionEntry>> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let store = &self.node.store;
+        let entries = store.transactions_within(ids, &mut self.budget_bytes);
+        entries.await.map_err(store_error)
+    }
+
+    async fn status(
+        &self,
+        id: TxId,
+        entry: Option<&TransactionEntry>,
+    ) -> RpcResult<TransactionStatus> {
+        Ok(match entry {
+            Some(entry) if entry.is_final => TransactionStatus::Final,
+            Some(_) => TransactionStatus::InFlight,
+            None => match self.node.store.archive_of(&id).await.map_err(store_error)? {
+                Some(_) => TransactionStatus::Archived,
+                None => TransactionStatus::Missing,
+            },
+        })
+    }
+
+    async fn summarise(&mut self, ids: &[TxId]) -> RpcResult<Vec<TransactionSummary>> {
+        let entries = self.load(ids).await?;
+        let mut summaries = Vec::new();
+        for id in ids {
+            let entry = entries.get(id);
+            let signed = entry.and_then(|entry| entry.transaction.as_ref());
+            summaries.push(TransactionSummary {
+                id: *id,
+                status: self.status(*id, entry).await?,
+                recorded_at: entry.map(|entry| entry.recorded_at),
+                outline: signed.map(|signed| outline(self.node, signed.wire())),
+            });
+        }
+        Ok(summaries)
+    }
+}
+
+fn outline(node: &Queries, wire: &WireTransaction) -> api::TransactionOutline {
+    let used = wire.inputs().iter().chain(wire.references());
+    let parents = distinct(used.map(|state| state.tx));
+    let kinds = distinct(wire.commands().iter().map(|command| &command.kind)).into_iter();
+    let outputs = wire.outputs().iter().take(MAX_OUTLINE_OUTPUTS);
+    let holdings = outputs.filter_map(|state| node.applications.read_holding(state));
+    let holdings = holdings.map(|it| to_api_holding(it.quantity.into(), it));
+    api::TransactionOutline {
+        commands: kinds.take(MAX_OUTLINE_COMMANDS).cloned().collect(),
+        input_count: wire.inputs().len() as u32,
+        output_count: wire.outputs().len() as u32,
+        holdings: holdings.collect(),
+        parent_count: parents.len() as u32,
+        parents: parents.into_iter().take(MAX_OUTLINE_PARENTS).collect(),
+    }
+}
+
+/// Removes repeated items and keeps the order.
+fn distinct<T: Ord + Copy>(items: impl Iterator<Item = T>) -> Vec<T> {
+    let mut seen = BTreeSet::new();
+    items.filter(|item| seen.insert(*item)).collect()
+}
+
+/// Describes `quantity` minor units of the asset of `holding`.
+fn to_api_holding(quantity: i128, holding: Holding) -> api::Holding {
+    let decimals = usize::from(holding.decimals);
+    let width = usize::from(quantity < 0) + 1 + decimals;
+    let mut amount = format!("{quantity:0width$}");
+    if decimals > 0 {
+        amount.insert(amount.len() - decimals, '.');
+    }
+    api::Holding {
+        amount,
+        unit: holding.unit.chars().take(MAX_UNIT_CHARS).collect(),
+        owner: holding.owner,
+        issuer: holding.issuer,
+    }
+}
