@@ -8,6 +8,7 @@ use std::io::{Error as IoError, ErrorKind, Read, Write};
 use std::str::FromStr;
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The ISO 4217 currencies that do not have two decimal places, with their number of decimal
@@ -94,7 +95,8 @@ pub enum AmountError {
 
 /// A currency code of three upper-case letters. Any such code is valid on the ledger, but flows
 /// create states only with the codes of ISO 4217 and those in the node's configuration.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
+#[schemars(with = "String", example = &"GBP")]
 pub struct Currency([u8; 3]);
 
 impl Currency {
@@ -245,7 +247,8 @@ impl FromStr for Amount {
 ///
 /// In JSON it is a number or a string. A floating-point number with more than 15 significant digits
 /// is rejected, because it may have been rounded in transit.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema)]
+#[schemars(extend("type" = ["string", "number"]), example = &"100.50")]
 pub struct Decimal(String);
 
 impl Decimal {

@@ -4,6 +4,7 @@ use quorate_flow::{Context, Flow, FlowError};
 use quorate_ledger::vault::{
     Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Field, Group,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::amount::Currency;
@@ -11,9 +12,11 @@ use crate::cash::{AMOUNT, CURRENCY, OWNER_KEY, SCHEMA};
 use crate::coins::failed;
 use crate::currencies;
 
-/// The flow `cash.Balance`, which returns the unconsumed cash that this node owns, sorted by
-/// currency. Cash that the node only observes is not included.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+/// Returns the unconsumed cash that this node owns, sorted by currency. Cash that the node only
+/// observes is not included.
+///
+/// The name of the flow is `cash.Balance`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Balance {
     /// Restricts the result to this currency.

@@ -26,6 +26,7 @@ use quorate_ledger::schema::{
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, TransactionState,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::amount::{Amount, AmountError, Currency};
@@ -127,7 +128,8 @@ impl Cash {
 
 /// An opaque reference of at most [`MAX_REFERENCE_BYTES`] bytes with which an issuer distinguishes
 /// its issuances. The text and JSON form is hexadecimal.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, JsonSchema)]
+#[schemars(with = "String")]
 pub struct IssuanceReference(Vec<u8>);
 
 impl IssuanceReference {

@@ -12,6 +12,7 @@ use quorate_ledger::{
     ContractState, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId,
     WireTransaction,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, Currency, Decimal};
@@ -22,9 +23,11 @@ use crate::currencies;
 /// Maximum number of selections of cash that one payment tries to send.
 const MAX_PAYMENT_ATTEMPTS: usize = 3;
 
-/// The flow `cash.Issue`, which creates cash with this node as issuer and owner. The transaction
-/// has no inputs and is not notarised, but it assigns a notary to the new state.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// Creates cash with this node as issuer and owner. The transaction has no inputs and is not
+/// notarised, but it assigns a notary to the new state.
+///
+/// The name of the flow is `cash.Issue`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Issue {
     /// The amount of cash to issue, in major units such as pounds.
@@ -76,10 +79,12 @@ impl Flow for Issue {
     }
 }
 
-/// The flow `cash.Payment`, which pays another party with this node's cash and keeps the
-/// change. If the backchain of some of that cash is too large to send, it pays with other cash. If
-/// the recipient rejects the payment, it pays with the cash of other issuers.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// Pays another party with this node's cash and keeps the change. If the backchain of some of that
+/// cash is too large to send, it pays with other cash. If the recipient rejects the payment, it
+/// pays with the cash of other issuers.
+///
+/// The name of the flow is `cash.Payment`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Payment {
     /// The amount of cash to pay, in major units such as pounds.
@@ -285,9 +290,11 @@ pub(crate) fn check_output_contracts(
     }
 }
 
-/// The flow `cash.IssueAndPay`, which issues cash and pays it to another party. It normally leaves
-/// this node's existing cash untouched.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// Issues cash and pays it to another party. It normally leaves this node's existing cash
+/// untouched.
+///
+/// The name of the flow is `cash.IssueAndPay`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IssueAndPay {
     /// The amount of cash to issue and pay, in major units such as pounds.
@@ -343,8 +350,10 @@ impl Flow for IssueAndPay {
     }
 }
 
-/// The flow `cash.Exit`, which removes cash that this node both issued and owns from circulation.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// Removes cash that this node both issued and owns from circulation.
+///
+/// The name of the flow is `cash.Exit`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Exit {
     /// The amount of cash to remove from circulation, in major units such as pounds.

@@ -20,6 +20,7 @@ use quorate_ledger::{
     ContractState, SignedTransaction, StateAndRef, StateRef, TransactionBuilder, TransactionState,
     TxId, UniqueId, WireTransaction,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::amount::{Amount, Currency, Decimal};
@@ -29,9 +30,10 @@ use crate::currencies;
 use crate::flows::{check_identity, check_output_contracts, check_received_cash};
 use crate::iou::{self, Iou, IouData};
 
-/// The flow `cash.IssueIOU`, which creates an IOU with this node as the borrower. The lender also
-/// signs.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// Creates an IOU with this node as the borrower. The lender also signs.
+///
+/// The name of the flow is `cash.IssueIOU`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct IssueIou {
     /// The amount that the borrower owes, in major units such as pounds.
@@ -133,8 +135,10 @@ impl Responder for IssueIouResponder {
     }
 }
 
-/// The flow `cash.SettleIOU`, in which the borrower repays an IOU in part or in full.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The borrower repays an IOU in part or in full.
+///
+/// The name of the flow is `cash.SettleIOU`.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SettleIou {
     /// The linear ID of the IOU to settle.
@@ -240,12 +244,14 @@ async fn check_settlement(
     Ok(())
 }
 
-/// The flow `cash.Swap`, which buys an IOU from its lender for cash in one atomic transaction.
+/// Buys an IOU from its lender for cash in one atomic transaction.
+///
+/// The name of the flow is `cash.Swap`.
 ///
 /// The seller's node automatically accepts any price of at least the outstanding amount, paid in
 /// cash from the IOU's issuer, because settlement would yield no more than that. The borrower
 /// receives the final transaction.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Swap {
     /// The linear ID of the IOU to buy.

@@ -61,14 +61,14 @@ impl App for CashApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
-            .flow::<Issue>()
-            .flow::<Payment>()
-            .flow::<IssueAndPay>()
-            .flow::<Exit>()
-            .flow::<Balance>()
-            .flow::<IssueIou>()
-            .flow::<SettleIou>()
-            .flow::<Swap>()
+            .flow_with_schema::<Issue>()
+            .flow_with_schema::<Payment>()
+            .flow_with_schema::<IssueAndPay>()
+            .flow_with_schema::<Exit>()
+            .flow_with_schema::<Balance>()
+            .flow_with_schema::<IssueIou>()
+            .flow_with_schema::<SettleIou>()
+            .flow_with_schema::<Swap>()
             .responder::<flows::ReceivePayment>()
             .responder::<iou_flows::IssueIouResponder>()
             .responder::<iou_flows::ReceiveSettlement>()

@@ -10,6 +10,7 @@ use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
     TransactionBuilder, TransactionState, TxId,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 /// The command that creates a note.
@@ -59,9 +60,10 @@ impl Contract for NoteContract {
 }
 
 /// The flow that records a note by this node. Its fields are its arguments.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Write {
+    /// The text of the note.
     text: String,
 }
 
@@ -109,7 +111,7 @@ impl App for NotesApp {
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
-        registry.flow::<Write>();
+        registry.flow_with_schema::<Write>();
     }
 
     fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {

@@ -17,6 +17,7 @@ use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
     TransactionBuilder, TransactionState, TxId, UniqueId,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use serde_json::json;
@@ -112,7 +113,7 @@ fn columns(state: &TransactionState) -> Option<Vec<ColumnValue>> {
 }
 
 /// `promise.Make`: records a new promise to another party, who must also sign it.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Make {
     pub(crate) receiver: X500Name,
@@ -189,7 +190,7 @@ impl Responder for Agree {
 }
 
 /// `promise.Keep`: the receiver confirms that a promise was kept, which consumes its state.
-#[derive(Serialize, Deserialize)]
+#[derive(Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Keep {
     pub(crate) id: UniqueId,
@@ -260,9 +261,9 @@ impl App for PromiseApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
-            .flow::<Make>()
+            .flow_with_schema::<Make>()
             .responder::<Agree>()
-            .flow::<Keep>()
+            .flow_with_schema::<Keep>()
             .responder::<Learn>();
     }
 

@@ -1,12 +1,14 @@
-//! Detects which arguments of a flow are legal names, so that users can abbreviate them.
+//! Describes the arguments of a flow to clients: their JSON Schema, and which are legal names.
 //!
-//! No annotation is needed. Each field is probed with an invalid name, and counts as a legal name
+//! No annotation is needed. Each field is probed with sample values, and counts as a legal name
 //! if deserialisation fails with the parse error of [`X500Name`].
 
 use quorate_identity::X500Name;
+use schemars::JsonSchema;
+use schemars::generate::SchemaSettings;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor, value};
 use serde::forward_to_deserialize_any;
-use serde_json::json;
+use serde_json::{Map, Value, json};
 
 /// A string that is not a valid X.500 name.
 const INVALID_NAME: &str = "?";
@@ -17,9 +19,6 @@ pub(crate) fn legal_name_fields<F: DeserializeOwned>() -> Vec<&'static str> {
         return Vec::new();
     };
     let name_error = name_error.to_string();
-    let mut fields: &[&str] = &[];
-    // Deserialisation fails, but captures the field names first.
-    let _ = F::deserialize(FieldNames(&mut fields));
     let is_name = |field: &&str| {
         [json!(INVALID_NAME), json!([INVALID_NAME])]
             .into_iter()
@@ -28,7 +27,47 @@ pub(crate) fn legal_name_fields<F: DeserializeOwned>() -> Vec<&'static str> {
                     .is_err_and(|error| error.to_string() == name_error)
             })
     };
-    fields.iter().copied().filter(is_name).collect()
+    field_names::<F>().iter().copied().filter(is_name).collect()
+}
+
+/// Returns the schema that `F` declares. Only recursive types remain as references.
+pub(crate) fn declared_schema<F: JsonSchema>() -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|it| it.inline_subschemas = true);
+    settings.into_generator().into_root_schema_for::<F>().into()
+}
+
+/// Returns a schema with the fields of `F`. A field has a type if it accepts the sample of exactly
+/// one JSON type. Probing cannot show which fields are required.
+pub(crate) fn inferred_schema<F: DeserializeOwned>() -> Value {
+    let samples = [
+        ("boolean", json!(true)),
+        ("number", json!(1)),
+        ("string", json!("O=Sample, L=Osaka, C=JP")),
+        ("string", json!("1")),
+        ("array", json!([])),
+    ];
+    let mut properties = Map::new();
+    for &field in field_names::<F>() {
+        let accepted = samples.iter().filter(|(_, sample)| {
+            let error = serde_json::from_value::<F>(json!({ field: sample })).err();
+            error.is_none_or(|error| error.to_string().starts_with("missing field"))
+        });
+        let mut types: Vec<_> = accepted.map(|(name, _)| *name).collect();
+        types.dedup();
+        let schema = match types[..] {
+            [only] => json!({ "type": only }),
+            _ => json!({}),
+        };
+        properties.insert(field.to_owned(), schema);
+    }
+    json!({ "type": "object", "properties": properties })
+}
+
+fn field_names<F: DeserializeOwned>() -> &'static [&'static str] {
+    let mut fields: &[&str] = &[];
+    // Deserialisation fails, but captures the field names first.
+    let _ = F::deserialize(FieldNames(&mut fields));
+    fields
 }
 
 /// A deserialiser that captures the field names of a struct and then fails.
@@ -82,6 +121,14 @@ mod tests {
     #[derive(Deserialize)]
     #[allow(dead_code, reason = "only the type is used")]
     struct NoArguments;
+
+    #[test]
+    fn simple_types_are_inferred() {
+        let schema = inferred_schema::<Invite>();
+        let types = ["text", "hostName", "guests", "seats"]
+            .map(|field| schema["properties"][field]["type"].clone());
+        assert_eq!(types, ["string", "string", "array", "number"]);
+    }
 
     #[test]
     fn legal_name_fields_are_detected_by_type() {

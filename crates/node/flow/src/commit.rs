@@ -1,6 +1,6 @@
 //! The changes that a flow makes between two checkpoints (one step), as plain data for the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
@@ -206,6 +206,33 @@ pub enum FlowOutcome {
     Unknown(UnknownOutcome),
 }
 
+/// An entry of a flow's timeline. Unlike the journal, the timeline is only for display: it holds no
+/// messages or states, and a replay does not read it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TimelineEvent {
+    /// The time of the event, by the clock of the instance that ran the flow.
+    pub at: Timestamp,
+    /// What happened.
+    pub kind: TimelineKind,
+    /// The detail that [`TimelineKind`] describes.
+    pub text: String,
+}
+
+/// The kind of a [`TimelineEvent`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TimelineKind {
+    /// The flow reported the text as its progress.
+    Progress,
+    /// The flow suspended. The text describes the message or timer that it awaits.
+    Waiting,
+    /// The flow began to sign or finalise a transaction. The text is the transaction's ID.
+    Transaction,
+    /// The flow was hospitalised. The text is the reason.
+    Hospitalised,
+    /// An operator paused the flow. The text is empty.
+    Paused,
+}
+
 /// All changes that a flow made since its last checkpoint. The store commits them atomically.
 #[derive(Debug, Clone, PartialEq)]
 pub struct StepCommit {
@@ -220,6 +247,10 @@ pub struct StepCommit {
     pub checkpoint: Vec<u8>,
     /// The new progress label, if the flow reported one since its last checkpoint.
     pub progress: Option<String>,
+    /// The events to append to the flow's timeline.
+    pub timeline: Vec<TimelineEvent>,
+    /// The parties with which the flow has had sessions. If empty, the stored ones are kept.
+    pub parties: BTreeSet<X500Name>,
     /// The operation results to append to the flow's replay journal: numbers and versioned bytes.
     pub entries: Vec<(u32, Vec<u8>)>,
     /// The messages that the flow processed in this step, which the commit deletes from the inbox.

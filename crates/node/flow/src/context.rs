@@ -18,7 +18,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::availability::Backoff;
-use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord};
+use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord, TimelineKind};
 use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
@@ -262,6 +262,9 @@ impl Context {
     /// Recording the transaction as final or void updates the note.
     pub(crate) fn reach_stage(&self, id: TxId, stage: Stage) {
         let mut state = self.state.lock();
+        if !state.sessions().header().transactions.contains_key(&id) {
+            state.add_event(TimelineKind::Transaction, id.to_string());
+        }
         let stages = &mut state.sessions().header_mut().transactions;
         let reached = stages.entry(id).or_insert(stage);
         *reached = stage.max(*reached);

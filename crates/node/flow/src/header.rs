@@ -1,7 +1,7 @@
 //! The stored format of a flow's header, the part of its checkpoint that each commit replaces. The
 //! other part is the append-only [journal](crate::journal).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{Timestamp, TxId};
@@ -79,6 +79,11 @@ impl FlowHeader {
 
     pub(crate) fn commitments(&self) -> Commitments {
         Commitments::from_stages(&self.transactions)
+    }
+
+    /// Returns the peers of all sessions, open or closed.
+    pub(crate) fn parties(&self) -> BTreeSet<X500Name> {
+        self.sessions.values().map(|it| it.peer.clone()).collect()
     }
 
     /// Describes what a suspended flow waits for, as far as that is known without its journal.

@@ -38,7 +38,7 @@ mod transfer;
 
 pub use commit::{
     Checkpoint, Direction, Distribution, Finality, FlowOutcome, FlowStart, FlowStatus, InboxId,
-    Origin, Recording, StatesToRecord, StepCommit,
+    Origin, Recording, StatesToRecord, StepCommit, TimelineEvent, TimelineKind,
 };
 pub use context::{Context, Flow, Responder, Session};
 pub use doubt::{Commitments, UnknownOutcome};

@@ -10,8 +10,9 @@ use std::sync::Arc;
 use quorate_identity::X500Name;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
+use schemars::JsonSchema;
 
-use crate::arguments::legal_name_fields;
+use crate::arguments::{declared_schema, inferred_schema, legal_name_fields};
 use crate::context::{Context, Flow, Responder, Session};
 use crate::error::{FlowError, HostError};
 use crate::holding::Holding;
@@ -121,6 +122,7 @@ struct RegisteredFlow {
     startable: bool,
     factory: FlowFactory,
     legal_names: fn() -> Vec<&'static str>,
+    schema: fn() -> serde_json::Value,
 }
 
 /// The flows and responders of all installed applications.
@@ -147,7 +149,20 @@ impl FlowRegistry {
     }
 
     /// Registers the flow `F`, so that it can be started by name. Call it in `App::register_flows`.
+    ///
+    /// Clients see only the names and simple types of its arguments. Prefer
+    /// [`Self::flow_with_schema`] for a flow that people start.
     pub fn flow<F: Flow>(&mut self) -> &mut Self {
+        self.register::<F>(inferred_schema::<F>)
+    }
+
+    /// Like [`Self::flow`], but publishes the JSON Schema that `F` derives. The console builds the
+    /// flow's start form from it, and shows the doc comments as help text.
+    pub fn flow_with_schema<F: Flow + JsonSchema>(&mut self) -> &mut Self {
+        self.register::<F>(declared_schema::<F>)
+    }
+
+    fn register<F: Flow>(&mut self, schema: fn() -> serde_json::Value) -> &mut Self {
         let factory: FlowFactory = |ctx, arguments| {
             let flow: F = serde_json::from_str(arguments)?;
             Ok(Box::pin(async move {
@@ -162,6 +177,7 @@ impl FlowRegistry {
             startable: F::STARTABLE_BY_RPC,
             factory,
             legal_names: legal_name_fields::<F>,
+            schema,
         };
         if self.flows.insert(F::NAME, entry).is_some() {
             self.record_conflict("flow", F::NAME);
@@ -197,6 +213,12 @@ impl FlowRegistry {
         detector
             .and_then(|names| catch_unwind(names).ok())
             .unwrap_or_default()
+    }
+
+    /// Returns the JSON Schema of the arguments of `flow`, or `None` if it is not registered or the
+    /// application's code panics.
+    pub fn arguments_schema(&self, flow: &str) -> Option<serde_json::Value> {
+        catch_unwind(self.flows.get(flow)?.schema).ok()
     }
 
     /// Returns true if a responder is registered for the initiating flow with this name.

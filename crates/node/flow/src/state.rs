@@ -18,7 +18,7 @@ use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::{Attachment, AttachmentId, ContractRef, StateRef, Timestamp};
 
 use crate::availability::{Availability, Backoff};
-use crate::commit::{Distribution, InboxId, Recording, StepCommit};
+use crate::commit::{Distribution, InboxId, Recording, StepCommit, TimelineEvent, TimelineKind};
 use crate::error::FlowError;
 use crate::header::FlowHeader;
 use crate::ids::{FlowId, SessionId};
@@ -35,6 +35,9 @@ const MAX_ENTRIES_PER_STEP: usize = 1_000;
 /// Maximum number of operations that one flow may record for replay. A flow that exceeds the limit
 /// is sent to the flow hospital.
 const MAX_JOURNAL_ENTRIES: u32 = 100_000;
+
+/// Maximum number of timeline events in one step. Beyond it, the oldest are dropped.
+const MAX_EVENTS_PER_STEP: usize = 32;
 
 /// The latest possible deadline: the end of the year 9999, the last time that a checkpoint can
 /// represent as text.
@@ -62,6 +65,7 @@ impl SharedState {
             availability: Arc::default(),
             now,
             seed,
+            is_catching_up: !replay.is_empty() || sessions.header().deadline.is_some(),
             replay,
             next_sequence: 0,
             restored_deadline: sessions.header().deadline,
@@ -158,6 +162,7 @@ struct StepOutput {
     attachments: Vec<Attachment>,
     staged: Option<StagedWrites>,
     progress: Option<String>,
+    timeline: Vec<TimelineEvent>,
     /// The random values that the flow has drawn. They are secret until the step is committed.
     entropy: Vec<SecureHash>,
     /// See [`StepCommit::locked`].
@@ -174,6 +179,9 @@ pub(crate) struct FlowState {
     /// A secret for this run of the flow's code, from which the flow's random bytes are derived.
     seed: [u8; 32],
     replay: VecDeque<Entry>,
+    /// True until a restored flow reaches the operation at which it last committed. Its timeline
+    /// already has the events before that operation.
+    is_catching_up: bool,
     next_sequence: u32,
     /// The sequence number and deadline of the pending operation, as restored from the checkpoint.
     restored_deadline: Option<(u32, Timestamp)>,
@@ -220,8 +228,22 @@ impl FlowState {
         if self.replay.is_empty() {
             // The text may come from a peer, and some databases reject control characters.
             let printable = step.chars().filter(|c| !c.is_control());
-            self.output.progress = Some(printable.take(MAX_PROGRESS_CHARS).collect());
+            let step: String = printable.take(MAX_PROGRESS_CHARS).collect();
+            self.add_event(TimelineKind::Progress, step.clone());
+            self.output.progress = Some(step);
         }
+    }
+
+    /// Adds an event to the flow's timeline with the current step. It causes no commit of its own.
+    pub(crate) fn add_event(&mut self, kind: TimelineKind, text: String) {
+        if self.is_catching_up {
+            return;
+        }
+        let (at, timeline) = (self.now, &mut self.output.timeline);
+        if timeline.len() == MAX_EVENTS_PER_STEP {
+            timeline.remove(0);
+        }
+        timeline.push(TimelineEvent { at, kind, text });
     }
 
     /// Adds a recording to the current step without a journal entry. A replay skips it, because it
@@ -413,7 +435,14 @@ impl FlowState {
         if step.outcome.is_some() {
             self.sessions.mailboxes().consume_all();
         }
+        if self.host_request().is_none()
+            && let Some(wait) = self.waiting_for()
+        {
+            self.add_event(TimelineKind::Waiting, wait);
+        }
         let output = mem::take(&mut self.output);
+        step.timeline = output.timeline;
+        step.parties = self.sessions.header().parties();
         step.entries = output.entries;
         step.recordings = output.recordings;
         step.distributions = output.distributions;
@@ -489,6 +518,7 @@ impl FlowState {
             }
             return Poll::Ready(entry.reply);
         }
+        self.is_catching_up = false;
         self.in_round |= begins_round;
         // The operations of a round share one sequence number, which `end_round` advances.
         if !self.in_round {

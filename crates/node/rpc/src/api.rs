@@ -4,6 +4,7 @@
 //! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
+mod flows;
 mod ledger;
 mod overview;
 
@@ -24,6 +25,10 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::flows::{
+    DEFAULT_FLOWS_PER_PAGE, FlowDetails, FlowEntry, FlowEvent, FlowEventKind, FlowOrder, FlowPage,
+    FlowQuery, MAX_COUNTED_FLOWS, MAX_FLOWS_PER_PAGE,
+};
 pub use self::ledger::{
     Balance, Balances, Holding, TransactionDetails, TransactionOutline, TransactionStatus,
     TransactionSummary,
@@ -404,6 +409,9 @@ pub struct RegisteredFlow {
     pub app: String,
     /// The names of the flow's arguments that take a party's legal name or a list of legal names.
     pub parties: Vec<String>,
+    /// The JSON Schema of the flow's arguments. Older releases do not send it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema: Option<Value>,
 }
 
 /// A ledger state as returned to RPC clients.

@@ -177,6 +177,35 @@ methods! {
         aliases: &["flowList"],
     }
 
+    /// Returns a page of the unfinished flows of all instances, and of the finished flows that are
+    /// retained under client ids. Users who may start flows but lack `InvokeRpc.queryFlows` find
+    /// only the flows that they started.
+    QueryFlows {
+        call: #[serde(transparent)] fn query_flows(query: api::FlowQuery) -> api::FlowPage,
+        name: "queryFlows",
+        help: "Search unfinished and finished flows",
+        read_only: true,
+        http: Post "/flow-query",
+        grpc: { QueryFlows(QueryFlowsRequest { query }) -> FlowPage },
+        policy: custom,
+        usage: "states?: [<state>, …], class?: <class>, party?: <name>, text?: <text>, \
+                suspendedBefore?: <time>, startedBefore?: <time>, \
+                order?: newest|longestSuspended, after?: <cursor>, limit?: <n>",
+    }
+
+    /// Returns a flow with its timeline, or `NOT_FOUND`. The permission to start the flow's class
+    /// also allows the call.
+    FlowDetails {
+        call: fn flow_details(flow_id: api::FlowId) -> api::FlowDetails,
+        name: "flowDetails",
+        help: "Show a flow with the timeline of its steps",
+        read_only: true,
+        http: Get "/flows/{flowId}/details",
+        grpc: { FlowDetails(FlowIdRequest { flow_id }) -> FlowDetailsReply },
+        policy: custom,
+        usage: "flowId: <id>",
+    }
+
     /// Returns the current status of the flows that have started, changed or finished since the
     /// cursor, whichever user started them. Waits for a change.
     ///
@@ -325,7 +354,7 @@ methods! {
         interface: FLOW_MANAGER_RPC_OPS,
     }
 
-    /// Lists the flow classes that clients can start.
+    /// Lists the flow classes that clients can start, with the JSON Schemas of their arguments.
     RegisteredFlows {
         call: fn registered_flows() -> Vec<api::RegisteredFlow>,
         name: "registeredFlows",
@@ -334,6 +363,18 @@ methods! {
         http: Get "/registered-flows",
         grpc: { RegisteredFlows(Empty {}) -> RegisteredFlowsReply },
         policy: default,
+    }
+
+    /// Like `registeredFlows`, but lists only the classes that the caller may start. Any `StartFlow`
+    /// permission allows the call.
+    StartableFlows {
+        call: fn startable_flows() -> Vec<api::RegisteredFlow>,
+        name: "startableFlows",
+        help: "List the flows that you may start",
+        read_only: true,
+        http: Get "/startable-flows",
+        grpc: { StartableFlows(Empty {}) -> RegisteredFlowsReply },
+        policy: custom,
     }
 
     /// Returns one page of the vault states that match the query. They are unconsumed unless the

@@ -280,7 +280,36 @@ message!(api::HospitalRecord => HospitalRecord {
     flow_id, class, admitted_at, attempts, error, treatment, next_attempt_at,
 });
 message!(api::Checkpoint => Checkpoint { flow_id, class, content as content_json });
-message!(api::RegisteredFlow => RegisteredFlow { name, app, parties });
+message!(api::RegisteredFlow => RegisteredFlow { name, app, parties, schema as schema_json });
+enumeration!(FlowOrder {
+    Newest,
+    LongestSuspended
+});
+enumeration!(FlowEventKind {
+    Progress,
+    Waiting,
+    Transaction,
+    Hospitalised,
+    Paused
+});
+message!(api::FlowQuery => FlowQuery {
+    states, class, party, text, suspended_before, started_before, order, after, limit,
+});
+message!(api::FlowPage => FlowPage { flows, remaining, next });
+message!(api::FlowEntry => FlowEntry { status, started_by, parties, updated_at });
+message!(api::FlowEvent => FlowEvent { at, kind, text });
+message!(api::FlowDetails => FlowDetailsReply {
+    flow, arguments as arguments_json, timeline, timeline_truncated,
+});
+convert!(api::FlowQuery => Option<proto::FlowQuery>:
+    |value| Some(value.into_proto()),
+    |field, value| decode(value.ok_or_else(|| missing(field))?));
+convert!(api::FlowStatus => Option<proto::FlowStatus>:
+    |value| Some(value.into_proto()),
+    |field, value| decode(value.ok_or_else(|| missing(field))?));
+convert!(api::FlowEntry => Option<proto::FlowEntry>:
+    |value| Some(value.into_proto()),
+    |field, value| decode(value.ok_or_else(|| missing(field))?));
 
 impl Wire<proto::StartFlowRequest> for api::StartFlow {
     fn into_proto(self) -> proto::StartFlowRequest {

@@ -53,6 +53,7 @@ mod spends;
 mod spent;
 mod sql;
 mod staging;
+mod timeline;
 mod turn;
 mod unit;
 mod vacuum;
@@ -81,6 +82,7 @@ pub use options::{
 pub use position::Position;
 pub use queue_reads::{InboxHead, InboxPage, OutboxHead};
 pub use reads::browse::{PoolTotal, TransactionEntry};
+pub use reads::flow_search::{FlowFilter, FlowOrder, FlowPage, FlowPosition, ListedFlow};
 pub use reads::{
     AttachmentFilter, AttachmentRecord, FlowRecord, FlowSummary, InFlightTransaction, InboxMessage,
     MAX_ROWS, OutboxPage, OutboxPeer, StoredAttachment, StoredTransaction, UnfinishedFlows,

@@ -17,6 +17,7 @@ use crate::schemas::Schemas;
 use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::spends::ReplicaCommit;
 use crate::sql::Value;
+use crate::timeline;
 use crate::unit::{
     Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received,
     Relevance, RpcInvocation, UnitOfWork,
@@ -55,6 +56,8 @@ pub(crate) struct PreparedStep {
     pub(crate) status: FlowStatus,
     pub(crate) checkpoint: Vec<u8>,
     pub(crate) progress: Option<String>,
+    pub(crate) timeline: String,
+    pub(crate) parties: Option<String>,
     pub(crate) entries: Vec<(u32, Vec<u8>)>,
     pub(crate) staged: Option<quorate_flow::StagedWrites>,
     /// See [`StepCommit::locked`](quorate_flow::StepCommit::locked).
@@ -181,6 +184,8 @@ impl PreparedUnit {
                 status: step.status,
                 checkpoint: step.checkpoint,
                 progress: step.progress,
+                timeline: timeline::encode(&step.timeline),
+                parties: timeline::encode_parties(&step.parties),
                 entries: step.entries,
                 staged: step.staged,
                 locked: step.locked,
@@ -208,7 +213,7 @@ impl PreparedUnit {
             let entries: usize = step.entries.iter().map(|(_, entry)| entry.len()).sum();
             let arguments = step.start.as_ref().map_or(0, |start| start.arguments.len());
             let staged = step.staged.as_ref().map_or(0, |staged| staged.size());
-            step.checkpoint.len() + entries + arguments + staged as usize
+            step.checkpoint.len() + step.timeline.len() + entries + arguments + staged as usize
         });
         let recordings = self.recordings.iter().map(|recording| {
             let outputs = recording.outputs.iter().map(|output| output.bytes.len());

@@ -2,6 +2,7 @@
 //! size limit or is read in pages.
 
 pub(crate) mod browse;
+pub(crate) mod flow_search;
 mod takeover;
 
 use std::collections::BTreeMap;

@@ -307,6 +307,14 @@ impl Machine {
         self.flows.iter().map(FlowInstance::view)
     }
 
+    /// Returns the flows that are hospitalised or are retrying a failed operation.
+    pub fn hospital_views(&self) -> impl Iterator<Item = FlowView> + '_ {
+        let failing = self.flows.iter().filter(|flow| {
+            flow.status() == FlowStatus::Hospitalised || flow.transient_failure().is_some()
+        });
+        failing.map(FlowInstance::view)
+    }
+
     /// Returns the status of each unfinished flow and the time at which it entered that status.
     /// This is much cheaper than [`views`](Self::views).
     pub fn statuses(&self) -> impl Iterator<Item = (FlowId, FlowStatus, Timestamp)> + '_ {

@@ -71,10 +71,10 @@ impl App for StandardApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
-            .flow::<ChangeNotary>()
-            .flow::<SelfCheck>()
-            .flow::<RecoverFinality>()
-            .flow::<CheckNotary>()
+            .flow_with_schema::<ChangeNotary>()
+            .flow_with_schema::<SelfCheck>()
+            .flow_with_schema::<RecoverFinality>()
+            .flow_with_schema::<CheckNotary>()
             .responder::<self_check::Echo>()
             .responder::<notary_change::ChangeNotaryResponder>()
             .responder::<notarise::ValidatingNotarise>();

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, notary_change};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::commit::StatesToRecord;
@@ -19,7 +20,7 @@ const MAX_STATES: usize = 500;
 
 /// A flow that moves states to another notary. Every participant's node is asked to sign, and
 /// agrees if the initiator is also a participant and the new notary belongs to the network.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct ChangeNotary {
     /// The states to move. They must all have the same current notary.

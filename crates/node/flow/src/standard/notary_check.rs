@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_ledger::{NotarisationRequest, TimeWindow, TransactionBuilder};
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::context::{Context, Flow};
@@ -18,7 +19,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_secs(3600);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A flow that asks a notary to sign a dummy transaction and reports the round-trip time.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct CheckNotary {
     /// The legal name of the notary.

@@ -15,6 +15,7 @@ use quorate_ledger::{
     Command, Contract, ContractRef, ContractViolation, HashedTxId, LedgerTransaction, NotaryError,
     SignedTransaction, TimeWindow, TransactionBuilder, TransactionState, TxId, sign_transaction,
 };
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::commit::{Finality, StatesToRecord};
@@ -181,7 +182,7 @@ async fn outcome_by_time_window(
 }
 
 /// A flow that finds and records whether transactions that are not final were notarised.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RecoverFinality {
     /// The transaction to recover. If omitted, the flow recovers transactions that were recorded

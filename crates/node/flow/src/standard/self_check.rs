@@ -1,13 +1,14 @@
 //! A health check for the flow machine. The flow exchanges a message with its own node, which
 //! exercises checkpoints, queues and the database.
 
+use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::context::{Context, Flow, Responder, Session};
 use crate::error::FlowError;
 
 /// A flow that sends a message to its own node and waits for the echo.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SelfCheck {}
 

@@ -6,16 +6,19 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::{
-    FlowStatus, ForceKillFlow, KillFlow, NetworkMapFeed, PauseFlow, QueryAttachments,
-    ReattachFlowWithClientId, RemoveClientId, RemoveClientIdAsAdmin, RetryFlow, Signature,
-    StartFlow, StateMachinesFeed, Terminate, UploadAttachment, VaultAggregate, VaultQuery,
-    VaultTrack,
+    FlowDetails, FlowStatus, ForceKillFlow, KillFlow, NetworkMapFeed, PauseFlow, QueryAttachments,
+    QueryFlows, ReattachFlowWithClientId, RemoveClientId, RemoveClientIdAsAdmin, RetryFlow,
+    Signature, StartFlow, StartableFlows, StateMachinesFeed, Terminate, UploadAttachment,
+    VaultAggregate, VaultQuery, VaultTrack,
 };
 use crate::api::{self, FlowKey};
 use crate::error::{ErrorCode, RpcError, RpcResult};
 
 /// The maximum number of vault updates in the response to one poll.
 const MAX_UPDATES_PER_POLL: usize = 1000;
+
+/// The maximum length of each text in a flow query, in bytes.
+const MAX_FLOW_QUERY_TEXT_BYTES: usize = api::MAX_FLOW_NAME_BYTES;
 
 /// The permission that an RPC call needs.
 #[derive(Debug)]
@@ -27,6 +30,9 @@ pub enum Access<'a> {
     /// The user needs the permission either to invoke the RPC method or to start flows of this
     /// flow's class.
     MethodOrFlowClass(FlowKey),
+    /// The user needs the permission either to invoke the RPC method or to start some flow class.
+    /// The method limits its result to what concerns the user.
+    MethodOrAnyFlowClass,
 }
 
 /// A request for an RPC method, with the rules by which a node admits and audits it.
@@ -127,6 +133,47 @@ impl Call for FlowStatus {
 
     fn wait(&self) -> Option<Duration> {
         Some(self.wait_millis.duration()).filter(|wait| !wait.is_zero())
+    }
+}
+
+impl Call for FlowDetails {
+    fn access(&self) -> Access<'_> {
+        Access::MethodOrFlowClass(FlowKey::Flow(self.flow_id.clone()))
+    }
+
+    fn log_subject(&self) -> Option<String> {
+        Some(self.flow_id.to_string())
+    }
+}
+
+impl Call for QueryFlows {
+    fn access(&self) -> Access<'_> {
+        Access::MethodOrAnyFlowClass
+    }
+
+    fn validate(&mut self) -> RpcResult<()> {
+        let (query, most) = (&self.query, api::MAX_FLOWS_PER_PAGE);
+        if query.limit.is_some_and(|limit| limit == 0 || limit > most) {
+            return Err(RpcError::invalid(format!("limit must be from 1 to {most}")));
+        }
+        for (name, text) in [("class", &query.class), ("text", &query.text)] {
+            let (text, most) = (
+                text.as_deref().unwrap_or_default(),
+                MAX_FLOW_QUERY_TEXT_BYTES,
+            );
+            if text.len() > most || text.contains(char::is_control) {
+                return Err(RpcError::invalid(format!(
+                    "{name} must have at most {most} bytes and no control characters"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Call for StartableFlows {
+    fn access(&self) -> Access<'_> {
+        Access::MethodOrAnyFlowClass
     }
 }
 

@@ -251,6 +251,9 @@ impl Caller {
         match method {
             Method::StartFlow if !self.permissions.start.is_empty() => Ok(()),
             Method::StartFlow => self.require_start("<flow class>"),
+            Method::QueryFlows | Method::StartableFlows => self
+                .require_for_some_arguments(Method::StartFlow)
+                .or_else(|_| self.require(method)),
             _ => self.require(method),
         }
     }

@@ -208,6 +208,12 @@ impl ConsoleUser {
         self.caller.require_start(flow).is_ok()
     }
 
+    /// Returns the incarnation of the database, which a gRPC client receives when it connects. A
+    /// flow start that may be repeated must carry it.
+    pub fn incarnation(&self) -> u64 {
+        self.api.server.dispatcher.incarnation()
+    }
+
     /// Calls an RPC method as this user. During a database outage, only the diagnostic methods work,
     /// and the others return `NOT_READY`.
     pub async fn call<C: Call>(&self, request: C) -> RpcResult<C::Response> {

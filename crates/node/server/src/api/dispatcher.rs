@@ -101,6 +101,10 @@ impl RpcDispatcher {
         self.node.ready()
     }
 
+    pub(super) fn incarnation(&self) -> u64 {
+        self.node.incarnation()
+    }
+
     /// Returns whether a call is being executed. Long polls and streams do not count.
     pub(crate) fn is_busy(&self) -> bool {
         self.call_permits.available_permits() < MAX_CONCURRENT_CALLS
@@ -276,6 +280,12 @@ impl RpcDispatcher {
                     return Ok(Some(response));
                 }
                 lookup?;
+            }
+            Access::MethodOrAnyFlowClass => {
+                let permitted = caller.require_for_some_arguments(method);
+                self.record_call(caller, method, permitted.is_ok(), parameters)
+                    .await?;
+                permitted?;
             }
             Access::Method => {
                 self.require(caller, method, parameters).await?;

@@ -380,6 +380,44 @@ impl Operations<Caller> for ActiveOperations {
         Ok(self.statuses(self.cluster.list().await.map_err(cluster_error)?))
     }
 
+    async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
+        let flow = flow_id(&id)?;
+        let mut details = match self.queries.flow_details(caller, id).await {
+            // The result of a flow without a client id is only in memory.
+            Err(error) if error.code == ErrorCode::NotFound => {
+                let found = self.cluster.find(flow).await.map_err(store_error)?;
+                let status = self.status(found.ok_or(error)?);
+                api::FlowDetails {
+                    timeline_truncated: status.state.is_finished(),
+                    timeline: Vec::new(),
+                    arguments: None,
+                    flow: api::FlowEntry {
+                        started_by: None,
+                        parties: Vec::new(),
+                        updated_at: status.finished_at.unwrap_or(status.started_at),
+                        status,
+                    },
+                }
+            }
+            details => details?,
+        };
+        // Only the driver has the state since the flow's last commit.
+        let stored = &mut details.flow.status;
+        if !stored.state.is_finished()
+            && let Some(mut view) = self.flows.view(flow).await
+        {
+            let failure = view.transient_failure.take();
+            let mut live = self.status_from_view(view);
+            live.error = live.error.or(failure.map(|failure| failure.reason));
+            if live.state == stored.state {
+                // The driver cannot name the awaited peer of a flow that it has not loaded.
+                live.waiting_for = stored.waiting_for.take().or(live.waiting_for);
+            }
+            *stored = live;
+        }
+        Ok(details)
+    }
+
     async fn flow_updates(
         &self,
         _: &Caller,

@@ -1,6 +1,7 @@
 //! The RPC queries that need only the database and the network map. They are all that a read-only
 //! node offers, and most of what an active node offers.
 
+mod flows;
 mod ledger;
 
 use std::collections::BTreeMap;
@@ -328,9 +329,34 @@ impl Operations<Caller> for Queries {
                 name: name.clone(),
                 app: app.clone(),
                 parties: parties.map(str::to_owned).collect(),
+                schema: registry.arguments_schema(name),
             }
         });
         Ok(flows.collect())
+    }
+
+    async fn startable_flows(&self, caller: &Caller) -> RpcResult<Vec<api::RegisteredFlow>> {
+        let mut flows = self.registered_flows(caller).await?;
+        flows.retain(|flow| caller.require_start(&flow.name).is_ok());
+        Ok(flows)
+    }
+
+    async fn query_flows(
+        &self,
+        caller: &Caller,
+        query: api::FlowQuery,
+    ) -> RpcResult<api::FlowPage> {
+        let page = flows::search(&self.store, caller, query).await?;
+        self.cover_reads().await?;
+        Ok(page)
+    }
+
+    async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
+        let flow = self.store.listed_flow(flow_id(&id)?).await;
+        let flow = flow.map_err(store_error)?;
+        self.cover_reads().await?;
+        let flow = flow.ok_or_else(|| flow_not_found(&api::FlowKey::Flow(id)))?;
+        Ok(flows::details(flow, caller))
     }
 
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {

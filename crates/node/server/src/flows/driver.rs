@@ -421,6 +421,10 @@ impl FlowDriver {
                 let views = views.filter(|view| self.is_listed(view.flow));
                 let _ = reply.send((latest, views.collect()));
             }
+            DriverCommand::Hospital(reply) => {
+                let views = self.context.machine.hospital_views();
+                let _ = reply.send(views.filter(|view| self.is_listed(view.flow)).collect());
+            }
             DriverCommand::Statuses(reply) => {
                 let _ = reply.send(self.context.machine.statuses().collect());
             }

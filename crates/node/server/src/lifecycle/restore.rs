@@ -337,6 +337,8 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         outcome: Some(FlowOutcome::unknown(ENDED_MESSAGE, &flow.header)),
         checkpoint: flow.header,
         progress: None,
+        timeline: Vec::new(),
+        parties: std::collections::BTreeSet::new(),
         entries: Vec::new(),
         consumed: Vec::new(),
         outgoing: Vec::new(),

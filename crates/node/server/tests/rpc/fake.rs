@@ -495,6 +495,7 @@ impl Operations<Caller> for FakeNode {
             name: name.into(),
             app: "test".into(),
             parties: vec!["to".into()],
+            schema: Some(serde_json::json!({ "type": "object" })),
         };
         Ok(vec![flow("test.Hold"), flow("test.HoldAll")])
     }

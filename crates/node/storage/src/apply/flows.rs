@@ -10,32 +10,40 @@ use crate::columns::id_rows;
 use crate::error::Error;
 use crate::prepare::PreparedUnit;
 use crate::sql::{Value, batch, int, values};
+use crate::timeline;
 use crate::unit::{Committed, RejectionError};
 
-batch!(INSERT_FLOWS, 2, [
+batch!(INSERT_FLOWS, 3, [
         flow: Bytes, class: Text, arguments: Text, client: Text, origin: Text, status: Text,
         checkpoint: Bytes, progress: Text, outcome: Text, started: Int, finished: Int,
-        part: Int,
+        part: Int, events: Text, peers: Text,
     ],
     "INSERT INTO flows (flow_id, class, arguments, client_id, origin, status, checkpoint, progress,
-         outcome, started_at, finished_at, partition_id, owner, generation)
+         outcome, started_at, finished_at, partition_id, timeline, parties, owner, generation,
+         updated_at)
      SELECT d.flow, d.class, d.arguments, d.client, d.origin, d.status, d.checkpoint, d.progress,
-         d.outcome, d.started, d.finished, d.part, $1, $2 FROM {rows} WHERE true");
-batch!(UPDATE_FLOWS, 2, [flow: Bytes, state: Text, header: Bytes, step: Text],
-    "UPDATE flows SET status = d.state, checkpoint = d.header,
-         progress = COALESCE(d.step, progress), owner = $1, generation = $2
-     FROM {rows} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0");
+         d.outcome, d.started, d.finished, d.part, d.events, d.peers, $1, $2, $3
+     FROM {rows} WHERE true");
+batch!(UPDATE_FLOWS, 3,
+    [flow: Bytes, state: Text, header: Bytes, step: Text, events: Text, peers: Text],
+    &format!("UPDATE flows SET status = d.state, checkpoint = d.header,
+         progress = COALESCE(d.step, progress), owner = $1, generation = $2, updated_at = $3, {}
+     FROM {{rows}} WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0",
+     timeline::assignments()));
 batch!(FORGET_FLOWS, 0, [flow: Bytes],
     // The condition is not `client_id IS NULL`, because SQLite would then use the client id index
     // and read every flow that has no client id.
     "DELETE FROM flows
      WHERE COALESCE(client_id, '') = '' AND flow_id IN (SELECT d.flow FROM {rows})");
 // A finished flow is never resumed, so its checkpoint is replaced by the empty value in $4.
-batch!(FINISH_FLOWS, 4, [flow: Bytes, state: Text, result: Text, step: Text],
-    "UPDATE flows SET status = d.state, outcome = d.result, progress = COALESCE(d.step, progress),
-         finished_at = $1, owner = $2, generation = $3, checkpoint = $4
-     FROM {rows}
-     WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0 AND COALESCE(client_id, '') <> ''");
+batch!(FINISH_FLOWS, 4,
+    [flow: Bytes, state: Text, result: Text, step: Text, events: Text, peers: Text],
+    &format!("UPDATE flows SET status = d.state, outcome = d.result,
+         progress = COALESCE(d.step, progress),
+         finished_at = $1, owner = $2, generation = $3, checkpoint = $4, {}
+     FROM {{rows}}
+     WHERE flow_id = d.flow AND COALESCE(finished_at, 0) = 0 AND COALESCE(client_id, '') <> ''",
+     timeline::assignments()));
 batch!(INSERT_JOURNAL, 0, [flow: Bytes, number: Int, content: Bytes],
     "INSERT INTO journal (flow_id, seq, entries)
      SELECT d.flow, d.number, d.content FROM {rows} WHERE true");
@@ -58,6 +66,8 @@ struct FlowChange<'a> {
     status: FlowStatus,
     checkpoint: &'a [u8],
     progress: Option<&'a str>,
+    timeline: String,
+    parties: Option<&'a str>,
     outcome: Option<&'a FlowOutcome>,
 }
 
@@ -101,6 +111,8 @@ pub(super) fn apply(
                 status: step.status,
                 checkpoint: &step.checkpoint,
                 progress: None,
+                timeline: String::new(),
+                parties: None,
                 outcome: None,
             });
             if change.outcome.is_some() {
@@ -111,6 +123,8 @@ pub(super) fn apply(
             change.status = step.status;
             change.checkpoint = &step.checkpoint;
             change.progress = step.progress.as_deref().or(change.progress);
+            change.timeline += &step.timeline;
+            change.parties = step.parties.as_deref().or(change.parties);
             change.outcome = step.outcome.as_ref();
         }
     }
@@ -166,6 +180,7 @@ fn write_flows(
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for (flow, change) in changes {
         let progress = change.progress.map(str::to_owned);
+        let activity = || values![change.timeline.as_str(), change.parties.map(str::to_owned)];
         match (change.start, change.outcome) {
             // The flow starts and finishes in this batch and has no client id, so its result can
             // never be requested.
@@ -187,21 +202,28 @@ fn write_flows(
                     outcome.map(|_| batch.now.as_micros()),
                     i64::from(Partition::of_flow(*flow).index()),
                 ]);
+                inserted.extend(activity());
             }
             (None, None) => {
                 updated.extend(values![flow, change.status(), change.checkpoint, progress]);
+                updated.extend(activity());
             }
             (None, Some(_)) => {
                 ended.extend(values![flow]);
                 finished.extend(values![flow, change.status(), change.outcome(), progress]);
+                finished.extend(activity());
             }
         }
     }
     let fence = batch.fence;
-    let scalars: [Value; 2] = [fence.instance().into(), int(fence.generation())?.into()];
-    let [owner, generation] = scalars.clone();
+    let scalars: [Value; 3] = [
+        fence.instance().into(),
+        int(fence.generation())?.into(),
+        batch.now(),
+    ];
+    let [owner, generation, now] = scalars.clone();
     let empty_checkpoint = Vec::<u8>::new().into();
-    let finish_scalars = [batch.now(), owner, generation, empty_checkpoint];
+    let finish_scalars = [now, owner, generation, empty_checkpoint];
     batch.defer_write(&INSERT_FLOWS, &scalars, inserted);
     let mut existing = changes.iter().filter(|(_, change)| change.start.is_none());
     Ok(PendingSteps {

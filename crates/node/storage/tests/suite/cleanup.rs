@@ -277,6 +277,8 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
          ALTER TABLE vault_states DROP COLUMN pool_key;
          ALTER TABLE vault_states DROP COLUMN subpool_key;
          ALTER TABLE vault_states DROP COLUMN quantity;
+         DROP INDEX flows_started; ALTER TABLE flows DROP COLUMN updated_at;
+         ALTER TABLE flows DROP COLUMN parties; ALTER TABLE flows DROP COLUMN timeline;
          DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
          DROP TABLE archives; DROP TABLE archived_transactions;
          DROP TABLE notary_replica; DROP TABLE notary_log_configuration; DROP TABLE notary_history;

@@ -14,6 +14,7 @@ mod commits;
 mod dumps;
 mod epochs;
 mod failover;
+mod flow_search;
 mod instances;
 mod leases;
 mod locks;

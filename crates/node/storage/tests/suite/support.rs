@@ -431,6 +431,8 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         status: FlowStatus::Suspended,
         checkpoint: b"header".to_vec(),
         progress: None,
+        timeline: Vec::new(),
+        parties: std::collections::BTreeSet::new(),
         entries: Vec::new(),
         consumed: Vec::new(),
         outgoing: Vec::new(),

@@ -23,7 +23,10 @@ use super::environment::Environment;
 use super::held::{self, Delivery, DeliveryQueue};
 use super::interface::{Action, FlowView, TransientFailure};
 use super::takeover::StoredHeader;
-use crate::commit::{Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
+use crate::commit::{
+    Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit, TimelineEvent,
+    TimelineKind,
+};
 use crate::doubt::{Stage, UnknownOutcome};
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
@@ -367,6 +370,8 @@ impl FlowInstance {
             status,
             checkpoint: Vec::new(),
             progress: None,
+            timeline: Vec::new(),
+            parties: BTreeSet::new(),
             entries: Vec::new(),
             consumed: Vec::new(),
             outgoing: Vec::new(),
@@ -647,6 +652,14 @@ impl FlowInstance {
         if let Some(checkpoint) = self.commits.begin_stop(status, record) {
             let mut step = self.empty_step(status);
             step.checkpoint = checkpoint;
+            let (kind, text) = match record.filter(|_| status == FlowStatus::Hospitalised) {
+                Some(record) => (TimelineKind::Hospitalised, record.reason.clone()),
+                None => (TimelineKind::Paused, String::new()),
+            };
+            let at = env.now;
+            step.timeline.push(TimelineEvent { at, kind, text });
+            let parties = self.commits.header().map(FlowHeader::parties);
+            step.parties = parties.unwrap_or_default();
             env.actions.push(Action::Commit(Box::new(step)));
         }
     }

@@ -301,7 +301,8 @@ impl ClusterFlows {
                 return Ok(reply);
             }
             Request::Hospital => {
-                let views = views().await.into_iter();
+                let views = flows.hospital_views().await.into_iter();
+                let views = views.filter(|view| within.contains_flow(view.flow));
                 reply.hospital = views.filter_map(hospital_record).collect();
                 return Ok(reply);
             }

@@ -106,6 +106,7 @@ pub(super) enum DriverCommand {
     AwaitsAnyWorker(Vec<X500Name>, oneshot::Sender<bool>),
     /// Requests all unfinished flows, and the flow change log position that they reflect.
     Snapshot(oneshot::Sender<(u64, Vec<FlowView>)>),
+    Hospital(oneshot::Sender<Vec<FlowView>>),
     Views(Vec<FlowId>, oneshot::Sender<Vec<FlowView>>),
     Statuses(oneshot::Sender<Vec<(FlowId, FlowStatus, Timestamp)>>),
     FindByClientId(ClientId, oneshot::Sender<Option<(FlowId, Origin)>>),
@@ -311,6 +312,14 @@ impl DriverHandle {
     /// Returns all unfinished flows.
     pub(crate) async fn views(&self) -> Vec<FlowView> {
         self.snapshot().await.unwrap_or_default().1
+    }
+
+    /// Returns the flows that are hospitalised or are retrying a failed operation.
+    pub(crate) async fn hospital_views(&self) -> Vec<FlowView> {
+        self.wait_until_restored().await;
+        self.request(DriverCommand::Hospital)
+            .await
+            .unwrap_or_default()
     }
 
     /// Returns the status of each unfinished flow and the time at which it entered that status.
