@@ -1,0 +1,146 @@
+//! The page of one flow.
+
+use std::time::Duration;
+
+use askama::Template;
+use axum::extract::Query;
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+use quorate_rpc::api::{FlowDetails, FlowEntry, FlowEventKind, FlowId, FlowState};
+use quorate_rpc::{ErrorCode, Method, methods};
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::actions::{Action, Button};
+use super::{SECTION, age, badge, now, run_time};
+use crate::format;
+use crate::node::session::Session;
+use crate::page::{Page, PageError};
+
+/// The maximum length of the arguments, the result or the error on the page, in characters.
+const MAX_TEXT_CHARS: usize = 10_000;
+
+/// The width of the bar of a step that took no time, in percent.
+const MIN_BAR_WIDTH: f64 = 1.5;
+
+#[derive(Deserialize)]
+pub(super) struct Key {
+    id: FlowId,
+}
+
+/// A row of the timeline.
+struct Step {
+    at: Timestamp,
+    label: String,
+    transaction: Option<String>,
+    tone: &'static str,
+    /// The time until the next step, unless it is under a millisecond.
+    duration: String,
+    /// The position of the step's bar, in percent of the time that the timeline covers.
+    left: f64,
+    width: f64,
+}
+
+#[derive(Template)]
+#[template(path = "flows/detail.html")]
+struct Detail {
+    flow: FlowEntry,
+    steps: Vec<Step>,
+    is_truncated: bool,
+    arguments: Option<String>,
+    result: Option<String>,
+    error: Option<String>,
+    buttons: Vec<Button>,
+    may_open_transactions: bool,
+}
+
+#[derive(Template)]
+#[template(path = "flows/gone.html")]
+struct Gone {
+    id: FlowId,
+}
+
+pub(super) async fn page(
+    session: Session,
+    Query(Key { id }): Query<Key>,
+) -> Result<Page, PageError> {
+    let details = match session
+        .call(methods::FlowDetails {
+            flow_id: id.clone(),
+        })
+        .await
+    {
+        // This is how the open page of a responder flow ends, so it is not an error.
+        Err(error) if error.code == ErrorCode::NotFound => {
+            return Page::new(SECTION, "Flow", &Gone { id });
+        }
+        details => details?,
+    };
+    let status = &details.flow.status;
+    let json = |value: &Value| format::truncate(format_args!("{value:#}"), MAX_TEXT_CHARS);
+    let too_large = || "The result is too large to show. The method flowStatus returns it.".into();
+    let result = || status.result.as_ref().map_or_else(too_large, json);
+    let detail = Detail {
+        steps: steps(&details),
+        is_truncated: details.timeline_truncated,
+        arguments: details.arguments.as_ref().map(json),
+        result: (status.state == FlowState::Completed).then(result),
+        error: status
+            .error
+            .as_ref()
+            .map(|it| format::truncate(it, MAX_TEXT_CHARS)),
+        buttons: Action::buttons(&session, &[status.state], |name| {
+            format!("flow-action?action={name}&id={id}")
+        }),
+        may_open_transactions: session.may_call(Method::Transaction),
+        flow: details.flow,
+    };
+    Page::new(SECTION, &detail.flow.status.class, &detail)
+}
+
+fn steps(details: &FlowDetails) -> Vec<Step> {
+    let status = &details.flow.status;
+    let step = |at, label: &str, tone| Step {
+        at,
+        label: label.to_owned(),
+        transaction: None,
+        tone,
+        duration: String::new(),
+        left: 0.0,
+        width: 0.0,
+    };
+    let mut steps = vec![step(status.started_at, "Started", "info")];
+    steps.extend(details.timeline.iter().map(|event| {
+        // The time of an event is rounded down.
+        let (at, text) = (event.at.max(status.started_at), &event.text);
+        match event.kind {
+            FlowEventKind::Progress => step(at, text.trim_end_matches('.'), "info"),
+            FlowEventKind::Waiting => step(at, &format!("Waiting for {text}"), "neutral"),
+            FlowEventKind::Hospitalised => step(at, &format!("Hospitalised: {text}"), "bad"),
+            FlowEventKind::Paused => step(at, "Paused by an operator", "warn"),
+            FlowEventKind::Transaction => Step {
+                transaction: Some(text.clone()),
+                ..step(at, "Transaction", "info")
+            },
+        }
+    }));
+    let (label, tone) = badge(&status.state);
+    steps.extend(status.finished_at.map(|at| step(at, label, tone)));
+
+    let mut end = status.finished_at.unwrap_or_else(now);
+    let total = end.since(status.started_at).max(Duration::from_millis(1));
+    let percent = |part: Duration| part.div_duration_f64(total).min(1.0) * (100.0 - MIN_BAR_WIDTH);
+    for step in steps.iter_mut().rev() {
+        let duration = std::mem::replace(&mut end, step.at).since(step.at);
+        step.left = percent(step.at.since(status.started_at));
+        step.width = percent(duration) + MIN_BAR_WIDTH;
+        if duration.as_millis() > 0 {
+            step.duration = format::duration(duration);
+        }
+    }
+    steps
+}
+
+fn party_url(party: &X500Name) -> String {
+    format::url("flows", &[("party", party.as_str())])
+}

@@ -1,0 +1,147 @@
+//! The choice of a flow to start, and its form.
+//!
+//! A form gets its client id when it is opened and keeps it through errors. Sending it again, for
+//! example after a failover, therefore reattaches to the flow instead of starting a second one.
+
+use std::collections::BTreeMap;
+
+use askama::Template;
+use axum::Form;
+use axum::extract::Query;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use quorate_rpc::api::{self, ClientId, RegisteredFlow};
+use quorate_rpc::methods;
+use quorate_runtime::Entropy;
+use serde::Deserialize;
+
+use super::fields::{Field, description, fields};
+use super::{SECTION, party_names};
+use crate::node::action::done;
+use crate::node::session::Session;
+use crate::page::{Page, PageError};
+
+#[derive(Deserialize)]
+pub(super) struct Selection {
+    #[serde(default)]
+    flow: String,
+}
+
+#[derive(Template)]
+#[template(path = "flows/choose.html")]
+struct Catalogue {
+    apps: BTreeMap<String, Vec<RegisteredFlow>>,
+}
+
+#[derive(Template)]
+#[template(path = "flows/start.html")]
+struct StartForm {
+    flow: RegisteredFlow,
+    fields: Vec<Field>,
+    client_id: String,
+    incarnation: u64,
+    csrf_token: String,
+    error: Option<PageError>,
+}
+
+impl StartForm {
+    async fn new(
+        session: &Session,
+        name: &str,
+        input: &[(String, String)],
+    ) -> Result<Self, PageError> {
+        let flows = session.call(methods::StartableFlows {}).await?;
+        let flow = flows.into_iter().find(|flow| flow.name == name);
+        let flow = flow.ok_or_else(|| match session.may_start(name) {
+            true => PageError::not_found(format!("this node has no flow '{name}'")),
+            false => PageError::new(
+                StatusCode::FORBIDDEN,
+                format!(
+                    "user '{}' lacks the permission StartFlow.{name}",
+                    session.name()
+                ),
+            ),
+        })?;
+        let parties = party_names(session).await;
+        let random = u128::from_le_bytes(Entropy::system().bytes());
+        Ok(Self {
+            fields: fields(&flow, &parties, input),
+            flow,
+            client_id: format!("console-{random:032x}"),
+            incarnation: session.incarnation(),
+            csrf_token: session.csrf_token(),
+            error: None,
+        })
+    }
+
+    async fn start(&mut self, session: &Session) -> Result<api::FlowHandle, PageError> {
+        let mut arguments = serde_json::json!({});
+        for field in &mut self.fields {
+            match (field.parse(), &field.argument) {
+                (Some(value), Some(name)) => arguments[name] = value,
+                (Some(value), None) => arguments = value,
+                (None, _) => {}
+            }
+        }
+        if self.fields.iter().any(|field| field.error.is_some()) {
+            return Err(PageError::invalid("Correct the marked fields."));
+        }
+        let request = api::StartFlow {
+            client_id: Some(ClientId::new(&self.client_id).map_err(PageError::invalid)?),
+            flow: self.flow.name.clone(),
+            arguments,
+            incarnation: Some(self.incarnation),
+        };
+        Ok(session.call(methods::StartFlow { request }).await?)
+    }
+
+    fn page(&self) -> Result<Page, PageError> {
+        Page::new(SECTION, format!("Start {}", self.flow.name), self)
+    }
+}
+
+fn summary(flow: &RegisteredFlow) -> String {
+    flow.schema.as_ref().map(description).unwrap_or_default()
+}
+
+pub(super) async fn page(
+    session: Session,
+    Query(Selection { flow }): Query<Selection>,
+) -> Result<Page, PageError> {
+    if !flow.is_empty() {
+        return StartForm::new(&session, &flow, &[]).await?.page();
+    }
+    let mut apps = BTreeMap::<_, Vec<_>>::new();
+    for flow in session.call(methods::StartableFlows {}).await? {
+        apps.entry(flow.app.clone()).or_default().push(flow);
+    }
+    Page::new(SECTION, "Start a flow", &Catalogue { apps })
+}
+
+pub(super) async fn submit(
+    session: Session,
+    Query(Selection { flow }): Query<Selection>,
+    Form(input): Form<Vec<(String, String)>>,
+) -> Result<Response, PageError> {
+    let mut form = StartForm::new(&session, &flow, &input).await?;
+    let hidden = |name: &str| {
+        let value = input.iter().find(|it| it.0 == name).map(|it| it.1.clone());
+        value.ok_or_else(|| PageError::invalid(format!("the form lacks the field {name}")))
+    };
+    form.client_id = hidden("client_id")?;
+    form.incarnation = hidden("incarnation")?.parse().map_err(PageError::invalid)?;
+    match form.start(&session).await {
+        Ok(handle) => {
+            let message = match handle.reattached {
+                true => "This form had already started the flow, so it was not started again.",
+                false => "Started the flow.",
+            };
+            Ok(done(&format!("flow?id={}", handle.flow_id), message))
+        }
+        Err(error) => {
+            let status = error.status;
+            form.error = Some(error);
+            Ok((status, form.page()?).into_response())
+        }
+    }
+}
