@@ -235,8 +235,36 @@ impl AdminClient {
         self.call(Method::POST, &path, None).await
     }
 
-    /// Sends a request on a new connection. Returns an error unless the status is 2xx.
+    /// Fetches any path of the endpoint, and returns the HTTP status and the body.
+    ///
+    /// # Errors
+    /// Returns an error if the orderer does not respond.
+    pub async fn get(&self, path: &str) -> Result<(u16, Bytes)> {
+        let response = self.request(Method::GET, path, None).await?;
+        Ok((response.status.as_u16(), response.body))
+    }
+
+    /// Sends a request. Returns an error unless the status is 2xx.
     async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        form: Option<Bytes>,
+    ) -> Result<HttpResponse> {
+        let response = self.request(method, path, form).await?;
+        let status = response.status;
+        if status.is_success() {
+            return Ok(response);
+        }
+        let rejection: ErrorBody = self.decode(&response)?;
+        Err(AdminError::Rejected {
+            status: status.as_u16(),
+            reason: rejection.error,
+        })
+    }
+
+    /// Sends a request on a new connection.
+    async fn request(
         &self,
         method: Method,
         path: &str,
@@ -319,15 +347,7 @@ impl AdminClient {
             status: status.as_u16(),
             body: format!("the body exceeds {MAX_RESPONSE_BYTES} bytes or the connection was lost"),
         })?;
-        let response = HttpResponse { status, body };
-        if status.is_success() {
-            return Ok(response);
-        }
-        let rejection: ErrorBody = self.decode(&response)?;
-        Err(AdminError::Rejected {
-            status: status.as_u16(),
-            reason: rejection.error,
-        })
+        Ok(HttpResponse { status, body })
     }
 
     /// Sends a request and decodes the JSON body of its response.

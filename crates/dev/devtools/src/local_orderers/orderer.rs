@@ -137,6 +137,21 @@ impl LocalOrderer {
         })
     }
 
+    /// Enables the web console from the next start. The operations port then uses TLS, and accepts
+    /// the certificate `client.crt` with the key `client.key` from [`Self::admin_tls`] both for
+    /// monitoring and for the block explorer. [`Self::get`] presents that certificate.
+    pub fn enable_console(&mut self) {
+        let mut tls = self.configuration["Admin"]["TLS"].clone();
+        tls["ClientAuthRequired"] = false.into();
+        self.configuration["Operations"]["TLS"] = tls;
+        self.configuration["Quorate"]["Console"]["Enabled"] = true.into();
+    }
+
+    /// Returns the address of the console that [`Self::enable_console`] enables.
+    pub fn console_url(&self) -> String {
+        format!("https://127.0.0.1:{}/console/", self.ports.operations)
+    }
+
     fn crypto_dir(&self) -> PathBuf {
         let host = format!("{}.orderer.test", self.label);
         self.organisation.join("orderers").join(host)
@@ -287,7 +302,13 @@ impl LocalOrderer {
 
     /// Fetches a page from the operations endpoint and returns the HTTP status and body.
     pub async fn get(&self, page: &str) -> Result<(u16, String)> {
-        http::get(self.ports.operations, page).await
+        if self.configuration["Operations"]["TLS"]["Enabled"] != true {
+            return http::get(self.ports.operations, page).await;
+        }
+        let address = format!("127.0.0.1:{}", self.ports.operations);
+        let client = AdminClient::new(address, Some(self.client_tls()?), TIMEOUT)?;
+        let (status, body) = client.get(page).await?;
+        Ok((status, String::from_utf8(body.into())?))
     }
 
     async fn readiness(&self) -> Result<Value> {

@@ -288,6 +288,9 @@ pub struct Quorate {
     pub log_format: LogFormat,
     /// `WALSize`: the disk space that the WAL may use, in bytes. Defaults to 4 GiB.
     pub max_wal_bytes: u64,
+    /// `Console.Enabled`: whether the operations endpoint serves the web console at `/console/`.
+    /// Defaults to `false`.
+    pub console_enabled: bool,
 }
 
 impl Quorate {
@@ -298,6 +301,7 @@ impl Quorate {
             ack: section.choice("Ack", &acks),
             log_format: section.section("Log").choice("Format", &formats),
             max_wal_bytes: section.size_or("WALSize", u64::MAX, DEFAULT_WAL_BYTES),
+            console_enabled: section.section("Console").boolean("Enabled"),
         };
         if quorate.max_wal_bytes < MIN_WAL_BYTES {
             let reason = format!("must be at least {} MB", MIN_WAL_BYTES >> 20);

@@ -139,6 +139,8 @@ Consensus:
 Quorate:
   Ack: committed
   WALSize: 100 MB
+  Console:
+    Enabled: true
   Log:
     Format: json
 ";
@@ -243,6 +245,7 @@ fn every_key_sets_its_option() {
             ack: Ack::Committed,
             log_format: LogFormat::Json,
             max_wal_bytes: 100 << 20,
+            console_enabled: true,
         },
     };
     let loaded = parse_with(FULL_CONFIG, &[]).unwrap();
