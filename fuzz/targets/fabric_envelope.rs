@@ -28,6 +28,10 @@ fuzz_target!(|input: &[u8]| {
         assert_eq!(reference, envelope.to_proto());
     }
     let _ = inspect::envelope(input);
+    if let Ok(summary) = inspect::summary::Envelope::decode(&input.to_vec().into()) {
+        let _ = (summary.id(), summary.creator(), summary.chaincode());
+        let _ = (summary.invocation(), summary.configuration());
+    }
 
     let Ok(header) = checks::channel_header(&envelope) else {
         return;

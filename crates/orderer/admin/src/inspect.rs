@@ -6,11 +6,12 @@
 //! is not an error and stays base64.
 //!
 //! Start with [`block`]. [`block_text`] and [`config_text`] produce human-readable text instead.
-//! [`Document`] detects the message type of a file.
+//! [`Document`] detects the message type of a file. [`summary`] decodes with tight limits.
 
 mod difference;
 mod document;
 mod schema;
+pub mod summary;
 mod text;
 
 use std::collections::BTreeMap;

@@ -291,6 +291,18 @@ impl BlockStore {
         }
     }
 
+    /// Returns the size of block `number` in its block file, in bytes, without reading the block.
+    /// Returns `None` if the block files do not contain the block.
+    ///
+    /// # Errors
+    /// Returns an error if the block index cannot be read.
+    pub fn stored_size(&self, number: BlockNumber) -> Result<Option<usize>, StoreError> {
+        if !(self.first_block()..self.height()).contains(&number) {
+            return Ok(None);
+        }
+        Ok(Some(self.inner.location(number)?.length as usize))
+    }
+
     /// Returns block `number` if it is in the in-memory cache of recent blocks. Performs no I/O.
     pub fn read_recent(&self, number: BlockNumber) -> Option<Arc<StoredBlock>> {
         lock(&self.inner.recent).get(number)

@@ -44,6 +44,15 @@ pub(super) fn render(schema: Schema, encoded: &[u8]) -> Value {
     .encoded(schema, encoded)
 }
 
+/// Renders an encoded message. Returns `None` if it is malformed or reaches `max_fields` fields.
+pub(super) fn render_within(schema: Schema, encoded: &[u8], max_fields: usize) -> Option<Value> {
+    let mut renderer = Renderer {
+        remaining_fields: max_fields,
+    };
+    let value = renderer.message(schema, encoded)?;
+    (renderer.remaining_fields > 0).then_some(value)
+}
+
 struct Renderer {
     remaining_fields: usize,
 }

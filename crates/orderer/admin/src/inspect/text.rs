@@ -297,7 +297,8 @@ pub(super) fn policy(value: &Value) -> Option<String> {
         let role = identity.get("principal")?;
         let msp = role.get("msp_identifier")?.as_str()?;
         let role = role.get("role")?.as_str()?.to_lowercase();
-        Some(format!("'{msp}.{role}'"))
+        // Each rule repeats the name, so long names would make the output quadratic in size.
+        (msp.len() <= MAX_SHOWN_CHARS).then(|| format!("'{msp}.{role}'"))
     });
     let principals: Vec<String> = principals.collect::<Option<_>>()?;
     rule(inner.get("rule")?, &principals)
