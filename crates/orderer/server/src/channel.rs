@@ -38,6 +38,7 @@ mod events;
 mod eviction;
 mod failover;
 mod label;
+mod leaders;
 mod messages;
 mod ordering;
 mod outbox;
@@ -57,6 +58,7 @@ pub use self::driver::{
     MembershipStatus, Peers, PendingSubmission, start,
 };
 pub use self::events::{Action, Event, ForwardId, Halt, Now, Ticket, View};
+pub use self::leaders::{LeaderHistory, LeaderPeriod, MAX_LEADER_PERIODS};
 pub use self::peer::{ForwardError, Member, Transaction};
 pub use self::setup::{ChannelSetup, SetupError, applied_index};
 pub use self::state_machine::Channel;

@@ -44,6 +44,8 @@ pub(super) struct FastFailover {
     leader: RaftId,
     /// The time of the last message from the leader.
     last_leader_contact: Duration,
+    /// The time of the previous leader's last message, or at which this orderer stopped leading.
+    previous_leader_end: Duration,
     /// Set while the leader is unreachable: the time at which it is presumed dead unless a message
     /// from it arrives.
     leader_deadline: Option<Duration>,
@@ -72,6 +74,7 @@ impl FastFailover {
             heartbeat_interval,
             leader: RaftId::NONE,
             last_leader_contact: Duration::ZERO,
+            previous_leader_end: Duration::ZERO,
             leader_deadline: None,
             leaderless: None,
         }
@@ -89,6 +92,10 @@ impl FastFailover {
         self.leaderless.is_some()
     }
 
+    pub(super) fn previous_leader_end(&self) -> Duration {
+        self.previous_leader_end
+    }
+
     /// Requests to be notified if connections to the leader fail, unless this orderer leads.
     pub(super) fn watch_leader(&mut self, outbox: &mut Outbox) {
         self.leader_deadline = None;
@@ -100,6 +107,11 @@ impl FastFailover {
 
     /// Resets leader crash detection for a new leader, which is [`RaftId::NONE`] if there is none.
     pub(super) fn on_leader_changed(&mut self, now: Duration, leader: RaftId, outbox: &mut Outbox) {
+        if self.leader == self.label.raft_id() {
+            self.previous_leader_end = now;
+        } else if self.leader != RaftId::NONE {
+            self.previous_leader_end = self.last_leader_contact;
+        }
         self.leader = leader;
         self.last_leader_contact = now;
         if leader != RaftId::NONE {

@@ -188,6 +188,11 @@ impl Channel {
         }
     }
 
+    /// Returns the last monotonic time at which the previous leader was known to be running.
+    pub(super) fn previous_leader_end(&self) -> Duration {
+        self.failover.previous_leader_end()
+    }
+
     /// Returns whether a snapshot would free more than `bytes` bytes of the WAL.
     pub(super) fn wal_usage_exceeds(&self, bytes: u64) -> bool {
         let snapshot = self.group.snapshot();

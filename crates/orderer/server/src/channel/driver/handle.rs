@@ -14,6 +14,7 @@ use super::peers::Peers;
 use super::submissions::{PendingSubmission, SubmissionSender};
 use crate::channel::events::{Halt, View};
 use crate::channel::label::{Label, log};
+use crate::channel::leaders::{LeaderHistory, LeaderPeriod};
 use crate::channel::status::RaftStatus;
 use crate::channel::{Submission, SubmitError};
 
@@ -32,6 +33,7 @@ struct Shared {
     peers: Arc<dyn Peers>,
     view: watch::Receiver<View>,
     leader: watch::Receiver<RaftId>,
+    history: watch::Receiver<LeaderHistory>,
     halted: watch::Receiver<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
     submissions: SubmissionSender,
@@ -57,6 +59,7 @@ impl ChannelHandle {
                 active: Arc::from([]),
             }),
             leader: watch::Sender::new(RaftId::NONE),
+            history: watch::Sender::new(LeaderHistory::default()),
             halted: watch::Sender::new(None),
             is_recovering: Arc::default(),
         };
@@ -67,6 +70,7 @@ impl ChannelHandle {
             peers,
             view: publisher.view.subscribe(),
             leader: publisher.leader.subscribe(),
+            history: publisher.history.subscribe(),
             halted: publisher.halted.subscribe(),
             is_recovering: publisher.is_recovering.clone(),
             submissions,
@@ -100,6 +104,11 @@ impl ChannelHandle {
     /// Subscribes to the leader's Raft ID, which is [`RaftId::NONE`] while there is no leader.
     pub fn leader(&self) -> watch::Receiver<RaftId> {
         self.shared.leader.clone()
+    }
+
+    /// Returns the channel's recent leaders.
+    pub(crate) fn leader_history(&self) -> LeaderHistory {
+        self.shared.history.borrow().clone()
     }
 
     /// Returns whether this orderer lost the channel's WAL and no leader has restored the entries
@@ -197,6 +206,7 @@ pub(super) enum ControlRequest {
 pub(super) struct Publisher {
     view: watch::Sender<View>,
     leader: watch::Sender<RaftId>,
+    history: watch::Sender<LeaderHistory>,
     halted: watch::Sender<Option<Halt>>,
     is_recovering: Arc<AtomicBool>,
 }
@@ -208,6 +218,11 @@ impl Publisher {
 
     pub(super) fn set_leader(&self, leader: RaftId) {
         self.leader.send_replace(leader);
+    }
+
+    pub(super) fn record_leader(&self, previous_end: i64, next: Option<LeaderPeriod>) {
+        self.history
+            .send_modify(|history| history.record(previous_end, next));
     }
 
     pub(super) fn set_halted(&self, halt: Halt) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use quorate_blockstore::{BlockStore, StoreError};
 use quorate_consensus::snapshots::SnapshotFiles;
-use quorate_consensus::{GroupId, Wal, WalError};
+use quorate_consensus::{GroupId, RaftId, Wal, WalError};
 use quorate_fabric::config::CreatedChannel;
 use quorate_runtime::tasks::{TaskFailure, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
@@ -22,6 +22,7 @@ use super::submissions::{Submissions, submissions};
 use super::wal::RaftStateWriter;
 use crate::channel::events::{Action, Event, Halt};
 use crate::channel::label::{Label, log};
+use crate::channel::leaders::LeaderPeriod;
 use crate::channel::setup::{ChannelSetup, SetupError};
 use crate::channel::state_machine::Channel;
 use crate::channel::status::{Gauges, RaftStatus};
@@ -377,7 +378,7 @@ impl Driver {
                     transaction,
                 } => self.peers.forward(id, to, transaction),
                 Action::Reply(ticket, result) => self.submissions.reply(ticket, result),
-                Action::PublishLeader(leader) => self.publisher.set_leader(leader),
+                Action::PublishLeader(leader) => self.publish_leader(leader),
                 Action::WatchPeer { peer, timeout } => self.peers.watch(peer, timeout),
                 Action::PublishView(view) => self.publisher.set_view(view),
                 Action::SetMembers(members) => self.peers.transport().connect(members),
@@ -394,6 +395,28 @@ impl Driver {
         self.metrics.record(channel, &self.recorded, &gauges);
         self.recorded = gauges;
         halt.map_or(Ok(()), |halt| Err(Stop::Halted(halt)))
+    }
+
+    fn publish_leader(&self, leader: RaftId) {
+        let now = self.clock.now_micros();
+        let next = (leader != RaftId::NONE).then(|| {
+            let raft = self.core.raft_status();
+            let member = raft.consenters.iter().find(|member| member.id == leader);
+            let address = member.map(|member| member.address()).unwrap_or_default();
+            LeaderPeriod {
+                leader,
+                address: address.into(),
+                term: raft.status.term,
+                start: now,
+                end: None,
+            }
+        });
+        // Most of a failover is the time to detect the failure, so the gap must include that time.
+        let ended = self.core.previous_leader_end();
+        let elapsed = self.clock.monotonic().saturating_sub(ended).as_micros();
+        let end = now.saturating_sub(i64::try_from(elapsed).unwrap_or(i64::MAX));
+        self.publisher.record_leader(end, next);
+        self.publisher.set_leader(leader);
     }
 
     /// Creates the channel that a system channel block requests. The block is appended afterwards.
