@@ -148,6 +148,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         clock: Clock::system(),
         entropy: Entropy::system(),
         tasks: tasks.clone(),
+        console: Some(quorate_console::orderer::router),
     });
     // Startup may wait for other orderers, so signals must be handled in the meantime.
     let started = tokio::select! {

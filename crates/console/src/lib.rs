@@ -12,5 +12,6 @@
 
 mod format;
 pub mod node;
+pub mod orderer;
 mod page;
 mod site;

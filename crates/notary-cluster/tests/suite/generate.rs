@@ -236,6 +236,7 @@ async fn start_orderer(directory: &Path) -> (Orderer, Tasks) {
     let environment = BTreeMap::from([(CONFIG_PATH_VARIABLE.to_owned(), path)]);
     let tasks = Tasks::new("orderer");
     let context = OrdererContext {
+        console: None,
         options: quorate_orderer::config::load(&environment).unwrap().options,
         version: Version {
             version: "test".to_owned(),

@@ -2,14 +2,16 @@
 //! blocks and delivers the blocks to peers.
 //!
 //! To run an orderer, read its configuration with [`config::load`] and pass it to
-//! [`service::Orderer::start`]. [`restore`] works on the ledgers of a stopped orderer. The other
-//! public modules are public for tests and fuzz targets.
+//! [`service::Orderer::start`]. [`restore`] works on the ledgers of a stopped orderer, and
+//! [`console`] is the interface to the web console.
+//! The other public modules are public for tests and fuzz targets.
 //!
 //! Each module imports only modules below it in this table.
 //!
 //! | Module | Responsibility |
 //! |---|---|
 //! | [`service`], [`restore`] | Start and stop the orderer; restore its ledgers from a backup |
+//! | [`console`] | The data and the access rules of the web console, but not its pages |
 //! | `registrar` | Tracks the channels and this orderer's role in each; pulls missing blocks |
 //! | [`api`] | Broadcast, Deliver and the channel participation API |
 //! | `ops` | The operations endpoint and the StatsD exporter |
@@ -26,6 +28,7 @@ pub mod api;
 pub mod channel;
 mod cluster;
 pub mod config;
+pub mod console;
 pub mod metrics;
 mod ops;
 mod registrar;

@@ -318,7 +318,7 @@ impl Registrar {
         join_all(consenters.map(|channel| async move { channel.prepare_shutdown().await })).await;
     }
 
-    fn store(&self, channel: &str) -> Option<BlockStore> {
+    pub(crate) fn store(&self, channel: &str) -> Option<BlockStore> {
         self.role(channel)?.store().cloned()
     }
 

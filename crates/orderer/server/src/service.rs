@@ -56,6 +56,7 @@ use crate::channel::Ack;
 use crate::channel::checks::ValidationRules;
 use crate::cluster::{Transport, TransportOptions, track_expiry};
 use crate::config::{self, MetricsProvider, Options, OptionsError};
+use crate::console::{self, ConsolePages, OrdererView, OverviewState};
 use crate::metrics::OrdererMetrics;
 use crate::ops::endpoint::{OperationsApi, OverviewProvider};
 use crate::ops::{maintenance, statsd};
@@ -92,6 +93,8 @@ pub struct OrdererContext {
     pub entropy: Entropy,
     /// The owner of all tasks that the orderer spawns.
     pub tasks: Tasks,
+    /// The pages of the web console. They are served only if `Quorate.Console.Enabled` is set.
+    pub console: Option<ConsolePages>,
 }
 
 /// An error that prevents an orderer from starting.
@@ -386,13 +389,27 @@ impl OrdererContext {
             clock: clock.clone(),
         };
         let operations = OperationsApi {
-            overview: overview_provider(state, shared.clone()),
-            shared,
+            overview: overview_provider(state.clone(), shared.clone()),
+            shared: shared.clone(),
             metrics: serve_prometheus.then(|| metrics.clone()),
             entropy: self.entropy.clone(),
         };
         let router = operations.router();
-        https::serve(port, &self.tasks, tls.operations.clone(), router);
+        match self.console {
+            Some(pages) if self.options.quorate.console_enabled => {
+                let own = tls.own_certificate.as_ref();
+                let pages = pages(OrdererView {
+                    name: own.map_or("", |own| &own.common_name).into(),
+                    state,
+                    operations: shared,
+                });
+                let scheme = tls.operations.as_ref().map_or("http", |_| "https");
+                info!(target: LOG_TARGET, "The console is at {scheme}://{}/console/", port.address());
+                let (operations, admin) = (tls.operations.clone(), tls.admin.clone());
+                console::serve(port, &self.tasks, operations, admin, router, pages);
+            }
+            _ => https::serve(port, &self.tasks, tls.operations.clone(), router),
+        }
         (health, readiness)
     }
 
@@ -587,14 +604,6 @@ fn new_puller_context(
         entropy: entropy.clone(),
         tasks: tasks.clone(),
     }
-}
-
-/// The state that `/healthz/detailed` reports in addition to the health checks.
-struct OverviewState {
-    /// The registrar, which tracks the orderer's channels, or `None` until all of them are open.
-    registrar: Option<Registrar>,
-    /// The role and expiry time of each of this orderer's certificates.
-    certificates: Vec<(&'static str, UnixTime)>,
 }
 
 /// Returns the function that builds the response of `/healthz/detailed`.

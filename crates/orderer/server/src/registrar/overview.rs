@@ -1,5 +1,11 @@
 //! Builds the channel status reports for operators.
 
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use quorate_consensus::{GroupState, RaftId};
 use quorate_identity::UnixTime;
 use quorate_orderer_admin::status::{ChannelOverview, ConsenterOverview, RaftOverview};
@@ -10,28 +16,75 @@ use super::{ChannelRole, Registrar, channel_info};
 use crate::api::participation::ChannelStatus;
 use crate::channel::{Member, RaftStatus};
 
+/// Whether this orderer presents a pair of client and server certificates. Channels usually list
+/// the same pair, so one report parses it only once.
+type PresentedCertificates = BTreeMap<(Bytes, Bytes), bool>;
+
 impl Registrar {
     /// Returns the detailed status of a channel, or `None` if the channel does not exist.
     pub(crate) async fn overview(&self, channel: &str) -> Option<ChannelOverview> {
         let role = self.role(channel)?;
-        let info = channel_info(channel, &role);
+        let raft_status = raft_status(&role).await;
+        Some(self.describe(channel, &role, raft_status, &mut BTreeMap::new()))
+    }
+
+    /// Returns the detailed status of the channels that `select` accepts, in order of their names.
+    /// A channel whose task does not respond within `timeout` is reported without its Raft status.
+    pub(crate) async fn overviews(
+        &self,
+        select: impl Fn(&str) -> bool,
+        timeout: Duration,
+    ) -> Vec<(String, ChannelOverview)> {
+        let table = self.table.load_full();
+        let roles = Vec::from_iter(table.roles.iter().filter(|(name, _)| select(name)));
+        let requests = FuturesUnordered::new();
+        for (index, (_, role)) in roles.iter().enumerate() {
+            requests.push(async move { (index, raft_status(role).await) });
+        }
+        let mut responses = requests.take_until(Box::pin(self.context.clock.sleep(timeout)));
+        let mut statuses = vec![None; roles.len()];
+        while let Some((index, status)) = responses.next().await {
+            statuses[index] = status;
+        }
+        let mut presented = BTreeMap::new();
+        let overviews = roles.iter().zip(statuses).map(|(&(name, role), status)| {
+            (
+                name.clone(),
+                self.describe(name, role, status, &mut presented),
+            )
+        });
+        overviews.collect()
+    }
+
+    fn describe(
+        &self,
+        channel: &str,
+        role: &ChannelRole,
+        raft_status: Option<RaftStatus>,
+        presented: &mut PresentedCertificates,
+    ) -> ChannelOverview {
+        let info = channel_info(channel, role);
         let mut overview = ChannelOverview {
             consensus_relation: info.consensus_relation.as_str().to_owned(),
             status: info.status.as_str().to_owned(),
             height: info.height.0,
-            first_block: self.store(channel).map_or(0, |store| store.first_block().0),
+            first_block: role.store().map_or(0, |store| store.first_block().0),
             reason: None,
             advice: role.rotated_address().map(rotated),
             replication: None,
             raft: None,
         };
         match role {
-            ChannelRole::Consenter(consenter) => {
-                if let Some(raft_status) = consenter.handle.raft_status().await {
+            ChannelRole::Consenter(_) => {
+                if let Some(raft_status) = raft_status {
                     overview.replication = raft_status.progress;
                     let own = |member: &&Member| member.id == raft_status.status.id;
                     let own = raft_status.consenters.iter().find(own);
-                    let mismatched = own.filter(|own| !self.context.presents_certificates_of(own));
+                    let mismatched = own.filter(|own| {
+                        let pair = (own.client_cert.clone(), own.server_cert.clone());
+                        let check = || self.context.presents_certificates_of(own);
+                        !*presented.entry(pair).or_insert_with(check)
+                    });
                     overview.advice = mismatched.map(|own| rotated(&own.address()));
                     let rotated = self.context.transport.rotated(channel);
                     let certificate_expiry = |id| {
@@ -45,10 +98,17 @@ impl Registrar {
                 }
             }
             ChannelRole::Follower(follower) => overview.replication = follower.state().progress,
-            ChannelRole::Failed { reason, .. } => overview.reason = Some(reason),
+            ChannelRole::Failed { reason, .. } => overview.reason = Some(reason.clone()),
             ChannelRole::Inactive(_) | ChannelRole::Removing(_) => {}
         }
-        Some(overview)
+        overview
+    }
+}
+
+async fn raft_status(role: &ChannelRole) -> Option<RaftStatus> {
+    match role {
+        ChannelRole::Consenter(consenter) => consenter.handle.raft_status().await,
+        _ => None,
     }
 }
 

@@ -13,6 +13,7 @@ use hyper::header::{self, HeaderValue};
 use quorate_identity::mutual_tls::{ServerTls, failure_text};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Entropy, Tasks, http};
+use rustls_pki_types::CertificateDer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -53,6 +54,22 @@ pub(crate) fn serve(listener: Listener, tasks: &Tasks, tls: Option<ServerTls>, r
         let router = router.layer(Extension(ConnectionSecurity::Plain));
         return http::serve(listener, tasks, router);
     };
+    serve_tls(listener, tasks, tls, move |chain| {
+        router.clone().layer(Extension(ConnectionSecurity::Tls {
+            has_client_certificate: !chain.is_empty(),
+        }))
+    });
+}
+
+/// Serves each TLS connection with the router that `router` returns for the client's certificate
+/// chain, which may be empty. That router must add the [`ConnectionSecurity`] extension.
+pub(crate) fn serve_tls(
+    listener: Listener,
+    tasks: &Tasks,
+    tls: ServerTls,
+    router: impl Fn(&[CertificateDer<'_>]) -> Router + Send + Sync + 'static,
+) {
+    let router = Arc::new(router);
     let (address, limiter) = (listener.address(), Arc::new(LogLimiter::new()));
     http::serve_with(listener, tasks, move |tcp| {
         let (tls, router, limiter) = (tls.clone(), router.clone(), limiter.clone());
@@ -66,10 +83,8 @@ pub(crate) fn serve(listener: Listener, tasks: &Tasks, tls: Option<ServerTls>, r
             };
             let stream = accept_tls(tcp, &tls, log_failure).await?;
             let certificates = stream.get_ref().1.peer_certificates();
-            let security = ConnectionSecurity::Tls {
-                has_client_certificate: !certificates.unwrap_or_default().is_empty(),
-            };
-            Some((stream, router.layer(Extension(security))))
+            let router = router(certificates.unwrap_or_default());
+            Some((stream, router))
         }
     });
 }

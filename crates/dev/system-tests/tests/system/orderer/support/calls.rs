@@ -42,7 +42,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    fn read(dir: &str, name: &str) -> Self {
+    /// Reads `<name>.crt` and `<name>.key` from the fixture directory `dir`.
+    pub(crate) fn read(dir: &str, name: &str) -> Self {
         let read = |kind: &str| fs::read(fixture(&format!("{dir}/{name}.{kind}"))).unwrap();
         Self {
             certificate: read("crt"),
