@@ -4,12 +4,14 @@
 //! which fail during payments. `--cash` runs three nodes with one instance each. `orderer` kills
 //! the leader of an ordering service. `disaster` promotes lagging database replicas and recovers
 //! from the loss. `notary-cluster` kills a machine of a notary cluster and attempts double spends.
+//! With `--ui`, the user injects the faults and watches the web console.
 
 mod audit;
 mod cash;
 mod disaster;
 mod failover;
 mod instances;
+mod interactive;
 mod monitors;
 mod notary_cluster;
 mod orderer;
@@ -53,6 +55,10 @@ pub struct Arguments {
     /// Demo to run
     #[arg(value_enum, default_value = "hot-hot")]
     scenario: Scenario,
+    /// Keep the network running, print the web console's address, and read commands that kill,
+    /// freeze and restart instances. For hot-hot, hot-warm and hot-cold
+    #[arg(long)]
+    ui: bool,
     /// Run three nodes without a standby. They issue and pay cash, and are killed and restarted
     #[arg(long, conflicts_with = "haproxy")]
     cash: bool,
@@ -90,8 +96,19 @@ enum Scenario {
 /// configuration. The exit code is a failure if one of the demo's checks fails.
 ///
 /// # Errors
-/// Returns an error if a process or a request fails, or if a signal interrupts the demo.
+/// Returns an error if a process or a request fails, or if a signal interrupts a scripted demo.
 pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
+    let mode = match arguments.scenario {
+        Scenario::HotHot => Some(Mode::HotHot),
+        Scenario::HotWarm => Some(Mode::HotWarm),
+        Scenario::HotCold => Some(Mode::HotCold),
+        Scenario::Orderer | Scenario::Disaster | Scenario::NotaryCluster => None,
+    };
+    ensure!(
+        !arguments.ui || (mode.is_some() && !arguments.cash && !arguments.haproxy),
+        "--ui works only with hot-hot, hot-warm and hot-cold, and not with --cash or --haproxy; \
+         run `quorate demo --ui`"
+    );
     ensure!(
         !arguments.haproxy || arguments.scenario == Scenario::HotCold,
         "--haproxy belongs to the hot-cold demo; run `quorate demo hot-cold --haproxy`"
@@ -112,7 +129,9 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
         durable: true,
         nodes: vec![NodeSpec::single(NOTARY), NodeSpec::single(PARTY_A)],
     };
-    if arguments.scenario == Scenario::Disaster {
+    if let Some(mode) = mode.filter(|_| arguments.ui) {
+        interactive::run(plan, mode).await
+    } else if arguments.scenario == Scenario::Disaster {
         run_until_signal(disaster::run(plan)).await
     } else if arguments.scenario == Scenario::NotaryCluster {
         run_until_signal(notary_cluster::run(plan)).await
@@ -159,18 +178,24 @@ fn print_nodes(network: &LocalNetwork, heading: &str, width: usize) {
     }
 }
 
-/// Stops the network. If its directory is kept, prints the commands to restart it and to open a
-/// shell on each of `rpc_addresses`.
+/// Stops the network and calls [`print_restart_commands`].
 async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Result<()> {
     network.stop().await?;
     println!();
+    print_restart_commands(network, rpc_addresses);
+    Ok(())
+}
+
+/// If the network's directory is kept, prints the commands to restart the network and to open a
+/// shell on each of `rpc_addresses`.
+fn print_restart_commands(network: &LocalNetwork, rpc_addresses: &[String]) {
     if !network.is_kept() {
-        return Ok(());
+        return;
     }
     let path = network.path().display();
     if network.postgres.is_some() || network.nodes.iter().any(|node| node.replica.is_some()) {
         println!("The network is kept in {path}, but its PostgreSQL server stops now.");
-        return Ok(());
+        return;
     }
     println!("The network is kept in {path}. To restart it:");
     for node in &network.nodes {
@@ -182,7 +207,6 @@ async fn shut_down(network: &mut LocalNetwork, rpc_addresses: &[String]) -> Resu
     for address in rpc_addresses {
         println!("  quorate shell -u {RPC_USER} -a {address}");
     }
-    Ok(())
 }
 
 /// Runs a flow to completion and returns its result and duration.

@@ -5,6 +5,7 @@
 //! one instance. Dropping the network kills all its processes. By default, ports are bound to
 //! 127.0.0.1. Load and fault injection are left to the caller.
 
+mod balancer;
 pub mod haproxy;
 mod node;
 mod replica;
@@ -27,6 +28,7 @@ use rustix::process::Signal;
 
 use crate::network_dir::NetworkDir;
 
+pub use balancer::Balancer;
 pub use node::LocalNode;
 pub use quorate_node::config::Mode;
 pub(crate) use spec::NOTARY_SERVICE;

@@ -120,15 +120,25 @@ pub(crate) fn last_lines(text: &str, count: usize) -> String {
 /// Runs `work` to completion, or cancels it on SIGTERM, SIGINT or SIGHUP. Cancelling drops `work`,
 /// which kills the processes that it started.
 pub(crate) async fn run_until_signal<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let stopped = stop_signal()?;
+    tokio::select! {
+        result = work => result,
+        () = stopped => bail!("stopped by a signal"),
+    }
+}
+
+/// Installs handlers for SIGTERM, SIGINT and SIGHUP. The future completes at the first signal.
+pub(crate) fn stop_signal() -> Result<impl Future<Output = ()>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hang_up = signal(SignalKind::hangup())?;
-    tokio::select! {
-        result = work => result,
-        _ = terminate.recv() => bail!("stopped by a signal"),
-        _ = interrupt.recv() => bail!("stopped by a signal"),
-        _ = hang_up.recv() => bail!("stopped by a signal"),
-    }
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            _ = hang_up.recv() => {}
+        }
+    })
 }
 
 #[cfg(test)]

@@ -157,7 +157,7 @@ impl Payers {
 }
 
 /// Makes one payment. The client id lets the client repeat the request on another instance.
-async fn pay(client: &Client, id: String, arguments: Value) -> Result<TxId> {
+pub(super) async fn pay(client: &Client, id: String, arguments: Value) -> Result<TxId> {
     let started = client.start_flow_with_client_id(ClientId::new(id)?, Payment::NAME, arguments);
     let result = started.await?.result(FLOW_TIMEOUT).await?;
     Ok(serde_json::from_value::<PaymentResult>(result)?.tx)

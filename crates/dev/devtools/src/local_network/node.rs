@@ -202,6 +202,11 @@ impl LocalNode {
         Ok(process.child.pid().is_some())
     }
 
+    /// Returns whether the process is suspended by a SIGSTOP from [`Self::signal`].
+    pub(crate) fn is_frozen(&self) -> bool {
+        self.process.suspended && self.process.child.pid().is_some()
+    }
+
     /// Kills the process with SIGKILL and waits for it to exit.
     pub fn kill(&mut self) -> Result<()> {
         self.process.child.kill()

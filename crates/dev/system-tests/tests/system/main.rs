@@ -17,6 +17,7 @@ mod console;
 mod fabric_programs;
 mod failpoints;
 mod faults;
+mod interactive_demo;
 mod notary_cluster;
 mod notary_migration;
 mod notary_runbook;
