@@ -173,6 +173,7 @@ impl Store {
             check_replaceable(&mut connection, conditions).await?;
             self.replace_rows(&mut connection, input).await?;
             check_owner(&mut connection, conditions).await?;
+            lease::record_restore(&mut connection).await?;
             // This also frees all partitions, and no instance in the dump counts as a standby.
             let sql = "UPDATE leases SET released = 1, wait_interval = 0";
             connection.execute(RESTORING, sql, values![]).await?;

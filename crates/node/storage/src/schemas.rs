@@ -40,6 +40,7 @@ const CORE_TABLES: &[&str] = &[
     "notary_transactions",
     "outbox",
     "outbox_peers",
+    "ownership_events",
     "partitions",
     "quorate_migrations",
     "recovered_client_tags",

@@ -10,9 +10,9 @@ use quorate_flow::{Partition, PartitionSet};
 
 use super::{Batch, BatchError};
 use crate::error::Error;
-use crate::lease::NODE_RESOURCE;
+use crate::lease::{LossReason, NODE_RESOURCE, record_gain, record_loss};
 use crate::prepare::PreparedUnit;
-use crate::sql::{mask, values};
+use crate::sql::{int, mask, values};
 use crate::unit::Committed;
 
 pub(super) async fn apply(
@@ -35,6 +35,8 @@ pub(super) async fn apply(
 }
 
 async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> {
+    let lease = (NODE_RESOURCE, int(batch.fence.generation())?);
+    record_loss(batch.connection, lease, set, LossReason::Rebalanced).await?;
     let sql = "UPDATE partitions SET term = NULL
                WHERE term = $1 AND (($2 >> CAST(id AS INTEGER)) & 1) = 1";
     let parameters = values![&batch.fence.term, mask(set)];
@@ -57,5 +59,6 @@ async fn claim(batch: &mut Batch<'_>, set: PartitionSet) -> Result<PartitionSet,
         let partition = u8::try_from(row.int(0)?).ok().and_then(Partition::new);
         granted.insert(partition.ok_or_else(|| Error::corrupt("partition", "its id is invalid"))?);
     }
+    record_gain(batch.connection, batch.fence, granted).await?;
     Ok(granted)
 }

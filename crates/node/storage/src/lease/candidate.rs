@@ -4,9 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_flow::PartitionSet;
 use tracing::{debug, info};
 
 use super::NODE_RESOURCE;
+use super::events::{LossReason, record_gain, record_loss};
 use super::eviction::evicting;
 use super::expiry::{Expiry, Policy, micros};
 use super::fence::Fence;
@@ -144,7 +146,8 @@ impl Candidate {
     pub async fn revoke(&mut self, lapsed: &Lease) -> Result<bool, Error> {
         let revocation = async {
             let mut connection = locking::begin(&self.store, TAKEOVER_TIMEOUT).await?;
-            let is_revoked = end_lease(&mut connection, lapsed, false).await?;
+            let reason = LossReason::of_lapsed(lapsed);
+            let is_revoked = end_lease(&mut connection, lapsed, false, reason).await?;
             connection.commit().await.context("revoking a lease")?;
             connection.close().await;
             Ok(is_revoked)
@@ -230,7 +233,7 @@ impl Candidate {
         }
         let (ending, force) = (leases(conflicts), self.policy == Policy::Always);
         for lease in &ending {
-            let ended = end_lease(connection, lease, force);
+            let ended = end_lease(connection, lease, force, self.reason_to_end(lease));
             if !evicting(&self.store, &ending, ended).await? && !force {
                 let (lease, expires_in) = (lease.clone(), RETRY_DELAY);
                 return Ok(AcquireOutcome::Held { lease, expires_in });
@@ -251,6 +254,19 @@ impl Candidate {
             "acquired the lease; previous holder: {previous}"
         );
         Ok(AcquireOutcome::Acquired(fence))
+    }
+
+    /// Returns why the holder of the conflicting `lease` loses it to this candidate.
+    fn reason_to_end(&self, lease: &Lease) -> LossReason {
+        // A command runs under the instance's name, but has no profile.
+        let is_restart = lease.holder.is_same_instance(&self.holder) && !self.profile.is_empty();
+        match LossReason::of_lapsed(lease) {
+            // This process could not release the lease when it stepped down.
+            _ if lease.holder == self.holder => LossReason::Failed(None),
+            _ if is_restart => LossReason::Restarted,
+            LossReason::Expired if self.policy == Policy::Always => LossReason::Forced,
+            reason => reason,
+        }
     }
 
     /// Takes a turn for a new term, and adds the term to the lease history.
@@ -309,6 +325,7 @@ impl Candidate {
             let sql = "UPDATE partitions SET term = $1, epoch = epoch + 1";
             let granted = connection.execute(ACQUIRING, sql, values![&fence.term]);
             granted.await?;
+            record_gain(connection, fence, PartitionSet::ALL).await?;
         }
         let schemas = self.store.schemas();
         schemas.mark_others_incomplete(connection).await
@@ -367,7 +384,12 @@ fn leases(members: Vec<Member>) -> Vec<Lease> {
 }
 
 /// Revokes an active lease. Unless `force` is set, it must not have been renewed since it was read.
-async fn end_lease(connection: &mut Connection, lease: &Lease, force: bool) -> Result<bool, Error> {
+async fn end_lease(
+    connection: &mut Connection,
+    lease: &Lease,
+    force: bool,
+    reason: LossReason,
+) -> Result<bool, Error> {
     let sql = "UPDATE leases SET released = 1, wait_interval = 0, renewals = renewals + 1
                WHERE resource = $1 AND machine = $2 AND base_directory = $3 AND generation = $4
                    AND released = 0 AND (renewals = $5 OR $6 = 1)";
@@ -380,7 +402,12 @@ async fn end_lease(connection: &mut Connection, lease: &Lease, force: bool) -> R
         force
     ];
     let ended = connection.execute("revoking a lease", sql, parameters);
-    Ok(ended.await? > 0)
+    let is_ended = ended.await? > 0;
+    if is_ended {
+        let lease = (lease.resource.as_str(), int(lease.generation)?);
+        record_loss(connection, lease, PartitionSet::ALL, reason).await?;
+    }
+    Ok(is_ended)
 }
 
 /// Returns a lease generation higher than any issued before, even if lease rows were edited by

@@ -44,3 +44,13 @@ pub async fn set_preferred(
     connection.close().await;
     Ok(is_known)
 }
+
+/// Clears the preference for `instance`, and keeps a preference for another one.
+pub async fn clear_preferred(store: &Store, resource: &str, instance: &str) -> Result<(), Error> {
+    let sql = "UPDATE leases SET preferred = 0
+               WHERE resource = $1 AND machine || ':' || base_directory = $2";
+    let mut control = store.database().control().await?;
+    let (operation, parameters) = ("clearing the preference", values![resource, instance]);
+    let updated = update(store, &mut control, operation, sql, parameters);
+    updated.await.map(drop)
+}

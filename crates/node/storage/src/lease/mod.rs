@@ -19,6 +19,7 @@
 //! Start reading at [`Candidate`].
 
 mod candidate;
+mod events;
 mod eviction;
 mod expiry;
 mod fence;
@@ -26,17 +27,21 @@ mod flags;
 mod holder;
 mod locking;
 mod rows;
+mod timeline;
 
 pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
+pub use events::LossReason;
+pub(crate) use events::{record_gain, record_loss, record_restore};
 pub use eviction::evict_stalled_writer;
 pub use expiry::Policy;
 pub(crate) use fence::fenced_error;
-pub use fence::{Fence, release, renew, set_profile};
-pub use flags::{set_drained, set_preferred};
+pub use fence::{Fence, release, renew, set_profile, step_down};
+pub use flags::{clear_preferred, set_drained, set_preferred};
 pub use holder::{Holder, ProcessIdentity};
 pub(crate) use locking::begin;
 pub(crate) use rows::active_holders;
 pub use rows::{Lease, LeaseTerm, all, current, history};
+pub use timeline::{Owner, OwnershipPeriod, Timeline, Transfer, timeline};
 
 /// The resource of a node's instances. Only leases on it own partitions.
 pub const NODE_RESOURCE: &str = "node";

@@ -280,7 +280,7 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
          DROP INDEX flows_started; ALTER TABLE flows DROP COLUMN updated_at;
          ALTER TABLE flows DROP COLUMN parties; ALTER TABLE flows DROP COLUMN timeline;
          DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
-         DROP TABLE archives; DROP TABLE archived_transactions;
+         DROP TABLE archives; DROP TABLE archived_transactions; DROP TABLE ownership_events;
          DROP TABLE notary_replica; DROP TABLE notary_log_configuration; DROP TABLE notary_history;
          DROP TABLE login_key; DROP TABLE revoked_logins;
          DELETE FROM settings WHERE name = 'oldestCompatible quorate 9';

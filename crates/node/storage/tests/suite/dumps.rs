@@ -142,6 +142,8 @@ async fn restore_needs_all_instances_stopped(#[values(Sqlite, Postgres)] engine:
     lease::release(&store, older.writer.fence()).await.unwrap();
     restore(&store, &bytes, OVERWRITE).await.unwrap();
     assert!(lease::renew(&store, newer.writer.fence()).await.is_err());
+    let transfers = crate::timeline::transfers(&store).await;
+    assert_eq!(transfers[1..], ["a> 0-63 restored"]);
     let leases = lease::all(&store, "node").await.unwrap();
     assert!(
         leases

@@ -29,6 +29,7 @@ mod selection;
 mod shared_leases;
 mod staging;
 mod support;
+mod timeline;
 mod turns;
 mod vault;
 mod vault_queries;

@@ -12,19 +12,19 @@ use rstest::rstest;
 
 use crate::support::*;
 
-const HOUR: Duration = Duration::from_secs(3_600);
+pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 
 pub(crate) const SHARED: Policy = Policy::Shared {
     update_interval: Duration::from_secs(600),
     wait_interval: HOUR,
 };
 
-const EXCLUSIVE: Policy = Policy::Exclusive {
+pub(crate) const EXCLUSIVE: Policy = Policy::Exclusive {
     update_interval: Duration::from_secs(600),
     wait_interval: HOUR,
 };
 
-fn candidate(store: &Store, machine: &str, policy: Policy) -> Candidate {
+pub(crate) fn candidate(store: &Store, machine: &str, policy: Policy) -> Candidate {
     Candidate::new(store, "node", holder(machine), policy)
 }
 
@@ -41,14 +41,14 @@ pub(crate) fn claiming(claimed: PartitionSet) -> UnitOfWork {
     }
 }
 
-fn releasing(released: PartitionSet) -> UnitOfWork {
+pub(crate) fn releasing(released: PartitionSet) -> UnitOfWork {
     UnitOfWork {
         released,
         ..UnitOfWork::new()
     }
 }
 
-fn set(ids: impl IntoIterator<Item = u8>) -> PartitionSet {
+pub(crate) fn set(ids: impl IntoIterator<Item = u8>) -> PartitionSet {
     (ids.into_iter().map(|id| Partition::new(id).unwrap())).collect()
 }
 
@@ -73,7 +73,7 @@ async fn send_heartbeat(store: &Store, standby: &mut Candidate) {
 }
 
 /// Moves the last heartbeat of the leases that match `condition` back.
-async fn age(db: &Db, condition: &str, by: Duration) {
+pub(crate) async fn age(db: &Db, condition: &str, by: Duration) {
     let micros = by.as_micros();
     let sql = format!("UPDATE leases SET renewed_at = renewed_at - {micros} WHERE {condition}");
     db.run_sql(&sql).await;
