@@ -4,6 +4,7 @@
 //! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
+mod failover;
 mod flows;
 mod ledger;
 mod overview;
@@ -25,6 +26,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::failover::{
+    FailoverHistory, InstanceStatus, OwnershipPeriod, OwnershipTransfer, Partitions,
+};
 pub use self::flows::{
     DEFAULT_FLOWS_PER_PAGE, FlowDetails, FlowEntry, FlowEvent, FlowEventKind, FlowOrder, FlowPage,
     FlowQuery, MAX_COUNTED_FLOWS, MAX_FLOWS_PER_PAGE,

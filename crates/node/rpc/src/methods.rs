@@ -737,6 +737,78 @@ methods! {
         policy: default,
     }
 
+    /// Returns the node's instances, which of them owned which partitions when, why that changed,
+    /// and the gaps in between. The history covers the last 2,000 gains and losses of partitions.
+    FailoverHistory {
+        call: fn failover_history() -> api::FailoverHistory,
+        name: "failoverHistory",
+        help: "Show the node's instances and its recent failovers",
+        read_only: true,
+        http: Get "/failover-history",
+        grpc: { FailoverHistory(Empty {}) -> FailoverHistoryReply },
+        policy: default,
+    }
+
+    /// Makes the active instance of a hot-cold or hot-warm node release its lease. Returns once the
+    /// instance has accepted the request, before it closes its ports.
+    ///
+    /// Returns `CONFLICT` unless the responding instance is `instance` and is active in the lease
+    /// generation `generation`, so a repeated request never affects a successor.
+    HandOver {
+        call: fn hand_over(
+            /// A machine name, or `machine:base_directory`.
+            instance: String,
+            generation: u64,
+        ) -> (),
+        name: "handOver",
+        help: "Make the active instance release its lease, so that a standby takes over",
+        read_only: false,
+        http: Post "/instances/handover",
+        grpc: { HandOver(HandOverRequest { instance, generation }) -> Empty },
+        policy: custom,
+        usage: "instance: <name>, generation: <n>",
+        idempotent: false,
+        http_status: 202,
+    }
+
+    /// Durably makes an instance the preferred one, or clears the preference for that instance.
+    /// Returns `NOT_FOUND` if it is unknown, and `CONFLICT` unless the node runs hot-warm.
+    SetInstancePreferred {
+        call: fn set_instance_preferred(
+            /// A machine name, or `machine:base_directory`.
+            instance: String,
+            preferred: bool,
+        ) -> (),
+        name: "setInstancePreferred",
+        help: "Set or clear the preference for a hot-warm instance",
+        read_only: false,
+        http: Put "/instances/preferred",
+        grpc: {
+            SetInstancePreferred(SetInstancePreferredRequest { instance, preferred }) -> Empty
+        },
+        policy: custom,
+        usage: "instance: <name>, preferred: true|false",
+        http_status: 204,
+    }
+
+    /// Durably drains an instance, which moves its work to the others, or lets it take work again.
+    /// Returns `NOT_FOUND` if it is unknown, and `CONFLICT` except in hot-warm and hot-hot.
+    SetInstanceDrained {
+        call: fn set_instance_drained(
+            /// A machine name, or `machine:base_directory`.
+            instance: String,
+            drained: bool,
+        ) -> (),
+        name: "setInstanceDrained",
+        help: "Move an instance's work to the others, or let it take work again",
+        read_only: false,
+        http: Put "/instances/drained",
+        grpc: { SetInstanceDrained(SetInstanceDrainedRequest { instance, drained }) -> Empty },
+        policy: custom,
+        usage: "instance: <name>, drained: true|false",
+        http_status: 204,
+    }
+
     /// Requests a shutdown of this instance. With `drain`, the node first rejects new flows and
     /// waits for the flows of all its instances to finish.
     ///

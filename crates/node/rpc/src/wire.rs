@@ -506,6 +506,24 @@ impl Wire<proto::TransactionReply> for api::Transaction {
     }
 }
 
+// Instances and failover.
+
+convert!(api::Partitions => u64: |set| set.0, |_, mask| Ok(api::Partitions(mask)));
+message!(api::InstanceStatus => InstanceStatus {
+    instance, role, release, generation, renewed_millis_ago, partitions, drained, preferred,
+    web_url, operations_url,
+});
+message!(api::FailoverHistory => FailoverHistoryReply {
+    mode, instance, now, failback_delay_millis, handover_backoff_millis, instances, periods,
+    transfers,
+});
+message!(api::OwnershipPeriod => OwnershipPeriod {
+    instance, generation, partitions, from, until,
+});
+message!(api::OwnershipTransfer => OwnershipTransfer {
+    from, to, generation, partitions, reason, error_code, planned, lost_at, gained_at, gap_millis,
+});
+
 // The node and its network.
 
 message!(api::Identity => Identity { party, certificates });

@@ -334,6 +334,24 @@ impl Call for NetworkMapFeed {
     }
 }
 
+impl Call for super::HandOver {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.instance.clone())
+    }
+}
+
+impl Call for super::SetInstancePreferred {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.instance.clone())
+    }
+}
+
+impl Call for super::SetInstanceDrained {
+    fn log_subject(&self) -> Option<String> {
+        Some(self.instance.clone())
+    }
+}
+
 impl Call for Terminate {
     fn audit_parameters(&self) -> String {
         format!("drainPendingFlows: {}", self.drain)

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_notary::cluster::WorkerStatus;
+pub use quorate_rpc::api::InstanceStatus;
 use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
 use quorate_runtime::tasks::{error_chain, lock};
@@ -26,7 +27,6 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, Semaphore, watch};
 
 pub use super::cluster_worker::NotaryWorkerStatus;
-pub use super::instances::InstanceStatus;
 use super::instances::{Instances, InstancesError};
 pub use super::ping::PingResult;
 use super::ping::Pinger;
@@ -199,11 +199,16 @@ pub struct UnreachableError {
 
 /// The reason why a control request failed. Its text is sent to the operator.
 #[derive(Debug, thiserror::Error)]
-enum RequestError {
+pub(super) enum RequestError {
     #[error("cannot promote: this instance is {0}, not a standby")]
     NotStandby(String),
     #[error("cannot hand over: this instance is {0}, not active")]
     NotActive(String),
+    #[error(
+        "cannot hand over: the request names another instance or lease generation than the active \
+         one; the lease may have moved already"
+    )]
+    OtherTerm,
     #[error(
         "cannot hand over: no instance would be active, because highAvailability.mode is not set \
          and enterpriseConfiguration.mutualExclusionConfiguration.on is not true, so there is no \
@@ -458,7 +463,7 @@ impl NodeControl {
 
     /// Like [`Self::with_instances`], but first waits for this instance to start. Before its first
     /// role, it may have no lease row to change.
-    async fn change_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
+    pub(super) async fn change_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
         &'a self,
         request: impl FnOnce(&'a Instances) -> F,
     ) -> Result<T, RequestError> {
@@ -471,7 +476,7 @@ impl NodeControl {
         }
     }
 
-    async fn with_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
+    pub(super) async fn with_instances<'a, T, F: Future<Output = Result<T, InstancesError>>>(
         &'a self,
         request: impl FnOnce(&'a Instances) -> F,
     ) -> Result<T, RequestError> {
@@ -541,16 +546,31 @@ impl NodeControl {
         Ok(message.to_owned())
     }
 
-    async fn hand_over(&self) -> Result<String, RequestError> {
+    /// Starts a handover without waiting for it. If `term` is set, this instance must have that name
+    /// and lease generation.
+    pub(super) fn request_handover(&self, term: Option<(&str, u64)>) -> Result<(), RequestError> {
         self.check_one_is_active()?;
-        if self.role() != "active" {
-            return Err(RequestError::NotActive(self.role()));
+        // The borrow blocks role changes, so the request cannot reach a later term.
+        let report = self.inner.report.borrow();
+        if report.status != "active" {
+            return Err(RequestError::NotActive(report.status.clone()));
         }
         if !self.inner.exclusive {
             return Err(RequestError::NoStandby);
         }
-        let mut report = self.inner.report.subscribe();
+        if let Some((name, generation)) = term {
+            let is_own = self.inner.instances.get().is_some_and(|it| it.is_own(name));
+            if !is_own || report.detail.get("generation") != Some(&generation.into()) {
+                return Err(RequestError::OtherTerm);
+            }
+        }
         self.inner.handover.notify_one();
+        Ok(())
+    }
+
+    async fn hand_over(&self) -> Result<String, RequestError> {
+        let mut report = self.inner.report.subscribe();
+        self.request_handover(None)?;
         let stepped_down = report.wait_for(|report| report.status == "standby");
         let stepped_down = tokio::time::timeout(HANDOVER_TIMEOUT, stepped_down)
             .await

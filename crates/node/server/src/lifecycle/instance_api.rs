@@ -10,7 +10,9 @@ use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::lock;
 
+use super::control::{NodeControl, RequestError};
 use super::instance::Node;
+use super::instances::{Instances, InstancesError};
 use super::overview::Overview;
 use crate::api::{AuditedCall, Caller, NodeOperations};
 
@@ -21,6 +23,10 @@ pub(crate) struct InstanceOperations {
     is_audited: bool,
     /// The operations of the RPC servers, while this instance serves.
     serving: Mutex<Option<Weak<dyn NodeOperations>>>,
+    control: NodeControl,
+    /// Admits one call at a time to the lease rows. Lease renewals use the same connection pool, and
+    /// must not wait behind many calls.
+    lease_access: tokio::sync::Mutex<()>,
 }
 
 impl InstanceOperations {
@@ -29,11 +35,18 @@ impl InstanceOperations {
             overview: Overview::start(&node.prepared, &node.control, node.holder.clone(), tasks),
             is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
             serving: Mutex::default(),
+            control: node.control.clone(),
+            lease_access: tokio::sync::Mutex::default(),
         }
     }
 
     pub(super) fn set_serving(&self, operations: &Arc<dyn NodeOperations>) {
         *lock(&self.serving) = Some(Arc::downgrade(operations));
+    }
+
+    async fn one_at_a_time<T>(&self, work: impl Future<Output = T>) -> T {
+        let _access = self.lease_access.lock().await;
+        work.await
     }
 
     fn serving(&self) -> Option<Arc<dyn NodeOperations>> {
@@ -73,5 +86,62 @@ impl Operations<Caller> for InstanceOperations {
 
     async fn notary_status(&self, _: &Caller) -> RpcResult<api::NotaryStatus> {
         Ok(self.overview.notaries().await)
+    }
+
+    async fn failover_history(&self, _: &Caller) -> RpcResult<api::FailoverHistory> {
+        let history = |all| self.one_at_a_time(Instances::history(all));
+        Ok(self.control.with_instances(history).await?)
+    }
+
+    /// Does not wait for the handover, because the instance waits for this call before it stops.
+    async fn hand_over(&self, _: &Caller, instance: String, generation: u64) -> RpcResult<()> {
+        Ok(self
+            .control
+            .request_handover(Some((&instance, generation)))?)
+    }
+
+    async fn set_instance_preferred(
+        &self,
+        _: &Caller,
+        instance: String,
+        preferred: bool,
+    ) -> RpcResult<()> {
+        let changed = self.control.change_instances(|all| {
+            self.one_at_a_time(async move {
+                match preferred {
+                    true => all.prefer(Some(&instance)).await.map(drop),
+                    false => all.clear_preferred(&instance).await,
+                }
+            })
+        });
+        Ok(changed.await?)
+    }
+
+    async fn set_instance_drained(
+        &self,
+        _: &Caller,
+        instance: String,
+        drained: bool,
+    ) -> RpcResult<()> {
+        let change =
+            |all| self.one_at_a_time(Instances::set_drained(all, Some(&instance), drained));
+        Ok(self.control.change_instances(change).await.map(drop)?)
+    }
+}
+
+impl From<RequestError> for RpcError {
+    fn from(error: RequestError) -> Self {
+        let code = match &error {
+            RequestError::Instances(InstancesError::Unknown(_)) => ErrorCode::NotFound,
+            RequestError::Instances(InstancesError::Ambiguous(_)) => ErrorCode::InvalidArgument,
+            RequestError::Instances(InstancesError::Store(error)) => match error.is_transient() {
+                true => ErrorCode::Overloaded,
+                false => ErrorCode::Internal,
+            },
+            RequestError::DatabaseTimeout => ErrorCode::TimedOut,
+            RequestError::InTransition(_) | RequestError::StillStarting => ErrorCode::NotReady,
+            _ => ErrorCode::Conflict,
+        };
+        Self::new(code, error.to_string())
     }
 }

@@ -1,39 +1,24 @@
-//! The operator's view of all instances of a node: `quorate node status`, `prefer` and `drain`.
+//! The operator's view of all instances of a node: `quorate node status`, `prefer` and `drain`, and
+//! the failover history.
 //!
 //! The commands only set flags in the lease rows. Each instance reads them and acts for itself.
 
-use quorate_flow::PartitionSet;
+use std::time::Duration;
+
+use quorate_rpc::api::{self, InstanceStatus, Partitions};
 use quorate_storage::lease::{self, Candidate, Holder, Member, Policy};
 use quorate_storage::{Error as StoreError, Store};
-use serde::{Deserialize, Serialize};
 
 use super::membership::{Profile, lease_policy, state_of};
 use super::placement::State;
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use crate::config::Mode;
 
-/// One instance of a node, as the database shows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct InstanceStatus {
-    /// The instance's name, in the form `machine:base_directory`.
-    pub instance: String,
-    /// `active`, `starting`, `standby`, or `down` if it has stopped or its lease has expired. The
-    /// responding instance is `waiting` instead of `down`.
-    pub role: String,
-    /// The release that it runs or ran last. `None` for a recovery command.
-    pub release: Option<String>,
-    /// The generation of its lease, or `None` if the lease is not active.
-    pub generation: Option<u64>,
-    /// The time since it last renewed its lease, in milliseconds.
-    pub renewed_millis_ago: u64,
-    /// The partitions that it owns.
-    pub partitions: PartitionSet,
-    /// Whether an operator has drained it.
-    pub drained: bool,
-    /// Whether an operator has made it the preferred instance.
-    pub preferred: bool,
-}
+/// How long a node instance waits to retake the lease after an operator made it hand over.
+pub(super) const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The maximum number of characters of an unknown instance name that an error quotes.
+const MAX_QUOTED_CHARS: usize = 300;
 
 /// The reason why a command failed. Its text is sent to the operator.
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +46,8 @@ pub(super) struct Instances {
     holder: Holder,
     policy: Policy,
     is_read_only: bool,
+    is_single: bool,
+    failback_delay: Duration,
     pub(super) mode: Mode,
 }
 
@@ -79,14 +66,49 @@ impl Instances {
             holder,
             policy: lease_policy(&settings),
             is_read_only: configuration.read_only,
+            is_single: !configuration.mutual_exclusion.enabled,
+            failback_delay: settings.failback_delay,
             mode: configuration.mode(),
         }
     }
 
     pub(super) async fn list(&self) -> Result<Vec<InstanceStatus>, InstancesError> {
-        let own = (!self.is_read_only).then(|| self.holder.instance());
+        Ok(self.statuses(&self.members().await?))
+    }
+
+    pub(super) async fn history(&self) -> Result<api::FailoverHistory, InstancesError> {
+        let members = self.members().await?;
+        let timeline = lease::timeline(&self.store, &members).await?;
+        let mode = if self.is_single {
+            "single"
+        } else {
+            self.mode.name()
+        };
+        Ok(api::FailoverHistory {
+            mode: mode.to_owned(),
+            instance: self.own_name(),
+            now: timeline.now,
+            failback_delay_millis: self.failback_delay.as_millis() as u64,
+            handover_backoff_millis: HANDOVER_BACKOFF.as_millis() as u64,
+            instances: self.statuses(&members),
+            periods: timeline.periods.into_iter().map(period).collect(),
+            transfers: timeline.transfers.into_iter().map(transfer).collect(),
+        })
+    }
+
+    /// Returns whether `name` is the full name or the machine of this instance.
+    pub(super) fn is_own(&self, name: &str) -> bool {
+        self.holder.machine == name || self.holder.instance() == name
+    }
+
+    fn own_name(&self) -> Option<String> {
+        (!self.is_read_only).then(|| self.holder.instance())
+    }
+
+    fn statuses(&self, members: &[Member]) -> Vec<InstanceStatus> {
+        let own = self.own_name();
         let status = |member: &Member| status(member, own == Some(member.lease.holder.instance()));
-        Ok(self.members().await?.iter().map(status).collect())
+        members.iter().map(status).collect()
     }
 
     /// Makes the instance `name`, or this one, the preferred instance.
@@ -106,6 +128,13 @@ impl Instances {
         self.check_has_preference()?;
         lease::set_preferred(&self.store, LEASE_RESOURCE, None).await?;
         Ok("no instance is preferred".to_owned())
+    }
+
+    /// Clears the preference if it is for the instance `name`.
+    pub(super) async fn clear_preferred(&self, name: &str) -> Result<(), InstancesError> {
+        self.check_has_preference()?;
+        let instance = self.resolve(Some(name)).await?;
+        Ok(lease::clear_preferred(&self.store, LEASE_RESOURCE, &instance).await?)
     }
 
     /// Sets or clears the drained flag of the instance `name`, or of this one.
@@ -153,7 +182,9 @@ impl Instances {
         match (found.next(), found.next()) {
             (Some(holder), None) => Ok(holder.instance()),
             (Some(_), Some(_)) => Err(InstancesError::Ambiguous(name.to_owned())),
-            (None, _) => Err(InstancesError::Unknown(name.to_owned())),
+            (None, _) => Err(InstancesError::Unknown(
+                name.chars().take(MAX_QUOTED_CHARS).collect(),
+            )),
         }
     }
 
@@ -173,14 +204,42 @@ fn status(member: &Member, is_this_process: bool) -> InstanceStatus {
         State::Starting => "starting",
         State::Active => "active",
     };
+    let profile = Profile::of(lease);
     InstanceStatus {
         instance: lease.holder.instance(),
         role: role.to_owned(),
-        release: Profile::of(lease).map(|profile| profile.compatibility.release),
+        web_url: profile.as_ref().and_then(|it| it.web_url.clone()),
+        operations_url: profile.as_ref().and_then(|it| it.operations_url.clone()),
+        release: profile.map(|profile| profile.compatibility.release),
         generation: (!lease.released).then_some(lease.generation),
         renewed_millis_ago: lease.age().as_millis() as u64,
-        partitions: lease.partitions,
+        partitions: Partitions(lease.partitions.bits()),
         drained: lease.drained,
         preferred: lease.preferred,
+    }
+}
+
+fn period(period: lease::OwnershipPeriod) -> api::OwnershipPeriod {
+    api::OwnershipPeriod {
+        instance: period.owner.instance,
+        generation: period.owner.generation,
+        partitions: Partitions(period.partitions.bits()),
+        from: period.from,
+        until: period.until,
+    }
+}
+
+fn transfer(transfer: lease::Transfer) -> api::OwnershipTransfer {
+    api::OwnershipTransfer {
+        from: transfer.from.map(|owner| owner.instance),
+        generation: transfer.to.as_ref().map(|owner| owner.generation),
+        to: transfer.to.map(|owner| owner.instance),
+        partitions: Partitions(transfer.partitions.bits()),
+        reason: transfer.reason,
+        error_code: transfer.error_code,
+        planned: transfer.planned,
+        lost_at: transfer.lost_at,
+        gained_at: transfer.gained_at,
+        gap_millis: transfer.gap.map(|gap| gap.as_millis() as u64),
     }
 }

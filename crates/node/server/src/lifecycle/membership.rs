@@ -3,8 +3,10 @@
 //! The module translates between lease rows and the inputs of [`placement`], refuses to run beside
 //! an incompatible instance, and revokes lapsed leases in hot-hot.
 
+use std::net::IpAddr;
 use std::time::Instant;
 
+use quorate_ledger::network::NetworkHostAndPort;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
@@ -23,6 +25,9 @@ pub(super) struct Profile {
     pub(super) compatibility: Compatibility,
     /// Whether the instance can own partitions. In hot-hot, this is false until its services run.
     pub(super) ready: bool,
+    /// The URLs of the instance's console on its web port and on its operations port.
+    pub(super) web_url: Option<String>,
+    pub(super) operations_url: Option<String>,
 }
 
 impl Profile {
@@ -34,6 +39,18 @@ impl Profile {
     fn encode(&self) -> String {
         serde_json::to_string(self).expect("a profile has only strings as keys")
     }
+}
+
+/// Returns the URL of the console at a listen address. The machine name replaces a wildcard host.
+fn console_url(prepared: &PreparedNode, address: Option<&NetworkHostAndPort>) -> Option<String> {
+    let address = prepared.console.as_ref().and(address)?;
+    let host = match address.host().parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => &prepared.configuration.mutual_exclusion.machine_name,
+        _ => address.host(),
+    };
+    let address = NetworkHostAndPort::new(host, address.port()).ok()?;
+    let scheme = prepared.rpc_tls.as_ref().map_or("http", |_| "https");
+    Some(format!("{scheme}://{address}/console/"))
 }
 
 /// Returns the policy with which an instance acquires the node's lease.
@@ -80,6 +97,11 @@ impl Membership {
         let profile = Profile {
             compatibility: Compatibility::of(prepared),
             ready: settings.mode != Mode::HotHot,
+            web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
+            operations_url: console_url(
+                prepared,
+                prepared.configuration.operations_address.as_ref(),
+            ),
         };
         let policy = lease_policy(settings);
         let mut candidate = Candidate::new(store, LEASE_RESOURCE, holder.clone(), policy);

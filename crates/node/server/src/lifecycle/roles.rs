@@ -13,14 +13,15 @@ use std::time::Duration;
 
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Tasks, Traces};
-use quorate_storage::{Fence, lease};
+use quorate_storage::Fence;
+use quorate_storage::lease::{self, LossReason};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::active::{ActiveNode, ServiceTasks};
 use super::control::READ_ONLY;
 use super::instance::Node;
 use super::instance_api::InstanceOperations;
-use super::instances::Instances;
+use super::instances::{HANDOVER_BACKOFF, Instances};
 use super::membership::Membership;
 use super::ownership::Ownership;
 use super::placement::Step;
@@ -44,9 +45,6 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node instance that failed while active waits before it tries to take the lease again.
 const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
-
-/// How long a node instance waits to retake the lease after an operator made it hand over.
-const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
 
 /// A planned switch waits for slow clients and peers for `waitInterval` divided by this, which is
 /// 100 ms by default.
@@ -232,7 +230,7 @@ impl Roles<'_> {
             failure = renew_until_lost(&prepared.store, fence, settings, || None) => Err(failure),
             result = self.reporter.report_if_hanging("starting", None, resetting) => result,
         };
-        self.release_lease(fence).await;
+        self.release_lease(fence, LossReason::Maintenance).await;
         Some(result)
     }
 
@@ -310,7 +308,8 @@ impl Roles<'_> {
         reset_active_gauges(&prepared.metrics);
         // If the database or this process failed, the lease may still be held. Release it, so that
         // the next instance need not wait for it to expire.
-        if self.release_lease(fence).await && !matches!(stop_reason, Ok(StopReason::Placement)) {
+        let is_released = self.release_lease(fence, loss_reason(&stop_reason)).await;
+        if is_released && !matches!(stop_reason, Ok(StopReason::Placement)) {
             let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
         }
         if is_graceful {
@@ -429,8 +428,9 @@ impl Roles<'_> {
     }
 
     /// Returns whether the lease was released.
-    async fn release_lease(&self, fence: &Fence) -> bool {
-        let released = timeout(CLEANUP_TIMEOUT, lease::release(&self.prepared.store, fence)).await;
+    async fn release_lease(&self, fence: &Fence, reason: LossReason) -> bool {
+        let release = lease::step_down(&self.prepared.store, fence, reason);
+        let released = timeout(CLEANUP_TIMEOUT, release).await;
         let reason = match released {
             Ok(Ok(())) => return true,
             Ok(Err(error)) => error_chain(&error),
@@ -438,6 +438,17 @@ impl Roles<'_> {
         };
         tracing::warn!(reason, "cannot release the lease; it will expire by itself");
         false
+    }
+}
+
+/// Returns the reason for the failover history.
+fn loss_reason(stop_reason: &Result<StopReason, NodeError>) -> LossReason {
+    match stop_reason {
+        Ok(StopReason::Shutdown) => LossReason::Shutdown,
+        Ok(StopReason::HandOver) => LossReason::Handover,
+        Ok(StopReason::Placement) => LossReason::Preferred,
+        Ok(StopReason::Failed(failure)) => LossReason::Failed(Some(failure.reason().code)),
+        Err(failure) => LossReason::Failed(Some(failure.reason().code)),
     }
 }
 
