@@ -21,6 +21,7 @@ mod interactive_demo;
 mod notary_cluster;
 mod notary_migration;
 mod notary_runbook;
+mod npm;
 mod orderer;
 mod orderer_harness;
 mod sdk;

@@ -1,1 +1,165 @@
-//! The browser tests.
+//! Starts nodes and orderers for the Playwright scripts in `tests/console`, which make the checks.
+//!
+//! A script receives the addresses as JSON in its first argument. To inject a fault, it prints a
+//! line such as `kill PartyB-1` to standard output, and waits for a line on standard input.
+
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+
+use anyhow::{Result, bail, ensure};
+use prost::Message as _;
+use quorate_devtools::local_network::{Balancer, Engine, Mode, NodeSpec};
+use quorate_devtools::local_orderers::genesis_block;
+use quorate_fabric::config::ChannelConfig;
+use quorate_fabric::proto::common::HeaderType;
+use quorate_fabric::proto::orderer::BatchTimeout;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::process::Command;
+
+use super::VIEWER;
+use super::orderer::nested;
+use crate::cluster::support::{self as cluster, ALL, STABLE_LEADER};
+use crate::faults::support::network::{Network, with_peers};
+use crate::npm;
+use crate::orderer_harness::CHANNEL;
+use crate::orderer_harness::client::{envelope, orderer_group, update};
+
+/// A legal name cannot contain `<`, `>` or `"`. This one has character references, URL and template
+/// syntax, an apostrophe, and a word that is wider than a phone.
+const HOSTILE_NAME: &str = "O=Evil &ltimg src&gt &#34 {{7*7}} %27/../?a&b#c \
+    WWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWWW, \
+    L=x' autofocus javascript:alert(1), C=GB";
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs Node.js and Chromium"]
+async fn consoles_work_in_chromium() -> Result<()> {
+    let party_b = NodeSpec::in_mode("PartyB", Mode::HotWarm, 2).with_config(VIEWER);
+    let party_c = NodeSpec::single("PartyC");
+    let party_c = party_c.with_config(&format!("myLegalName = \"{HOSTILE_NAME}\""));
+    run("tests.js", party_b, party_c).await
+}
+
+/// `scripts/screenshots` runs this test.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs Node.js and Chromium"]
+async fn screenshots_are_generated() -> Result<()> {
+    let party_b = NodeSpec::in_mode("PartyB", Mode::HotHot, 3);
+    let party_b = party_b.with_wait_interval(Duration::from_secs(4));
+    run("screenshots.js", party_b, NodeSpec::single("PartyC")).await
+}
+
+async fn run(script: &str, party_b: NodeSpec, party_c: NodeSpec) -> Result<()> {
+    let modules = npm::packages("console").await;
+    let mut nodes = Vec::from(with_peers(party_b));
+    nodes.push(party_c);
+    let mut network = Network::new(Engine::Postgres, &nodes)?;
+    for node in &mut network.nodes {
+        node.launcher = vec!["env".into(), "TEST_INVOICES=1".into()];
+    }
+    network.start().await?;
+    let balancer = Balancer::start(&network, "PartyB").await?;
+    let mut cluster = start_orderers().await?;
+    let settings = settings(&network, &balancer, &cluster);
+
+    let mut child = Command::new("node")
+        .arg(npm::scripts("console").join(script))
+        .arg(settings.to_string())
+        .env("NODE_PATH", modules)
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .kill_on_drop(true)
+        .spawn()?;
+    let mut responses = child.stdin.take().unwrap();
+    let mut requests = BufReader::new(child.stdout.take().unwrap()).lines();
+    while let Some(request) = requests.next_line().await? {
+        match request.split_once(' ') {
+            Some(("kill", label)) => network.node(label).kill()?,
+            Some(("freeze", label)) => network.node(label).signal(Signal::STOP)?,
+            Some(("start", label)) => _ = network.node(label).join().await?,
+            Some(("order", asset)) => order_transfer(&cluster, asset).await,
+            Some(("restart-orderer", number)) => restart(&mut cluster, number.parse()?).await,
+            _ => bail!("{script} made the unknown request {request:?}"),
+        }
+        responses.write_all(b"done\n").await?;
+    }
+    ensure!(child.wait().await?.success(), "{script} failed; see above");
+    network.finish().await
+}
+
+fn settings(network: &Network, balancer: &Balancer, cluster: &cluster::Network) -> Value {
+    let url = |port: u16| format!("http://127.0.0.1:{port}/console/");
+    let nodes = network.nodes.iter().map(|node| {
+        let urls = json!({ "web": url(node.ports.web), "operations": url(node.ports.operations) });
+        (node.label.clone(), urls)
+    });
+    json!({
+        "balancer": url(balancer.address().port()),
+        "nodes": Value::from_iter(nodes),
+        "orderers": Value::from_iter(cluster.orderers.iter().map(|it| it.console_url())),
+        "adminTls": cluster.orderers[0].admin_tls(""),
+        "hostileName": HOSTILE_NAME,
+        "directory": network.path(),
+        "target": Path::new(env!("CARGO_TARGET_TMPDIR")).parent(),
+    })
+}
+
+/// Starts three orderers with several channels. Block 1 of [`CHANNEL`] changes its configuration.
+async fn start_orderers() -> Result<cluster::Network> {
+    let mut cluster = cluster::Network::create(3, 3, &STABLE_LEADER, |_| ()).await;
+    for number in ALL {
+        cluster.orderers[number].enable_console();
+        cluster.run_and_join(number).await;
+    }
+    for channel in ["customs", "settlement", "trade-finance"] {
+        let genesis = genesis_block(cluster.path(), channel)?;
+        for orderer in &cluster.orderers {
+            orderer.join(&genesis).await;
+        }
+    }
+    let leader = cluster.leader(&ALL).await;
+    let current = ChannelConfig::from_block(&cluster.latest_config(leader).await)?;
+    let mut desired = current.proto().clone();
+    let (values, timeout) = (&mut orderer_group(&mut desired).values, "75ms".to_owned());
+    values.get_mut("BatchTimeout").unwrap().value = BatchTimeout { timeout }.encode_to_vec();
+    let update = update(CHANNEL, &current, &desired, &cluster.admin);
+    let client = cluster.orderers[leader].client();
+    client.submit(update).await.unwrap();
+    Ok(cluster)
+}
+
+/// Orders a block with one chaincode call, which has `asset` as an argument and as a written key.
+async fn order_transfer(cluster: &cluster::Network, asset: &str) {
+    let arguments = ["TransferAsset", asset, "Org1"].map(|text| nested(&[1], text.as_bytes()));
+    let write = [
+        nested(&[1], asset.as_bytes()),
+        nested(&[3], br#"{"owner":"Org1"}"#),
+    ];
+    let namespace = [nested(&[1], b"assets"), nested(&[2, 3], &write.concat())];
+    let call = [
+        nested(&[2, 2], b"assets"),
+        nested(&[3], &arguments.concat()),
+    ];
+    let action = [
+        nested(&[1, 1, 1], &call.concat()),
+        nested(&[2, 1, 2, 1, 2], &namespace.concat()),
+    ];
+    let (kind, data) = (
+        HeaderType::EndorserTransaction,
+        nested(&[1, 2], &action.concat()),
+    );
+    let transaction = envelope(CHANNEL, kind, data, &cluster.admin);
+    let client = cluster.orderers[cluster.leader(&ALL).await].client();
+    client.submit(transaction).await.unwrap();
+    cluster.wait_for_sync(&ALL).await;
+}
+
+/// Kills an orderer, and starts it again when the others have a leader.
+async fn restart(cluster: &mut cluster::Network, number: usize) {
+    cluster.orderers[number].kill();
+    cluster.leader(&ALL).await;
+    cluster.run(number).await;
+    cluster.leader(&ALL).await;
+}

@@ -211,7 +211,7 @@ async fn pages_show_a_configuration_change_and_a_failover() {
 }
 
 /// Encodes `value` in nested protobuf messages with the field numbers `path`, outermost first.
-fn nested(path: &[u32], value: &[u8]) -> Vec<u8> {
+pub(super) fn nested(path: &[u32], value: &[u8]) -> Vec<u8> {
     path.iter().rfold(value.to_vec(), |inner, number| {
         let mut outer = Vec::new();
         wire::put_bytes(&mut outer, *number, &inner);
