@@ -30,7 +30,7 @@ const MAX_BLOCK_BYTES: usize = 32 << 20;
 /// The number of blocks on one page of the list.
 const LIST_BLOCKS: u64 = 25;
 /// The number of bytes that one page of the list reads. Of further blocks it shows only the size.
-const MAX_LIST_BYTES: usize = 8 << 20;
+const MAX_LIST_BYTES: usize = 16 << 20;
 /// The number of lines that are shown of a configuration or a difference.
 const MAX_LINES: usize = 2_000;
 /// The number of bytes that are shown of each of those lines.

@@ -86,10 +86,11 @@ pub(super) async fn list(
             .filter(|channel| (group.contains)(channel))
             .count()
     };
+    let certificates = Certificates::new(&orderer, &all);
     let content = List {
         orderer: &orderer,
-        health: health(is_starting, &failed_checks, &all),
-        certificates: Certificates::new(&orderer, &all),
+        health: health(is_starting, &failed_checks, &all, &certificates),
+        certificates,
         groups: GROUPS.each_ref().map(|group| (group, size(group))),
         filter,
         channels: &matching[pager.rows.clone()],
@@ -103,6 +104,7 @@ fn health(
     is_starting: bool,
     failed_checks: &[(String, String)],
     channels: &[Channel],
+    certificates: &Certificates,
 ) -> (Tone, &'static str, String) {
     if let Some((name, reason)) = failed_checks.first() {
         return (
@@ -122,7 +124,7 @@ fn health(
     for (tone, title, text) in [
         (
             Tone::Bad,
-            "Unavailable",
+            "Outage",
             "This orderer cannot order transactions in",
         ),
         (Tone::Warn, "Degraded", "There are problems in"),
@@ -143,6 +145,10 @@ fn health(
                 format!("{text} {} of {total}.", format::number(affected)),
             );
         }
+    }
+    if matches!(certificates.warning(), Some((Tone::Bad, _))) {
+        let text = "All health checks pass, but connections fail with an expired certificate.";
+        return (Tone::Warn, "At risk", text.to_owned());
     }
     (
         Tone::Ok,

@@ -109,7 +109,7 @@ impl OrdererView {
         content: &str,
     ) -> Option<BlockStore> {
         let store = self.registrar()?.store(channel)?;
-        tracing::info!(target: "orderer.console", channel, subject = ?reader.subject(),
+        tracing::info!(target: "orderer.console", channel, subject = reader.subject(),
             "An administrator reads {content}");
         Some(store)
     }

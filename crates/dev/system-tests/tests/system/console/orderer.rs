@@ -141,6 +141,7 @@ async fn expired_certificate_is_reported_on_the_first_page() {
     let mut orderer = Node::on_free_ports(0).with("QUORATE_CONSOLE_ENABLED", "true");
     orderer.use_tls_pair("orderer4-tls-expired");
     orderer.run().await;
+    assert_page(&orderer, "", 200, &["At risk"]).await;
     for page in ["", "certificates"] {
         assert_page(
             &orderer,
@@ -153,8 +154,8 @@ async fn expired_certificate_is_reported_on_the_first_page() {
 }
 
 #[tokio::test]
-async fn pages_show_a_configuration_change_and_a_failover() {
-    let mut network = Network::create(3, 3, &STABLE_LEADER, |_| ()).await;
+async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
+    let mut network = Network::create(4, 3, &STABLE_LEADER, |_| ()).await;
     for number in ALL {
         network.orderers[number].enable_console();
         network.run_and_join(number).await;
@@ -188,6 +189,7 @@ async fn pages_show_a_configuration_change_and_a_failover() {
     ];
     assert_page(orderer, "block?channel=books&number=1", 200, &change).await;
 
+    let join_block = network.latest_config(follower).await.encode_to_vec();
     network.orderers[leader].kill();
     let orderer = &network.orderers[follower];
     wait_for_text(orderer, "?show=problems", "2 of 3 active").await;
@@ -208,6 +210,15 @@ async fn pages_show_a_configuration_change_and_a_failover() {
         "cannot order transactions in 1 of 1",
     )
     .await;
+
+    // No orderer is left to send blocks, so the onboarding does not finish.
+    network.orderers[follower].kill();
+    let spare = &mut network.orderers[3];
+    spare.enable_console();
+    spare.run().await;
+    spare.join(&join_block).await;
+    wait_for_text(spare, "?show=onboarding", "0 of 2 blocks").await;
+    assert_page(spare, "blocks?channel=books", 200, &["No blocks"]).await;
 }
 
 /// Encodes `value` in nested protobuf messages with the field numbers `path`, outermost first.
