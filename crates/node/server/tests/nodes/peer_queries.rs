@@ -84,3 +84,31 @@ async fn offline_nodes_query_each_other_and_accept_no_messages() {
     flow.result(TIMEOUT).await.unwrap();
     stop_all([active, b]).await;
 }
+
+/// The query with which the workers of a notary read each other's conflicts.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct NotaryReport;
+
+impl PeerQuery for NotaryReport {
+    const NAME: &'static str = "notary-report";
+    type Response = ();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn member_cannot_read_a_notarys_report() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let (notary, member) = (world.start("Notary").await, open(&world, "PartyA").await);
+    let refused = member
+        .peers()
+        .ask(&name("Notary"), NotaryReport, TIMEOUT)
+        .await;
+    assert_contains(&refused.unwrap_err(), "only this notary's workers");
+    let client = notary.client().await;
+    until("the notary reads its own report", async || {
+        let status = client.notary_status().await.unwrap();
+        status.notaries[0].workers[0].counters.is_some()
+    })
+    .await;
+    member.close().await;
+    notary.stop().await;
+}
