@@ -5,8 +5,9 @@ use serde_json::json;
 
 use crate::format;
 
-/// The number of latest samples whose average is a chart's headline figure.
-const HEADLINE_SAMPLES: usize = 5;
+/// The number of samples that each point averages, which is ten seconds. Without averaging, the
+/// latency of an occasional flow would be a single point, which draws no line.
+const WINDOW_SAMPLES: usize = 5;
 
 /// The label of a line, and its value in a sample.
 type Series = (&'static str, fn(&ActivitySample) -> Option<f64>);
@@ -76,6 +77,22 @@ fn millis(micros: Option<u64>) -> Option<f64> {
     micros.map(|micros| micros as f64 / 1e3)
 }
 
+/// Returns one point per sample, with one decimal. It has gaps where the instance was not active.
+fn moving_average(
+    samples: &[ActivitySample],
+    value: fn(&ActivitySample) -> Option<f64>,
+) -> Vec<Option<f64>> {
+    let point = |end: usize| {
+        let window = samples[..=end].iter().rev().take(WINDOW_SAMPLES);
+        let values = window.take_while(|it| it.active).filter_map(value);
+        let (sum, count) = values.fold((0.0_f64, 0.0_f64), |(sum, count), it| {
+            (sum + it, count + 1.0)
+        });
+        (count > 0.0).then(|| (sum / count * 10.0).round() / 10.0)
+    };
+    (0..samples.len()).map(point).collect()
+}
+
 pub(super) struct Charts {
     /// Whose work the charts show.
     pub(super) scope: String,
@@ -108,7 +125,10 @@ impl Charts {
         };
         let mut charts = Vec::new();
         if let [first, .., last] = samples {
-            scope += &format!(" · last {}", format::duration(last.at.since(first.at)));
+            scope += &format!(
+                " · 10 s averages for the last {}",
+                format::duration(last.at.since(first.at))
+            );
             let is_notary = node.notaries.iter().any(|notary| notary.kind.is_some());
             let definitions = if is_notary {
                 NOTARY_CHARTS
@@ -127,17 +147,11 @@ impl Charts {
 
 impl Chart {
     fn new((title, unit, series): Definition, samples: &[ActivitySample]) -> Self {
-        let lines = series.map(|(label, value)| {
-            let values = samples.iter().map(|it| value(it).filter(|_| it.active));
-            let rounded = values.map(|value| value.map(|it| (it * 10.0).round() / 10.0));
-            (label, Vec::from_iter(rounded))
-        });
-        let latest = lines[0].1.iter().rev().take(HEADLINE_SAMPLES);
-        let latest: Vec<f64> = latest.flatten().copied().collect();
-        let headline = match latest.iter().sum::<f64>() / latest.len() as f64 {
-            _ if latest.is_empty() => "–".to_owned(),
-            mean if mean > 0.0 && mean < 10.0 => format!("{mean:.1}"),
-            mean => format::number(mean.round()),
+        let lines = series.map(|(label, value)| (label, moving_average(samples, value)));
+        let headline = match lines[0].1.last().copied().flatten() {
+            None => "–".to_owned(),
+            Some(latest) if latest < 100.0 => latest.to_string(),
+            Some(latest) => format::number(latest.round()),
         };
         let times = Vec::from_iter(samples.iter().map(|sample| sample.at.as_seconds()));
         let series = lines.map(|(label, values)| json!({ "label": label, "values": values }));

@@ -45,7 +45,7 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
     let console = log_in(standby.ports.operations).await?;
     let mixed = [
         "Healthy",
-        "1 is on standby",
+        "1 instance is on standby",
         "mixed releases",
         "Finish the rolling upgrade",
         "runs no flows",
@@ -53,7 +53,12 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
     wait_for(&console, "", &mixed).await?;
 
     network.node("PartyA-1").kill()?;
-    let page = wait_for(&console, "", &["Degraded", "1 is down", "Only PartyA-2"]).await?;
+    let page = wait_for(
+        &console,
+        "",
+        &["Degraded", "1 instance is down", "Only PartyA-2"],
+    )
+    .await?;
     ensure!(!page.contains("mixed releases"), "{page}");
     network.finish().await
 }

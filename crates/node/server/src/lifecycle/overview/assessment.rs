@@ -235,10 +235,7 @@ fn degradation(overview: &NodeOverview, has_failed: bool, is_draining: bool) -> 
     } else if overview.mode != "single" && running < 2 {
         "No other instance is ready to take over.".to_owned()
     } else if let Some(worker) = own_workers.find(|it| is_lost(it)) {
-        format!(
-            "The notary worker {} is unavailable.",
-            worker.name.organisation()
-        )
+        format!("The notary worker {} is unavailable.", worker.name)
     } else {
         let peer = overview.peers.iter().find(|peer| peer.stalled)?;
         format!(
@@ -258,8 +255,8 @@ fn roles(overview: &NodeOverview) -> String {
     for (role, state) in [("standby", "on standby"), ("down", "down")] {
         match count(overview, role) {
             0 => {}
-            1 => text += &format!("; 1 is {state}"),
-            number => text += &format!("; {number} are {state}"),
+            1 => text += &format!("; 1 instance is {state}"),
+            number => text += &format!("; {number} instances are {state}"),
         }
     }
     text + "."
