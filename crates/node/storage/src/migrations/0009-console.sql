@@ -5,8 +5,10 @@
 ALTER TABLE flows ADD COLUMN updated_at BIGINT;
 ALTER TABLE flows ADD COLUMN parties {text};
 ALTER TABLE flows ADD COLUMN timeline {text};
--- The condition is always true. It keeps other queries from using this index.
+-- The conditions on started_at are always true. They let a query select one of these indexes.
 CREATE INDEX flows_started ON flows (started_at) WHERE started_at >= 0;
+CREATE INDEX flows_unfinished_started ON flows (started_at)
+    WHERE finished_at IS NULL AND started_at > -1;
 
 -- The recent gains and losses of partitions. Sets of partitions are bit masks.
 -- number: exceeds that of every event that was committed before. It is not unique, because a unique

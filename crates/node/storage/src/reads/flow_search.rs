@@ -222,11 +222,9 @@ fn condition(
         || filter.suspended_before.is_some()
         || !(statuses.is_empty() || statuses.iter().any(|status| status.is_terminal()));
     // The first term selects the partial index.
-    let mut terms = vec![String::from(match (only_unfinished, engine) {
-        (false, _) => "started_at >= 0",
-        (true, Engine::Postgres) => "finished_at IS NULL",
-        // Reads the rows in table order. The order of the index is random.
-        (true, Engine::Sqlite) => "rowid IN (SELECT rowid FROM flows WHERE finished_at IS NULL)",
+    let mut terms = vec![String::from(match only_unfinished {
+        true => "finished_at IS NULL AND started_at > -1",
+        false => "started_at >= 0",
     })];
     if !statuses.is_empty() {
         let wanted = FlowStatus::ALL.iter().filter(|it| statuses.contains(it));

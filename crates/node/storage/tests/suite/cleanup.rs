@@ -277,7 +277,8 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
          ALTER TABLE vault_states DROP COLUMN pool_key;
          ALTER TABLE vault_states DROP COLUMN subpool_key;
          ALTER TABLE vault_states DROP COLUMN quantity;
-         DROP INDEX flows_started; ALTER TABLE flows DROP COLUMN updated_at;
+         DROP INDEX flows_started; DROP INDEX flows_unfinished_started;
+         ALTER TABLE flows DROP COLUMN updated_at;
          ALTER TABLE flows DROP COLUMN parties; ALTER TABLE flows DROP COLUMN timeline;
          DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
          DROP TABLE archives; DROP TABLE archived_transactions; DROP TABLE ownership_events;
