@@ -234,10 +234,14 @@ fn total(page: &FlowPage) -> u64 {
 
 fn describe(query: &FlowQuery) -> String {
     let states = Vec::from_iter(query.states.iter().map(|state| badge(state).0));
+    let commas = states.len().saturating_sub(2);
     let conditions = [
         Some(format!(
             "the state is {}",
-            states.join(" or ").to_lowercase()
+            states
+                .join(" or ")
+                .replacen(" or ", ", ", commas)
+                .to_lowercase()
         )),
         query.class.as_ref().map(|it| format!("the type is {it}")),
         query.party.as_ref().map(|it| format!("a party is {it}")),

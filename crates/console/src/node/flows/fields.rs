@@ -106,6 +106,7 @@ impl Field {
             Kind::Json => "Enter JSON.",
             Kind::Unknown => "Enter text or JSON.",
             _ if is_list && options.is_empty() => "Enter one per line.",
+            _ if is_list => "Hold Ctrl or Command to select several, or to deselect.",
             _ => "",
         };
         Self {

@@ -132,6 +132,30 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn list_and_action_cover_all_pages() -> Result<()> {
+    let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
+    let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
+    network.node("Notary").kill()?;
+    let client = network.client("PartyA")?;
+    let arguments = json!({ "notary": client.notary_identities().await?[0].name });
+    for _ in 0..140 {
+        client
+            .start_flow("quorate.CheckNotary", arguments.clone())
+            .await?;
+    }
+    let admin = log_in(network.node("PartyA").ports.web).await?;
+    let pause = confirm(&admin, "action=pause&text=checknotary", "Pause 140 flows?").await?;
+    assert_eq!(admin.post(&pause, &[]).await?.status, 303);
+    let page = admin
+        .page("flows?state=paused&order=longestSuspended")
+        .await?;
+    assert_contains(&page, ">140 flows<");
+    let next = attribute(&page, r#"rel="next" href=""#);
+    assert_contains(&admin.page(&next).await?, ">90 more flows<");
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Result<()> {
     let nodes = with_peers(NodeSpec::in_mode("PartyB", Mode::HotHot, 2));
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;
