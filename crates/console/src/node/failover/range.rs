@@ -93,7 +93,10 @@ fn automatic_seconds(history: &FailoverHistory, until: Timestamp) -> u64 {
         .min();
     let seconds = until.since(first.unwrap_or(last)).as_secs();
     // The margin shows the owner before the first transfer.
-    round_up(MINUTE.max(seconds + seconds / 10))
+    let seconds = MINUTE.max(seconds + seconds / 10);
+    // The range grows in steps, so that the scale does not change with each update.
+    let step = round_up(seconds / 4);
+    seconds.next_multiple_of(step).min(MAX_DAYS * DAY)
 }
 
 #[derive(Clone, Copy)]
