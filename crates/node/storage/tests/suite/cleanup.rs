@@ -328,7 +328,8 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
             "quorate 5",
             "quorate 6",
             "quorate 7",
-            "quorate 8"
+            "quorate 8",
+            "quorate 9"
         ]
     );
     migrate::check_current(&node.store).await.unwrap();
