@@ -137,14 +137,15 @@ async fn list_and_action_cover_all_pages() -> Result<()> {
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     network.node("Notary").kill()?;
     let client = network.client("PartyA")?;
-    let arguments = json!({ "notary": client.notary_identities().await?[0].name });
+    let payee = client.notary_identities().await?.remove(0).name;
+    let arguments = json!({ "amount": 1, "currency": "GBP", "recipient": payee });
     for _ in 0..140 {
         client
-            .start_flow("quorate.CheckNotary", arguments.clone())
+            .start_flow("cash.IssueAndPay", arguments.clone())
             .await?;
     }
     let admin = log_in(network.node("PartyA").ports.web).await?;
-    let pause = confirm(&admin, "action=pause&text=checknotary", "Pause 140 flows?").await?;
+    let pause = confirm(&admin, "action=pause&text=issueandpay", "Pause 140 flows?").await?;
     assert_eq!(admin.post(&pause, &[]).await?.status, 303);
     let page = admin
         .page("flows?state=paused&order=longestSuspended")
