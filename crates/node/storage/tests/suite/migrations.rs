@@ -49,6 +49,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
         "quorate 6",
         "quorate 7",
         "quorate 8",
+        "quorate 9",
     ];
     let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
     assert_eq!(schema_error(error), not_current(&pending));
@@ -62,7 +63,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
     assert!(
-        done == [10] || done == [10, 0] || done == [0, 10],
+        done == [11] || done == [11, 0] || done == [0, 11],
         "{done:?}"
     );
     migrate::check_current(&store).await.unwrap();
