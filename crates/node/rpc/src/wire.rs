@@ -170,6 +170,15 @@ macro_rules! wrapper {
     };
 }
 
+/// Implements [`Wire`] for a nested message that must be present. Protobuf makes each one optional.
+macro_rules! required {
+    ($Type:ty => $Message:ident) => {
+        convert!($Type => Option<proto::$Message>:
+            |value| Some(value.into_proto()),
+            |field, message| decode(message.ok_or_else(|| missing(field))?));
+    };
+}
+
 /// Implements [`Wire`] for an enum whose variants have the same names in protobuf.
 macro_rules! enumeration {
     ($Enum:ident { $($Variant:ident),* $(,)? }) => {
@@ -202,13 +211,8 @@ convert!(PageCursor => String: |cursor| cursor.0, |_, text| Ok(PageCursor(text))
 convert!(VaultQuery, AggregateQuery => String:
     |query| serde_json::to_string(&query).unwrap_or_default(),
     |field, text| parse_request_json(field, &text));
-// Protobuf makes every nested message optional, but the API requires these two.
-convert!(Party => Option<proto::Party>:
-    |party| Some(party.into_proto()),
-    |field, party| decode(party.ok_or_else(|| missing(field))?));
-convert!(api::State => Option<proto::State>:
-    |state| Some(state.into_proto()),
-    |field, state| decode(state.ok_or_else(|| missing(field))?));
+required!(Party => Party);
+required!(api::State => State);
 
 impl<P, T: Wire<P>> Wire<Option<P>> for Option<T> {
     fn into_proto(self) -> Option<P> {
@@ -301,15 +305,9 @@ message!(api::FlowEvent => FlowEvent { at, kind, text });
 message!(api::FlowDetails => FlowDetailsReply {
     flow, arguments as arguments_json, timeline, timeline_truncated,
 });
-convert!(api::FlowQuery => Option<proto::FlowQuery>:
-    |value| Some(value.into_proto()),
-    |field, value| decode(value.ok_or_else(|| missing(field))?));
-convert!(api::FlowStatus => Option<proto::FlowStatus>:
-    |value| Some(value.into_proto()),
-    |field, value| decode(value.ok_or_else(|| missing(field))?));
-convert!(api::FlowEntry => Option<proto::FlowEntry>:
-    |value| Some(value.into_proto()),
-    |field, value| decode(value.ok_or_else(|| missing(field))?));
+required!(api::FlowQuery => FlowQuery);
+required!(api::FlowStatus => FlowStatus);
+required!(api::FlowEntry => FlowEntry);
 
 impl Wire<proto::StartFlowRequest> for api::StartFlow {
     fn into_proto(self) -> proto::StartFlowRequest {
@@ -381,9 +379,7 @@ convert!(api::VaultUpdate => proto::VaultUpdate:
     recorded_at: Wire::from_proto("recorded_at", update.recorded_at)?,
 }));
 message!(api::Holding => Holding { amount, unit, owner, issuer });
-convert!(api::Holding => Option<proto::Holding>:
-    |holding| Some(holding.into_proto()),
-    |field, holding| decode(holding.ok_or_else(|| missing(field))?));
+required!(api::Holding => Holding);
 message!(api::Balance => Balance { state_type, total, states });
 message!(api::Balances => Balances { balances, incomplete });
 enumeration!(TransactionStatus {
