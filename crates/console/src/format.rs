@@ -48,6 +48,11 @@ pub(crate) fn truncate(value: impl Display, max_chars: usize) -> String {
     text
 }
 
+/// Returns the start of a flow or transaction id.
+pub(crate) fn short_id(id: impl Display) -> String {
+    truncate(id, 8)
+}
+
 /// Returns the relative URL of a page. Parameters with an empty value are left out.
 pub(crate) fn url(page: &str, parameters: &[(&str, &str)]) -> String {
     let parameters = parameters.iter().filter(|(_, value)| !value.is_empty());

@@ -8,6 +8,8 @@
 //! so the console works below any path prefix. `assets/console.js` refreshes the elements that have
 //! a `data-live` attribute.
 //!
+//! A *tone* is the CSS class that colours a status: `ok`, `info`, `warn`, `bad` or `neutral`.
+//!
 //! Start reading at [`node::router`], and at `page` for what the two consoles share.
 
 mod format;

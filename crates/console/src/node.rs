@@ -1,9 +1,10 @@
-//! The node's console. Each module has the routes of one part of it. `login` runs before all of
-//! them, and gives each handler the `Session` through which it calls the node.
+//! The node's console. Each item in the navigation has a module with its routes. `login` runs
+//! before all of them, and gives each handler the `Session` through which it calls the node.
 
 mod action;
 mod failover;
 mod flows;
+mod instance;
 mod ledger;
 mod login;
 mod network;
@@ -66,7 +67,7 @@ pub fn router() -> Router {
         .merge(overview::routes())
         .merge(failover::routes())
         .merge(login::routes())
-        .fallback(async || PageError::not_found("the console has no such page"))
+        .fallback(async || PageError::no_such_page())
         .layer(middleware::from_fn(login::authenticate_and_frame));
     site::mount(pages)
 }

@@ -51,7 +51,7 @@ pub fn router(orderer: OrdererView) -> Router {
         .route("/blocks", get(blocks::list))
         .route("/block", get(blocks::block))
         .route("/transaction", get(blocks::transaction))
-        .fallback(async || PageError::not_found("the console has no such page"))
+        .fallback(async || PageError::no_such_page())
         .layer(middleware::from_fn_with_state(
             orderer.clone(),
             authorise_and_frame,

@@ -68,6 +68,10 @@ impl PageError {
         Self::new(StatusCode::NOT_FOUND, message)
     }
 
+    pub(crate) fn no_such_page() -> Self {
+        Self::not_found("the console has no such page")
+    }
+
     pub(crate) fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = Some(remedy.into());
         self

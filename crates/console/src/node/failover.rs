@@ -5,7 +5,7 @@ mod actions;
 mod range;
 mod timeline;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use askama::Template;
@@ -18,6 +18,7 @@ use quorate_rpc::methods;
 
 use self::range::{Range, RangeQuery};
 use self::timeline::Timeline;
+use super::instance::{labels, role_tone};
 use super::session::Session;
 use crate::format;
 use crate::page::{Page, PageError};
@@ -28,8 +29,6 @@ const PAGE: &str = "failover";
 const MAX_TRANSFERS: usize = 100;
 /// The maximum number of rows in the table of instances. Those that are down are left out first.
 const MAX_INSTANCES: usize = 100;
-/// The maximum length of an instance's label.
-const MAX_LABEL_CHARS: usize = 80;
 /// The usual upper limit for the gap of a planned switch.
 const PLANNED_GAP_MILLIS: u64 = 1_000;
 
@@ -91,26 +90,6 @@ impl History {
             _ => partitions.to_string().replace(',', ", "),
         }
     }
-}
-
-/// Labels each instance with the first of these that is unique: its machine, its machine and the
-/// last part of its directory, or its full name.
-fn labels(names: BTreeSet<&str>) -> BTreeMap<String, String> {
-    let candidates = |name: &str| {
-        let (machine, directory) = name.split_once(':').unwrap_or((name, ""));
-        let last = directory.rsplit('/').next().unwrap_or_default();
-        [machine.to_owned(), format!("{last} on {machine}")]
-    };
-    let mut uses = BTreeMap::<String, usize>::new();
-    for candidate in names.iter().flat_map(|name| candidates(name)) {
-        *uses.entry(candidate).or_default() += 1;
-    }
-    let label = |name: &str| {
-        let unique = candidates(name).into_iter().find(|it| uses[it] == 1);
-        let label = format::truncate(unique.as_deref().unwrap_or(name), MAX_LABEL_CHARS);
-        (name.to_owned(), label)
-    };
-    names.into_iter().map(label).collect()
 }
 
 fn millis(value: u64) -> String {
@@ -208,12 +187,7 @@ impl<'a> InstanceRow<'a> {
             status,
             label: history.label(&status.instance),
             is_responding: history.is_responding(status),
-            tone: match status.role.as_str() {
-                "active" => "ok",
-                "standby" => "info",
-                "down" => "bad",
-                _ => "warn",
-            },
+            tone: role_tone(&status.role),
             share: history.share(status.partitions, status.generation),
             numbers: History::numbers(status.partitions),
             heartbeat: millis(status.renewed_millis_ago),

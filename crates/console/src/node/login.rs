@@ -118,7 +118,7 @@ fn redirect_to_login(request: &Request, cookies: &Cookies) -> Response {
     let original = request.extensions().get::<OriginalUri>();
     if page.contains('/') || original.is_some_and(|uri| uri.path().contains("//")) {
         // The relative URL of the login page would be wrong here.
-        return PageError::not_found("the console has no such page").into_response();
+        return PageError::no_such_page().into_response();
     }
     if !request.method().is_safe() {
         let mut response = Redirect::to("login").into_response();

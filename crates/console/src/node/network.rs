@@ -213,6 +213,7 @@ async fn confirm_acceptance(
     session: Session,
     Query(Proposal { hash }): Query<Proposal>,
 ) -> Result<Page, PageError> {
+    session.require(Method::AcceptNewNetworkParameters)?;
     let current = session.call(methods::NetworkParameters {}).await?;
     let Some(update) = current.update.filter(|update| update.hash == hash) else {
         let error = PageError::not_found("these network parameters are not proposed");

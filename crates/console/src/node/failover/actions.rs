@@ -106,11 +106,8 @@ pub(super) async fn confirm(
     session: Session,
     Query(query): Query<ActionQuery>,
 ) -> Result<Page, PageError> {
-    let (action, method) = (query.action, query.action.method());
-    if !session.may_call(method) {
-        let message = format!("this action needs the permission InvokeRpc.{method}");
-        return Err(PageError::new(StatusCode::FORBIDDEN, message));
-    }
+    let action = query.action;
+    session.require(action.method())?;
     let history = History::load(&session).await?;
     let is_target = |it: &&InstanceStatus| {
         let is_current = action != Action::HandOver || it.generation == Some(query.generation);

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use askama::Template;
 use axum::extract::Query;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use quorate_ledger::Timestamp;
@@ -111,17 +110,6 @@ impl Action {
         buttons.into_iter().flatten().collect()
     }
 
-    /// Spares the user a confirmation whose action the node would deny.
-    fn check_permission(self, session: &Session) -> Result<(), PageError> {
-        let method = self.spec().method;
-        if session.may_call(method) {
-            return Ok(());
-        }
-        let (user, permission) = (session.name(), method.permission());
-        let message = format!("user '{user}' lacks the permission {permission}");
-        Err(PageError::new(StatusCode::FORBIDDEN, message))
-    }
-
     async fn apply(self, session: &Session, flow_id: FlowId) -> RpcResult<bool> {
         match self {
             Self::Retry => session.call(methods::RetryFlow { flow_id }).await,
@@ -141,7 +129,7 @@ pub(super) async fn confirm_one(
     session: Session,
     Query(Target { action, id }): Query<Target>,
 ) -> Result<Page, PageError> {
-    action.check_permission(&session)?;
+    session.require(action.spec().method)?;
     let Spec {
         name, verb, effect, ..
     } = action.spec();
@@ -262,7 +250,7 @@ pub(super) async fn confirm_all(
     Query(scope): Query<Scope>,
     Query(filter): Query<Filter>,
 ) -> Result<Response, PageError> {
-    scope.action.check_permission(&session)?;
+    session.require(scope.action.spec().method)?;
     let Spec {
         name, verb, effect, ..
     } = scope.action.spec();
@@ -308,7 +296,7 @@ pub(super) async fn apply_to_all(
     Query(filter): Query<Filter>,
 ) -> Result<Response, PageError> {
     let (session, action, deadline) = (&session, scope.action, Instant::now() + TIME_LIMIT);
-    action.check_permission(session)?;
+    session.require(action.spec().method)?;
     let mut query = scope.query(&filter)?;
     let mut page = find(session, &query).await?;
     let confirmed = scope.started_before.and(scope.count).unwrap_or(0);

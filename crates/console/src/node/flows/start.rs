@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use askama::Template;
 use axum::Form;
 use axum::extract::Query;
-use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use quorate_rpc::api::{self, ClientId, RegisteredFlow};
 use quorate_rpc::methods;
@@ -52,15 +51,9 @@ impl StartForm {
     ) -> Result<Self, PageError> {
         let flows = session.call(methods::StartableFlows {}).await?;
         let flow = flows.into_iter().find(|flow| flow.name == name);
-        let flow = flow.ok_or_else(|| match session.may_start(name) {
-            true => PageError::not_found(format!("this node has no flow '{name}'")),
-            false => PageError::new(
-                StatusCode::FORBIDDEN,
-                format!(
-                    "user '{}' lacks the permission StartFlow.{name}",
-                    session.name()
-                ),
-            ),
+        let flow = flow.ok_or_else(|| match session.require_start(name) {
+            Ok(()) => PageError::not_found(format!("this node has no flow '{name}'")),
+            Err(denied) => PageError::from(denied),
         })?;
         let parties = party_names(session).await;
         let random = u128::from_le_bytes(Entropy::system().bytes());

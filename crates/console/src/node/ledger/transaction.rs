@@ -79,7 +79,7 @@ pub(super) async fn page(
     Query(Selection { id, offset }): Query<Selection>,
 ) -> Result<Page, PageError> {
     let id: TxId = id.parse().map_err(PageError::invalid)?;
-    let title = format!("Transaction {}", format::truncate(id, 8));
+    let title = format!("Transaction {}", format::short_id(id));
     let details = session
         .call(methods::TransactionDetails { id, offset })
         .await?;

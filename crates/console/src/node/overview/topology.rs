@@ -8,6 +8,7 @@ use quorate_rpc::api::{
 };
 
 use crate::format;
+use crate::node::instance::{labels, role_tone};
 
 /// The maximum number of tiles in a column. The last one then summarises the rest.
 const MAX_ROWS: usize = 6;
@@ -87,17 +88,10 @@ impl Topology {
     }
 }
 
-/// Returns an instance's machine name, with the name of its directory if that is ambiguous.
+/// Returns the label of one of the node's instances.
 pub(super) fn short_name(node: &NodeOverview, instance: &str) -> String {
-    let (machine, directory) = instance.split_once(':').unwrap_or((instance, ""));
-    let machines = node
-        .instances
-        .iter()
-        .map(|it| it.instance.split(':').next());
-    match machines.filter(|other| *other == Some(machine)).count() {
-        0 | 1 => machine.to_owned(),
-        _ => format!("{machine}:{}", directory.rsplit('/').next().unwrap_or("")),
-    }
+    let names = node.instances.iter().map(|it| it.instance.as_str());
+    labels(names.collect()).remove(instance).unwrap_or_default()
 }
 
 /// Connects the tiles of two vertically centred columns through one point. The width is 100.
@@ -219,12 +213,7 @@ fn instance_tile(node: &NodeOverview, instance: &InstanceOverview) -> Tile {
         full_name: instance.instance.clone(),
         url: Some("failover"),
         status: instance.role.clone(),
-        tone: match instance.role.as_str() {
-            "active" => "ok",
-            "standby" | "read-only" => "info",
-            "down" | "quarantined" => "bad",
-            _ => "warn",
-        },
+        tone: role_tone(&instance.role),
         detail: Vec::from_iter(details.into_iter().flatten()).join(" · "),
         partitions: Some(partition_path(instance.partitions.iter().copied())),
         is_this_instance: instance.instance == node.instance,

@@ -200,12 +200,17 @@ impl ConsoleUser {
 
     /// Returns whether the user may call `method` with at least some arguments.
     pub fn may_call(&self, method: Method) -> bool {
-        self.caller.require_for_some_arguments(method).is_ok()
+        self.require(method).is_ok()
     }
 
-    /// Returns whether the user may start flows of this class.
-    pub fn may_start(&self, flow: &str) -> bool {
-        self.caller.require_start(flow).is_ok()
+    /// Like [`Self::may_call`], but returns the `PERMISSION_DENIED` error that a call would return.
+    pub fn require(&self, method: Method) -> RpcResult<()> {
+        self.caller.require_for_some_arguments(method)
+    }
+
+    /// Returns `PERMISSION_DENIED` unless the user may start flows of this class.
+    pub fn require_start(&self, flow: &str) -> RpcResult<()> {
+        self.caller.require_start(flow)
     }
 
     /// Returns the incarnation of the database, which a gRPC client receives when it connects. A

@@ -265,6 +265,7 @@ async fn proposed_parameters_are_compared_and_accepted() -> Result<()> {
     let viewer = ConsoleClient::log_in(node.ports.web, "viewer", "viewer").await?;
     let page = wait_for(&viewer, "network", &["<strong>123,456 bytes", "smaller"]).await?;
     ensure!(!page.contains(&action) && !page.contains("<b>"), "{page}");
+    ensure!(viewer.get(&action).await?.status == 403);
     ensure!(viewer.post(&action, &[]).await?.status == 403);
 
     let console = log_in(node.ports.web).await?;
