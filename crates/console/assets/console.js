@@ -171,6 +171,8 @@
       showProblem([...error.querySelectorAll("p")].map((line) => line.textContent).join("; "));
     } else {
       byId("main").replaceChildren(...page.getElementById("main").childNodes);
+      // The error is above the fields, and the button may be a screen below it.
+      scrollTo(0, 0);
       (byId("main").querySelector("[aria-invalid], [type=password]") ?? byId("main")).focus();
     }
   }

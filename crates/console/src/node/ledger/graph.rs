@@ -11,7 +11,7 @@ use super::view::{Names, Summary};
 
 // Sizes in pixels. The template places the text within a box.
 const BOX_WIDTH: usize = 190;
-const BOX_HEIGHT: usize = 68;
+const BOX_HEIGHT: usize = 84;
 const COLUMN_GAP: usize = 40;
 const ROW_GAP: usize = 16;
 const MARGIN: usize = 16;
