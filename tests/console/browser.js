@@ -136,9 +136,9 @@ class Tab {
     }
   }
 
-  screenshot(file) {
+  screenshot(file, { fullPage = true } = {}) {
     // Hiding the caret would need an inline style.
-    return this.page.screenshot({ path: file, fullPage: true, caret: "initial" });
+    return this.page.screenshot({ path: file, fullPage, caret: "initial" });
   }
 }
 

@@ -11,6 +11,7 @@ const { visitNodePages, visitOrdererPages } = require("./pages");
 // The time between faults, which spreads them over the timeline. It exceeds the lease's duration.
 const FAULT_INTERVAL_MS = 11000;
 const PAYMENT_INTERVAL_MS = 500;
+const MARGIN_PX = 15;
 
 const directory = path.join(settings.target, "screenshots");
 let isPaying = true;
@@ -56,13 +57,15 @@ async function injectFaults() {
   }
 }
 
-async function save(tab, name) {
+// Saves the page down to the end of the element `last`.
+async function save(tab, name, last = "body") {
+  await tab.page.mouse.move(0, 0);
   // The sidebar is as high as the viewport.
   await tab.display("light");
-  const height = await tab.page.evaluate(() => document.documentElement.scrollHeight);
+  const height = await tab.page.$eval(last, (element) => element.offsetTop + element.offsetHeight) + MARGIN_PX;
   for (const theme of ["dark", "light"]) {
     await tab.display(theme, { ...DESKTOP, height });
-    await tab.screenshot(path.join(directory, `${name}-${theme}.png`));
+    await tab.screenshot(path.join(directory, `${name}-${theme}.png`), { fullPage: false });
   }
 }
 
@@ -73,7 +76,9 @@ main(async () => {
   await injectFaults();
   await withTab(settings.balancer, async (tab) => {
     await tab.logIn();
-    await save(tab, "node-overview-healthy");
+    await save(tab, "node-overview-busy");
+    await tab.open("failover");
+    await save(tab, "node-failover-top", "#instances");
   });
   isPaying = false;
   await Promise.all(payers);

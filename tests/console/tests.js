@@ -27,7 +27,9 @@ const nodeStep = (name, run) => step(name, (data) => withTab(settings.balancer, 
 async function createData() {
   await issue("PartyB", 1000);
   await issue("PartyC", 1000);
-  await pay("PartyC", PARTY_B, 500);
+  const { tx } = (await pay("PartyC", PARTY_B, 500)).result;
+  // The notary's page lists this conflict.
+  await runFlow("PartyC", "thief.SpendAgain", { tx }, "failed");
   const payment = await pay("PartyB", settings.hostileName, 1100);
   const items = { [MARKUP]: MARKUP, [LONG_WORD]: LONG_WORD.repeat(100), link: "javascript:alert(1)\u202e\0" };
   const { result: invoice } = await runFlow("PartyC", "invoices.Send", { customer: PARTY_B, items });
