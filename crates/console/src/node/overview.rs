@@ -8,9 +8,10 @@ use std::time::Duration;
 use askama::Template;
 use axum::Router;
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use quorate_rpc::api::{NodeHealth, NodeOverview, NodeWarning};
-use quorate_rpc::methods;
+use quorate_rpc::{Method, methods};
 
 use self::charts::Charts;
 use self::topology::Topology;
@@ -21,7 +22,16 @@ use crate::page::{Page, PageError};
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) fn routes() -> Router {
-    Router::new().route("/", get(overview))
+    Router::new().route("/", get(home))
+}
+
+/// Shows the overview. A login leads here, so a user who may only use flows is redirected to them.
+async fn home(session: Session) -> Response {
+    let may_open_flows = session.is_on_web_port() && session.may_call(Method::QueryFlows);
+    if may_open_flows && !session.may_call(Method::NodeOverview) {
+        return Redirect::to("flows").into_response();
+    }
+    overview(session).await.into_response()
 }
 
 #[derive(Template)]

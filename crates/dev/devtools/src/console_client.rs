@@ -63,7 +63,12 @@ impl ConsoleClient {
         client
             .headers
             .insert("cookie", cookie.unwrap_or_default().parse()?);
-        let page = client.get("").await?.body;
+        let home = client.get("").await?;
+        let page = if home.status == 303 {
+            client.page(home.header("location")).await?
+        } else {
+            home.body
+        };
         let token = page.split_once(r#"name="csrf" value=""#);
         let token = token.and_then(|(_, rest)| rest.split('"').next());
         client.csrf_token = token.context("the page has no CSRF token")?.to_owned();

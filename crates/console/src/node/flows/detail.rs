@@ -92,7 +92,7 @@ pub(super) async fn page(
         buttons: Action::buttons(&session, &[status.state], |name| {
             format!("flow-action?action={name}&id={id}")
         }),
-        may_open_transactions: session.may_call(Method::Transaction),
+        may_open_transactions: session.may_call(Method::TransactionDetails),
         flow: details.flow,
     };
     Page::new(SECTION, &detail.flow.status.class, &detail)

@@ -11,8 +11,8 @@ use serde_json::json;
 use super::{VIEWER, log_in};
 use crate::faults::support::network::{Network, with_peers};
 
-const CLERK: &str =
-    r#"rpcUsers += { user = clerk, password = clerk, permissions = ["StartFlow.cash.Issue"] }"#;
+const CLERK: &str = r#"rpcUsers += { user = clerk, password = clerk, permissions = [
+    "StartFlow.cash.Issue", "InvokeRpc.transactionDetails"] }"#;
 
 /// Returns the rest of the quoted attribute value that follows `prefix`.
 fn attribute(page: &str, prefix: &str) -> String {
@@ -85,6 +85,7 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
         admin.page(&format!("start?flow={}", flow.name)).await?;
     }
 
+    assert_eq!(clerk.get("").await?.header("location"), "flows");
     assert!(!clerk.page("start").await?.contains("cash.Payment"));
     let form = clerk.page("start?flow=cash.Issue").await?;
     assert_contains(&form, "The currency to issue.");
@@ -108,6 +109,7 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
     ] {
         let page = wait_for(user, issue, "Completed").await?;
         assert_eq!(page.contains("Arguments"), sees_arguments);
+        assert_contains(&page, "transaction?id=");
         assert_contains(&user.page("flows?text=console-").await?, flows);
         user.page("hospital").await?;
     }
