@@ -88,7 +88,7 @@ enum Command {
     Demo(demo::Arguments),
     /// Run benchmarks on the local machine
     Bench(bench::Arguments),
-    /// Run a node for `quorate bench node --slow-contract`
+    /// Run a node for `quorate bench node --slow-contract` and `quorate bench console`
     #[command(name = bench::SLOW_NODE_COMMAND, hide = true)]
     SlowNode(node::Arguments),
 }

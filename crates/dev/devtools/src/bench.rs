@@ -5,11 +5,13 @@
 //! * `growth` makes many payments among four parties, and samples the network as the ledger grows.
 //! * `notary` measures a notary in isolation.
 //! * `orderer` measures an orderer cluster and relates the result to the measured hardware limits.
+//! * `console` measures the pages of the web consoles on a large node and a large orderer.
 //!
 //! The results are meant for comparing releases and settings on one machine. Each report also
 //! describes the hardware, to allow comparisons between machines.
 
 mod chart;
+mod console;
 mod growth;
 mod limits;
 mod load;
@@ -70,6 +72,8 @@ enum Command {
     Notary(notary::Arguments),
     /// Measure messages per second through a cluster of local orderer processes
     Orderer(orderer::Arguments),
+    /// Measure the response time of every console page, with many states, flows and channels
+    Console(console::Arguments),
 }
 
 #[derive(Args)]
@@ -135,6 +139,7 @@ pub async fn run(arguments: Arguments) -> Result<ExitCode> {
         Command::Growth(arguments) => run_until_signal(growth::run(arguments)).await,
         Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
         Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,
+        Command::Console(arguments) => run_until_signal(console::run(arguments)).await,
     }
 }
 

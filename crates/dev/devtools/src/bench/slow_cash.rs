@@ -1,15 +1,18 @@
 //! The cash application with contracts that cost a fixed amount of CPU time. It stands for an
 //! application whose throughput is limited by verification instead of the database.
+//!
+//! It also has the flow [`Wait`], for the console benchmark.
 
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_cash::CashApp;
-use quorate_flow::{App, FlowRegistry, Holding};
+use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, Holding};
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, ContractViolation, LedgerTransaction, TransactionState};
+use serde::{Deserialize, Serialize};
 
 use crate::process;
 
@@ -56,6 +59,7 @@ impl App for SlowCash {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         CashApp.register_flows(registry);
+        registry.flow::<Wait>();
     }
 
     fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
@@ -68,6 +72,26 @@ impl App for SlowCash {
 
     fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
         CashApp.read_state(state)
+    }
+}
+
+/// A flow that stays unfinished, either suspended for a day or in the hospital.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Wait {
+    pub(super) in_hospital: bool,
+}
+
+impl Flow for Wait {
+    const NAME: &'static str = "bench.Wait";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        if self.in_hospital {
+            return Err(FlowError::NeedsOperator(
+                "the benchmark requested it".into(),
+            ));
+        }
+        ctx.sleep(Duration::from_secs(86_400)).await
     }
 }
 

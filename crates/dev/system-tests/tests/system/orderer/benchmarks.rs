@@ -137,6 +137,16 @@ async fn nodes_issue_and_pay_and_the_money_is_counted() {
     }
 }
 
+/// The benchmark fails if a page shows an error.
+#[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
+async fn console_bench_requests_the_pages_of_both_servers() {
+    let report = bench(&["console", "--states=2000", "--flows=400", "--channels=20"]).await;
+    for server in ["node", "orderer"] {
+        assert!(report[server][0]["bytes"].as_u64().unwrap() > 0, "{report}");
+    }
+}
+
 /// The benchmark fails if a payment fails or a balance is wrong.
 #[tokio::test]
 #[ignore = "full tier: runs a benchmark"]
