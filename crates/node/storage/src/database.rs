@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::sqlite::{SqliteConnectOptions, SqliteJournalMode, SqliteSynchronous};
 use sqlx::{ConnectOptions, Connection as _, Postgres, Sqlite};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
@@ -24,6 +25,9 @@ use crate::write_queue::WriteQueue;
 /// Size of the connection pool for lease operations. It is separate from the reader pool, so that
 /// heavy query load cannot delay a lease renewal.
 const CONTROL_CONNECTIONS: u32 = 2;
+
+/// Scans for display may use one in this many read connections, and at least one.
+const READERS_PER_SCAN: u32 = 2;
 
 /// How long a SQLite connection waits for another writer to release the database lock.
 const SQLITE_BUSY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -80,6 +84,7 @@ enum Pools {
 /// The connection pools and connection options of one database.
 pub(crate) struct Database {
     pools: Pools,
+    scans: Semaphore,
     name: String,
     options: Options,
 }
@@ -170,6 +175,7 @@ impl Database {
         };
         let database = Arc::new(Self {
             pools,
+            scans: Semaphore::new((options.readers / READERS_PER_SCAN).max(1) as usize),
             name,
             options,
         });
@@ -219,6 +225,15 @@ impl Database {
                 result => return result,
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits up to the connect timeout for the right to scan a table for display. Open console pages
+    /// repeat such scans, which must leave read connections for flows. Cancellation-safe.
+    pub(crate) async fn scan_permit(&self) -> Result<SemaphorePermit<'_>, Error> {
+        match tokio::time::timeout(self.options.connect_timeout, self.scans.acquire()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            _ => Err(sqlx::Error::PoolTimedOut).context("waiting for other searches to finish"),
         }
     }
 

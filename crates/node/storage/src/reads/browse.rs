@@ -53,6 +53,7 @@ impl Store {
         }
         let [upper, lower] = wide_sum_columns("quantity");
         let mut totals = Vec::new();
+        let _permit = self.database().scan_permit().await?;
         for (key, condition) in ranges {
             let sql = format!(
                 "SELECT t.high, t.low, t.states,

@@ -102,6 +102,7 @@ impl Store {
             FlowOrder::Newest => "started_at DESC, flow_id DESC".to_owned(),
             FlowOrder::LongestSuspended => format!("{UPDATED_AT}, flow_id"),
         };
+        let _permit = self.database().scan_permit().await?;
         let page = self.database().snapshot(async move |connection| {
             connection.enable_custom_plans(OPERATION).await?;
             let engine = connection.engine();

@@ -5,6 +5,7 @@ use quorate_ledger::Timestamp;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::FlowOrder::{LongestSuspended, Newest};
 use quorate_storage::{Engine, FlowFilter, FlowOrder, UnitOfWork};
+use quorate_testkit::poll;
 use rstest::rstest;
 
 use crate::support::*;
@@ -111,4 +112,29 @@ async fn timeline_is_bounded_and_outlives_its_flow(#[values(Sqlite, Postgres)] e
         [vec![long; 9], vec![event("last")]].concat()
     );
     assert!(listed.timeline_truncated);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_scans_leave_a_read_connection_free() {
+    let db = database(Postgres).await;
+    let store = db.store().await;
+    let blocker = db.session("BEGIN; LOCK TABLE flows; SELECT pg_sleep(60)");
+    let sleeping = "pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
+    let sql = format!("SELECT CAST(pid AS BIGINT) FROM {sleeping}");
+    poll::until("the tables are locked", async || {
+        !store.ad_hoc_query(&sql, 1).await.unwrap().is_empty()
+    })
+    .await;
+
+    let filter = FlowFilter::default();
+    let read = tokio::select! {
+        biased;
+        _ = store.search_flows(&filter, Newest, None, 1, 1) => panic!("the search did not wait"),
+        _ = store.search_flows(&filter, Newest, None, 1, 1) => panic!("the search did not wait"),
+        read = store.setting("absent") => read,
+    };
+    db.run_sql(&format!("SELECT pg_terminate_backend(pid) FROM {sleeping}"))
+        .await;
+    blocker.await.unwrap();
+    assert_eq!(read.unwrap(), None);
 }
