@@ -61,6 +61,12 @@ pub enum DumpError {
         /// The schema version of this binary.
         known: u64,
     },
+    /// A newer release has migrated the database to this version of the core schema.
+    #[error(
+        "a newer release has migrated the database to version {0} of the schema; make the backup \
+         with that release"
+    )]
+    NewerSchema(u64),
     /// A table's columns differ from those that the migrations create.
     #[error(
         "the columns of the table {0} in the database or the backup are not those that Quorate \
@@ -128,6 +134,12 @@ impl Store {
         progress: impl Fn(u64, u64),
     ) -> Result<(), DumpError> {
         migrate::check_current(self).await?;
+        // This release may run after a compatible migration. Its dump would have the old version
+        // and the new columns, so no release could restore it into an empty database.
+        let version = migrate::newest_core_version(self).await?;
+        if version > migrate::CORE_VERSION {
+            return Err(DumpError::NewerSchema(version));
+        }
         // Like a migration, a dump must not be subject to the statement timeout.
         let mut connection = self.database().connect(ConnectionPurpose::Migrate).await?;
         let dumped = dump(&mut connection, output, progress).await;

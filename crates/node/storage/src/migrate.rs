@@ -436,6 +436,13 @@ pub async fn status(store: &Store) -> Result<Vec<Migration>, Error> {
     Ok(compare(&known(store), applied))
 }
 
+/// Returns the newest version of the node's own tables that this binary or the database has.
+pub(crate) async fn newest_core_version(store: &Store) -> Result<u64, Error> {
+    let migrations = status(store).await?;
+    let core = migrations.iter().filter(|it| it.component == CORE);
+    Ok(core.map(|it| it.version).fold(CORE_VERSION, u64::max))
+}
+
 /// Returns the state in the database of each `known` (built-in) migration, in the same order,
 /// followed by the applied migrations that this binary does not contain.
 fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<Migration> {

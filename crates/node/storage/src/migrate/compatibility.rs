@@ -171,6 +171,8 @@ mod tests {
         apply(&store, CORE_VERSION + 1, CORE_VERSION).await.unwrap();
         check_current(&store).await.unwrap();
         assert_eq!(execute(&store).await.unwrap(), []);
+        let dumped = store.dump(&mut std::io::sink(), |_, _| {}).await;
+        assert!(matches!(dumped, Err(crate::DumpError::NewerSchema(_))));
 
         let (version, instance) = (CORE_VERSION + 2, "one:/node".to_owned());
         let refused = apply(&store, version, version).await.unwrap_err();
