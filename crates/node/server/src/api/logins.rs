@@ -12,6 +12,7 @@ use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Entropy};
 use quorate_storage::Store;
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use super::Users;
@@ -43,6 +44,9 @@ pub(crate) struct Logins {
     pub(crate) is_read_only: bool,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
+    /// Admits one revocation at a time. Each opens a database connection, and a takeover fails if
+    /// the server has none left.
+    pub(crate) revocation: Mutex<()>,
 }
 
 impl Logins {
@@ -79,9 +83,12 @@ impl Logins {
                 "this node is read-only",
             ));
         }
-        let revoking = self
-            .store
-            .revoke_login(&claims.id, claims.expires_at, self.now());
+        let revoking = async {
+            let _admitted = self.revocation.lock().await;
+            self.store
+                .revoke_login(&claims.id, claims.expires_at, self.now())
+                .await
+        };
         let timed_out = |_| RpcError::new(ErrorCode::TimedOut, "the database does not respond");
         let revoked = timeout(REVOKE_TIMEOUT, revoking).await;
         revoked.map_err(timed_out)?.map_err(store_error)

@@ -69,6 +69,7 @@ pub(super) fn connect_console(
         users: options.users.clone(),
         store: prepared.store.clone(),
         is_read_only: prepared.configuration.read_only,
+        revocation: tokio::sync::Mutex::default(),
         clock: prepared.clock.clone(),
         entropy: prepared.entropy.clone(),
     };
