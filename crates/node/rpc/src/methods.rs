@@ -191,6 +191,7 @@ methods! {
         usage: "states?: [<state>, …], class?: <class>, party?: <name>, text?: <text>, \
                 suspendedBefore?: <time>, startedBefore?: <time>, \
                 order?: newest|longestSuspended, after?: <cursor>, limit?: <n>",
+        interface: FLOW_STATUS_RPC_OPS,
     }
 
     /// Returns a flow with its timeline, or `NOT_FOUND`. The permission to start the flow's class
@@ -204,6 +205,7 @@ methods! {
         grpc: { FlowDetails(FlowIdRequest { flow_id }) -> FlowDetailsReply },
         policy: custom,
         usage: "flowId: <id>",
+        interface: FLOW_STATUS_RPC_OPS,
     }
 
     /// Returns the current status of the flows that have started, changed or finished since the

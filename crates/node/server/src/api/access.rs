@@ -691,6 +691,10 @@ mod tests {
         let read = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#READ_ONLY");
         assert!(read.may_invoke(M::VaultQuery) && read.may_invoke(M::StateMachinesFeed));
         assert!(!read.may_invoke(M::Terminate) && !read.may_start("any.Flow"));
+        // These return the outcomes of other users' finished flows.
+        for method in [M::FlowStatus, M::FlowDetails, M::QueryFlows] {
+            assert!(!read.may_invoke(method));
+        }
 
         // Matching is case-insensitive and accepts aliases, but grants only that one operation.
         let single =
