@@ -196,6 +196,15 @@ step("a standby serves its operations port, and the page reconnects", async () =
   });
 });
 
+nodeStep("a disconnected overview does not show its last health", async (tab) => {
+  await tab.logIn();
+  tab.expectNetworkError("./", /ERR_INTERNET_DISCONNECTED/);
+  await tab.page.context().setOffline(true);
+  await tab.waitForText("Health unknown", "#health");
+  await tab.page.context().setOffline(false);
+  await tab.waitForText("partitions", "#health");
+});
+
 nodeStep("hand over from the page", async (tab) => {
   const [active, standby] = [await instanceWithRole("active"), await instanceWithRole("standby")];
   await tab.logIn("failover");

@@ -119,12 +119,23 @@
     }
   }
 
+  // A total outage also closes the web port, so the last response usually says "Healthy".
+  function showUnknownHealth() {
+    const health = byId("health");
+    if (!health || health.classList.contains("stale")) return;
+    health.classList.remove("ok", "warn", "bad", "info");
+    health.classList.add("stale");
+    const label = Object.assign(document.createElement("strong"), { textContent: "Health unknown" });
+    health.replaceChildren(label);
+  }
+
   async function refresh() {
     const result = await fetchPage(location.href);
     if (result?.status !== 200) {
       const reason = result?.page.getElementById("error-message")?.textContent;
       const since = clockTime(updatedAt / 1000);
       showProblem(`Reconnecting: ${reason ?? "the server does not respond"}. This page is from ${since} UTC.`);
+      showUnknownHealth();
       return;
     }
     for (const region of liveRegions()) {

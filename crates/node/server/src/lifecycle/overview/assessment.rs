@@ -87,7 +87,7 @@ impl Assessor {
             Some(reason) => (NodeHealth::Unavailable, reason.to_owned()),
             None => match degradation(overview, failure.is_some(), is_draining) {
                 Some(reason) => (NodeHealth::Degraded, reason),
-                None => (NodeHealth::Healthy, roles(overview)),
+                None => (NodeHealth::Healthy, healthy_summary(overview)),
             },
         };
         let databases = overview.databases.iter().zip(self.quarantine_remedies);
@@ -243,6 +243,16 @@ fn degradation(overview: &NodeOverview, has_failed: bool, is_draining: bool) -> 
             peer.name.organisation()
         )
     })
+}
+
+/// Describes a node without a known fault. A notary that has not been probed may still be down.
+fn healthy_summary(overview: &NodeOverview) -> String {
+    let is_up = |worker: &NotaryWorker| worker.reachability == Reachability::Up;
+    let mut notaries = overview.notaries.iter();
+    match notaries.all(|it| it.workers.iter().any(is_up)) {
+        true => roles(overview),
+        false => roles(overview) + " This instance has not checked every notary.",
+    }
 }
 
 /// Describes the instances of a node whose partitions are all served.
