@@ -9,6 +9,7 @@ use askama::Template;
 use axum::Form;
 use axum::extract::Query;
 use axum::response::{IntoResponse, Response};
+use quorate_rpc::ErrorCode;
 use quorate_rpc::api::{self, ClientId, RegisteredFlow};
 use quorate_rpc::methods;
 use quorate_runtime::Entropy;
@@ -85,7 +86,15 @@ impl StartForm {
             arguments,
             incarnation: Some(self.incarnation),
         };
-        Ok(session.call(methods::StartFlow { request }).await?)
+        match session.call(methods::StartFlow { request }).await {
+            // The node's remedy is about the client id, which the form does not show.
+            Err(error) if error.code == ErrorCode::Conflict => {
+                let remedy = "this form has already started a flow; check its outcome under Flows \
+                              before you open a new form";
+                Err(PageError::from(error).with_remedy(remedy))
+            }
+            result => Ok(result?),
+        }
     }
 
     fn page(&self) -> Result<Page, PageError> {
