@@ -14,18 +14,18 @@
 //!   sockets.
 //! * [`hostile`]: seeded mutation of valid input; [`log_capture`]: capturing log output.
 //! * [`poll`]: waiting for a condition; [`assert_contains`]: checking an error or other text.
-//! * [`grafana`]: the metrics that a dashboard queries.
+//! * [`monitoring`]: the metrics that the dashboards and alert rules query.
 
 use std::fmt::Display;
 use std::path::PathBuf;
 
 pub mod clock;
 pub mod directory;
-pub mod grafana;
 pub mod hostile;
 pub mod log_capture;
 pub mod logs;
 pub mod machine;
+pub mod monitoring;
 pub mod namespace;
 pub mod own_process;
 pub mod paused;

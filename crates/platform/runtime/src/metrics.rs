@@ -99,6 +99,15 @@ impl Metrics {
         })
     }
 
+    /// Exports the expiry time of a node's or firewall's certificate, under the same name as the
+    /// orderer does. `role` says what the certificate is for.
+    pub fn set_certificate_expiry(&self, role: &str, unix_seconds: i64) {
+        let name = "quorate_certificate_expiration_timestamp";
+        let help = "The expiry time of a certificate in seconds since the Unix epoch.";
+        let family = self.gauge_family(name, help, &["role"]);
+        family.with_label_values(&[role]).set(unix_seconds);
+    }
+
     /// Registers a collector that computes its metrics at each scrape.
     ///
     /// # Panics

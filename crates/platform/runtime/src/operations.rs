@@ -51,6 +51,9 @@ pub const MAX_BODY_BYTES: usize = 16 * 1024;
 /// The time allowed for a client to send the body of a request.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The field of a readiness report that describes a failure. A healthy standby does not have it.
+pub const FAILURE_KEY: &str = "failure";
+
 /// The reason why a health check failed. The operations endpoint reports it with its causes.
 pub type CheckError = Box<dyn std::error::Error + Send + Sync>;
 
@@ -351,6 +354,15 @@ async fn healthz_detailed(State(operations): Shared) -> Response {
 }
 
 async fn metrics(State(operations): Shared) -> Response {
+    // The health checks are not exported, because they can delay a scrape by seconds.
+    let report = operations.readiness.report();
+    let help = "1 if /readyz returns 200, otherwise 0.";
+    let ready = operations.metrics.gauge("quorate_ready", help);
+    ready.set(report.ready.into());
+    let help = "1 if /readyz reports a failure, otherwise 0.";
+    let failed = operations.metrics.gauge("quorate_failed", help);
+    failed.set(report.detail.contains_key(FAILURE_KEY).into());
+
     let content_type = [(header::CONTENT_TYPE, "text/plain; version=0.0.4")];
     (content_type, operations.metrics.render()).into_response()
 }

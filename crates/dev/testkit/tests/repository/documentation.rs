@@ -63,7 +63,7 @@ fn link_targets(page: &Path, text: &str) -> Vec<(PathBuf, Option<String>)> {
 }
 
 /// Returns the anchors that mdBook and GitHub generate for the headings of a page.
-fn anchors(text: &str) -> Vec<String> {
+pub(crate) fn anchors(text: &str) -> Vec<String> {
     let mut anchors = Vec::new();
     let mut heading = String::new();
     for event in Parser::new(text) {

@@ -192,10 +192,13 @@ impl Firewall {
         };
         let now = certificate_clock();
         let load = |link: &'static str, files: &LinkFiles| {
-            files.load(now).map_err(|source| FirewallError::Keys {
+            let party = files.load(now).map_err(|source| FirewallError::Keys {
                 link,
                 source: Box::new(source),
-            })
+            })?;
+            let expires = party.identity().path().expires_at();
+            context.metrics.set_certificate_expiry(link, expires.0);
+            Ok::<_, FirewallError>(party)
         };
         let endpoints =
             |addresses: &[HostAndPort], party: &TlsParty, expected: Option<&X500Name>| {

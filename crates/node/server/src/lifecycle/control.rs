@@ -78,7 +78,7 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 pub(super) const INSTANCE_KEY: &str = "instance";
 
 /// The `/readyz` field that gives the reason why this instance cannot serve or take over now.
-pub(crate) const FAILURE_KEY: &str = "failure";
+pub(crate) const FAILURE_KEY: &str = quorate_runtime::operations::FAILURE_KEY;
 
 /// The `/readyz` field that is set after an operator's handover, while no instance is active.
 pub(crate) const HANDED_OVER_KEY: &str = "handedOver";

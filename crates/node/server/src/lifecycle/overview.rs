@@ -57,7 +57,7 @@ pub(super) struct Overview {
 }
 
 impl Overview {
-    /// Spawns the sampler and the prober in `tasks`.
+    /// Spawns the sampler and the prober in `tasks`, and exports the certificates' expiry times.
     pub(super) fn start(
         prepared: &PreparedNode,
         control: &NodeControl,
@@ -71,6 +71,10 @@ impl Overview {
             _ => "single",
         };
         let notary = prepared.spent_states().map(|it| it.notary.name().clone());
+        let assessor = Assessor::new(prepared);
+        for (purpose, expires) in assessor.expiry_times() {
+            prepared.metrics.set_certificate_expiry(purpose, expires.0);
+        }
         Self {
             control: control.clone(),
             info: Arc::clone(&prepared.instance_info),
@@ -81,7 +85,7 @@ impl Overview {
                 false => "single",
             },
             stored: StoredReader::new(prepared, holder),
-            assessor: Assessor::new(prepared),
+            assessor,
             prober: Prober::start(
                 control.clone(),
                 prepared.network.clone(),

@@ -1,14 +1,16 @@
-//! Tests the node's metrics and the Grafana dashboard that uses them.
+//! Tests the node's metrics, and that those in the dashboard and the alert rules exist.
 
-use quorate_testkit::grafana;
+use quorate_testkit::monitoring::{NODE_FILES, queried_metrics};
 use quorate_testkit::poll::until;
 
 use crate::world::*;
 
-const DASHBOARD: &str = include_str!(concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../../deploy/grafana/quorate-nodes.json"
-));
+/// Metrics that exist only with notary health checks or after a gap. The tests in `lifecycle` and
+/// `witnesses` wait for them.
+const CONDITIONAL_METRICS: [&str; 2] = [
+    "quorate_notary_check_healthy",
+    "quorate_p2p_sequence_gaps_total",
+];
 
 async fn metrics(node: &ActiveNode) -> String {
     let (status, text) = http(node.operations, "GET", "/metrics", None, "").await;
@@ -26,13 +28,17 @@ async fn metric_value(node: &ActiveNode, metric: &str) -> Option<f64> {
 
 /// Returns whether only the workers of a notary cluster export the metric `name`.
 fn is_cluster_metric(name: &str) -> bool {
-    name.starts_with("quorate_notary_log_") || name == "quorate_notary_serving"
+    name.starts_with("quorate_notary_log_")
+        || matches!(
+            name,
+            "quorate_notary_serving" | "quorate_notary_clock_problem"
+        )
 }
 
-/// Checks that `worker` exports the dashboard's metrics of a notary cluster.
+/// Checks that `worker` exports the queried metrics of a notary cluster.
 pub(crate) async fn assert_cluster_metrics(worker: &ActiveNode) {
     let exported = metrics(worker).await;
-    let queried = grafana::queried_metrics(DASHBOARD).into_iter();
+    let queried = queried_metrics(NODE_FILES).into_iter();
     for name in queried.filter(|name| is_cluster_metric(name)) {
         assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }
@@ -85,7 +91,8 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     }
 
     let exported = metrics(&a).await + &metrics(&notary).await;
-    let queried = grafana::queried_metrics(DASHBOARD).into_iter();
+    let queried = queried_metrics(NODE_FILES).into_iter();
+    let queried = queried.filter(|name| !CONDITIONAL_METRICS.contains(&name.as_str()));
     for name in queried.filter(|name| !is_cluster_metric(name)) {
         assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }

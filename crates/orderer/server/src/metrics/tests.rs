@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prometheus::proto::{MetricFamily, MetricType};
 use quorate_blockstore::{Ledgers, StoredBlock};
+use quorate_testkit::monitoring::{ORDERER_FILES, queried_metrics};
 use serde_json::Value;
 
 use super::*;
@@ -18,11 +19,6 @@ const RECORDED_CHAIN: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/../../../fixtures/fabric/chain"
 );
-
-const DASHBOARD: &str = include_str!(concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../../deploy/grafana/quorate-orderers.json"
-));
 
 /// Returns metrics with one recorded series per family, using `x` for every label value.
 fn populated_metrics() -> OrdererMetrics {
@@ -194,10 +190,10 @@ fn rendered_text_contains_lines_fabric_tools_expect() {
 }
 
 #[test]
-fn dashboard_uses_only_existing_metrics() {
+fn dashboard_and_alerts_use_only_existing_metrics() {
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
-    for name in quorate_testkit::grafana::queried_metrics(DASHBOARD) {
-        assert!(metrics.statsd_name(name).is_some(), "{name}");
+    for name in queried_metrics(ORDERER_FILES) {
+        assert!(metrics.statsd_name(&name).is_some(), "{name}");
     }
 }
 

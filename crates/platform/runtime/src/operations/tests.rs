@@ -177,6 +177,23 @@ async fn log_levels_are_read_and_changed() {
 }
 
 #[tokio::test]
+async fn metrics_distinguish_a_standby_from_a_failure() {
+    let endpoint = endpoint().await;
+    let standby = ReadinessReport::new(false, "standby");
+    for (report, ready, failed) in [
+        (standby.clone().with_detail(FAILURE_KEY, "disk full"), 0, 1),
+        (ReadinessReport::new(true, "active"), 1, 0),
+        (standby, 0, 0),
+    ] {
+        endpoint.operations.readiness.set(report);
+        let (_, text) = send_request(endpoint.address, "GET", "/metrics", "").await;
+        for (name, value) in [("quorate_ready", ready), ("quorate_failed", failed)] {
+            assert!(text.contains(&format!("\n{name} {value}\n")), "{text}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn metrics_version_and_unknown_paths() {
     let endpoint = endpoint().await;
     let metrics = &endpoint.operations.metrics;

@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use quorate_devtools::http;
 use quorate_devtools::local_network::{Engine, NodeSpec, read_logs, run};
 use quorate_devtools::process::Process;
+use quorate_testkit::monitoring::{FIREWALL_FILES, queried_metrics};
 use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::{machine, tier};
@@ -113,6 +114,12 @@ async fn payments_pass_through_firewalls() -> Result<()> {
     load.wait_for_payments(1).await?;
     let settled = load.stop().await?;
     audit(&network, &[(&payer, &settled)]).await?;
+    for firewall in &firewalls {
+        let (_, exported) = http::get(firewall.operations, "/metrics").await?;
+        for name in queried_metrics(FIREWALL_FILES) {
+            ensure_contains(&exported, &[&format!("# TYPE {name} ")])?;
+        }
+    }
     drop(firewalls);
     network.finish().await
 }

@@ -75,6 +75,11 @@ impl Assessor {
         }
     }
 
+    /// Returns the purpose and the expiry time of each certificate.
+    pub(super) fn expiry_times(&self) -> impl Iterator<Item = (&'static str, UnixTime)> {
+        self.certificates.iter().map(|it| (it.purpose, it.expires))
+    }
+
     /// Sets the health, summary and warnings. `failure` is from this instance's readiness report.
     pub(super) fn assess(
         &self,

@@ -1,0 +1,31 @@
+# Alerts for nodes, notaries, firewalls and orderers alike.
+# The setup and the runbooks are in docs/how-to/alerts.md.
+groups:
+  - name: quorate-common
+    rules:
+      - alert: QuorateProcessDown
+        expr: up{quorate!=""} == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }} of {{ $labels.job }}."
+          runbook_url: https://book.example/how-to/alerts.html#quorateprocessdown
+
+      - alert: QuorateCertificateExpiresSoon
+        expr: quorate_certificate_expiration_timestamp - time() < 30 * 86400 >= 7 * 86400
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The {{ $labels.role }} certificate of {{ $labels.instance }} expires within 30 days."
+          runbook_url: https://book.example/how-to/alerts.html#quoratecertificateexpiressoon
+
+      - alert: QuorateCertificateExpiryImminent
+        expr: quorate_certificate_expiration_timestamp - time() < 7 * 86400
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The {{ $labels.role }} certificate of {{ $labels.instance }} expires within 7 days or has expired."
+          runbook_url: https://book.example/how-to/alerts.html#quoratecertificateexpiryimminent

@@ -1,0 +1,98 @@
+# Alerts for nodes, including notaries, in every HA mode. All instances of a node share one `job`.
+# The setup and the runbooks are in docs/how-to/alerts.md.
+groups:
+  - name: quorate-nodes
+    rules:
+      # The partitions add up to 64 in every mode. Keep `for` longer than `waitInterval`.
+      - alert: QuorateNodeUnavailable
+        expr: |
+          count by (job) (up{quorate="node"})
+          unless sum by (job) (quorate_partitions_owned and quorate_ready == 1) >= 64
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Some or all flows of {{ $labels.job }} have no instance that can serve them."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeunavailable
+
+      - alert: QuorateNodeInstanceFailed
+        expr: quorate_failed == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} can neither serve nor take over."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeinstancefailed
+
+      # Unlike the count of lease terms, the generation also reveals a process that keeps
+      # restarting.
+      - alert: QuorateNodeLeaseFlapping
+        expr: changes(quorate_lease_generation[30m]) > 4
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} repeatedly loses its lease."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeleaseflapping
+
+      # `for` exceeds the range, so that a single database failover does not alert.
+      - alert: QuorateNodeDatabaseRetries
+        expr: increase(quorate_database_commit_retries_total[5m]) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} of {{ $labels.job }} keeps retrying database commits."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodedatabaseretries
+
+      - alert: QuorateNodeDatabaseSlow
+        expr: histogram_quantile(0.99, rate(quorate_database_commit_seconds_bucket[5m])) > 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Database commits of {{ $labels.instance }} of {{ $labels.job }} are slow."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodedatabaseslow
+
+      - alert: QuorateNodeFlowsHospitalised
+        expr: sum by (job) (quorate_flows{status="HOSPITALISED"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has flows in the flow hospital."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeflowshospitalised
+
+      - alert: QuorateNodeFlowsStuck
+        expr: sum by (job) (quorate_flows_stuck) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has flows that have waited for a long time."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodeflowsstuck
+
+      - alert: QuorateNodeTransactionsOverdue
+        expr: sum by (job) (quorate_transactions_in_flight_overdue) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} has transactions whose outcome is unknown."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodetransactionsoverdue
+
+      - alert: QuorateNodePeerStalled
+        expr: quorate_p2p_outbound_first_message_age_seconds > 300
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.peer }} does not acknowledge messages from {{ $labels.job }}."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodepeerstalled
+
+      - alert: QuorateNodeMessageGap
+        expr: increase(quorate_p2p_sequence_gaps_total[15m]) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} rejects messages from {{ $labels.peer }} because earlier ones are missing."
+          runbook_url: https://book.example/how-to/alerts.html#quoratenodemessagegap
