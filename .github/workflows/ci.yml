@@ -51,4 +51,4 @@ jobs:
         with:
           persist-credentials: false
       - uses: docker://rhysd/actionlint:1.7.12
-      - run: shellcheck --severity=warning $(grep -l '^#!.*bash' scripts/*) .ci/run tests/etcd/build
+      - run: shellcheck --severity=warning $(grep -l '^#!.*bash' scripts/*) .ci/run tests/etcd/build deploy/debian/p*

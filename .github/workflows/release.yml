@@ -14,7 +14,7 @@ jobs:
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    # Links against the glibc of Debian 12, the base of deploy/compose/Dockerfile. Uses no cache.
+    # Links against the glibc of Debian 12, the base of the container images. Uses no cache.
     container: rust:1.95-bookworm
     defaults:
       run:
@@ -33,17 +33,10 @@ jobs:
             echo "::error::tag $GITHUB_REF_NAME does not match version $version in Cargo.toml"
             exit 1
           fi
-      - run: cargo build --release --locked --bin quorate
+      - run: apt-get update && apt-get install -y --no-install-recommends dpkg-dev jq
+      - run: scripts/release dist
       # The tests ran an unoptimised build without jemalloc.
-      - run: target/release/quorate demo
-      - name: Create the archive and its checksum
-        run: |
-          name="quorate-${GITHUB_REF_NAME#v}-$(rustc --print host-tuple)"
-          mkdir "$name" dist
-          cp -r target/release/quorate LICENSE README.md deploy "$name"
-          tar -czf "dist/$name.tar.gz" "$name"
-          cd dist
-          sha256sum "$name.tar.gz" >SHA256SUMS
+      - run: dpkg --install dist/*.deb && quorate demo
       - uses: actions/upload-artifact@v4
         with:
           name: dist

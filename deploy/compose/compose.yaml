@@ -2,12 +2,12 @@
 # instances share one PostgreSQL database. Do not use it in production: everything runs on one host,
 # with development keys.
 #
-#   cargo build --release --bin quorate
-#   docker build -f deploy/compose/Dockerfile -t quorate target/release
+# In an unpacked release archive (see docs/how-to/install.md):
+#
+#   docker build -f deploy/images/node.Dockerfile -t quorate .
 #   cd deploy/compose
-#   target=../../target/release/quorate
 #   export DB_PASSWORD=…
-#   $target network bootstrap --dir network
+#   ../../bin/quorate network bootstrap --dir network
 #   cp -r network/PartyB network/PartyB-2
 #   docker compose up
 #
