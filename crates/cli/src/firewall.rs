@@ -297,9 +297,9 @@ fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCo
         "Copy the two float stores to each float and the two bridge stores to each bridge. \
          Then set"
     );
-    let [bridge, float] = &names;
-    show!("in {FILE_NAME} of bridges: expectedCertificateSubject = \"{float}\"");
-    show!("in {FILE_NAME} of floats : expectedCertificateSubject = \"{bridge}\"");
+    let [bridge, float] = names.map(|name| quorate_runtime::hocon::quote(name.as_str()));
+    show!("in {FILE_NAME} of bridges: expectedCertificateSubject = {float}");
+    show!("in {FILE_NAME} of floats : expectedCertificateSubject = {bridge}");
     Ok(ExitCode::SUCCESS)
 }
 

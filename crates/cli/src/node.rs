@@ -433,6 +433,7 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
             }
         }
         LifecycleEvent::ReadOnly { rpc, web } => {
+            let rpc = rpc.map_or_else(|| "none".to_owned(), |it| it.to_string());
             service::notify_ready(&format!("read-only: RPC {rpc}"));
             show!("RPC connection address            : {rpc}");
             if let Some(web) = web {
@@ -453,15 +454,18 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
             startup_time: elapsed,
         } => {
             let elapsed = starting.map_or(elapsed, |started| started.elapsed());
+            let rpc = addresses
+                .rpc
+                .map_or_else(|| "none".to_owned(), |it| it.to_string());
             service::notify_ready(&format!(
-                "active in generation {generation}: P2P {}, RPC {}",
-                addresses.p2p, addresses.rpc
+                "active in generation {generation}: P2P {}, RPC {rpc}",
+                addresses.p2p
             ));
             match addresses.p2p.port() {
                 0 => show!("P2P messaging uses                : an external broker"),
                 _ => show!("P2P messaging listens on          : {}", addresses.p2p),
             }
-            show!("RPC connection address            : {}", addresses.rpc);
+            show!("RPC connection address            : {rpc}");
             if let Some(web) = addresses.web {
                 show!("Web address                       : {web}");
             }

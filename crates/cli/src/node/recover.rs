@@ -140,8 +140,9 @@ fn print_member(member: &MemberReport, dry_run: bool) {
     if member.unconfirmed_observations > 0 {
         show!(
             "  The member says that this node observes {} transaction(s). If that is true, add \
-             --observer-of '{name}' to keep other parties' states in the vault.",
-            member.unconfirmed_observations
+             --observer-of '{}' to keep other parties' states in the vault.",
+            member.unconfirmed_observations,
+            name.as_str().replace('\'', r"'\''")
         );
     }
 }

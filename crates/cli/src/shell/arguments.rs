@@ -252,8 +252,13 @@ impl Parser<'_> {
         let start = self.at;
         let close = open.map(|(_, close)| close);
         let mut end = self.text.len();
-        for (offset, c) in self.rest().char_indices() {
+        let mut characters = self.rest().char_indices();
+        while let Some((offset, c)) = characters.next() {
             let at = start + offset;
+            // A legal name may contain a quoted value, as in `O="Example, Inc."`.
+            if c == '"' && self.text[..at].ends_with('=') && skip_quoted(&mut characters) {
+                continue;
+            }
             let ends = match c {
                 ',' => !in_object || self.starts_field(at + 1),
                 c => Some(c) == close,
@@ -316,6 +321,19 @@ impl Parser<'_> {
     }
 }
 
+/// Advances past the next double quote that is not escaped. Returns whether there is one.
+fn skip_quoted(characters: &mut std::str::CharIndices<'_>) -> bool {
+    while let Some((_, c)) = characters.next() {
+        if c == '"' {
+            return true;
+        }
+        if c == '\\' {
+            characters.next();
+        }
+    }
+    false
+}
+
 fn starts_like_number(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);
     digits.starts_with(|c: char| c.is_ascii_digit())
@@ -338,6 +356,16 @@ mod tests {
 
     fn read(text: &str) -> Value {
         Value::Object(parse(text).unwrap_or_else(|error| panic!("{text}: {error}")))
+    }
+
+    #[test]
+    fn printed_legal_name_needs_no_further_quotes() {
+        let name = r#"O="Miller's \"Best\", note: Inc.", L=Oslo, C=NO"#;
+        assert_eq!(
+            parse(&format!("to: {name}, amount: 1")).unwrap()["to"],
+            name
+        );
+        assert!(parse("to: O=\"Unclosed, amount: 1").is_err());
     }
 
     #[test]

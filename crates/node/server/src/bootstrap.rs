@@ -188,7 +188,7 @@ pub fn bootstrap(
     }
     let proposal = options.proposal.as_ref();
     let parameters = parameters.finish(desired, proposal, &ca, &mut warnings)?;
-    distribute(&nodes, &plan.retired, &parameters)?;
+    distribute(&nodes, &plan, &parameters)?;
     for warning in &warnings {
         tracing::warn!("network bootstrapper: {warning}");
     }
@@ -464,20 +464,20 @@ fn publish_node_info(
 }
 
 /// Writes the network parameters and all node infos into every node's directory. Running nodes pick
-/// up the files. The node infos of `retired` nodes are empty, which revokes them.
+/// up the files. The node infos of retired nodes are empty, which revokes them.
 fn distribute(
     nodes: &[BootstrappedNode],
-    retired: &[PlannedNode],
+    plan: &NetworkPlan,
     parameters: &FinalParameters,
 ) -> Result<(), BootstrapError> {
     let infos: Vec<_> = nodes
         .iter()
         .map(|node| (node_info_file(&node.name), node.info.signed.encode()))
-        .chain((retired.iter()).map(|node| (node_info_file(node.name()), Vec::new())))
+        .chain((plan.retired.iter()).map(|node| (node_info_file(node.name()), Vec::new())))
         .collect();
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();
-    for node in nodes {
+    for node in &plan.nodes {
         let dir = node.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
         fs::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
         for (file, bytes) in &infos {
@@ -485,9 +485,11 @@ fn distribute(
         }
         // Write the parameters last, so that the node infos of new notaries exist when the
         // parameters take effect.
-        write_if_changed(&node.directory.join(NETWORK_PARAMETERS_FILE), &parameters)?;
+        let dir = &node.configuration.parameters_directory;
+        fs::create_dir_all(dir).map_err(BootstrapError::io(dir, "write"))?;
+        write_if_changed(&dir.join(NETWORK_PARAMETERS_FILE), &parameters)?;
         if let Some(update) = &update {
-            write_if_changed(&node.directory.join(PARAMETERS_UPDATE_FILE), update)?;
+            write_if_changed(&dir.join(PARAMETERS_UPDATE_FILE), update)?;
         }
     }
     Ok(())

@@ -44,7 +44,7 @@ use quorate_ledger::network::NetworkHostAndPort;
 use quorate_runtime::Secret;
 use quorate_runtime::config::{
     ConfigError, DecodeSummary, OnUnknownKeys, REDACTED, Report, Section, apply_environment,
-    expand_dotted_keys,
+    expand_dotted_keys, substitution_variables,
 };
 use quorate_runtime::hocon::{self, Environment, Kind, Value};
 use quorate_runtime::telemetry::{DEFAULT_MAX_FILE_BYTES, DEFAULT_MAX_ROTATED_FILES, LogSpec};
@@ -117,6 +117,8 @@ pub struct NodeConfiguration {
     pub operations_address: Option<NetworkHostAndPort>,
     /// The directory that holds the key stores and the trust store.
     pub certificates_directory: PathBuf,
+    /// The directory of the network parameter files (`networkParametersPath`).
+    pub parameters_directory: PathBuf,
     /// The password that protects the node's private keys at rest.
     pub key_store_password: Secret,
     /// The password that protects the trust store.
@@ -353,14 +355,6 @@ impl NodeConfiguration {
     }
 }
 
-/// Returns the variables for `${…}` substitutions that the file does not define: the environment
-/// and, as in Corda, `baseDirectory`.
-fn substitution_variables(environment: &Environment, base: &Path) -> Environment {
-    let base = base.to_string_lossy();
-    let directory = ("baseDirectory", &*base);
-    environment.iter().chain([directory]).collect()
-}
-
 /// Decrypts every obfuscated configuration string in place and adds its key path to
 /// `obfuscated_keys`.
 fn deobfuscate(
@@ -475,7 +469,7 @@ fn decode(
         root,
         &[
             (listen_key, p2p_listen.as_ref().filter(|_| !has_broker)),
-            ("rpcSettings", rpc.as_ref().map(|rpc| &rpc.address)),
+            ("rpcSettings", rpc.address.as_ref()),
             ("webAddress", web_address.as_ref()),
             ("operations", operations_address.as_ref()),
         ],
@@ -485,6 +479,7 @@ fn decode(
     let key_store_password = password("keyStorePassword", DEVELOPMENT_KEY_STORE_PASSWORD);
     let trust_store_password = password("trustStorePassword", DEVELOPMENT_TRUST_STORE_PASSWORD);
     let certificates = root.text_or("certificatesDirectory", "certificates");
+    let parameters = root.text("networkParametersPath");
 
     let mut database = database::decode(root, base, dev_mode);
     let mut notary = notary::decode(root, base, dev_mode, my_legal_name.as_ref());
@@ -552,11 +547,12 @@ fn decode(
         app_settings,
         advertised_addresses: advertised,
         p2p_listen: p2p_listen?,
-        rpc: rpc?,
+        rpc,
         rpc_users,
         web_address,
         operations_address,
         certificates_directory: base.join(certificates),
+        parameters_directory: parameters.map_or_else(|| base.to_owned(), |path| base.join(path)),
         key_store_password: key_store_password?,
         trust_store_password: trust_store_password?,
         database: database?,
@@ -751,9 +747,9 @@ fn telemetry(root: &Section<'_>) -> Option<Endpoint> {
         );
     }
     if on && endpoint.is_none() && !section.has("endpoint") {
-        section.report_problem(
+        section.report_warning(
             "endpoint",
-            "is missing; set it to the address of a collector, such as \
+            "is missing, so no spans are sent; set it to the address of a collector, such as \
              \"http://127.0.0.1:4318\"",
         );
     }

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use quorate_identity::X500Name;
 use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
 use quorate_runtime::Entropy;
+use quorate_runtime::hocon::quote;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -126,11 +127,6 @@ notary {{
             .map_err(|error| GenerateError::Configuration(Box::new(error)))?;
         Ok(text)
     }
-}
-
-/// Quotes a HOCON string, which has the syntax of a JSON string.
-fn quote(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
 }
 
 /// Returns the directory of a worker's channel credentials, at the default paths of

@@ -2,12 +2,14 @@
 //!
 //! A legal name identifies a party in certificates, in the network map and in every message, so two
 //! strict rules apply. First, each name has exactly one spelling (attribute order, spaces and
-//! Unicode form), so names can be compared as bytes. Second, no value may contain a character that
-//! needs escaping in a distinguished name, so no parser can be tricked into seeing different
-//! attributes.
+//! Unicode form), so names can be compared as bytes. Second, no value may contain `=`, so a value
+//! cannot be mistaken for further attributes or for another party's full name.
 //!
 //! Start with [`X500Name`]. [`crate::path`] decides whether a certificate may use a name.
 
+mod text;
+
+use std::borrow::Cow;
 use std::fmt;
 use std::io;
 use std::str::FromStr;
@@ -32,9 +34,8 @@ const MIN_ORGANISATION_LETTERS: usize = 2;
 /// The maximum number of characters of rejected input that an error message quotes.
 const EXCERPT_CHARS: usize = 40;
 
-/// The words that an organisation name must not contain, in any letter case, because the name could
-/// be mistaken for a system component.
-const FORBIDDEN_WORDS: [&str; 2] = ["node", "server"];
+/// Ends each value in [`NameParts::values`]. No value may contain this character.
+const VALUE_END: char = '\n';
 
 /// An attribute of an X.500 legal name. The variants are in the order of the canonical text form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,7 +124,7 @@ pub enum NameError {
     /// A comma-separated part of the X.500 name is not of the form `keyword=value`.
     #[error(
         "\"{part}\" in the legal name is not of the form attribute=value; write for example \
-         \"O=PartyA, L=London, C=GB\""
+         \"O=PartyA, L=London, C=GB\", and put a backslash before a comma inside a value"
     )]
     Malformed {
         /// The malformed part of the name, truncated and escaped.
@@ -156,8 +157,8 @@ pub enum NameError {
     /// The value of an attribute of the X.500 legal name contains a character that is not allowed.
     #[error(
         "the attribute {attribute} of the legal name contains the character {character:?} \
-         (U+{:04X}); use Latin letters in their composed form, digits, spaces and simple \
-         punctuation",
+         (U+{:04X}); use Latin, Chinese, Japanese or Korean letters in their composed form, \
+         digits, spaces and simple punctuation",
         u32::from(*.character)
     )]
     ForbiddenCharacter {
@@ -177,15 +178,12 @@ pub enum NameError {
         "the organisation of the legal name must have at least {MIN_ORGANISATION_LETTERS} letters"
     )]
     TooFewLetters,
-    /// The organisation (`O`) of the legal name contains a reserved word, such as `node`.
+    /// A value in the text of the X.500 legal name has a misplaced quote or an invalid escape.
     #[error(
-        "the organisation of the legal name must not contain the word \"{word}\"; choose another \
-         name"
+        "the attribute {0} of the legal name has a misplaced quote or backslash; quote the whole \
+         value, and write \\\" for a quote and \\\\ for a backslash"
     )]
-    ForbiddenWord {
-        /// The reserved word that the organisation name contains.
-        word: &'static str,
-    },
+    Quoting(Attribute),
     /// The country is not an ISO 3166-1 alpha-2 code.
     #[error(
         "\"{code}\" in the legal name is not an ISO 3166-1 country code (two capital \
@@ -208,7 +206,15 @@ pub enum NameError {
 /// order, keywords in any letter case, and spaces around both keywords and values.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, JsonSchema)]
 #[schemars(with = "String", rename = "Name")]
-pub struct X500Name(Arc<str>);
+pub struct X500Name(Arc<NameParts>);
+
+#[derive(PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct NameParts {
+    /// The canonical text. It comes first, because it determines the order of names.
+    text: String,
+    /// The unescaped value of each of [`Attribute::ALL`], which is empty for an absent attribute.
+    values: String,
+}
 
 impl X500Name {
     /// Creates a legal name from the three required attributes. The values are not trimmed.
@@ -295,17 +301,10 @@ impl X500Name {
 
     /// Returns the name's attributes and their values, in canonical order.
     pub fn attributes(&self) -> impl Iterator<Item = (Attribute, &str)> {
-        // Values contain no commas or equals signs, so the canonical text can simply be split.
-        self.0.split(", ").map(|part| {
-            let (keyword, value) = part
-                .split_once('=')
-                .expect("a canonical part is keyword=value");
-            let attribute = Attribute::ALL
-                .into_iter()
-                .find(|attribute| attribute.keyword() == keyword)
-                .expect("a canonical part has a known keyword");
-            (attribute, value)
-        })
+        let all = Attribute::ALL
+            .into_iter()
+            .zip(self.0.values.split(VALUE_END));
+        all.filter(|(_, value)| !value.is_empty())
     }
 
     /// Returns the name's attributes in encoded order, the reverse of the text order (RFC 1779).
@@ -318,7 +317,7 @@ impl X500Name {
     /// Returns the canonical text of the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.0.text
     }
 
     /// Encodes the name as a DER distinguished name, in the attribute order of Corda's
@@ -382,7 +381,7 @@ impl X500Name {
     /// the SHA-256 hash of the canonical text, followed by `.corda.net`.
     #[must_use]
     pub fn sni_hash(&self) -> String {
-        let hash = SecureHash::sha256(self.0.as_bytes());
+        let hash = SecureHash::sha256(self.as_str().as_bytes());
         format!("{}.corda.net", hex::encode(&hash.as_bytes()[..16]))
     }
 
@@ -408,22 +407,29 @@ impl X500Name {
 /// Collects the attribute values of a legal name. Each value is validated when it is set, and
 /// completeness is checked at the end.
 #[derive(Default)]
-struct NameBuilder<'a>([Option<&'a str>; Attribute::ALL.len()]);
+struct NameBuilder<'a>([Option<Cow<'a, str>>; Attribute::ALL.len()]);
 
 impl<'a> NameBuilder<'a> {
-    fn set(&mut self, attribute: Attribute, value: &'a str) -> Result<(), NameError> {
+    fn set(
+        &mut self,
+        attribute: Attribute,
+        value: impl Into<Cow<'a, str>>,
+    ) -> Result<(), NameError> {
+        let value = value.into();
         let slot = &mut self.0[attribute as usize];
         if slot.is_some() {
             return Err(NameError::DuplicateAttribute(attribute));
         }
-        check_value(attribute, value)?;
+        check_value(attribute, &value)?;
         *slot = Some(value);
         Ok(())
     }
 
     fn build(self) -> Result<X500Name, NameError> {
-        let mut text = String::new();
+        let (mut text, mut values) = (String::new(), String::new());
         for (attribute, value) in Attribute::ALL.into_iter().zip(self.0) {
+            values.push_str(value.as_deref().unwrap_or_default());
+            values.push(VALUE_END);
             let Some(value) = value else {
                 if attribute.is_required() {
                     return Err(NameError::MissingAttribute(attribute));
@@ -435,14 +441,14 @@ impl<'a> NameBuilder<'a> {
             }
             text.push_str(attribute.keyword());
             text.push('=');
-            text.push_str(value);
+            text::write_value(&mut text, &value);
         }
         // Long values of three-byte characters can exceed the limit, and such a name could not be
         // parsed again.
         if text.len() > MAX_NAME_BYTES {
             return Err(NameError::TextTooLong { length: text.len() });
         }
-        Ok(X500Name(text.into()))
+        Ok(X500Name(Arc::new(NameParts { text, values })))
     }
 }
 
@@ -462,7 +468,7 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     if length > attribute.max_chars() {
         return Err(NameError::TooLong { attribute, length });
     }
-    let is_forbidden = |&(index, c): &(usize, char)| !is_allowed_char(attribute, index, c);
+    let is_forbidden = |&(index, c): &(usize, char)| !is_allowed_char(index, c);
     if let Some((_, character)) = value.chars().enumerate().find(is_forbidden) {
         return Err(NameError::ForbiddenCharacter {
             attribute,
@@ -472,31 +478,21 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     if value.starts_with(' ') || value.ends_with(' ') || value.contains("  ") {
         return Err(NameError::Spaces(attribute));
     }
-    if attribute == Attribute::Organisation {
-        if value.chars().filter(|c| c.is_alphabetic()).count() < MIN_ORGANISATION_LETTERS {
-            return Err(NameError::TooFewLetters);
-        }
-        let folded = value.to_lowercase();
-        if let Some(word) = FORBIDDEN_WORDS.iter().find(|word| folded.contains(**word)) {
-            return Err(NameError::ForbiddenWord { word });
-        }
+    let letters = value.chars().filter(|c| c.is_alphabetic());
+    if attribute == Attribute::Organisation && letters.count() < MIN_ORGANISATION_LETTERS {
+        return Err(NameError::TooFewLetters);
     }
     Ok(())
 }
 
-/// Returns whether a character is allowed at `index` in an attribute's value. Only Latin script is
-/// allowed, to prevent confusable and right-to-left names. Every allowed character is its own NFKC
-/// form, so a name has one spelling without a normalisation table.
-fn is_allowed_char(attribute: Attribute, index: usize, character: char) -> bool {
+/// Returns whether a character is allowed at `index` in an attribute's value. The list excludes
+/// invisible characters, right-to-left scripts and scripts that resemble Latin. Every allowed
+/// character is its own NFKC form, so a name has one spelling without a normalisation table.
+fn is_allowed_char(index: usize, character: char) -> bool {
     match character {
-        // These characters separate, quote or escape values in the text forms of distinguished
-        // names.
-        ',' | '=' | '"' | '\\' | '+' | ';' | '<' | '>' => false,
+        '=' => false,
         // A leading `#` starts a hexadecimal value in RFC 2253.
         '#' => index > 0,
-        // Corda forbids these in organisation names, but localities such as King's Lynn need the
-        // apostrophe.
-        '$' | '\'' => attribute != Attribute::Organisation,
         ' '..='~' => true,
         // Latin-1 and Latin Extended-A, except for symbols and compatibility characters.
         '\u{00d7}' | '\u{00f7}' => false,
@@ -511,6 +507,10 @@ fn is_allowed_char(attribute: Attribute, index: usize, character: char) -> bool 
         '\u{01f8}'..='\u{021b}' | '\u{0226}'..='\u{0233}' => true,
         // Latin Extended Additional (Vietnamese, Welsh and others), with the same restriction.
         '\u{1e00}'..='\u{1e99}' | '\u{1ea0}'..='\u{1ef9}' => true,
+        // Hiragana, katakana and the ideographic iteration mark.
+        '\u{3041}'..='\u{3096}' | '\u{30a1}'..='\u{30fe}' | '\u{3005}' => true,
+        // CJK Unified Ideographs and Hangul syllables.
+        '\u{4e00}'..='\u{9fff}' | '\u{ac00}'..='\u{d7a3}' => true,
         _ => false,
     }
 }
@@ -533,11 +533,15 @@ impl FromStr for X500Name {
             return Err(NameError::TextTooLong { length: text.len() });
         }
         let mut builder = NameBuilder::default();
-        for part in text.split(',') {
+        for part in text::split_attributes(text) {
             let (keyword, value) = part.split_once('=').ok_or_else(|| NameError::Malformed {
                 part: excerpt(part.trim()),
             })?;
-            let keyword = keyword.trim();
+            let keyword = match keyword.trim() {
+                // Java accepts this alias, which Windows tools print.
+                "S" | "s" => "ST",
+                other => other,
+            };
             let attribute = Attribute::ALL
                 .into_iter()
                 .find(|attribute| attribute.keyword().eq_ignore_ascii_case(keyword))
@@ -545,7 +549,8 @@ impl FromStr for X500Name {
                     keyword: excerpt(keyword),
                 })?;
             // Only plain spaces are trimmed, so that a tab or a line break is reported as an error.
-            builder.set(attribute, value.trim_matches(' '))?;
+            let value = text::read_value(value.trim_matches(' '));
+            builder.set(attribute, value.ok_or(NameError::Quoting(attribute))?)?;
         }
         builder.build()
     }
@@ -570,19 +575,19 @@ fn is_complete_sequence(der: &[u8]) -> bool {
 
 impl fmt::Display for X500Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(&self.0)
+        f.pad(self.as_str())
     }
 }
 
 impl fmt::Debug for X500Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.0, f)
+        fmt::Debug::fmt(self.as_str(), f)
     }
 }
 
 impl Serialize for X500Name {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&self.0)
+        serializer.serialize_str(self.as_str())
     }
 }
 
@@ -596,7 +601,7 @@ impl<'de> Deserialize<'de> for X500Name {
 
 impl BorshSerialize for X500Name {
     fn serialize<W: io::Write>(&self, writer: &mut W) -> io::Result<()> {
-        BorshSerialize::serialize(&*self.0, writer)
+        BorshSerialize::serialize(self.as_str(), writer)
     }
 }
 

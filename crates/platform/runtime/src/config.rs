@@ -16,12 +16,12 @@ mod units;
 
 use std::cell::RefCell;
 use std::fmt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use zeroize::Zeroizing;
 
-use crate::hocon::Origin;
+use crate::hocon::{Environment, Origin};
 
 pub use environment::{apply_environment, expand_dotted_keys};
 pub use nearest::nearest;
@@ -286,6 +286,14 @@ impl DecodeSummary {
         }
         text
     }
+}
+
+/// Returns the variables for `${…}` substitutions that a file does not define: the environment
+/// and, as in Corda, `baseDirectory`.
+pub fn substitution_variables(environment: &Environment, base: &Path) -> Environment {
+    let base = base.to_string_lossy();
+    let directory = ("baseDirectory", &*base);
+    environment.iter().chain([directory]).collect()
 }
 
 #[cfg(test)]

@@ -252,5 +252,11 @@ fn read_text(path: &Path) -> Result<String, ReadFileError> {
     })
 }
 
+/// Formats `text` as a HOCON string in which no variable is expanded.
+pub fn quote(text: &str) -> String {
+    let json = serde_json::Value::from(text).to_string();
+    json.replace("${", "\\u0024{")
+}
+
 #[cfg(test)]
 mod tests;

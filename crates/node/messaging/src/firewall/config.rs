@@ -13,7 +13,7 @@ use quorate_identity::{
 };
 use quorate_runtime::config::{
     ConfigError, DecodeSummary, OnUnknownKeys, Report, Section, apply_environment,
-    expand_dotted_keys,
+    expand_dotted_keys, substitution_variables,
 };
 use quorate_runtime::hocon::{self, Environment, Value};
 use quorate_runtime::{Backoff, Secret};
@@ -235,7 +235,8 @@ impl Configuration {
         options: &LoadOptions,
     ) -> Result<Self, ConfigurationError> {
         let default = base_directory.join(FILE_NAME);
-        let tree = hocon::parse_file(file.unwrap_or(&default), &options.environment)?;
+        let variables = substitution_variables(&options.environment, base_directory);
+        let tree = hocon::parse_file(file.unwrap_or(&default), &variables)?;
         Self::from_tree(tree, base_directory, options)
     }
 
@@ -249,7 +250,8 @@ impl Configuration {
         base_directory: &Path,
         options: &LoadOptions,
     ) -> Result<Self, ConfigurationError> {
-        let tree = hocon::parse_str(text, source, &options.environment)?;
+        let variables = substitution_variables(&options.environment, base_directory);
+        let tree = hocon::parse_str(text, source, &variables)?;
         Self::from_tree(tree, base_directory, options)
     }
 
@@ -421,6 +423,7 @@ impl LinkFiles {
             "keyStorePrivateKeyPassword",
             "a key store has only one password",
         );
+        check_tls_keys(&link);
         link.note_unneeded("crlCheck", "CRLs are not checked");
         let key_store = link.required::<String>("sslKeystore", "specify the link's key store");
         let trust_store =
@@ -577,6 +580,7 @@ fn bridge_inner(section: Section<'_>, defaults: &Defaults<'_>) -> Option<BridgeI
     }
     check_address_list(&section, "floatAddresses", &float_addresses, MAX_FLOATS);
     let expected = expected_subject(&section, "the floats' certificates");
+    section.note_unneeded("enableSNI", "SNI is always sent");
     let link = defaults.link(&section, "tunnelSSLConfiguration");
     section.finish();
     Some(BridgeInnerConfig {
@@ -656,11 +660,34 @@ fn check_unsupported_keys(root: &Section<'_>) {
              section",
         );
     }
-    root.reject_if_true(
-        "enableAMQPPacketTrace",
-        "AMQP frame logging is not supported; remove this key",
+    for (key, reason) in [
+        ("enableAMQPPacketTrace", "AMQP frames are never logged"),
+        ("politeShutdownPeriod", "the shutdown timeout is built in"),
+        ("whitelistedHeaders", "the set of message headers is fixed"),
+        ("jvmArgs", "Quorate does not run on a JVM"),
+        ("systemProperties", "Quorate does not run on a JVM"),
+        ("useProxyForCrls", "CRLs are not checked"),
+    ] {
+        root.note_unneeded(key, reason);
+    }
+    root.warn_ignored(
+        "baseDirectory",
+        "the base directory is set with --base-directory",
     );
-    let revocation = root.section("revocationConfig");
+    root.reject_if_set("bridgeMode", "is Corda 3's name; rename it to firewallMode");
+    check_tls_keys(root);
+}
+
+/// Handles the TLS keys that Corda accepts both at the top level and for each link.
+fn check_tls_keys(section: &Section<'_>) {
+    const SOFT_FAIL: &str = "crlCheckSoftFail";
+    section.note_unneeded("useOpenSsl", "TLS is built in");
+    if section.has(SOFT_FAIL) && !section.boolean_or(SOFT_FAIL, true) {
+        let reason = "CRLs are not checked, so a hard failure cannot be enforced; set it to true";
+        section.report_problem(SOFT_FAIL, reason);
+    }
+    section.note_unneeded(SOFT_FAIL, "CRLs are not checked");
+    let revocation = section.section("revocationConfig");
     match revocation.text("mode").as_deref() {
         Some("HARD_FAIL") => revocation.report_problem(
             "mode",

@@ -75,5 +75,6 @@ impl Drop for ConnectionPermit<'_> {
 /// units.
 fn organisation(peer: &X500Name) -> String {
     let state = peer.state().unwrap_or_default();
-    [peer.organisation(), peer.locality(), state, peer.country()].join(", ")
+    // No value contains the separator.
+    [peer.organisation(), peer.locality(), state, peer.country()].join("=")
 }

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use quorate_identity::node_keys::{KeyPurpose, NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE};
 
 use super::error::{BackupError, FileContext as _};
-use crate::config::{DatabaseConfiguration, NodeConfiguration};
+use crate::config::{DatabaseConfiguration, NodeConfiguration, RpcTls};
 use crate::keys::{describe_subject, stored};
 use crate::network::map::{
     ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX,
@@ -62,8 +62,12 @@ pub(super) fn certificates_name(file: &str) -> String {
 /// node's identity comes last.
 pub(super) fn key_stores(configuration: &NodeConfiguration) -> Vec<(String, PathBuf)> {
     let mut stores = Vec::new();
-    if let Some(tls) = &configuration.rpc.tls {
-        stores.push(("rpc-key-store", tls.key_store_path.clone()));
+    match configuration.rpc.tls.clone() {
+        Some(RpcTls::KeyStore { path, .. }) => stores.push(("rpc-key-store", path)),
+        Some(RpcTls::Pem { certificate, key }) => {
+            stores.extend([("rpc-certificate", certificate), ("rpc-key", key)]);
+        }
+        None => {}
     }
     let bridge = configuration.external_bridge.as_ref();
     if let Some(link) = bridge.and_then(|bridge| bridge.link.as_ref()) {
@@ -77,16 +81,21 @@ pub(super) fn key_stores(configuration: &NodeConfiguration) -> Vec<(String, Path
     stores.into_iter().map(named).collect()
 }
 
-/// Returns whether the network map reads the file with this name below the base directory.
-pub(super) fn is_network_file(name: &str) -> bool {
+/// Returns the location of the file with this name below [`NETWORK`], or `None` if the network map
+/// reads no such file.
+pub(super) fn network_path(configuration: &NodeConfiguration, name: &str) -> Option<PathBuf> {
+    if [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE].contains(&name) {
+        return Some(configuration.parameters_directory.join(name));
+    }
+    is_node_info(name).then(|| configuration.base_directory.join(name))
+}
+
+fn is_node_info(name: &str) -> bool {
     match name.split_once('/') {
         Some((directory, file)) => {
             directory == ADDITIONAL_NODE_INFOS_DIRECTORY && !file.contains('/')
         }
-        None => {
-            name.starts_with(NODE_INFO_PREFIX)
-                || [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE].contains(&name)
-        }
+        None => name.starts_with(NODE_INFO_PREFIX),
     }
 }
 
@@ -125,9 +134,15 @@ pub(super) fn sources(configuration: &NodeConfiguration) -> Result<Vec<Source>, 
             }
         }
     }
+    for name in [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE] {
+        let path = configuration.parameters_directory.join(name);
+        if path.is_file() {
+            sources.push(Source::new(format!("{NETWORK}{name}"), path, true));
+        }
+    }
     for directory in [base.clone(), base.join(ADDITIONAL_NODE_INFOS_DIRECTORY)] {
         for (name, path) in list_files(base, &directory)? {
-            if is_network_file(&name) {
+            if is_node_info(&name) {
                 sources.push(Source::new(format!("{NETWORK}{name}"), path, true));
             }
         }

@@ -275,15 +275,16 @@ impl Backup {
         &self,
         configuration: &NodeConfiguration,
     ) -> Result<(usize, Vec<PathBuf>), BackupError> {
-        let base = &configuration.base_directory;
         let mut files = Vec::new();
         // An existing network map is kept as a whole, because node infos may have been removed from
         // it on purpose. The parameters come last, so that an interrupted run is repeated.
-        let parameters = base.join(NETWORK_PARAMETERS_FILE);
+        let parameters = configuration
+            .parameters_directory
+            .join(NETWORK_PARAMETERS_FILE);
         if !exists(&parameters)? {
-            let network = self.entries(NETWORK);
-            let network = network.filter(|(name, _)| layout::is_network_file(name));
-            files.extend(network.map(|(name, entry)| (entry, base.join(name))));
+            for (name, entry) in self.entries(NETWORK) {
+                files.extend(layout::network_path(configuration, name).map(|path| (entry, path)));
+            }
             files.sort_by_key(|(_, path)| *path == parameters);
         }
         for (name, path) in layout::key_stores(configuration) {

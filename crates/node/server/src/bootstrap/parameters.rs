@@ -40,7 +40,8 @@ impl ExistingParameters {
         let mut diverged = false;
         let mut proposed: Option<ParametersProposal> = None;
         for node in plan.nodes.iter().chain(&plan.retired) {
-            let path = node.directory.join(PARAMETERS_UPDATE_FILE);
+            let directory = &node.configuration.parameters_directory;
+            let path = directory.join(PARAMETERS_UPDATE_FILE);
             if let Ok(found) = ParametersProposal::read(&path, ca.root(), now)
                 && proposed
                     .as_ref()
@@ -48,7 +49,7 @@ impl ExistingParameters {
             {
                 proposed = Some(found);
             }
-            let path = node.directory.join(NETWORK_PARAMETERS_FILE);
+            let path = directory.join(NETWORK_PARAMETERS_FILE);
             if matches!(path.try_exists(), Ok(false)) {
                 continue;
             }

@@ -305,7 +305,7 @@ fn ports(configuration: &NodeConfiguration) -> impl Iterator<Item = Port> + '_ {
     let p2p = (!has_broker).then_some(&configuration.p2p_listen);
     let listening = [
         ("messagingServerAddress", p2p),
-        ("rpcSettings.address", Some(&configuration.rpc.address)),
+        ("rpcSettings.address", configuration.rpc.address.as_ref()),
         ("webAddress", configuration.web_address.as_ref()),
         ("operations.address", operations),
     ];

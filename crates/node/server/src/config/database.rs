@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use quorate_runtime::Secret;
 use quorate_runtime::config::Section;
+use quorate_runtime::hocon::Value;
 use quorate_storage::{DatabaseUrl, Options, Tls, UrlError};
 
 use super::availability::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
@@ -97,17 +98,127 @@ enum Engine {
     Sqlite,
 }
 
+/// The settings of Corda's connection pool, HikariCP, that only tune or monitor it.
+const POOL_TUNING: &[&str] = &[
+    "allowPoolSuspension",
+    "autoCommit",
+    "connectionTestQuery",
+    "driverClassName",
+    "idleTimeout",
+    "initializationFailTimeout",
+    "isolateInternalQueries",
+    "keepaliveTime",
+    "leakDetectionThreshold",
+    "maxLifetime",
+    "minimumIdle",
+    "poolName",
+    "registerMbeans",
+    "transactionIsolation",
+    "validationTimeout",
+];
+
+/// The properties of JDBC drivers that only tune or monitor them.
+const DRIVER_TUNING: &[&str] = &[
+    "ApplicationName",
+    "applicationName",
+    "cachePrepStmts",
+    "connectTimeout",
+    "defaultRowFetchSize",
+    "loginTimeout",
+    "prepStmtCacheSize",
+    "prepStmtCacheSqlLimit",
+    "prepareThreshold",
+    "preparedStatementCacheQueries",
+    "preparedStatementCacheSizeMiB",
+    "reWriteBatchedInserts",
+    "socketTimeout",
+    "tcpKeepAlive",
+    "useServerPrepStmts",
+];
+
+/// The properties of the PostgreSQL driver that select the data or protect the connection.
+const URL_ONLY: &[&str] = &[
+    "currentSchema",
+    "databaseName",
+    "portNumber",
+    "serverName",
+    "ssl",
+    "sslMode",
+    "sslRootCert",
+    "sslmode",
+    "sslrootcert",
+    "targetServerType",
+];
+
+/// Decodes the node's own database.
 pub(super) fn decode(
     root: &Section<'_>,
     base: &Path,
     dev_mode: bool,
 ) -> Option<DatabaseConfiguration> {
     let properties = root.section("dataSourceProperties");
+    let replaces_h2 = dev_mode && selects_embedded_h2(&properties);
+    if replaces_h2 {
+        let reason = format!(
+            "selects Corda's embedded H2 database; in development mode, the node uses the SQLite \
+             file {DEFAULT_FILE} in its base directory instead, and does not read H2 files"
+        );
+        root.report_warning("dataSourceProperties", reason);
+    }
+    decode_sections(root, properties, base, dev_mode, replaces_h2)
+}
+
+/// Decodes the database at `key` that a notary's workers share. H2 is never replaced here, because
+/// workers with separate files would allow double spends.
+pub(super) fn decode_shared(
+    jpa: &Section<'_>,
+    key: &str,
+    base: &Path,
+    dev_mode: bool,
+) -> Option<DatabaseConfiguration> {
+    decode_sections(jpa, jpa.section(key), base, dev_mode, false)
+}
+
+/// Returns whether Corda would run H2 in its own process. That is its default for a missing class
+/// or URL.
+fn selects_embedded_h2(properties: &Section<'_>) -> bool {
+    let source = properties.value("dataSource").and_then(Value::as_object);
+    // An environment variable may set the URL in any letter case.
+    let members = source.into_iter().flatten();
+    let urls = members.filter(|(key, _)| key.eq_ignore_ascii_case("url"));
+    let mut urls = urls.map(|(_, url)| url).chain(properties.value("jdbcUrl"));
+    let is_embedded = |url: &str| {
+        let location = url.strip_prefix("jdbc:h2:");
+        location.is_some_and(|it| !it.starts_with("tcp:") && !it.starts_with("ssl:"))
+    };
+    let class = properties
+        .value("dataSourceClassName")
+        .and_then(Value::text);
+    properties.is_present()
+        && class.is_none_or(|class| class.starts_with("org.h2."))
+        && urls.all(|url| url.text().is_some_and(is_embedded))
+}
+
+fn decode_sections(
+    root: &Section<'_>,
+    properties: Section<'_>,
+    base: &Path,
+    dev_mode: bool,
+    replaces_h2: bool,
+) -> Option<DatabaseConfiguration> {
     let source = properties.section("dataSource");
-    let class = engine_of_class(&properties);
-    let found = match url(&source, "url") {
-        UrlSetting::Missing => url(&properties, "jdbcUrl"),
-        found => found,
+    let (class, found) = if replaces_h2 {
+        (Some(Engine::Sqlite), UrlSetting::Missing)
+    } else {
+        let found = match url(&source, "url") {
+            UrlSetting::Missing => url(&properties, "jdbcUrl"),
+            found => {
+                properties
+                    .reject_if_set("jdbcUrl", "dataSource.url is also set; keep one of the two");
+                found
+            }
+        };
+        (engine_of_class(&properties), found)
     };
     let url = match found {
         UrlSetting::Valid(url) => Some(url),
@@ -141,7 +252,7 @@ pub(super) fn decode(
     let user = source.text("user").or_else(|| properties.text("username"));
     let password = source.secret("password");
     let password = password.or_else(|| properties.secret("password"));
-    if is_sqlite && (user.is_some() || password.is_some()) {
+    if is_sqlite && !replaces_h2 && (user.is_some() || password.is_some()) {
         source.report_warning("user", "has no effect: a SQLite file has no users");
     }
     if let Some(DatabaseUrl::Postgres { ignored, .. }) = &url
@@ -164,16 +275,7 @@ pub(super) fn decode(
             Duration::from_millis(100)..=Duration::from_secs(600),
         )
     });
-    for key in [
-        "minimumIdle",
-        "idleTimeout",
-        "maxLifetime",
-        "autoCommit",
-        "connectionTestQuery",
-        "poolName",
-    ] {
-        properties.note_unneeded(key, "the node manages its own connections");
-    }
+    check_java_settings(&properties, &source);
 
     let section = root.section("database");
     let run_migration = section.boolean_or("runMigration", dev_mode);
@@ -245,6 +347,31 @@ pub(super) fn decode(
         lease_intervals: (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL),
         command_args: format!(" -b {}", base.display()),
     })
+}
+
+/// Handles the settings of Corda's connection pool (`properties`) and JDBC driver (`source`).
+fn check_java_settings(properties: &Section<'_>, source: &Section<'_>) {
+    for (section, keys) in [(properties, POOL_TUNING), (source, DRIVER_TUNING)] {
+        for key in keys {
+            section.note_unneeded(key, "the node manages its own connections");
+        }
+    }
+    for key in URL_ONLY {
+        source.reject_if_set(
+            key,
+            "is read only from the URL; move it there, as in \
+             \"jdbc:postgresql://host:5432/database?sslmode=verify-full\"",
+        );
+    }
+    properties.reject_if_set("schema", "use database.schema instead");
+    properties.reject_if_set(
+        "connectionInitSql",
+        "is never run; apply the settings with ALTER ROLE … SET, and remove this key",
+    );
+    properties.reject_if_true(
+        "readOnly",
+        "use enterpriseConfiguration.readOnlyMode instead",
+    );
 }
 
 enum UrlSetting {

@@ -2,6 +2,7 @@
 //! existing files keep working. A few are rejected.
 
 use quorate_runtime::config::Section;
+use quorate_runtime::hocon::Value;
 
 /// Corda configuration keys that Quorate does not need. They are accepted with a note.
 const UNNEEDED: &[(&[&str], &str)] = &[
@@ -32,6 +33,10 @@ const UNNEEDED: &[(&[&str], &str)] = &[
         "the shell is a separate command: quorate shell",
     ),
     (&["enableSNI"], "SNI is always sent"),
+    (
+        &["disableFreshIdentitiesWarning"],
+        "the node logs no such warning",
+    ),
     (&["useOpenSsl"], "TLS is built in"),
     (
         &["sslHandshakeTimeout"],
@@ -56,13 +61,17 @@ const UNNEEDED: &[(&[&str], &str)] = &[
     (
         &[
             "devModeOptions",
+            "jvmArgs",
             "systemProperties",
             "quasarExcludePackages",
             "reloadCheckpointAfterSuspend",
         ],
         "Quorate does not run on a JVM",
     ),
-    (&["h2Settings", "h2port"], "Quorate does not use H2"),
+    (
+        &["h2Settings", "h2port", "h2Port"],
+        "Quorate does not use H2",
+    ),
     (
         &["flowExternalOperationThreadPoolSize"],
         "the node chooses its concurrency automatically",
@@ -109,10 +118,6 @@ const NO_EFFECT: &[(&[&str], &str)] = &[
         "the application decides which responder handles each flow",
     ),
     (
-        &["custom"],
-        "the settings of an application belong in apps.<name>",
-    ),
-    (
         &["baseDirectory"],
         "the base directory is set with --base-directory; this key only changes the value of \
          ${baseDirectory}",
@@ -130,11 +135,25 @@ pub(super) fn decode(root: &Section<'_>) {
     for (keys, reason) in NO_EFFECT {
         keys.iter().for_each(|key| root.warn_ignored(key, reason));
     }
+    let custom = root.value("custom").and_then(Value::as_object);
+    let is_for_jvm = |key: &String| matches!(key.as_str(), "jvmArgs" | "externalVerifierJvmArgs");
+    if custom.is_some_and(|members| members.keys().all(is_for_jvm)) {
+        root.note_unneeded("custom", "Quorate does not run on a JVM");
+    } else {
+        root.warn_ignored(
+            "custom",
+            "the settings of an application belong in apps.<name>",
+        );
+    }
     // Reject keys that cannot be ignored without silently changing what the operator asked for.
     root.reject_if_set(
         "relay",
         "tunnels to a relay are not supported; forward the port by other means and remove this \
          section",
+    );
+    root.reject_if_true(
+        "useHTTPS",
+        "set rpcSettings.useSsl instead, which also applies to webAddress",
     );
     let test_clock_reason = "a test clock is not supported; remove this key";
     root.reject_if_true("useTestClock", test_clock_reason);

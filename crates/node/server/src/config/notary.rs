@@ -74,7 +74,7 @@ pub(super) fn decode(
         queue_size: number("maxQueueSize", QUEUE_SIZE, 1..=1_000_000),
         eta_threshold,
     };
-    for key in ["batchTimeoutMs", "generateNativeSQL"] {
+    for key in ["batchTimeoutMs", "generateNativeSQL", "maxInputStates"] {
         jpa.note_unneeded(
             key,
             "requests are batched automatically while the previous batch is being committed",
@@ -85,6 +85,7 @@ pub(super) fn decode(
         "connectionRetries",
         "backOffIncrement",
         "backOffBase",
+        "backOffBaseMs",
     ] {
         jpa.note_unneeded(
             key,
@@ -130,12 +131,16 @@ fn shared_database(
     base: &Path,
     dev_mode: bool,
 ) -> Option<DatabaseConfiguration> {
-    jpa.reject_if_set(
-        "dataSource",
-        "use dataSourceProperties { dataSource { url = … } }, as for the node's own database",
-    );
+    // Corda's documentation uses both names for this section.
     if jpa.has("dataSourceProperties") {
-        let mut database = super::database::decode(jpa, base, dev_mode)?;
+        jpa.reject_if_set(
+            "dataSource",
+            "is an alias of dataSourceProperties; keep one of the two",
+        );
+    }
+    let mut names = ["dataSourceProperties", "dataSource"].into_iter();
+    if let Some(key) = names.find(|key| jpa.has(key)) {
+        let mut database = super::database::decode_shared(jpa, key, base, dev_mode)?;
         database.command_args.push_str(" --mode JPA_NOTARY");
         return Some(database);
     }

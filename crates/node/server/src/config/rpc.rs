@@ -15,8 +15,8 @@ const MAX_USERS: usize = 10_000;
 /// The settings of the RPC server for applications and operators.
 #[derive(Debug, Clone)]
 pub struct RpcSettings {
-    /// The address on which the RPC server listens.
-    pub address: NetworkHostAndPort,
+    /// The address on which the RPC server listens, or `None` if the node runs without one.
+    pub address: Option<NetworkHostAndPort>,
     /// Corda's admin RPC address. Quorate serves all clients on one port, so this address is
     /// displayed but never opened.
     pub admin_address: Option<NetworkHostAndPort>,
@@ -24,16 +24,26 @@ pub struct RpcSettings {
     pub tls: Option<RpcTls>,
 }
 
-/// The key store that holds the RPC server's certificate.
+/// The files that hold the RPC server's certificate and private key.
 #[derive(Debug, Clone)]
-pub struct RpcTls {
-    /// The path of the key store file with the RPC server's TLS certificate and key.
-    pub key_store_path: PathBuf,
-    /// The password of the RPC server's TLS key store.
-    pub key_store_password: Secret,
+pub enum RpcTls {
+    /// One file with both: a Quorate key store, PKCS#12 or PEM.
+    KeyStore {
+        /// The value of `keyStorePath`, resolved against the base directory.
+        path: PathBuf,
+        /// The file's password. Empty if none is configured.
+        password: Secret,
+    },
+    /// Two PEM files.
+    Pem {
+        /// The file with the server's certificate and its issuers.
+        certificate: PathBuf,
+        /// The file with the unencrypted private key.
+        key: PathBuf,
+    },
 }
 
-pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> Option<RpcSettings> {
+pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     let section = root.section("rpcSettings");
     let address = match root.parsed::<NetworkHostAndPort>("rpcAddress") {
         Some(deprecated) if !section.has("address") => {
@@ -51,11 +61,7 @@ pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> Option<RpcSett
             );
             None
         }
-        None => section.required(
-            "address",
-            "set it to the address at which applications reach this node, such as \
-             \"localhost:10003\"",
-        ),
+        None => section.parsed("address"),
     };
     let admin_address = section.parsed::<NetworkHostAndPort>("adminAddress");
     section.note_unneeded(
@@ -68,32 +74,38 @@ pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> Option<RpcSett
     let ssl = section.section("ssl");
     let key_store = ssl.text("keyStorePath");
     let password = ssl.secret("keyStorePassword");
-    let tls = match (use_ssl, key_store, password) {
+    let pem = (ssl.text("certificatePath"), ssl.text("keyPath"));
+    let tls = match (use_ssl, key_store, pem) {
         (false, ..) => {
             if ssl.is_present() {
                 section.report_warning("ssl", "has no effect: useSsl is not true");
             }
             None
         }
-        (true, Some(path), Some(key_store_password)) => Some(RpcTls {
-            key_store_path: base.join(path),
-            key_store_password,
+        (true, Some(path), (None, None)) => Some(RpcTls::KeyStore {
+            path: base.join(path),
+            password: password.unwrap_or_else(|| Secret::new("")),
+        }),
+        (true, None, (Some(certificate), Some(key))) => Some(RpcTls::Pem {
+            certificate: base.join(certificate),
+            key: base.join(key),
         }),
         (true, ..) => {
             section.report_problem(
                 "ssl",
-                "useSsl = true requires ssl { keyStorePath = …, keyStorePassword = … }",
+                "useSsl = true requires either ssl { keyStorePath = …, keyStorePassword = … } or \
+                 ssl { certificatePath = …, keyPath = … }",
             );
             None
         }
     };
     ssl.finish();
     section.finish();
-    Some(RpcSettings {
-        address: address?,
+    RpcSettings {
+        address,
         admin_address,
         tls,
-    })
+    }
 }
 
 pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
@@ -114,8 +126,8 @@ pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
             "NONE" => {}
             "SHIRO_1_CRYPT" => source.report_problem(
                 "passwordEncryption",
-                "Shiro password hashes are not supported; use NONE and read the password \
-                 from an environment variable, as in password = \"${RPC_PASSWORD}\"",
+                "Shiro password hashes are not supported; use NONE and set each password to the \
+                 output of `quorate keys hash-password`",
             ),
             _ => source.report_problem("passwordEncryption", "must be NONE"),
         }

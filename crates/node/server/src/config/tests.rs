@@ -1,3 +1,5 @@
+mod corda;
+
 use super::*;
 use proptest::prelude::*;
 use quorate_runtime::config::Problem;
@@ -175,7 +177,10 @@ fn corda_hot_cold_example_is_accepted() {
         "lb.example.com:10002"
     );
     assert_eq!(config.p2p_listen.to_string(), "0.0.0.0:10002");
-    assert_eq!(config.rpc.address.to_string(), "10.0.0.4:10003");
+    assert_eq!(
+        config.rpc.address.as_ref().unwrap().to_string(),
+        "10.0.0.4:10003"
+    );
     assert_eq!(
         config.rpc.admin_address.as_ref().unwrap().to_string(),
         "10.0.0.4:10004"
@@ -280,7 +285,10 @@ fn generated_example_is_accepted() {
     let config = parse_valid(GENERATED_EXAMPLE);
     assert_eq!(config.my_legal_name.to_string(), "O=PartyB, L=Osaka, C=JP");
     assert_eq!(config.p2p_listen.to_string(), "0.0.0.0:10008");
-    assert_eq!(config.rpc.address.to_string(), "0.0.0.0:10009");
+    assert_eq!(
+        config.rpc.address.as_ref().unwrap().to_string(),
+        "0.0.0.0:10009"
+    );
     assert_eq!(config.rpc_users[0].username, "user1");
     assert_eq!(config.database.schema.as_deref(), Some("my_schema"));
     assert!(config.dev_mode && config.database.run_migration && !config.mutual_exclusion.enabled);
@@ -373,7 +381,6 @@ fn all_missing_keys_are_reported() {
     for key in [
         "myLegalName",
         "p2pAddress",
-        "rpcSettings.address",
         "keyStorePassword",
         "trustStorePassword",
     ] {
@@ -423,7 +430,7 @@ fn invalid_values_are_rejected_with_remedy() {
         ("webAddress = \"localhost:10003\"", "`rpcSettings`"),
         ("rpcSettings.standAloneBroker = true", "not supported"),
         (
-            "dataSourceProperties.dataSource.url = \"jdbc:h2:file:./x\"",
+            "dataSourceProperties.dataSource.url = \"jdbc:h2:tcp://db/x\"",
             "H2",
         ),
         (
@@ -503,7 +510,7 @@ fn invalid_values_are_rejected_with_remedy() {
             "NONE",
         ),
         (
-            "dataSourceProperties.dataSource.user = u",
+            "dataSourceProperties.dataSourceClassName = org.postgresql.ds.PGSimpleDataSource",
             "dataSourceProperties.dataSource",
             "`url` is missing",
         ),
@@ -719,10 +726,8 @@ fn all_settings_are_decoded() {
     assert_eq!(config.web_address.unwrap().port(), 10004);
     assert_eq!(config.operations_address.unwrap().port(), 9443);
     assert_eq!(config.certificates_directory, Path::new("/etc/keys"));
-    assert_eq!(
-        config.rpc.tls.unwrap().key_store_path,
-        Path::new(BASE).join("certificates/rpc.json")
-    );
+    let rpc_store = Path::new(BASE).join("certificates/rpc.json");
+    assert!(matches!(config.rpc.tls, Some(RpcTls::KeyStore { path, .. }) if path == rpc_store));
     let notary = config.notary.unwrap();
     assert_eq!(notary.service.batch_size, 7);
     assert!(notary.service.validating && notary.service_legal_name.is_some());
@@ -876,7 +881,10 @@ fn environment_and_flags_override_file() {
     };
     let text = minimal_with("keyStorePassword = a, trustStorePassword = trustpass");
     let config = parse_with(&text, &options).unwrap();
-    assert_eq!(config.rpc.address.to_string(), "0.0.0.0:20003");
+    assert_eq!(
+        config.rpc.address.as_ref().unwrap().to_string(),
+        "0.0.0.0:20003"
+    );
     assert!(!config.database.run_migration && !config.dev_mode);
     assert_eq!(config.mutual_exclusion.machine_name, "pod-0");
     assert_eq!(config.advertised_addresses.len(), 2);

@@ -106,7 +106,12 @@ impl Node {
                 let link = link.map(|files| files.load(now)).transpose()?;
                 let rpc_tls = load_rpc_tls(&configuration, &clock)?;
                 let own = configuration.local_node_info(&keys);
-                let map = NetworkMap::load(&configuration.base_directory, &own, clock)?;
+                let map = NetworkMap::load(
+                    &configuration.base_directory,
+                    &configuration.parameters_directory,
+                    &own,
+                    clock,
+                )?;
                 Ok::<_, NodeError>((configuration, keys, link, rpc_tls, map))
             })
             .await??

@@ -62,7 +62,7 @@ pub enum LifecycleEvent {
     /// This node instance is read-only: it serves RPC queries and takes no lease.
     ReadOnly {
         /// The address for gRPC clients.
-        rpc: SocketAddr,
+        rpc: Option<SocketAddr>,
         /// The address for HTTP clients and health probes, if configured.
         web: Option<SocketAddr>,
     },

@@ -18,20 +18,20 @@ use crate::error::NodeError;
 pub struct ListenAddresses {
     /// The address on which the node accepts connections from other nodes.
     pub p2p: SocketAddr,
-    /// The address for gRPC clients.
-    pub rpc: SocketAddr,
+    /// The address for gRPC clients, if configured.
+    pub rpc: Option<SocketAddr>,
     /// The address for HTTP clients and health probes, if configured.
     pub web: Option<SocketAddr>,
 }
 
-/// Starts the gRPC server and, if configured, the HTTP server. Returns their listen addresses and
+/// Starts the gRPC and HTTP servers, each if configured. Returns their listen addresses and
 /// their dispatcher.
 pub(super) async fn start_rpc_servers(
     prepared: &PreparedNode,
     operations: Arc<dyn NodeOperations>,
     traces: Traces,
     tasks: &Tasks,
-) -> Result<(SocketAddr, Option<SocketAddr>, Arc<RpcDispatcher>), NodeError> {
+) -> Result<(Option<SocketAddr>, Option<SocketAddr>, Arc<RpcDispatcher>), NodeError> {
     let configuration = &prepared.configuration;
     if let Some(instance) = &prepared.instance_operations {
         instance.set_serving(&operations);
@@ -39,9 +39,12 @@ pub(super) async fn start_rpc_servers(
     let dispatcher = new_dispatcher(operations, rpc_options(prepared, traces)?);
     // Both servers carry the same passwords, so both use the same TLS configuration.
     let listen = |address: String| ListenOptions::new(address, prepared.rpc_tls.clone());
-    let options = listen(configuration.rpc.address.to_string());
-    let rpc = in_use::retry_bind(|| RpcServer::bind(&options)).await?;
-    let address = rpc.address();
+    let mut rpc = None;
+    if let Some(address) = &configuration.rpc.address {
+        let options = listen(address.to_string());
+        rpc = Some(in_use::retry_bind(|| RpcServer::bind(&options)).await?);
+    }
+    let address = rpc.as_ref().map(RpcServer::address);
     let mut web = None;
     if let Some(address) = &configuration.web_address {
         let options = listen(address.to_string());
@@ -50,7 +53,9 @@ pub(super) async fn start_rpc_servers(
         let server = server.with_console(prepared.console.clone());
         server.serve(tasks, Arc::clone(&dispatcher));
     }
-    rpc.serve(tasks, Arc::clone(&dispatcher));
+    if let Some(rpc) = rpc {
+        rpc.serve(tasks, Arc::clone(&dispatcher));
+    }
     Ok((address, web, dispatcher))
 }
 

@@ -168,6 +168,7 @@ impl NetworkMap {
     /// directory cannot be used. Invalid node infos of other nodes are only logged.
     pub fn load(
         base_directory: &Path,
+        parameters_directory: &Path,
         own: &LocalNodeInfo<'_>,
         clock: Clock,
     ) -> Result<Self, NetworkMapError> {
@@ -175,7 +176,7 @@ impl NetworkMap {
         let now = poll_time(&clock);
         let agreed = AcceptedParametersSender::new(None);
         let parameters = ParametersWatcher::load(
-            base_directory,
+            parameters_directory,
             agreed.subscribe(),
             trust_root.clone(),
             now.wall,

@@ -638,7 +638,9 @@ mod tests {
             info.publish(&dir, &[], time).unwrap();
         }
         let (clock, _) = Clock::manual(now.0 * 1_000_000);
-        NetworkMap::load(path, &own_info, clock).unwrap().snapshot()
+        NetworkMap::load(path, path, &own_info, clock)
+            .unwrap()
+            .snapshot()
     }
 
     #[test]

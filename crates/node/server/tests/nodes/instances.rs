@@ -120,7 +120,7 @@ impl TestNetwork {
             node: node.await.unwrap(),
             machine: configuration.mutual_exclusion.machine_name,
             p2p: local(&configuration.p2p_listen),
-            rpc: local(&configuration.rpc.address),
+            rpc: local(configuration.rpc.address.as_ref().unwrap()),
             database: None,
         };
         until("the instance has started", async || {

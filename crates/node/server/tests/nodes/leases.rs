@@ -26,7 +26,7 @@ fn lease_config(update: u64, wait: u64) -> String {
 /// Waits until none of the node's ports is open.
 async fn wait_until_ports_closed(node: &ActiveNode) {
     let addresses = &node.addresses;
-    let ports = [Some(addresses.p2p), Some(addresses.rpc), addresses.web];
+    let ports = [Some(addresses.p2p), addresses.rpc, addresses.web];
     for address in ports.into_iter().flatten() {
         until("the port is closed", async || {
             TcpStream::connect(address).await.is_err()

@@ -61,6 +61,33 @@ async fn start_and_stop_repeatedly() {
     assert_eq!(world.performed("PartyA").len(), rounds / 5);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn payment_works_with_quoted_name_moved_parameters_and_no_rpc() {
+    const PAYEE: &str = r#""Miller's \"Best\", Inc.""#;
+    let legal_name = format!("myLegalName = {}", json!(name(PAYEE)));
+    let world = TestNetwork::new(vec![
+        node_spec("PartyA").with("networkParametersPath = parameters"),
+        node_spec("PartyB").with(&legal_name),
+        node_spec("Notary")
+            .notary()
+            .with("rpcSettings = null, webAddress = null"),
+    ])
+    .await;
+    let directory = world.directory("PartyA");
+    assert!(directory.join("parameters/network-parameters").exists());
+    assert!(!directory.join("network-parameters").exists());
+    let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
+    assert_eq!(notary.addresses.rpc, None);
+    let (payer, payee) = (a.client().await, b.client().await);
+    issue(&payer, "5").await;
+    pay(&payer, "5", PAYEE).await.unwrap();
+    until("the payee has the cash", async || {
+        balance(&payee).await == 500
+    })
+    .await;
+    stop_all([a, b, notary]).await;
+}
+
 /// A failed start reports the cause, releases the lease and closes its resources.
 #[test]
 #[ignore = "full tier: starts a node many times, and waits for occupied ports"]
@@ -78,7 +105,7 @@ async fn start_with_unusable_addresses() {
     let mut before = None;
     let listeners = [
         ("messagingServerAddress", addresses.p2p),
-        ("rpcSettings.address", addresses.rpc),
+        ("rpcSettings.address", addresses.rpc.unwrap()),
         ("webAddress", addresses.web.unwrap()),
     ];
     for (round, (key, address)) in listeners.repeat(3).into_iter().enumerate() {

@@ -48,7 +48,11 @@ enterpriseConfiguration {{ readOnlyMode = true }}
         reports.role().await == "read-only"
     })
     .await;
-    let address = load_configuration(&directory).rpc.address.to_string();
+    let address = load_configuration(&directory)
+        .rpc
+        .address
+        .unwrap()
+        .to_string();
     let options = Options::new([address], "admin", Password::new("secret"));
     let reader = Client::connect(options).await.unwrap();
     // The watchdog's health check passes.

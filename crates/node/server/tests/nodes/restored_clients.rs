@@ -98,7 +98,7 @@ async fn retry_across_a_restore_does_not_run_the_flow_again() {
     start(&a.client().await, "lost").await.unwrap();
 
     // This client sends both requests again, and gets no response before the restore.
-    let proxy = Proxy::start(a.addresses.rpc.port()).unwrap();
+    let proxy = Proxy::start(a.addresses.rpc.unwrap().port()).unwrap();
     let address = format!("127.0.0.1:{}", proxy.port());
     let mut options = Options::new([address], "admin", Password::new("secret"));
     options.backoff_max = Duration::from_millis(100);

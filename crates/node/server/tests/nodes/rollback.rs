@@ -112,7 +112,7 @@ async fn idle_node_waits_for_recovery_when_its_generation_goes_back() {
     assert_eq!((health.ok, health.role.as_str()), (false, "quarantined"));
     assert_contains(&health.message, "quorate node recover");
     assert!(!reports.send_control(ControlRequest::Check).await.ok);
-    for address in [a.addresses.p2p, a.addresses.rpc] {
+    for address in [a.addresses.p2p, a.addresses.rpc.unwrap()] {
         assert!(TcpStream::connect(address).await.is_err());
     }
     let store = connect_store(&world.directory("PartyA")).await;

@@ -502,7 +502,7 @@ impl ActiveNode {
         user: &str,
         password: &str,
     ) -> Result<Client, ClientError> {
-        let address = self.addresses.rpc.to_string();
+        let address = self.addresses.rpc.unwrap().to_string();
         let mut options = Options::new([address], user, Password::new(password));
         options.backoff_max = Duration::from_millis(100);
         // A heavily loaded host must not break the connection.

@@ -145,7 +145,13 @@ impl NetworkDir {
         let now = UnixTime(self.clock.now_seconds());
         let keys = load_or_create(&configuration.key_options(), now).unwrap();
         let own = configuration.local_node_info(&keys);
-        let map = NetworkMap::load(&directory, &own, self.clock.clone()).unwrap();
+        let map = NetworkMap::load(
+            &directory,
+            &configuration.parameters_directory,
+            &own,
+            self.clock.clone(),
+        )
+        .unwrap();
         assert!(
             !map.own().written,
             "the bootstrapper must already have written the node info"

@@ -83,7 +83,7 @@ impl Fixture {
             addresses: &self.addresses,
             provides_notary_service: true,
         };
-        NetworkMap::load(self.path(), &own, self.clock.clone())
+        NetworkMap::load(self.path(), self.path(), &own, self.clock.clone())
     }
 
     fn set_time(&self, time: UnixTime) {

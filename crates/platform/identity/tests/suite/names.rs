@@ -51,6 +51,27 @@ fn any_order_and_spacing_gives_the_canonical_text() {
 }
 
 #[test]
+fn corda_4_names_are_accepted() {
+    for (written, value, printed) in [
+        ("Observer Node", "Observer Node", "Observer Node"),
+        ("Miller's $ Bank", "Miller's $ Bank", "Miller's $ Bank"),
+        ("さくら銀行", "さくら銀行", "さくら銀行"),
+        (r#""Plain""#, "Plain", "Plain"),
+        (r"Caf\C3\A9", "Café", "Café"),
+        (r"Ab\, Inc.", "Ab, Inc.", r#""Ab, Inc.""#),
+        (r#" "Ab, Inc." "#, "Ab, Inc.", r#""Ab, Inc.""#),
+        (r#"A \"B\" \\"#, r#"A "B" \"#, r#""A \"B\" \\""#),
+    ] {
+        let parsed = name(&format!("O={written}; L=Oslo, S=Viken, C=NO"));
+        assert_eq!(parsed.organisation(), value);
+        assert_eq!(
+            parsed.as_str(),
+            format!("O={printed}, L=Oslo, ST=Viken, C=NO")
+        );
+    }
+}
+
+#[test]
 fn each_rule_has_its_own_error() {
     use Attribute::*;
     use NameError::*;
@@ -67,10 +88,18 @@ fn each_rule_has_its_own_error() {
     check("O=X,L=Osaka,C=JP", TooFewLetters);
     check("O=1234,L=Osaka,C=JP", TooFewLetters);
     check("O=Party  A,L=Osaka,C=JP", Spaces(Organisation));
-    check("O=My Node,L=Osaka,C=JP", ForbiddenWord { word: "node" });
+    for value in [
+        r#""Ab"#, r#"A"b"c"#, r#""Ab"c"#, r#""Ab\""#, r"Ab\", r"Ab\z", r"Ab\ff",
+    ] {
+        check(&format!("L=Osaka,C=JP,O={value}"), Quoting(Organisation));
+    }
+    let (attribute, character) = (CommonName, '=');
     check(
-        "O=SERVERS Ltd,L=Osaka,C=JP",
-        ForbiddenWord { word: "server" },
+        r#"CN="x, O=PartyB",O=PartyA,L=Osaka,C=JP"#,
+        ForbiddenCharacter {
+            attribute,
+            character,
+        },
     );
     for code in ["XX", "jp"] {
         let text = format!("O=PartyA,L=Osaka,C={code}");
@@ -100,8 +129,8 @@ fn each_rule_has_its_own_error() {
         check(&text(length), TooLong { attribute, length });
     }
     for character in [
-        '=', '$', '"', '\'', '\\', '+', ';', '<', '\0', '\t', '\n', '\u{7f}', 'а', '中',
-        '\u{200b}', '\u{202e}', '\u{301}', 'ſ', '×', 'ǃ', 'ƿ', 'ǆ', 'ẛ',
+        '=', '\0', '\t', '\n', '\u{7f}', 'а', 'א', 'ｱ', '\u{200b}', '\u{202e}', '\u{301}', 'ſ',
+        '×', 'ǃ', 'ƿ', 'ǆ', 'ẛ',
     ] {
         let expected = ForbiddenCharacter {
             attribute: Organisation,
@@ -178,10 +207,6 @@ fn value(max: usize) -> impl Strategy<Value = String> {
     proptest::string::string_regex(&format!("[A-Za-z0-9À-ÖØ-öø-ıĴ-ľŁ-ňŊ-ž&.()/-]{{2,{max}}}"))
         .expect("a pattern")
         .prop_map(|text| format!("Ab{}", &text.chars().skip(2).collect::<String>()))
-        .prop_filter("contains a reserved word", |text| {
-            let folded = text.to_lowercase();
-            !folded.contains("node") && !folded.contains("server")
-        })
 }
 
 #[test]
@@ -193,6 +218,16 @@ fn trailing_der_bytes_are_rejected() {
 }
 
 proptest! {
+    #[test]
+    fn punctuation_round_trips(value in r#"[a",\\]( ?[a2,;+<>#$'"\\]){0,12}"#) {
+        let built = X500Name::new("PartyA", &value, "NO").expect("a legal name");
+        prop_assert_eq!(built.locality(), value.as_str());
+        prop_assert_eq!(&name(built.as_str()), &built);
+        prop_assert_eq!(&X500Name::from_der(&built.to_der()).expect("own DER"), &built);
+        let wire = borsh::to_vec(&built).expect("bytes");
+        prop_assert_eq!(&borsh::from_slice::<X500Name>(&wire).expect("own bytes"), &built);
+    }
+
     #[test]
     fn every_name_survives_text_der_and_wire(
         organisation in value(128),

@@ -367,7 +367,7 @@ impl<'a> Section<'a> {
         let Some(value) = self.value(key) else {
             return Vec::new();
         };
-        let Kind::Array(items) = &value.kind else {
+        let Some(items) = list_items(value) else {
             let actual = value.type_description();
             let reason = format!("is {actual} but must be a list `[ {{ … }}, … ]`");
             self.report_problem(key, reason);
@@ -376,7 +376,7 @@ impl<'a> Section<'a> {
         let path = self.full_key(key);
         let indexed_section =
             |(index, item)| Section::new(self.report, format!("{path}[{index}]"), Some(item));
-        items.iter().enumerate().map(indexed_section).collect()
+        items.into_iter().enumerate().map(indexed_section).collect()
     }
 
     /// Finishes decoding this configuration section and reports the keys that were never requested
@@ -387,12 +387,10 @@ impl<'a> Section<'a> {
     pub fn finish(self) {}
 
     fn elements(&self, key: &str) -> impl Iterator<Item = (&'a Value, &'a str)> + '_ {
-        let values: &'a [Value] = self.value(key).map_or(&[], |value| match &value.kind {
-            Kind::Array(items) => items.as_slice(),
-            _ => std::slice::from_ref(value),
-        });
+        let items = |value| list_items(value).unwrap_or_else(|| vec![value]);
+        let values = self.value(key).map(items).unwrap_or_default();
         let key = key.to_owned();
-        values.iter().filter_map(move |value| {
+        values.into_iter().filter_map(move |value| {
             let text = value.text();
             if text.is_none() {
                 let actual = value.type_description();
@@ -445,6 +443,23 @@ impl<'a> Section<'a> {
         self.report
             .add_setting(self.full_key(key), default.to_string(), None);
         default
+    }
+}
+
+/// Returns the elements of a list. As in Typesafe Config, an object whose keys are numbers counts
+/// as a list.
+fn list_items(value: &Value) -> Option<Vec<&Value>> {
+    match &value.kind {
+        Kind::Array(items) => Some(items.iter().collect()),
+        Kind::Object(members) if !members.is_empty() => {
+            let mut items = Vec::new();
+            for (key, item) in members {
+                items.push((key.parse::<u32>().ok()?, item));
+            }
+            items.sort_by_key(|(index, _)| *index);
+            Some(items.into_iter().map(|(_, item)| item).collect())
+        }
+        _ => None,
     }
 }
 

@@ -180,3 +180,12 @@ fn secret_debug_output_is_redacted() {
     assert_eq!(format!("{secret:?}"), REDACTED);
     assert_eq!(secret.expose(), "s3cret");
 }
+
+#[test]
+fn numbered_keys_form_a_list() {
+    let text = "port = 1, addresses.10 = b, addresses.9 = a, users.0.user = u";
+    let (description, _) = decode(text, &[]).unwrap();
+    for line in ["addresses = [a, b]", "users[0].user = u"] {
+        assert!(description.contains(line), "{description}");
+    }
+}

@@ -57,9 +57,11 @@ pub(super) fn parse_bytes(text: &str) -> Result<u64, UnitError> {
         "kB" | "KB" | "kilobyte" | "kilobytes" => 1e3,
         "MB" | "megabyte" | "megabytes" => 1e6,
         "GB" | "gigabyte" | "gigabytes" => 1e9,
+        "TB" | "terabyte" | "terabytes" => 1e12,
         "K" | "k" | "Ki" | "KiB" | "kibibyte" | "kibibytes" => 1024.0,
         "M" | "m" | "Mi" | "MiB" | "mebibyte" | "mebibytes" => 1024.0 * 1024.0,
         "G" | "g" | "Gi" | "GiB" | "gibibyte" | "gibibytes" => 1024.0 * 1024.0 * 1024.0,
+        "T" | "t" | "Ti" | "TiB" | "tebibyte" | "tebibytes" => (1_u64 << 40) as f64,
         _ => return Err(UnitError::SizeUnit),
     };
     let bytes = (number * factor).round();
@@ -126,6 +128,7 @@ mod tests {
             ("10 MiB", 10_485_760),
             ("1.5kB", 1500),
             ("2G", 2 << 30),
+            ("1 TiB", 1 << 40),
         ] {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }

@@ -166,6 +166,7 @@ impl<'a> Parser<'a> {
         let keys = self.parse_key()?;
         let key = || keys.join(".").escape_debug().to_string();
         let mut append = false;
+        self.skip_trivia_before(&[":", "=", "+=", "{"]);
         match self.peek() {
             Some(':' | '=') => self.bump(),
             Some('+') if self.peek_at(1) == Some('=') => {
@@ -209,9 +210,9 @@ impl<'a> Parser<'a> {
     /// Parses a dotted key, up to the separator before its value.
     fn parse_key(&mut self) -> Result<Vec<String>, Error> {
         self.parse_dotted_path("a key", |parser| match parser.peek() {
-            None | Some(':' | '=' | '{' | '\n') => true,
+            None | Some(':' | '=' | '{' | '\n' | '#') => true,
             Some('+') => parser.peek_at(1) == Some('='),
-            _ => false,
+            _ => parser.is_at_comment(),
         })
     }
 
@@ -502,6 +503,15 @@ impl<'a> Parser<'a> {
                 Some(character) if is_space(character) || character == '\n' => self.bump(),
                 _ => return,
             }
+        }
+    }
+
+    /// Skips whitespace, newlines and comments only if one of `tokens` follows them.
+    fn skip_trivia_before(&mut self, tokens: &[&str]) {
+        let start = (self.position, self.line, self.column);
+        self.skip_trivia();
+        if !tokens.iter().any(|token| self.has_text_at(0, token)) {
+            (self.position, self.line, self.column) = start;
         }
     }
 

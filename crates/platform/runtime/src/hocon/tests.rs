@@ -69,6 +69,34 @@ fn separators_comments_and_keys() {
 }
 
 #[test]
+fn separator_may_follow_on_a_later_line() {
+    assert_parses_to(
+        "a\r\n{ x = 1 }\nb // why\n= 2\nc # why\n\n: 3\nd\n+= 4",
+        json!({"a":{"x":1},"b":2,"c":3,"d":[4]}),
+    );
+}
+
+#[test]
+fn nested_includes_resolve_their_own_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    for (name, text) in [
+        ("a.conf", "db { include\"b.conf\" }"),
+        ("b.conf", "include\n  required(\n\"c.conf\"\n)"),
+        ("c.conf", "x = 1, y = ${x}"),
+    ] {
+        std::fs::write(dir.path().join(name), text).unwrap();
+    }
+    let value = parse_file(&dir.path().join("a.conf"), &environment()).unwrap();
+    assert_eq!(value.to_json(), json!({"db":{"x":1,"y":1}}));
+}
+
+#[test]
+fn quoted_text_round_trips() {
+    let text = r#"O="A, \${HOST}""#;
+    assert_parses_to(&format!("a = {}", quote(text)), json!({"a": text}));
+}
+
+#[test]
 fn unquoted_strings() {
     assert_parses_to(
         "a = corda_is_awesome\nb = two words \nc = 10s\nd = 007\ne = 1e+5\nf = /var/log/x-1_y;z",

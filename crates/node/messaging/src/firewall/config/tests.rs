@@ -175,9 +175,9 @@ fn errors_name_the_key_and_remedy() {
             "set OFF",
         ),
         (
-            format!("{FLOAT}enableAMQPPacketTrace = true"),
-            "enableAMQPPacketTrace",
-            "remove",
+            format!("{FLOAT}crlCheckSoftFail = false"),
+            "crlCheckSoftFail",
+            "set it to true",
         ),
         (
             format!("{FLOAT}tunnelingCryptoServiceConfig.name = X"),
@@ -251,5 +251,22 @@ fn deployment_examples_load_without_warnings() {
         let loaded = loaded.unwrap_or_else(|error| panic!("{name}: {error}"));
         let warnings = loaded.findings.warnings;
         assert!(warnings.is_empty(), "{name}: {warnings:?}");
+    }
+}
+
+#[test]
+fn keys_without_effect_produce_notes() {
+    for line in [
+        "politeShutdownPeriod = 2500",
+        "crlCheckSoftFail = true",
+        "enableAMQPPacketTrace = true",
+        "networkParametersPath = ${baseDirectory}/network-parameters",
+        "floatOuterConfig.tunnelSSLConfiguration.crlCheckSoftFail = true",
+    ] {
+        let notes = parse(&format!("{FLOAT}{line}")).unwrap().findings.notes;
+        assert!(
+            notes.len() == 1 && line.starts_with(&notes[0].key),
+            "{notes:?}"
+        );
     }
 }

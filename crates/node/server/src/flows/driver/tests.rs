@@ -188,7 +188,7 @@ impl TestNode {
             addresses: &[address],
             provides_notary_service: false,
         };
-        let network = NetworkMap::load(path, &own, clock.clone())
+        let network = NetworkMap::load(path, path, &own, clock.clone())
             .unwrap()
             .subscribe();
 

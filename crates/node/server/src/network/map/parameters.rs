@@ -101,12 +101,12 @@ pub(super) struct ParametersWatcher {
 
 impl ParametersWatcher {
     pub(super) fn load(
-        base_directory: &Path,
+        directory: &Path,
         agreed: watch::Receiver<Option<Arc<VerifiedParameters>>>,
         trust_root: Certificate,
         now: UnixTime,
     ) -> Result<Self, NetworkMapError> {
-        let path = base_directory.join(NETWORK_PARAMETERS_FILE);
+        let path = directory.join(NETWORK_PARAMETERS_FILE);
         if matches!(path.try_exists(), Ok(false)) {
             return Err(NetworkMapError::ParametersMissing { path });
         }
@@ -116,7 +116,7 @@ impl ParametersWatcher {
         Ok(Self {
             trust_root,
             file,
-            update_file: WatchedFile::new(base_directory.join(PARAMETERS_UPDATE_FILE)),
+            update_file: WatchedFile::new(directory.join(PARAMETERS_UPDATE_FILE)),
             agreed,
             known: KnownParameters {
                 current: Arc::new(parameters),

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::super::{Error, MAX_INCLUDE_DEPTH, MAX_INCLUDES, Origin, ReadFileError, read_text};
-use super::{Parser, Slot, is_space};
+use super::{Parser, Slot};
 
 impl Parser<'_> {
     /// Parses an `include` directive and merges the included file into `slot`. Returns `false` if
@@ -16,13 +16,14 @@ impl Parser<'_> {
             return Ok(false);
         }
         let mut ahead = KEYWORD.len();
-        while self.peek_at(ahead).is_some_and(is_space) {
+        while self.peek_at(ahead).is_some_and(char::is_whitespace) {
             ahead += 1;
         }
         // `include = 1` and `includes = 1` are ordinary keys.
         let argument_prefixes = ["\"", "file(", "required(", "url(", "classpath(", "package("];
         let is_followed_by = |start: &str| self.has_text_at(ahead, start);
-        if ahead == KEYWORD.len() || !argument_prefixes.iter().any(|start| is_followed_by(start)) {
+        let is_longer_word = ahead == KEYWORD.len() && !is_followed_by("\"");
+        if is_longer_word || !argument_prefixes.iter().any(|start| is_followed_by(start)) {
             return Ok(false);
         }
         let origin = self.current_origin();
@@ -43,11 +44,11 @@ impl Parser<'_> {
                 }
             }
             open_parentheses += 1;
-            self.skip_space();
+            self.skip_trivia();
         }
         let name = self.parse_quoted(true)?;
         for _ in 0..open_parentheses {
-            self.skip_space();
+            self.skip_trivia();
             if self.peek() != Some(')') {
                 return Err(self.error("a `)` is missing after the included file's name"));
             }
@@ -114,12 +115,10 @@ impl Parser<'_> {
                         .into_error(origin, &format!("the included file {}", path.display())));
                 }
             };
-            let mut base = self.base.to_vec();
-            base.extend(self.path.iter().cloned());
             let source = Arc::from(path.to_string_lossy());
             let mut nested_parser = Parser {
                 include_depth: self.include_depth + 1,
-                base: Rc::from(base),
+                base: Rc::from(self.path.as_slice()),
                 path: self.path.clone(),
                 shared: std::mem::take(&mut self.shared),
                 dir: path.parent().map(Path::to_owned),
