@@ -19,6 +19,8 @@ macro_rules! show {
 
 mod channel;
 mod firewall;
+mod help_files;
+mod keys;
 mod node;
 mod orderer;
 mod password_file;
@@ -76,6 +78,8 @@ enum Command {
     Database(database::Arguments),
     /// Bootstrap a network from a directory of node configurations
     Network(network::Arguments),
+    /// List, import and export keys, change key store passwords, and hash RPC passwords
+    Keys(keys::Arguments),
     /// Create, inspect and administer the channels of an ordering service
     Channel(channel::Arguments),
     /// Generate keys and certificates for testing an ordering service
@@ -88,6 +92,10 @@ enum Command {
     Demo(demo::Arguments),
     /// Run benchmarks on the local machine
     Bench(bench::Arguments),
+    /// Print a shell completion script
+    Completions(help_files::CompletionsArguments),
+    /// Write a man page for each command
+    ManPages(help_files::ManPagesArguments),
     /// Run a node for `quorate bench node --slow-contract` and `quorate bench console`
     #[command(name = bench::SLOW_NODE_COMMAND, hide = true)]
     SlowNode(node::Arguments),
@@ -135,11 +143,18 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Network(arguments) => network::run(arguments, apps).await,
             Command::Notary(arguments) => notary::run(arguments, apps).await,
             Command::Channel(arguments) => channel::run(arguments).await,
+            Command::Keys(arguments) => keys::run(&arguments),
             Command::Crypto(arguments) => crypto::run(arguments),
             Command::Shell(arguments) => shell::run(arguments).await,
             Command::Explain(arguments) => explain::run(&arguments),
             Command::Demo(arguments) => demo::run(arguments, load_options()).await,
             Command::Bench(arguments) => bench::run(arguments).await,
+            Command::Completions(arguments) => {
+                help_files::print_completions(&arguments, Arguments::command())
+            }
+            Command::ManPages(arguments) => {
+                help_files::write_man_pages(&arguments, Arguments::command())
+            }
             Command::SlowNode(arguments) => node::run(arguments, vec![bench::slow_cash()]).await,
         }
     });

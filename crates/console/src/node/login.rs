@@ -257,7 +257,7 @@ async fn log_in(
     headers: HeaderMap,
     Form(Credentials { user, password }): Form<Credentials>,
 ) -> Response {
-    match api.log_in(&user, &password).map_err(PageError::from) {
+    match api.log_in(&user, &password).await.map_err(PageError::from) {
         Ok(token) => {
             let mut response = Redirect::to(&destination.url()).into_response();
             Cookies::new(&api, &headers).set(&mut response, SESSION_COOKIE, Some(token));

@@ -78,8 +78,8 @@ pub enum KeyStoreError {
         source: io::Error,
     },
     /// The file is not in Quorate's key store format.
-    #[error("{} is not a Quorate key store (Java key stores are not supported); the file was not \
-         modified", .path.display())]
+    #[error("{} is not a Quorate key store (Java key stores are not supported; `quorate keys \
+         import` converts PKCS#12 and PEM); the file was not modified", .path.display())]
     UnknownFormat {
         /// The path of the file that was expected to be a key store.
         path: PathBuf,
@@ -212,12 +212,14 @@ pub struct KeyStore {
     entries: BTreeMap<String, Entry>,
 }
 
+/// The certificates and the private key that are stored under one alias.
 #[derive(Clone, PartialEq, Eq)]
-struct Entry {
-    certificates: Vec<Vec<u8>>,
+pub struct Entry {
+    /// The certificates in DER, leaf first.
+    pub certificates: Vec<Vec<u8>>,
     /// The private key in PKCS#8. `None` if the key store entry is only a trusted certificate, or
     /// if the key is in an HSM.
-    private_key: Option<Zeroizing<Vec<u8>>>,
+    pub private_key: Option<Zeroizing<Vec<u8>>>,
 }
 
 impl fmt::Debug for Entry {
@@ -252,7 +254,18 @@ impl KeyStore {
             certificates,
             private_key: key,
         };
+        self.insert_entry(alias, entry);
+    }
+
+    /// Stores `entry` under `alias`, replacing any existing entry.
+    pub fn insert_entry(&mut self, alias: &str, entry: Entry) {
         self.entries.insert(alias.to_owned(), entry);
+    }
+
+    /// Returns the entry stored under `alias`.
+    #[must_use]
+    pub fn entry(&self, alias: &str) -> Option<&Entry> {
+        self.entries.get(alias)
     }
 
     /// Returns the aliases of all entries, sorted.
@@ -286,6 +299,10 @@ impl KeyStore {
             });
         }
         let sealed = self.seal(password);
+        // A larger file could not be read again.
+        if sealed.len() as u64 > MAX_KEY_STORE_BYTES {
+            return Err(write_error(path, io::ErrorKind::FileTooLarge.into()));
+        }
         quorate_atomic_file::replace(path, &sealed, SECRET_MODE)
             .map_err(|source| write_error(path, source))
     }

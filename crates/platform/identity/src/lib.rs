@@ -2,7 +2,7 @@
 //!
 //! This crate encapsulates cryptography and ASN.1. It has no async runtime, no sockets and no
 //! clock. The current time is an argument, or a [`Clock`] where a library needs a callback. Its
-//! only I/O is reading and writing the files of a `certificates` directory ([`key_store`]).
+//! only I/O is reading and writing keys and certificates ([`key_store`], [`key_file`]).
 //!
 //! Start with [`X500Name`] and [`Party`], the most widely used types. [`path::validate_path`]
 //! decides whether a name is trusted, and [`NodeKeys`] holds all keys of one node.
@@ -13,6 +13,7 @@ mod der;
 mod handshake;
 pub mod hash;
 mod identity;
+pub mod key_file;
 pub mod key_store;
 pub mod keys;
 pub mod link_keys;
@@ -21,6 +22,7 @@ pub mod name;
 pub mod node_keys;
 pub mod obfuscation;
 pub mod party;
+pub mod password_hash;
 pub mod path;
 pub mod pem;
 pub mod rpc_tls;

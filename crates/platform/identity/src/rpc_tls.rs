@@ -9,7 +9,7 @@
 //!
 //! [`crate::tls`] implements TLS between nodes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rcgen::{CertificateParams, DnType};
@@ -28,7 +28,8 @@ use zeroize::Zeroizing;
 
 use crate::certificate::UnixTime;
 use crate::handshake::{impl_handshake_signature_checks, provider};
-use crate::key_store::{KeyStore, KeyStoreError};
+use crate::key_file::{self, KeyFileError};
+use crate::key_store::{Entry, KeyStore, KeyStoreError};
 use crate::pem;
 use crate::tls::{Clock, PROTOCOL_VERSIONS, client_builder, server_builder};
 
@@ -82,6 +83,15 @@ pub enum RpcTlsError {
     /// The RPC key store cannot be read or written.
     #[error("cannot access the RPC key store")]
     KeyStore(#[source] KeyStoreError),
+    /// The RPC server's PKCS#12 or PEM files cannot be used.
+    #[error("cannot load the RPC certificate and key")]
+    KeyFile(#[from] KeyFileError),
+    /// The RPC server's files contain only certificates.
+    #[error(
+        "the RPC certificate has no private key; add the key to the file, or set \
+         rpcSettings.ssl.certificatePath and keyPath"
+    )]
+    NoKey,
 }
 
 /// The TLS certificate chain and private key of the RPC server.
@@ -145,26 +155,39 @@ impl RpcIdentity {
         store.write(path, password).map_err(RpcTlsError::KeyStore)
     }
 
-    /// Loads an RPC server identity from a key store written by [`RpcIdentity::save`].
+    /// Loads an RPC server identity from a key store written by [`RpcIdentity::save`], a PKCS#12
+    /// file or a PEM file. The content determines the format.
     ///
     /// # Errors
-    /// Returns [`RpcTlsError::KeyStore`] if the key store cannot be read or lacks the entry, and
-    /// [`RpcTlsError::Pem`] if the private key is invalid.
+    /// Returns an error if the file cannot be read, or lacks a private key with its certificate.
     pub fn load(path: &Path, password: &str) -> Result<Self, RpcTlsError> {
-        let store = KeyStore::read(path, password).map_err(RpcTlsError::KeyStore)?;
-        let missing = || {
+        let store = match KeyStore::read(path, password) {
+            Err(KeyStoreError::UnknownFormat { .. }) => {
+                return Self::load_files(&[path.to_owned()], password);
+            }
+            other => other.map_err(RpcTlsError::KeyStore)?,
+        };
+        Self::from_entry(store.entry(ALIAS).ok_or_else(|| {
             RpcTlsError::KeyStore(KeyStoreError::MissingEntry {
                 path: path.to_owned(),
                 alias: ALIAS.to_owned(),
             })
-        };
-        let key = store.private_key(ALIAS).ok_or_else(missing)?;
-        let certificates = store.certificates(ALIAS).ok_or_else(missing)?;
+        })?)
+    }
+
+    /// Loads an RPC server identity from the combined content of PKCS#12 and PEM files.
+    ///
+    /// # Errors
+    /// As for [`RpcIdentity::load`].
+    pub fn load_files(files: &[PathBuf], password: &str) -> Result<Self, RpcTlsError> {
+        Self::from_entry(&key_file::read(files, password, None)?)
+    }
+
+    fn from_entry(entry: &Entry) -> Result<Self, RpcTlsError> {
+        let key = entry.private_key.as_ref().ok_or(RpcTlsError::NoKey)?;
         Ok(Self {
-            key: PrivateKeyDer::try_from(key.to_vec()).map_err(|_| RpcTlsError::Pem {
-                expected: "private key",
-            })?,
-            certificates: certificates.iter().cloned().map(Into::into).collect(),
+            key: PrivateKeyDer::try_from(key.to_vec()).map_err(|_| KeyFileError::UnsupportedKey)?,
+            certificates: entry.certificates.iter().cloned().map(Into::into).collect(),
         })
     }
 

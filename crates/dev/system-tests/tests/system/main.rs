@@ -18,6 +18,7 @@ mod fabric_programs;
 mod failpoints;
 mod faults;
 mod interactive_demo;
+mod keys;
 mod notary_cluster;
 mod notary_migration;
 mod notary_runbook;

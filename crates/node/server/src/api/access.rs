@@ -3,21 +3,26 @@
 //! Permissions use Corda's syntax: `ALL`, `InvokeRpc.<operation>` and `StartFlow.<flow class>`. A
 //! trailing `*` matches any suffix. Corda's newer form `InvokeRpc:<interface>#<operation>` is also
 //! supported. This module does no I/O and takes the current time as an argument.
+//!
+//! A password may be configured as an Argon2 hash. The hash is computed only until the user's first
+//! successful login. Later logins, correct or not, are compared with a digest in memory.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use quorate_flow::FlowTrace;
 use quorate_identity::SecureHash;
+use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 use quorate_runtime::tasks::lock;
+use tokio::sync::Semaphore;
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
 ///
@@ -49,7 +54,12 @@ const MAX_FAILURE_ENTRIES: usize = 4096;
 /// recently used pair is evicted first.
 const MAX_KNOWN_LOGINS: usize = 1024;
 /// The maximum length of a user name or password, in bytes.
-const MAX_CREDENTIAL_BYTES: usize = 1024;
+pub const MAX_CREDENTIAL_BYTES: usize = 1024;
+/// The maximum number of logins that wait for the verification of a password hash.
+const MAX_QUEUED_LOGINS: usize = 256;
+/// The minimum duration of a failed login if any password is hashed. It hides whether a hash was
+/// computed, and therefore whether the user exists.
+const FAILED_LOGIN_DURATION: Duration = Duration::from_millis(250);
 
 const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
 
@@ -69,7 +79,7 @@ const INTERFACE_ALIASES: [(&str, &str); 3] = [
 pub struct RpcUser {
     /// The name that the user logs in with.
     pub username: String,
-    /// The password that the RPC user logs in with.
+    /// The password that the RPC user logs in with, or its Argon2 hash as a PHC string.
     pub password: Password,
     /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
     /// `StartFlow.<flow class>`.
@@ -88,6 +98,9 @@ pub enum UsersError {
     /// A user's password is empty or too long.
     #[error("the password of RPC user '{0}' is empty or longer than {MAX_CREDENTIAL_BYTES} bytes")]
     InvalidPassword(String),
+    /// A user's password starts like a hash, but cannot be used as one.
+    #[error("the password hash of RPC user '{0}' {1}; use `quorate keys hash-password`")]
+    InvalidHash(String, PasswordHashError),
     /// Two configured RPC users have the same name.
     #[error("RPC user '{0}' is configured twice")]
     Duplicate(String),
@@ -273,9 +286,12 @@ pub struct Users {
 
 #[derive(Debug, Clone)]
 struct UserEntry {
-    /// The digest of the password. Digests have a fixed length, so they can be compared in constant
-    /// time.
-    password: SecureHash,
+    /// The digest of the configured text, which is the password or its hash.
+    configured: SecureHash,
+    hash: Option<Arc<PasswordHash>>,
+    /// The digest of the password, once it is known. Digests have a fixed length, so they can be
+    /// compared in constant time.
+    password: Arc<OnceLock<SecureHash>>,
     permissions: Arc<Permissions>,
 }
 
@@ -319,8 +335,18 @@ impl Users {
                     });
                 }
             }
+            let configured = digest(password);
+            let (hash, known) = if password.starts_with(PasswordHash::PREFIX) {
+                let hash = PasswordHash::parse(password)
+                    .map_err(|error| UsersError::InvalidHash(name.clone(), error))?;
+                (Some(Arc::new(hash)), OnceLock::new())
+            } else {
+                (None, OnceLock::from(configured))
+            };
             let entry = UserEntry {
-                password: digest(password),
+                configured,
+                hash,
+                password: Arc::new(known),
                 permissions: Arc::new(permissions),
             };
             if users.insert(Arc::from(name.as_str()), entry).is_some() {
@@ -340,7 +366,24 @@ impl Users {
     }
 
     pub(super) fn password_digest(&self, user: &str) -> Option<SecureHash> {
-        self.users.get(user).map(|entry| entry.password)
+        self.users.get(user).map(|entry| entry.configured)
+    }
+
+    /// Returns whether the user's password can only be verified by computing its hash.
+    fn needs_hash(&self, user: &str) -> bool {
+        self.users
+            .get(user)
+            .is_some_and(|entry| entry.password.get().is_none())
+    }
+
+    /// Caches the digest of `password` if it matches the user's hash. Blocks.
+    fn cache_if_correct(&self, user: &str, password: &str) {
+        if let Some(entry) = self.users.get(user)
+            && let (Some(hash), None) = (&entry.hash, entry.password.get())
+            && hash.verify(password)
+        {
+            entry.password.get_or_init(|| digest(password));
+        }
     }
 
     fn verify_password(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
@@ -351,7 +394,8 @@ impl Users {
             let _ = constant_time_eq(&given, &SecureHash::sha256(user.as_bytes()));
             return None;
         };
-        constant_time_eq(&given, &entry.password).then(|| (name.clone(), entry.permissions.clone()))
+        constant_time_eq(&given, entry.password.get()?)
+            .then(|| (name.clone(), entry.permissions.clone()))
     }
 }
 
@@ -398,18 +442,25 @@ impl Connection {
     }
 }
 
-/// Authenticates every RPC call.
-#[derive(Debug)]
+/// Authenticates every RPC call. Clones share their state.
+#[derive(Debug, Clone)]
 pub(super) struct Authenticator {
-    users: Users,
-    logins: Mutex<LoginLimiter>,
+    users: Arc<Users>,
+    has_hashes: bool,
+    logins: Arc<Mutex<LoginLimiter>>,
+    hash_queue: Arc<Semaphore>,
+    /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
+    hashing: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl Authenticator {
     pub(super) fn new(users: Users) -> Self {
         Self {
-            users,
-            logins: Mutex::default(),
+            has_hashes: users.users.values().any(|entry| entry.hash.is_some()),
+            users: Arc::new(users),
+            logins: Arc::default(),
+            hash_queue: Arc::new(Semaphore::new(MAX_QUEUED_LOGINS)),
+            hashing: Arc::default(),
         }
     }
 
@@ -419,9 +470,8 @@ impl Authenticator {
     /// applies only to new logins. A rate-limited login is rejected whether or not its password is
     /// correct, so guessing during that time reveals nothing.
     ///
-    /// New logins are verified one at a time. Each only hashes a short string, so no queue is
-    /// needed.
-    pub(super) fn authenticate(
+    /// Cancellation-safe.
+    pub(super) async fn authenticate(
         &self,
         connection: &Connection,
         authorization: Option<&[u8]>,
@@ -434,9 +484,8 @@ impl Authenticator {
                  user",
             )
         })?;
-        let mut verified = lock(&connection.verified);
         let header_hash = SecureHash::sha256(header);
-        if let Some((known, caller)) = &*verified
+        if let Some((known, caller)) = &*lock(&connection.verified)
             && constant_time_eq(known, &header_hash)
         {
             return Ok(caller.clone());
@@ -445,13 +494,15 @@ impl Authenticator {
             let message = "the authorization header is not valid Basic authentication";
             RpcError::new(ErrorCode::Unauthenticated, message)
         })?;
-        let caller = self.log_in(connection, &user, &password, interface, now)?;
-        *verified = Some((header_hash, caller.clone()));
+        let caller = self
+            .log_in(connection, &user, &password, interface, now)
+            .await?;
+        *lock(&connection.verified) = Some((header_hash, caller.clone()));
         Ok(caller)
     }
 
-    /// Verifies a password, within the rate limits for failed logins.
-    pub(super) fn log_in(
+    /// Verifies a password, within the rate limits for failed logins. Cancellation-safe.
+    pub(super) async fn log_in(
         &self,
         connection: &Connection,
         user: &str,
@@ -460,21 +511,62 @@ impl Authenticator {
         now: Instant,
     ) -> Result<Caller, RpcError> {
         let address = connection.peer.ip();
-        let mut logins = lock(&self.logins);
-        let delay = logins.required_delay(user, address, now);
-        if !delay.is_zero() {
-            let seconds = delay.as_secs() + 1;
-            let message = "too many failed logins from this address";
-            let remedy = format!("try again in {seconds} s, or from another address");
-            return Err(RpcError::new(ErrorCode::TooManyAttempts, message).with_remedy(remedy));
+        lock(&self.logins).check(user, address, now)?;
+        let verified = if self.users.needs_hash(user) {
+            self.verify_hash(user, password, address, now).await
+        } else {
+            self.verify_digest(user, password, address, now)
+        };
+        if verified.is_err() && self.has_hashes {
+            tokio::time::sleep_until((now + FAILED_LOGIN_DURATION).into()).await;
         }
+        let (user, permissions) = verified?;
+        Ok(connection.caller(user, permissions, interface))
+    }
+
+    async fn verify_hash(
+        &self,
+        user: &str,
+        password: &str,
+        address: IpAddr,
+        now: Instant,
+    ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+        let _queued = self.hash_queue.try_acquire().map_err(|_| {
+            let message = format!("the limit of {MAX_QUEUED_LOGINS} waiting logins is reached");
+            RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a few seconds")
+        })?;
+        let hashing = Arc::clone(&self.hashing).lock_owned().await;
+        // Earlier logins in the queue may have exhausted the rate limit.
+        lock(&self.logins).check(user, address, now)?;
+        let (this, user) = (self.clone(), user.to_owned());
+        let password = zeroize::Zeroizing::new(password.to_owned());
+        // The task holds the lock and counts the failure, so that a client cannot avoid either
+        // limit by disconnecting.
+        let task = tokio::task::spawn_blocking(move || {
+            let _hashing = hashing;
+            this.users.cache_if_correct(&user, &password);
+            this.verify_digest(&user, &password, address, now)
+        });
+        task.await
+            .map_err(|_| RpcError::internal("the password verification was interrupted"))?
+    }
+
+    fn verify_digest(
+        &self,
+        user: &str,
+        password: &str,
+        address: IpAddr,
+        now: Instant,
+    ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+        let mut logins = lock(&self.logins);
+        logins.check(user, address, now)?;
         let Some((user, permissions)) = self.users.verify_password(user, password) else {
             logins.record_failure(user, address, now);
             let message = "the user name or the password is wrong";
             return Err(RpcError::new(ErrorCode::Unauthenticated, message));
         };
         logins.record_success(&user, address);
-        Ok(connection.caller(user, permissions, interface))
+        Ok((user, permissions))
     }
 
     /// Returns the caller for a verified login session, or `None` if the user does not exist.
@@ -572,6 +664,18 @@ impl LoginLimiter {
         delays.max().unwrap_or_default()
     }
 
+    /// Returns an error if this login may not be attempted yet.
+    fn check(&self, user: &str, address: IpAddr, now: Instant) -> Result<(), RpcError> {
+        let delay = self.required_delay(user, address, now);
+        if delay.is_zero() {
+            return Ok(());
+        }
+        let seconds = delay.as_secs() + 1;
+        let message = "too many failed logins from this address";
+        let remedy = format!("try again in {seconds} s, or from another address");
+        Err(RpcError::new(ErrorCode::TooManyAttempts, message).with_remedy(remedy))
+    }
+
     fn record_failure(&mut self, user: &str, address: IpAddr, now: Instant) {
         for (key, limit) in self.limits_for(user, address) {
             if !self.failures.contains_key(&key) {
@@ -611,6 +715,7 @@ fn subnet(address: IpAddr) -> IpAddr {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
     use quorate_rpc::RpcResult;
 
     use super::*;
@@ -638,7 +743,10 @@ mod tests {
 
     fn authenticate(authenticator: &Authenticator, header: Option<&[u8]>) -> RpcResult<Caller> {
         let connection = connection_from("10.0.0.1:1");
-        authenticator.authenticate(&connection, header, GRPC_INTERFACE, Instant::now())
+        authenticator
+            .authenticate(&connection, header, GRPC_INTERFACE, Instant::now())
+            .now_or_never()
+            .unwrap()
     }
 
     fn parse_permission(permission: &str) -> Permissions {
@@ -774,7 +882,11 @@ mod tests {
         let connection = connection_from(&format!("{address}:1"));
         let header = header(user, password);
         let caller = authenticator.authenticate(&connection, Some(&header), GRPC_INTERFACE, now);
-        caller.map(drop).map_err(|error| error.code)
+        caller
+            .now_or_never()
+            .unwrap()
+            .map(drop)
+            .map_err(|error| error.code)
     }
 
     #[test]
@@ -805,7 +917,12 @@ mod tests {
         let login = |user, password, now| login(&authenticator, "10.0.0.1", user, password, now);
         let logged_in = connection_from("10.0.0.1:2");
         let correct = header("ops", "pa:ss");
-        let call = || authenticator.authenticate(&logged_in, Some(&correct), GRPC_INTERFACE, now);
+        let call = || {
+            authenticator
+                .authenticate(&logged_in, Some(&correct), GRPC_INTERFACE, now)
+                .now_or_never()
+                .unwrap()
+        };
         call().unwrap();
         for _ in 0..KNOWN_ADDRESS_LIMIT.burst {
             login("ops", "pa:ss", now).unwrap();
@@ -853,6 +970,77 @@ mod tests {
         assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES);
         assert_eq!(logins.order.len(), MAX_FAILURE_ENTRIES);
         assert_eq!(logins.known.len(), MAX_KNOWN_LOGINS);
+    }
+
+    fn hashed_user(hash: &str) -> Result<Authenticator, UsersError> {
+        let mut user = user("ops", &["ALL"]);
+        user.password = Password::new(hash);
+        Users::new([user]).map(Authenticator::new)
+    }
+
+    /// Attempts `count` concurrent logins from one address, and returns the errors.
+    async fn login_errors(
+        authenticator: &Authenticator,
+        password: &str,
+        count: usize,
+    ) -> Vec<ErrorCode> {
+        let (connection, now) = (connection_from("10.0.0.1:1"), Instant::now());
+        let log_in = |_| authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now);
+        let results = futures::future::join_all((0..count).map(log_in)).await;
+        results
+            .into_iter()
+            .filter_map(|result| Some(result.err()?.code))
+            .collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hash_is_computed_only_until_the_first_login() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = hashed_user(&hash).unwrap();
+        let rejected = [ErrorCode::Unauthenticated];
+        assert_eq!(login_errors(&authenticator, &hash, 1).await, rejected);
+        assert!(login_errors(&authenticator, "secret", 20).await.is_empty());
+        authenticator.hash_queue.close();
+        assert!(login_errors(&authenticator, "secret", 1).await.is_empty());
+        assert_eq!(login_errors(&authenticator, &hash, 1).await, rejected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_guesses_of_a_hashed_password_are_limited() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = hashed_user(&hash).unwrap();
+        let full = authenticator
+            .hash_queue
+            .try_acquire_many(MAX_QUEUED_LOGINS as u32)
+            .unwrap();
+        assert_eq!(
+            login_errors(&authenticator, "secret", 1).await,
+            [ErrorCode::Overloaded]
+        );
+        drop(full);
+        let mut errors = login_errors(&authenticator, "guess", MAX_QUEUED_LOGINS).await;
+        errors.retain(|code| *code != ErrorCode::TooManyAttempts);
+        assert_eq!(
+            errors,
+            [ErrorCode::Unauthenticated; NEW_ADDRESS_LIMIT.burst as usize]
+        );
+    }
+
+    #[test]
+    fn malformed_and_expensive_hashes_are_rejected() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        for invalid in [
+            hash.rsplit_once('$').unwrap().0,
+            &hash.replace("argon2id", "argon2x"),
+            &hash.replace("v=19", "v=20"),
+            &hash.replace("m=", "m=99"),
+            &hash.replace("t=", "t=99"),
+        ] {
+            assert!(
+                matches!(hashed_user(invalid), Err(UsersError::InvalidHash(..))),
+                "{invalid}"
+            );
+        }
     }
 
     #[test]

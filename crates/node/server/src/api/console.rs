@@ -155,11 +155,12 @@ impl ConsoleApi {
     ///
     /// # Errors
     /// `UNAUTHENTICATED` for wrong credentials, and `TOO_MANY_ATTEMPTS` after repeated failures.
-    pub fn log_in(&self, user: &str, password: &str) -> RpcResult<String> {
+    pub async fn log_in(&self, user: &str, password: &str) -> RpcResult<String> {
         let caller = self
             .server
             .dispatcher
-            .log_in(&self.connection, user, password)?;
+            .log_in(&self.connection, user, password)
+            .await?;
         Ok(self.logins.issue(&caller.user))
     }
 

@@ -112,7 +112,7 @@ impl RpcDispatcher {
 
     /// Authenticates a call. A failure is written to the audit log. A success appears in the call's
     /// own audit line.
-    pub(super) fn authenticate(
+    pub(super) async fn authenticate(
         &self,
         request: &Parts,
         interface: &'static str,
@@ -123,9 +123,10 @@ impl RpcDispatcher {
             .ok_or_else(|| RpcError::internal("the request has no connection information"))?;
         let header = |name: &str| request.headers.get(name).map(|value| value.as_bytes());
         let authorization = header(AUTHORIZATION.as_str());
-        let mut result =
-            self.authenticator
-                .authenticate(connection, authorization, interface, Instant::now());
+        let mut result = self
+            .authenticator
+            .authenticate(connection, authorization, interface, Instant::now())
+            .await;
         if let Ok(caller) = &mut result
             && self.traces.is_enabled()
         {
@@ -142,14 +143,16 @@ impl RpcDispatcher {
     }
 
     /// Verifies the password of a console login, and writes the outcome to the audit log.
-    pub(super) fn log_in(
+    pub(super) async fn log_in(
         &self,
         connection: &Connection,
         user: &str,
         password: &str,
     ) -> RpcResult<Caller> {
         let (authenticator, now) = (&self.authenticator, Instant::now());
-        let result = authenticator.log_in(connection, user, password, CONSOLE_INTERFACE, now);
+        let result = authenticator
+            .log_in(connection, user, password, CONSOLE_INTERFACE, now)
+            .await;
         match &result {
             Ok(caller) => log_call(caller, "login", None, &result),
             Err(error) => {

@@ -144,7 +144,7 @@ async fn authenticate(
     next: Next,
 ) -> axum::response::Response {
     let (mut parts, body) = request.into_parts();
-    match server.dispatcher.authenticate(&parts, GRPC_INTERFACE) {
+    match server.dispatcher.authenticate(&parts, GRPC_INTERFACE).await {
         Ok(caller) => {
             parts.extensions.insert(caller);
             next.run(Request::from_parts(parts, body)).await

@@ -31,7 +31,7 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{RpcResult, async_trait};
 use quorate_runtime::{Clock, Entropy, Traces};
 
-pub use access::{Caller, RpcUser, Users, UsersError};
+pub use access::{Caller, MAX_CREDENTIAL_BYTES, RpcUser, Users, UsersError};
 pub use console::{ConsoleApi, ConsoleHost, ConsolePort, ConsoleUser};
 pub use dispatcher::RpcDispatcher;
 pub use grpc::RpcServer;

@@ -186,7 +186,9 @@ impl FromRequestParts<ServerState> for Authenticated {
         parts: &mut Parts,
         web: &ServerState,
     ) -> Result<Self, ErrorResponse> {
-        Ok(Self(web.dispatcher.authenticate(parts, WEB_INTERFACE)?))
+        Ok(Self(
+            web.dispatcher.authenticate(parts, WEB_INTERFACE).await?,
+        ))
     }
 }
 

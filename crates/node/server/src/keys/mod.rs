@@ -306,11 +306,11 @@ pub fn renew_certificates(
     now: UnixTime,
 ) -> Result<UnixTime, NodeKeysError> {
     let dir = CertificatesDirectory::new(options)?;
+    let lock = dir.lock()?;
     let DirectoryContents::Keys(keys) = dir.read()? else {
         return Err(dir.incomplete_error());
     };
     dir.validate_names(&keys)?;
-    let lock = dir.lock()?;
     let keys = keys
         .with_renewed_certificates(now)
         .map_err(|source| dir.issue_error(source))?;
@@ -691,11 +691,11 @@ impl<'a> CertificatesDirectory<'a> {
     }
 }
 
-/// Opens the lock file that guards key generation in `directory`, creating the directory if
+/// Opens the lock file that guards the key stores in `directory`, creating the directory if
 /// necessary.
 ///
 /// A lock on the file is released when the file is closed or the process exits.
-pub(crate) fn open_lock(directory: &Path) -> io::Result<File> {
+pub fn open_lock(directory: &Path) -> io::Result<File> {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(directory)?;
     File::options()

@@ -17,7 +17,7 @@ use super::instance_api::InstanceOperations;
 use super::notary::SharedNotaryDatabase;
 use crate::api::ConsoleHost;
 use crate::api::queries::{InstanceInfo, Queries};
-use crate::config::NodeConfiguration;
+use crate::config::{NodeConfiguration, RpcTls};
 use crate::error::NodeError;
 use crate::flows::applications::Applications;
 use crate::keys::describe_identity;
@@ -166,7 +166,10 @@ pub(crate) fn load_rpc_tls(
     let Some(tls) = &configuration.rpc.tls else {
         return Ok((None, None));
     };
-    let identity = RpcIdentity::load(&tls.key_store_path, tls.key_store_password.expose())?;
+    let identity = match tls.clone() {
+        RpcTls::KeyStore { path, password } => RpcIdentity::load(&path, password.expose())?,
+        RpcTls::Pem { certificate, key } => RpcIdentity::load_files(&[certificate, key], "")?,
+    };
     let clock = certificate_clock(clock);
     let config = rpc_server_config(&identity, &[b"h2"], clock)?;
     let leaf = x509::Certificate::from_pem(identity.certificates_pem().as_bytes());
