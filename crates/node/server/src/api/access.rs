@@ -21,7 +21,7 @@ use quorate_identity::SecureHash;
 use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
-use quorate_runtime::tasks::lock;
+use quorate_runtime::tasks::{blocking, lock};
 use tokio::sync::Semaphore;
 
 /// The limit on a user's failed logins from an address that the user has not logged in from before.
@@ -542,7 +542,7 @@ impl Authenticator {
         let password = zeroize::Zeroizing::new(password.to_owned());
         // The task holds the lock and counts the failure, so that a client cannot avoid either
         // limit by disconnecting.
-        let task = tokio::task::spawn_blocking(move || {
+        let task = blocking("password verification", move || {
             let _hashing = hashing;
             this.users.cache_if_correct(&user, &password);
             this.verify_digest(&user, &password, address, now)
