@@ -48,7 +48,10 @@ fn shell_saves_history_and_exits_with_terminal() {
             if seen.ends_with(CURSOR_QUERY.0) {
                 // The prompt has appeared.
                 let typed = [CURSOR_QUERY.1, line.take().unwrap_or_default().as_bytes()].concat();
-                keys.write_all(&typed).expect("the terminal is open");
+                // The test may close the terminal while the shell draws its next prompt.
+                if keys.write_all(&typed).is_err() {
+                    break;
+                }
             }
         }
         String::from_utf8_lossy(&seen).into_owned()
