@@ -11,13 +11,15 @@
 //! * [`listener`] and [`backoff`]: the accept loop of every server, and the delay between retries.
 //! * [`http`] and [`operations`]: a small HTTP server with resource limits, and the operations
 //!   endpoint built on it.
+//! * [`http_client`]: requests to other services, with limits on time and size.
 //! * [`go_json`]: JSON responses that match Fabric's byte for byte.
 //! * [`traces`]: export of OpenTelemetry spans.
 //! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
 //! This crate does not read environment variables or command-line arguments. The binary passes both
-//! in. The exception is the OTLP library, which reads extra request headers from the environment.
+//! in. The exceptions are the OTLP library, which reads extra request headers from the environment,
+//! and the HTTP client library, which reads proxies and the location of the system's roots.
 //! Start reading at [`Tasks`].
 
 pub mod backoff;
@@ -28,6 +30,7 @@ pub mod go_json;
 pub mod hocon;
 pub mod host;
 pub mod http;
+pub mod http_client;
 pub mod in_use;
 pub mod listener;
 pub mod metrics;
