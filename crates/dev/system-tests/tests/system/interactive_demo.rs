@@ -95,6 +95,7 @@ impl Drop for Demo {
 }
 
 #[tokio::test]
+#[ignore = "full tier: runs a whole demo"]
 async fn console_address_survives_kill_and_freeze() {
     let mut demo = Demo::start(&["hot-warm"]).await;
     for (command, expected) in [

@@ -315,6 +315,7 @@ async fn nothing_is_pruned_into_a_damaged_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: writes several archives"]
 async fn import_needs_the_archives_with_the_backchain() {
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     world.start("PartyA").await.stop().await;

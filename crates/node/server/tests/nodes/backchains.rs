@@ -158,6 +158,7 @@ async fn wait_for_balance(client: &Client, pence: i64) {
 /// The payer sends only the offer and the notary's signature, whether the parent is uncommitted,
 /// cached or only in the database.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: checks an optimisation"]
 async fn offer_carries_the_ancestors_that_the_payee_lacks() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
@@ -181,6 +182,7 @@ async fn offer_carries_the_ancestors_that_the_payee_lacks() {
 
 /// The backchain goes from PostgreSQL to SQLite, and from there to PostgreSQL.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: builds a long backchain on real nodes"]
 async fn long_backchain_is_staged_recorded_and_swept() {
     const LENGTH: u32 = 300;
     let specs = vec![
@@ -213,6 +215,7 @@ async fn long_backchain_is_staged_recorded_and_swept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: builds a long backchain"]
 async fn configured_limit_of_the_payee_makes_the_payer_choose_another_coin() {
     let specs = vec![
         node_spec("PartyA"),

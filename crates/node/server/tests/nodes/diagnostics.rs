@@ -93,6 +93,7 @@ unfinished PLANTED-inc"#;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for gauges to be refreshed"]
 async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down() {
     let mut specs = two_parties_and_notary();
     specs[0] = node_spec("PartyA")

@@ -103,6 +103,7 @@ async fn pay_through_outage(tokens: Tokens) {
 }
 
 #[test]
+#[ignore = "full tier: waits for an outage; the hsm crate tests one in the default tier"]
 fn payments_survive_hsm_outage() {
     with_token(TOKEN, |tokens| {
         let runtime = tokio::runtime::Runtime::new().unwrap();

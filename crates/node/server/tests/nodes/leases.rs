@@ -98,6 +98,7 @@ async fn failed_renewal_closes_ports_before_lease_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for a timeout"]
 async fn handover_without_standby_is_reported() {
     let plans = vec![
         node_spec("PartyA").with(&lease_config(20_000, 40_000)),

@@ -33,6 +33,7 @@ fn in_own_process(test: impl Future<Output = ()>) {
 
 /// An instance may become active and inactive any number of times within one process.
 #[test]
+#[ignore = "full tier: restarts a node many times"]
 fn restarts_leak_no_resources() {
     in_own_process(start_and_stop_repeatedly());
 }

@@ -169,6 +169,7 @@ async fn hot_hot_diagnostics_show_the_own_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for the failback delay"]
 async fn preferred_instance_returns_after_failback_delay() {
     const DELAY: Duration = Duration::from_millis(1_500);
     let delay = format!("highAvailability.failbackDelay = {}", DELAY.as_millis());

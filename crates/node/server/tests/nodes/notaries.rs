@@ -64,6 +64,7 @@ async fn validating_notary_prevents_double_spends() {
 
 /// No notary covers a payment, and each payment needs the change of the one before it.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of the notary change"]
 async fn concurrent_payments_gather_cash_in_a_configured_currency() {
     let plans = vec![
         node_spec("PartyA").with("apps.cash.additionalCurrencies = [XYZ]"),

@@ -154,6 +154,7 @@ async fn ask(client: &Client, worker: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the system tests pay through a cluster in the default tier"]
 async fn three_workers_notarise_payments() {
     let cluster = Cluster::on_sqlite().await;
     let world = &cluster.world;
@@ -428,6 +429,7 @@ async fn reset_does_not_promote_a_manual_standby() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of a worker's recovery"]
 async fn worker_with_a_vault_waits_for_the_operator() {
     let cluster = Cluster::on_sqlite().await;
     let (world, base) = (&cluster.world, cluster.world.directory("One"));
@@ -467,6 +469,7 @@ async fn worker_with_a_vault_waits_for_the_operator() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: restores three workers"]
 async fn snapshot_of_a_running_worker_restores_an_old_wiped_or_new_one() {
     let cluster = Cluster::on_sqlite().await;
     let (world, base) = (&cluster.world, cluster.world.directory("One"));

@@ -105,6 +105,7 @@ async fn two_parties_pay_each_other_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of resuming a subscription"]
 async fn vault_tracking_survives_node_restart() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;

@@ -180,6 +180,7 @@ async fn parallel_payments_from_one_coin_all_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: issues many coins"]
 async fn dust_is_merged_after_a_payment_and_before_one_that_needs_it() {
     let world = TestNetwork::new(with_timeout("0s")).await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
@@ -241,6 +242,7 @@ async fn parallel_payments_of_split_cash_all_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: issues many currencies"]
 async fn balance_has_more_currencies_than_an_aggregate_has_groups() {
     let world = TestNetwork::new(with_timeout("0s")).await;
     let a = start_with_dust_app(&world).await;

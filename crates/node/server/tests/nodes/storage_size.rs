@@ -21,6 +21,7 @@ const DISABLE_AUTOVACUUM: &str = "DO $$ DECLARE name TEXT; BEGIN
     END LOOP; END $$";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for PostgreSQL's statistics"]
 async fn node_vacuums_only_its_tables_that_need_it() {
     let world = TestNetwork::new(vec![node_spec(PAYER).on_postgres()]).await;
     world.start(PAYER).await.stop().await;

@@ -108,6 +108,7 @@ async fn hot_cold_standby_shows_an_open_gap() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the hot-hot variant of the failover history"]
 async fn hot_hot_lists_partition_moves() -> Result<()> {
     let node = NodeSpec::in_mode("PartyB", Mode::HotHot, 2);
     let mut network = Network::launch(Engine::Postgres, &[node]).await?;
@@ -130,6 +131,7 @@ async fn hot_hot_lists_partition_moves() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: a variant of the failover history"]
 async fn single_instance_keeps_its_history_across_restarts() -> Result<()> {
     let mut network = Network::launch(Engine::Sqlite, &[NodeSpec::single("PartyB")]).await?;
     let node = network.node("PartyB");

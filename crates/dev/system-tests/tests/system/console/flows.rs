@@ -134,6 +134,7 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts many flows"]
 async fn list_and_action_cover_all_pages() -> Result<()> {
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
@@ -159,6 +160,7 @@ async fn list_and_action_cover_all_pages() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the console's variant of an RPC test"]
 async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Result<()> {
     let nodes = with_peers(NodeSpec::in_mode("PartyB", Mode::HotHot, 2));
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;

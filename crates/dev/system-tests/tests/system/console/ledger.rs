@@ -137,6 +137,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: archives a node's history"]
 async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<()> {
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;

@@ -154,6 +154,7 @@ async fn expired_certificate_is_reported_on_the_first_page() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: reconfigures a real cluster"]
 async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
     let mut network = Network::create(4, 3, &STABLE_LEADER, |_| ()).await;
     for number in ALL {

@@ -86,6 +86,7 @@ async fn expiring_certificates_cause_a_warning_until_they_are_renewed() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts PostgreSQL replicas"]
 async fn only_asynchronous_replication_causes_a_warning() -> Result<()> {
     let spec = NodeSpec::single("PartyA").with_replica(ReplicationMode::Asynchronous);
     let mut network = Network::launch(Engine::Postgres, &[spec]).await?;
@@ -136,6 +137,7 @@ async fn quarantine_is_shown_by_the_instance_and_by_a_read_only_one() -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for a database outage"]
 async fn lost_database_is_reported_promptly_and_without_its_password() -> Result<()> {
     let password = "dataSourceProperties.dataSource.password = hunter2";
     let spec = NodeSpec::single("PartyA").with_config(password);
@@ -163,6 +165,7 @@ async fn lost_database_is_reported_promptly_and_without_its_password() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts several notary workers"]
 async fn payment_conflict_and_lost_worker_are_shown() -> Result<()> {
     let mut nodes = ["One", "Two", "PartyA", "PartyB"].map(NodeSpec::single);
     (nodes[0].role, nodes[1].role) = (Role::NotaryWorker, Role::NotaryWorker);

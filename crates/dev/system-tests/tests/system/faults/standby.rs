@@ -156,6 +156,7 @@ async fn standby_reports_database_outage() -> Result<()> {
 
 /// `whenHeld = EXIT` exits soon after starting. `whenHeld = MANUAL` waits for an operator.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts a standby for each setting"]
 async fn when_held_selects_wait_exit_or_manual() -> Result<()> {
     let _machine = machine::shared();
     let instances = ["", "whenHeld = EXIT", "whenHeld = MANUAL"];

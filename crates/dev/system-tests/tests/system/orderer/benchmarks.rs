@@ -91,6 +91,7 @@ async fn leader_kill_loses_no_acknowledged_message() {
 
 /// The benchmark fails if a request is rejected or gets no response.
 #[tokio::test]
+#[ignore = "full tier: runs a benchmark"]
 async fn notary_bench_commits_all_requests() {
     let report = run(&[
         "notary",

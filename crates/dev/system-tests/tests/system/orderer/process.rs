@@ -85,6 +85,7 @@ async fn statsd_metrics_and_sigterm_match_fabric() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: waits until the orderer stops retrying"]
 async fn startup_failure_is_reported() {
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = taken.local_addr().unwrap();

@@ -313,6 +313,7 @@ fn creation_with(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: restarts several orderers"]
 async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     let mut network = Network::start(3, 3).await;
     let all = [0, 1, 2];

@@ -103,6 +103,7 @@ fn cash_is_removed_only_explicitly() {
 }
 
 #[test]
+#[ignore = "full tier: waits until the node stops retrying the port"]
 fn operations_port_conflict_has_error_code() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();

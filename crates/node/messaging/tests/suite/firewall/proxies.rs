@@ -193,6 +193,7 @@ async fn peers_are_reached_through_each_kind_of_proxy() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: waits for each kind of proxy to fail"]
 async fn proxy_auth_error_names_proxy_and_reason() {
     for (kind, credentials, reason) in [
         (

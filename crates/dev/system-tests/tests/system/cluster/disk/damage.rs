@@ -123,6 +123,7 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: the blockstore crate tests this without processes"]
 async fn corrupt_index_is_rebuilt() {
     let mut network = Network::start(1, 1, &SETTINGS).await;
     let load = Load::start(&network, &[0], 4, 33);

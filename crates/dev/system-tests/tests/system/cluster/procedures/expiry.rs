@@ -398,6 +398,7 @@ async fn single_orderer_recovers_from_expired_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: restarts a real cluster"]
 async fn expired_identities_are_rejected_with_workarounds() {
     let mut network = Network::start_with(1, 1, &SETTINGS, |crypto| {
         renew_identity(crypto, "users/Admin@orderer.test", VALIDITY_DAYS);

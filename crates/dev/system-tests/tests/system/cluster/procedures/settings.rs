@@ -29,6 +29,7 @@ async fn v3_0_requires_removing_the_global_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: reconfigures a real cluster several times"]
 async fn settings_change_by_flags_and_by_file() {
     let network = Network::start(1, 1, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
