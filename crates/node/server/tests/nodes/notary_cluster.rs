@@ -338,6 +338,7 @@ async fn workers_do_not_sign_after_all_machines_have_lost_spends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: the system tests wipe a worker in the default tier"]
 async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
     let cluster = Cluster::new([("One", true), ("Two", false), ("Three", false)], true).await;
     let world = &cluster.world;

@@ -149,6 +149,7 @@ async fn wait_for_append_error(network: &Network, log: &dyn Log, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: restarts the orderers of a real cluster"]
 async fn log_survives_orderer_faults_and_reports_permanent_errors() {
     let mut network = start_orderers().await;
     let tasks = Tasks::new("workers");
