@@ -5,7 +5,7 @@
 //! |---|---|---|
 //! | `/healthz` | GET | 200 `{"status":"OK","time":…}`, or 503 with `failed_checks`. `?exclude=NAME` ignores a check |
 //! | `/healthz/detailed` | GET | the result of every check, and the readiness report |
-//! | `/readyz` | GET | 200 if the process should receive traffic, otherwise 503, with details in JSON |
+//! | `/readyz` | GET | 200 if the process should receive traffic, otherwise 503, with details in JSON. With `?standby=ok`, also 200 on a standby without a failure |
 //! | `/metrics` | GET | the Prometheus text format |
 //! | `/logspec` | GET, PUT | `{"spec":"messaging=debug:info"}`, or 204 after a change |
 //! | `/version` | GET | `{"CommitSHA":…,"Version":…}` |
@@ -247,7 +247,7 @@ impl Operations {
         Router::new()
             .route("/healthz", get(healthz))
             .route("/healthz/detailed", get(healthz_detailed))
-            .route("/readyz", get(async |state: Shared| state.readyz()))
+            .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
             .route(
                 "/logspec",
@@ -335,6 +335,13 @@ async fn healthz(State(operations): Shared, RawQuery(query): RawQuery) -> Respon
         .filter_map(|part| part.strip_prefix("exclude="))
         .collect();
     operations.healthz(&excluded).await
+}
+
+async fn readyz(State(operations): Shared, RawQuery(query): RawQuery) -> Response {
+    let report = operations.readiness.report();
+    let can_take_over = report.status == "standby" && !report.detail.contains_key(FAILURE_KEY);
+    let passes = report.ready || (can_take_over && query.as_deref() == Some("standby=ok"));
+    go_json::response(availability(passes).0, &report.to_json())
 }
 
 async fn healthz_detailed(State(operations): Shared) -> Response {

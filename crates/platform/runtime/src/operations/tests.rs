@@ -140,6 +140,21 @@ async fn readyz_reflects_readiness_report() {
 }
 
 #[tokio::test]
+async fn readyz_accepts_a_healthy_standby_on_request() {
+    let endpoint = endpoint().await;
+    let standby = ReadinessReport::new(false, "standby");
+    for (report, status) in [
+        (ReadinessReport::new(false, "starting"), 503),
+        (ReadinessReport::new(true, "active"), 200),
+        (standby.clone(), 200),
+        (standby.with_detail(FAILURE_KEY, "no database"), 503),
+    ] {
+        endpoint.operations.readiness.set(report);
+        assert_eq!(endpoint.get("/readyz?standby=ok").await.0, status);
+    }
+}
+
+#[tokio::test]
 async fn log_levels_are_read_and_changed() {
     let endpoint = endpoint().await;
     assert_eq!(

@@ -1,0 +1,92 @@
+{{/* The configuration files. Each template takes the root context. */}}
+
+{{- define "quorate.config.database" -}}
+{{- $url := required "set database.url" .Values.database.url }}
+{{- if regexMatch "(?i)password=|//[^/]*@" $url }}
+{{- fail "database.url contains credentials; move them to the Secret that database.secret names" }}
+{{- end -}}
+dataSourceProperties.dataSource {
+  url = {{ toRawJson $url }}
+  user = ${DB_USER}
+  password = ${DB_PASSWORD}
+}
+{{- end }}
+
+{{- define "quorate.config.member" -}}
+operations.address = "0.0.0.0:10006"
+{{- with .Values.network }}
+{{- if eq (empty .url) (empty .configMap) }}
+{{- fail "set exactly one of network.url and network.configMap" }}
+{{- else if .url }}
+networkServices { doormanURL = {{ toRawJson .url }}, networkMapURL = {{ toRawJson .url }} }
+{{- else }}
+networkParametersPath = additional-node-infos
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "quorate.config.node" -}}
+myLegalName = {{ required "set node.legalName" .Values.node.legalName | toRawJson }}
+p2pAddress = {{ required "set node.p2pAddress" .Values.node.p2pAddress | toRawJson }}
+messagingServerAddress = "0.0.0.0:10002"
+rpcSettings.address = "0.0.0.0:10003"
+webAddress = "0.0.0.0:10004"
+highAvailability.mode = {{ .Values.node.mode }}
+keyStorePassword = ${KEY_STORE_PASSWORD}
+trustStorePassword = ${TRUST_STORE_PASSWORD}
+{{ include "quorate.config.database" . }}
+{{ include "quorate.config.member" . }}
+{{ .Values.config }}
+{{- end }}
+
+{{- define "quorate.config.worker" -}}
+include required("/generated/node.conf")
+{{ include "quorate.config.member" . }}
+{{ .Values.config }}
+{{- end }}
+
+{{- define "quorate.config.network" -}}
+address = "0.0.0.0:10000"
+operations.address = "0.0.0.0:10006"
+keyStorePassword = ${KEY_STORE_PASSWORD}
+{{ include "quorate.config.database" . }}
+{{ .Values.config }}
+{{- end }}
+
+{{/* deploy/haproxy/quorate.cfg explains the settings. */}}
+{{- define "quorate.config.proxy" -}}
+global
+    maxconn 4096
+    hard-stop-after 5s
+    log stdout format raw daemon notice
+
+defaults
+    mode tcp
+    log global
+    timeout connect 2s
+    timeout check 2s
+    timeout client 1h
+    timeout server 1h
+    option tcpka
+    retries 3
+    option redispatch 1
+    default-server inter 500ms fall 2 rise 1 on-marked-down shutdown-sessions
+
+frontend operations
+    bind :10006
+    mode http
+    monitor-uri /healthz
+
+backend instances
+    option httpchk GET /readyz
+    {{- range until (int .Values.node.replicas) }}
+    server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:10006 check
+    {{- end }}
+{{ range $name, $port := dict "p2p" 10002 "rpc" 10003 "web" 10004 }}
+listen {{ $name }}
+    bind :{{ $port }}
+    {{- range until (int $.Values.node.replicas) }}
+    server node{{ add1 . }} {{ $.Release.Name }}-node-{{ add1 . }}:{{ $port }} track instances/node{{ add1 . }}
+    {{- end }}
+{{ end }}
+{{- end }}

@@ -1,0 +1,242 @@
+{{/*
+The parts of a pod. Each template takes a *role*, which is a dictionary that describes one group of
+identical pods:
+
+  root       the root context
+  name       node, proxy, worker, orderer, network or migration
+  replicas   the number of pods
+  args       the arguments of `quorate`
+  config     the text of the configuration file
+  ports      the container's ports by name, except for `operations`
+  liveness   the path of the startup and liveness probes
+  readiness  the handler of the readiness probe
+  storage    the size of each pod's persistent volume, if it has one
+  env        additional environment variables by name
+  monitor    the Prometheus target label `quorate`, if the pods export metrics
+*/}}
+
+{{- define "quorate.name" -}}
+{{- if not (regexMatch "^[a-z][-a-z0-9]{0,39}$" .root.Release.Name) }}
+{{- fail "the release name must start with a letter, and have at most 40 characters and no dots" }}
+{{- end }}
+{{- .root.Release.Name }}-{{ .name }}
+{{- end }}
+
+{{- define "quorate.labels" -}}
+app.kubernetes.io/name: quorate
+app.kubernetes.io/instance: {{ quote .root.Release.Name }}
+{{- with .name }}
+app.kubernetes.io/component: {{ . }}
+{{- end }}
+{{- end }}
+
+{{/* A restart repairs none of these checks. */}}
+{{- define "quorate.nodeLiveness" -}}
+/healthz?exclude={{ list "lease" "quarantine" "database" "broker" "notary-database" "notary-log" | join "&exclude=" }}
+{{- end }}
+
+{{/*
+The start of a pod template, up to its first volume. The configuration file is an annotation, not a
+ConfigMap: a change then replaces the pods, an old pod keeps its old file, and a hook can use it
+before Helm has created anything else.
+*/}}
+{{- define "quorate.podHeader" -}}
+{{- $values := .root.Values -}}
+metadata:
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+  annotations: {{- merge (dict "quorate/config" (default "" .config)) $values.podAnnotations | toYaml | nindent 4 }}
+spec:
+  automountServiceAccountToken: false
+  # Service links could start with QUORATE_ or ORDERER_, which override the configuration.
+  enableServiceLinks: false
+  terminationGracePeriodSeconds: 60
+  securityContext: {{ toJson $values.podSecurityContext }}
+  imagePullSecrets: {{ toJson $values.imagePullSecrets }}
+  nodeSelector: {{ toJson $values.nodeSelector }}
+  tolerations: {{ toJson $values.tolerations }}
+  {{- with $values.antiAffinityTopologyKey }}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: {{ quote . }}
+          labelSelector:
+            matchLabels: {{- include "quorate.labels" $ | nindent 14 }}
+  {{- end }}
+  volumes:
+    - name: config
+      downwardAPI:
+        items:
+          - path: config
+            fieldRef: { fieldPath: "metadata.annotations['quorate/config']" }
+{{- end }}
+
+{{- define "quorate.containerSecurity" -}}
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }
+{{- end }}
+
+{{- define "quorate.portsAndProbes" -}}
+ports:
+  - { name: operations, containerPort: 10006 }
+  {{- range $name, $port := .ports }}
+  - { name: {{ $name }}, containerPort: {{ $port }} }
+  {{- end }}
+startupProbe:
+  httpGet: { path: {{ quote .liveness }}, port: operations }
+  periodSeconds: 2
+  timeoutSeconds: 6
+  failureThreshold: 300
+# Excluded health checks still run, for up to 5 s.
+livenessProbe:
+  httpGet: { path: {{ quote .liveness }}, port: operations }
+  periodSeconds: 10
+  timeoutSeconds: 6
+readinessProbe:
+  {{- toYaml .readiness | nindent 2 }}
+  periodSeconds: 2
+  timeoutSeconds: 6
+  failureThreshold: 2
+# Services need a moment to stop sending new connections to this pod.
+lifecycle:
+  preStop:
+    sleep: { seconds: 2 }
+{{- end }}
+
+{{/* What all containers that run Quorate have in common. It ends with the volume mounts. */}}
+{{- define "quorate.container" -}}
+{{- $values := .root.Values -}}
+image: "{{ required "set image.repository" $values.image.repository }}:{{ default .root.Chart.AppVersion $values.image.tag }}"
+imagePullPolicy: {{ $values.image.pullPolicy }}
+workingDir: /node
+resources: {{ toJson $values.resources }}
+terminationMessagePolicy: FallbackToLogsOnError
+{{ include "quorate.containerSecurity" . }}
+env:
+  - name: POD_NAME
+    valueFrom: { fieldRef: { fieldPath: metadata.name } }
+  {{- if ne $values.component "notary-cluster" }}
+  {{- $database := required "set database.secret" $values.database.secret }}
+  {{- if eq .name "migration" }}
+  {{- $database = default $database $values.migration.databaseSecret }}
+  {{- end }}
+  {{- $passwords := required "set keys.passwordSecret" $values.keys.passwordSecret }}
+  - name: DB_USER
+    valueFrom: { secretKeyRef: { name: {{ quote $database }}, key: username } }
+  - name: DB_PASSWORD
+    valueFrom: { secretKeyRef: { name: {{ quote $database }}, key: password } }
+  - name: KEY_STORE_PASSWORD
+    valueFrom: { secretKeyRef: { name: {{ quote $passwords }}, key: key-store-password } }
+  {{- if eq $values.component "node" }}
+  - name: TRUST_STORE_PASSWORD
+    valueFrom: { secretKeyRef: { name: {{ quote $passwords }}, key: trust-store-password } }
+  {{- end }}
+  {{- end }}
+  {{- range $name, $value := .env }}
+  - { name: {{ $name }}, value: {{ quote $value }} }
+  {{- end }}
+  {{- range $values.env }}
+  - {{ toJson . }}
+  {{- end }}
+volumeMounts:
+  - { name: data, mountPath: /node }
+  - { name: tmp, mountPath: /tmp }
+  {{- if .config }}
+  - name: config
+    mountPath: /node/{{ eq $values.component "network-services" | ternary "network" "node" }}.conf
+    subPath: config
+    readOnly: true
+  {{- end }}
+  {{- if has .name (list "node" "network") }}
+  - { name: keys, mountPath: /node/certificates, readOnly: true }
+  {{- end }}
+  {{- if and $values.network.configMap (has .name (list "node" "worker")) }}
+  - { name: network, mountPath: /node/additional-node-infos, readOnly: true }
+  {{- end }}
+  {{- range $values.volumeMounts }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end }}
+
+{{/* The template of a pod that runs Quorate. */}}
+{{- define "quorate.pod" -}}
+{{- $values := .root.Values }}
+{{- $isNotary := eq $values.component "notary-cluster" }}
+{{- include "quorate.podHeader" . }}
+    - { name: tmp, emptyDir: {} }
+    {{- if .storage }}
+    - name: stopped
+      configMap: { name: {{ .root.Release.Name }}-stopped, optional: true }
+    {{- else }}
+    - { name: data, emptyDir: {} }
+    {{- end }}
+    {{- if $isNotary }}
+    - { name: generated, emptyDir: { medium: Memory } }
+    - name: archives
+      secret:
+        secretName: {{ required "set notaryCluster.secret" $values.notaryCluster.secret | quote }}
+        defaultMode: 0440
+        items:
+          {{- range until (int .replicas) }}
+          - { key: {{ $.name }}-{{ add1 . }}.tgz, path: {{ include "quorate.name" $ }}-{{ add1 . }} }
+          {{- end }}
+    {{- else if ne .name "migration" }}
+    - name: keys
+      secret:
+        secretName: {{ required "set keys.secret" $values.keys.secret | quote }}
+        defaultMode: 0440
+    {{- end }}
+    {{- if and $values.network.configMap (has .name (list "node" "worker")) }}
+    - { name: network, configMap: { name: {{ quote $values.network.configMap }} } }
+    {{- end }}
+    {{- range $values.volumes }}
+    - {{ toJson . }}
+    {{- end }}
+  {{- if .storage }}
+  initContainers:
+    - name: prepare
+      command:
+        - sh
+        - -ec
+        - |
+          trap 'exit 143' TERM
+          {{- if $isNotary }}
+          tar -xzf "/archives/$POD_NAME" -C /generated --strip-components 1
+          {{- end }}
+          {{- if eq .name "worker" }}
+          ln -sf /generated/certificates /generated/ordering .
+          {{- end }}
+          # Lets the operator run the commands that need a stopped server in this container.
+          while [ -e "/stopped/$POD_NAME" ]; do sleep 1; done
+      {{- include "quorate.container" . | nindent 6 }}
+        - { name: stopped, mountPath: /stopped, readOnly: true }
+        {{- if $isNotary }}
+        - { name: archives, mountPath: /archives, readOnly: true }
+        - { name: generated, mountPath: /generated }
+        {{- end }}
+  {{- end }}
+  containers:
+    - name: {{ .name }}
+      args: {{ toJson .args }}
+      {{- if .ports }}
+      {{- include "quorate.portsAndProbes" . | nindent 6 }}
+      {{- end }}
+      {{- include "quorate.container" . | nindent 6 }}
+        {{- if $isNotary }}
+        - { name: generated, mountPath: /generated, readOnly: true }
+        {{- end }}
+{{- end }}
+
+{{- define "quorate.proxyPod" -}}
+{{- include "quorate.podHeader" . }}
+  containers:
+    - name: proxy
+      image: {{ quote .root.Values.proxy.image }}
+      command: [haproxy, -W, -db, -f, /haproxy/config]
+      resources: {{ toJson .root.Values.proxy.resources }}
+      {{- include "quorate.containerSecurity" . | nindent 6 }}
+      {{- include "quorate.portsAndProbes" . | nindent 6 }}
+      volumeMounts:
+        - { name: config, mountPath: /haproxy, readOnly: true }
+{{- end }}

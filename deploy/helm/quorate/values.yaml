@@ -1,0 +1,116 @@
+# See docs/how-to/kubernetes.md. No value holds a secret: the chart refers to existing Secrets.
+
+# What this release runs: node, notary-cluster or network-services.
+component: node
+
+image:
+  # Required. Your copy of the image from deploy/images/node.Dockerfile.
+  repository: ""
+  # The default is the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# HOCON that is appended to node.conf or network.conf. `${NAME}` reads a variable from `env`.
+config: ""
+
+node:
+  # Required.
+  legalName: ""
+  # Required. The host:port at which peers reach the Service.
+  p2pAddress: ""
+  # hot-cold, hot-warm or hot-hot.
+  mode: hot-warm
+  replicas: 2
+
+notaryCluster:
+  # Required. A Secret with the archives worker-N.tgz and orderer-N.tgz.
+  secret: ""
+  # The numbers of workers and orderers that were generated.
+  workers: 3
+  orderers: 3
+  ordererStorageSize: 50Gi
+
+networkServices:
+  replicas: 2
+
+# How a node or a notary cluster finds the other members. Set one of the two.
+network:
+  # The URL of the network services.
+  url: ""
+  # A ConfigMap with the bootstrapper's network-parameters, network-crls and nodeInfo-* files.
+  configMap: ""
+
+# Required for a node and the network services.
+keys:
+  # A Secret with the files of the certificates directory.
+  secret: ""
+  # A Secret with key-store-password and, for a node, trust-store-password.
+  passwordSecret: ""
+
+# Required for a node and the network services.
+database:
+  # jdbc:postgresql://host:5432/database, without the password.
+  url: ""
+  # A Secret with `username` and `password`.
+  secret: ""
+
+migration:
+  # Migrate the database of a node or the network services with a Job.
+  enabled: true
+  # Run the Job as a Helm hook, before any pod changes. If false, it runs beside the update.
+  useHelmHooks: true
+  # A Secret with the `username` and `password` of the schema's owner. The default is
+  # database.secret.
+  databaseSecret: ""
+
+# The Service for other members. RPC and the web console have a separate, internal Service.
+service:
+  type: ClusterIP
+  annotations: {}
+  loadBalancerSourceRanges: []
+
+# HAProxy, which routes connections to the active instance of a hot-cold or hot-warm node.
+proxy:
+  image: haproxy:3.2
+  replicas: 2
+  resources:
+    requests: { cpu: 50m, memory: 128Mi }
+    limits: { memory: 512Mi }
+
+# The base directory of each node instance and notary worker.
+persistence:
+  size: 10Gi
+  # Also for orderers. The default is the cluster's default class.
+  storageClass: ""
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 15s
+  labels: {}
+
+# How long a new pod must be ready before an update replaces the next one.
+minReadySeconds: 10
+
+# These apply to every container that runs Quorate, including the migration's.
+env: []
+volumes: []
+volumeMounts: []
+resources:
+  requests: { cpu: 500m, memory: 512Mi }
+  limits: { memory: 2Gi }
+
+# These apply to every pod.
+podAnnotations: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 1000
+  runAsGroup: 1000
+  fsGroup: 1000
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: { type: RuntimeDefault }
+nodeSelector: {}
+tolerations: []
+# Replicas of one role never share a value of this label of Kubernetes nodes. "" removes the rule.
+antiAffinityTopologyKey: kubernetes.io/hostname

@@ -1,0 +1,352 @@
+"""Installs, uses, upgrades and drains each variant of the Helm chart. Run scripts/test-helm."""
+
+import json
+import re
+import unittest
+from pathlib import Path
+
+import cluster
+from cluster import CORE, HOST, WORK, api, create, get, pods, run, until
+
+DEPLOY = Path(__file__).resolve().parents[2] / "deploy"
+CHART = DEPLOY / "helm/quorate"
+# It has characters that are special in HOCON.
+PASSWORD = '[pass"${word}#'
+MODES = ["hot-cold", "hot-warm", "hot-hot"]
+servers = []
+
+
+def files(*patterns):
+    return {path.name: path.read_bytes() for pattern in patterns for path in WORK.glob(pattern)}
+
+
+def legal_name(release):
+    return f"O={release}, L=Oslo, C=NO"
+
+
+def write_config(path, text):
+    (WORK / path).parent.mkdir(exist_ok=True)
+    password = json.dumps(PASSWORD).replace("$", r"\u0024")
+    (WORK / path).write_text(f"keyStorePassword = {password}\n{text}")
+
+
+def identity(release):
+    return f"""
+        myLegalName = "{legal_name(release)}"
+        p2pAddress = "{release}:10002"
+        trustStorePassword = trust
+    """
+
+
+def setUpModule():
+    servers.extend(cluster.start())
+    # The Prometheus Operator's resource, without its schema.
+    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+    definition = {
+        "metadata": {"name": "servicemonitors.monitoring.coreos.com"},
+        "spec": {
+            "group": "monitoring.coreos.com",
+            "scope": "Namespaced",
+            "names": {"plural": "servicemonitors", "kind": "ServiceMonitor"},
+            "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
+        },
+    }
+    api("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
+
+    (WORK / "password").write_text(PASSWORD)
+    for mode in MODES:
+        write_config(f"network/{mode}_node.conf", identity(mode))
+    run(f"""
+        PATH=$PATH:$(ls -d /usr/lib/postgresql/*/bin | tail -1)
+        install -d -o postgres postgres /run/postgresql
+        runuser -u postgres -- initdb --username owner --pwfile password postgres
+        echo host all all all password >>postgres/pg_hba.conf
+        runuser -u postgres -- pg_ctl start -D postgres -l postgres/log -o '-h {HOST}'
+
+        quorate notary cluster generate --dir network --hosts notary-1,notary-2,notary-3
+        quorate network bootstrap --dir network
+        for role in worker orderer; do
+            for n in 1 2 3; do tar -C network -czf $role-$n.tgz notary-$role$n; done
+        done
+    """)
+    sql(f"CREATE USER server PASSWORD '{PASSWORD}'")
+    sql("ALTER DEFAULT PRIVILEGES GRANT SELECT, INSERT, UPDATE, DELETE ON TABLES TO server")
+    sql("ALTER DEFAULT PRIVILEGES GRANT USAGE, SELECT ON SEQUENCES TO server")
+    for user in ["owner", "server"]:
+        create("secrets", user, {"username": user.encode(), "password": PASSWORD.encode()})
+    passwords = {"key-store-password": PASSWORD.encode(), "trust-store-password": b"trust"}
+    create("secrets", "passwords", passwords)
+    public = files("network/hot-hot/network-*", "network/hot-hot/additional-node-infos/*")
+    create("configmaps", "network", public)
+
+
+def sql(statement):
+    run(["psql", "-U", "owner", "template1", "-c", statement])
+
+
+def helm(release, values, *arguments):
+    """Installs a release, or changes the given values."""
+    command = ["helm", "upgrade", "--install", "--reuse-values", release, CHART, "-f", "-"]
+    common = "image.repository=quorate,serviceMonitor.enabled=true,minReadySeconds=1"
+    return run([*command, "--set", common, *arguments], input=json.dumps(values))
+
+
+def keys_and_database(release, directory):
+    sql(f'CREATE DATABASE "{release}"')
+    create("secrets", release, files(f"{directory}/certificates/*.json"))
+    return {
+        "keys": {"secret": release, "passwordSecret": "passwords"},
+        "database": {"url": f"jdbc:postgresql://{HOST}/{release}", "secret": "server"},
+        "migration": {"databaseSecret": "owner"},
+    }
+
+
+def node_values(release, mode, directory):
+    password = {"secretKeyRef": {"name": "passwords", "key": "key-store-password"}}
+    return keys_and_database(release, directory) | {
+        "node": {"legalName": legal_name(release), "p2pAddress": f"{release}:10002", "mode": mode},
+        "network": {"configMap": "network"},
+        "config": "rpcUsers = [{ user = test, password = ${RPC_PASSWORD}, permissions = [ALL] }]",
+        "env": [{"name": "RPC_PASSWORD", "valueFrom": password}],
+    }
+
+
+def shell(release, command):
+    return run(f"quorate shell -a {release}-rpc:10003 -u test --password-file password '{command}'")
+
+
+def members(workload):
+    return [
+        pod
+        for name, pod in sorted(pods.items())
+        if name.startswith(f"{workload}-") and not pod.deleted.is_set()
+    ]
+
+
+def await_healthy(workload, count):
+    budget = f"/apis/policy/v1/namespaces/default/poddisruptionbudgets/{workload}"
+    until(lambda: api(budget)["status"]["currentHealthy"] == count)
+
+
+def evict(pod, query=""):
+    eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod.name}}
+    return api(f"{pod.path}/eviction{query}", eviction)
+
+
+def restart(pod):
+    until(lambda: evict(pod))
+    until(lambda: pods[pod.name] is not pod)
+
+
+def scrape(workload):
+    """Applies a ServiceMonitor. Returns each target's `job`, `quorate` label and metrics."""
+    path = "/apis/monitoring.coreos.com/v1/namespaces/default/servicemonitors"
+    monitor = api(f"{path}/{workload}")["spec"]
+    selector = ",".join(map("=".join, monitor["selector"]["matchLabels"].items()))
+    [service] = api(f"{CORE}/services?labelSelector={selector}")["items"]
+    [endpoint] = monitor["endpoints"]
+    for ip, port in cluster.endpoints(service["metadata"]["name"], endpoint["port"]):
+        labels = {
+            "__meta_kubernetes_namespace": "default",
+            "__meta_kubernetes_service_name": service["metadata"]["name"],
+            "__meta_kubernetes_pod_name": next(pod.name for pod in pods.values() if pod.ip == ip),
+        }
+        for rule in endpoint["relabelings"]:
+            sources = [labels[name] for name in rule.get("sourceLabels", [])]
+            joined = rule.get("separator", ";").join(sources)
+            labels[rule["targetLabel"]] = rule.get("replacement", joined)
+        yield labels["job"], labels["quorate"], get(f"http://{ip}:{port}/metrics")
+
+
+class Chart(unittest.TestCase):
+    def tearDown(self):
+        failures = cluster.failures.copy()
+        cluster.failures.clear()
+        cluster.unschedulable.clear()
+        run("helm list --short | xargs --no-run-if-empty helm uninstall")
+        self.assertEqual(failures, [])
+
+    def check_targets(self, workload, jobs, label):
+        found = [target[:2] for target in scrape(workload)]
+        self.assertCountEqual(found, [(f"default/{job}", label) for job in jobs])
+
+    def check_upgrade(self, release, values, *workloads):
+        """Checks that an upgrade replaces all pods of each workload, and only one at a time."""
+        old = {name: {pod.uid for pod in members(name)} for name in workloads}
+        replacements, shortages = set(), set()
+        helm(release, values)
+
+        def is_complete():
+            listed, complete = api(f"{CORE}/pods")["items"], True
+            for name, uids in old.items():
+                ready = {
+                    pod["metadata"]["uid"]
+                    for pod in listed
+                    for condition in pod["status"].get("conditions", [])
+                    if pod["metadata"]["name"].startswith(name)
+                    and "deletionTimestamp" not in pod["metadata"]
+                    and (condition["type"], condition["status"]) == ("Ready", "True")
+                }
+                # A pod may be briefly unready while it takes over, but it must still be running.
+                running = uids & {pod.uid for pod in members(name)}
+                replacements.update(ready - uids)
+                proven = replacements & {pod.uid for pod in members(name)}
+                if len(running | proven) < len(uids) - 1:
+                    shortages.add(name)
+                complete &= len(ready - uids) == len(uids)
+            return complete
+
+        until(is_complete)
+        self.assertEqual(shortages, set())
+
+    def check_evictions(self, workload, count):
+        """Checks that any pod can be evicted, but a second one only after the first is back."""
+        await_healthy(workload, count)
+        first, *others = members(workload)
+        for pod in others:
+            until(lambda: evict(pod, "?dryRun=All"))
+        cluster.unschedulable.add(workload)
+        until(lambda: evict(first))
+        until(first.deleted.is_set)
+
+        def is_protected():
+            with self.assertRaisesRegex(OSError, "429 .*disruption budget"):
+                evict(others[0], "?dryRun=All")
+            return True
+
+        until(is_protected)
+        cluster.unschedulable.clear()
+        await_healthy(workload, count)
+        until(lambda: evict(others[0], "?dryRun=All"))
+
+    def check_node(self, mode, use_hooks=True):
+        values = node_values(mode, mode, f"network/{mode}")
+        workload = f"{mode}-node"
+        helm(mode, values, "--wait")
+        until(lambda: shell(mode, "run nodeInfo"))
+        # No connection may go to a standby.
+        for _ in range(10):
+            get(f"http://{mode}-rpc:10004/")
+        self.check_targets(workload, [workload] * 2, "node")
+        active = sum("\nquorate_ready 1" in metrics for _, _, metrics in scrape(workload))
+        self.assertEqual(active, 2 if mode == "hot-hot" else 1)
+
+        change = {"config": values["config"] + "\nlogging.json = true"}
+        self.check_upgrade(mode, change | {"migration": {"useHelmHooks": use_hooks}}, workload)
+        self.check_evictions(workload, 2)
+        self.assertIn(legal_name(mode), until(lambda: shell(mode, "run nodeInfo")))
+
+    def test_hot_cold(self):
+        self.check_node("hot-cold")
+        self.check_evictions("hot-cold-proxy", 2)
+        pods["hot-cold-node-1"].exec("""
+            quorate node backup --to /tmp/backup
+            find /tmp/backup -type f -name nodekeystore.json | grep .
+        """)
+
+    def test_hot_warm(self):
+        self.check_node("hot-warm")
+        # A database outage fails no liveness probe and blocks no drain.
+        sql('ALTER DATABASE "hot-warm" ALLOW_CONNECTIONS false')
+        sql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = 'hot-warm'")
+        await_healthy("hot-warm-node", 0)
+        for pod in members("hot-warm-node"):
+            restart(pod)
+        sql('ALTER DATABASE "hot-warm" ALLOW_CONNECTIONS true')
+        await_healthy("hot-warm-node", 2)
+
+    def test_hot_hot(self):
+        self.check_node("hot-hot", use_hooks=False)
+        helm("hot-hot", {"image": {"tag": "next"}}, "--wait", "--wait-for-jobs")
+        helm("hot-hot", {"service": {"type": "LoadBalancer"}, "node": {"replicas": 3}})
+        await_healthy("hot-hot-node", 3)
+
+    def test_notary_cluster(self):
+        create("secrets", "notary", files("*.tgz"))
+        values = {"notaryCluster": {"secret": "notary"}, "network": {"configMap": "network"}}
+        helm("notary", values | {"component": "notary-cluster"})
+        join = """cd /generated && quorate channel join -o 127.0.0.1:7053 \
+            -b data/ledger/pendingops/join/notary.join \
+            --ca-file tls/ca.crt --client-cert tls/server.crt --client-key tls/server.key"""
+        for name in [f"notary-orderer-{n}" for n in (1, 2, 3)]:
+            until(lambda: pods[name].container and pods[name].exec("quorate orderer status"))
+            self.assertFalse(pods[name].probe("readinessProbe"))
+            pods[name].exec(join)
+        workloads = ["notary-orderer", "notary-worker"]
+        for workload in workloads:
+            await_healthy(workload, 3)
+        self.check_targets("notary-orderer", ["notary-orderer"] * 3, "orderer")
+        self.check_targets("notary-worker", [f"notary-worker-{n}" for n in (1, 2, 3)], "node")
+        self.check_upgrade("notary", {"image": {"tag": "next"}}, *workloads)
+        for workload in workloads:
+            self.check_evictions(workload, 3)
+
+        # An orderer loses its data, and is restored while it is stopped.
+        pods["notary-orderer-1"].exec("quorate orderer backup --to backup")
+        create("configmaps", "notary-stopped", {"notary-orderer-3": b"yes"})
+        restart(pods["notary-orderer-3"])
+        stopped = pods["notary-orderer-3"]
+        until(lambda: stopped.container and stopped.exec("ls /generated/orderer.yaml"))
+        run("cd volumes/data-notary-orderer-3 && rm -r ./* && mv ../data-notary-orderer-1/backup .")
+        stopped.exec("quorate orderer restore --from backup")
+        self.assertEqual(stopped.container["name"], "prepare")
+        api(f"{CORE}/configmaps/notary-stopped", method="DELETE")
+        restart(stopped)
+        await_healthy("notary-orderer", 3)
+        until(lambda: pods["notary-worker-1"].exec("quorate node ping --notary"))
+
+    def test_network_services(self):
+        write_config("services/network.conf", 'address = "0.0.0.0:10000"')
+        run("""
+            quorate network root create --dir root --password-file password \
+                --name "CN=Root CA, O=Operator, L=Oslo, C=NO"
+            quorate network signers request -b services --name "O=Operator, L=Oslo, C=NO" --out .
+            quorate network root sign --dir root --password-file password doorman.csr network-map.csr
+            quorate network signers import -b services doorman.pem network-map.pem
+        """)
+        values = keys_and_database("services", "services") | {"component": "network-services"}
+        helm("services", values | {"config": "pollingInterval = 1s"}, "--wait")
+        self.check_targets("services-network", ["services-network"] * 2, "network")
+
+        url = "http://services:10000"
+        write_config("member/node.conf", f'{identity("member")}compatibilityZoneURL = "{url}"')
+        register = "quorate node -b member initial-registration -t root/network-root.pem"
+        run(f"{register} --no-wait || [ $? = 3 ]")
+        operator = members("services-network")[0]
+        operator.exec(f"quorate network requests approve '{legal_name('member')}'")
+        run(register)
+        operator.exec("quorate network parameters set")
+        helm("member", node_values("member", "hot-hot", "member") | {"network": {"url": url}})
+        await_healthy("member-node", 2)
+
+        self.check_upgrade("services", {"config": "pollingInterval = 2s"}, "services-network")
+        self.check_evictions("services-network", 2)
+        until(lambda: "\nquorate_network_map_listed 1" in next(scrape("member-node"))[2])
+        for workload, rules in [("services-network", "network-services"), ("member-node", "members")]:
+            _, _, metrics = next(scrape(workload))
+            text = (DEPLOY / f"prometheus/rules/{rules}.yaml").read_text()
+            for name in re.findall(r"quorate_\w+", text):
+                self.assertTrue(f"# TYPE {name} " in metrics, f"{workload} lacks {name}")
+
+    def test_invalid_values_are_refused(self):
+        values = node_values("invalid", "hot-warm", "network/hot-warm")
+        version = run("quorate --version").split()[1]
+        self.assertIn(f'image: "quorate:{version}"', helm("invalid", values, "--dry-run=server"))
+        for setting, reason in [
+            ("node.mode=hot", "must be one of"),
+            ("node.replica=3", "'replica' not allowed"),
+            ("keys.secret=", "set keys.secret"),
+            ("network.url=http://services", "exactly one of"),
+            ("database.url=jdbc:postgresql://db/a?password=b", "contains credentials"),
+        ]:
+            with self.assertRaisesRegex(AssertionError, reason):
+                helm("invalid", values, "--dry-run=server", "--set", setting)
+
+    def test_namespace_refuses_unrestricted_pods(self):
+        pod = {"metadata": {"name": "a"}, "spec": {"containers": [{"name": "a", "image": "a"}]}}
+        with self.assertRaisesRegex(OSError, "violates PodSecurity"):
+            api(f"{CORE}/pods", pod)
+
+
+if __name__ == "__main__":
+    unittest.main()
