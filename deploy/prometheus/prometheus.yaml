@@ -37,6 +37,14 @@ scrape_configs:
         labels:
           quorate: firewall
 
+  - job_name: network-services
+    static_configs:
+      - targets:
+          - network1.example.com:10006
+          - network2.example.com:10006
+        labels:
+          quorate: network
+
   - job_name: orderers
     static_configs:
       - targets:

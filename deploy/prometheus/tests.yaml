@@ -495,3 +495,105 @@ tests:
         exp_samples:
           - { labels: '{alertname="QuorateProcessDown"}', value: 1 }
           - { labels: '{alertname="QuorateOrderersDown"}', value: 1 }
+
+  - name: network membership with a first start and brief failures
+    interval: 1m
+    input_series:
+      - series: quorate_own_certificate_revoked{job="node",instance="a",quorate="node"}
+        values: 0+0x30
+      - series: quorate_crl_expiry_timestamp_seconds{job="node",instance="a",quorate="node"}
+        values: 0+0x19 700000+0x10
+      - series: quorate_network_map_last_success_timestamp_seconds{job="node",instance="a",quorate="node"}
+        values: 0+60x9 540+0x15 1560+60x4
+      - series: quorate_network_map_poll_failures_total{job="node",instance="a",quorate="node",reason="refused"}
+        values: 0+0x9 1+0x20
+      - series: quorate_network_map_listed{job="node",instance="a",quorate="node"}
+        values: 0+0x2 1+0x27
+      - series: quorate_network_parameters_outdated{job="node",instance="a",quorate="node"}
+        values: 0+0x30
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 30m
+        exp_samples: []
+
+  - name: network membership with lasting failures
+    interval: 1m
+    input_series:
+      - series: quorate_own_certificate_revoked{job="node",instance="a",quorate="node"}
+        values: 0+0x9 1+0x20
+      - series: quorate_crl_expiry_timestamp_seconds{job="node",instance="a",quorate="node"}
+        values: 600000+0x30
+      - series: quorate_network_map_last_success_timestamp_seconds{job="node",instance="a",quorate="node"}
+        values: 0+0x30
+      - series: quorate_network_map_poll_failures_total{job="node",instance="a",quorate="node",reason="refused"}
+        values: 0+1x30
+      - series: quorate_network_map_listed{job="node",instance="a",quorate="node"}
+        values: 0+0x30
+      - series: quorate_network_parameters_outdated{job="node",instance="a",quorate="node"}
+        values: 0+0x9 1+0x20
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 30m
+        exp_samples:
+          - labels: '{alertname="QuorateNodeRevoked"}'
+            value: 1
+          - labels: '{alertname="QuorateNodeCrlExpiresSoon"}'
+            value: 1
+          - labels: '{alertname="QuorateNodeMapStale"}'
+            value: 1
+          - labels: '{alertname="QuorateNodeMapRefused"}'
+            value: 1
+          - labels: '{alertname="QuorateNodeNotListed"}'
+            value: 1
+          - labels: '{alertname="QuorateNodeParametersOutdated"}'
+            value: 1
+
+  - name: network services with a first start and brief failures
+    interval: 1m
+    input_series:
+      - series: up{job="network",instance="a",quorate="network"}
+        values: 1+0x30
+      - series: quorate_ready{job="network",instance="a",quorate="network"}
+        values: 1+0x9 0 0 1+0x18
+      - series: quorate_network_services_refresh_failures_total{job="network",instance="a",quorate="network"}
+        values: 0+0x9 3+0x20
+      - series: quorate_network_services_map_expiration_timestamp{job="network",instance="a",quorate="network"}
+        values: 0+0x19 64800+0x10
+      - series: quorate_network_services_crl_expiration_timestamp{job="network",instance="a",quorate="network"}
+        values: 0+0x19 1944000+0x10
+      - series: quorate_network_services_pending_requests{job="network",instance="a",quorate="network"}
+        values: 3+0x30
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 30m
+        exp_samples: []
+
+  - name: network services with lasting failures
+    interval: 1m
+    input_series:
+      - series: up{job="network",instance="a",quorate="network"}
+        values: 1+0x30
+      - series: quorate_ready{job="network",instance="a",quorate="network"}
+        values: 1+0x9 0+0x20
+      - series: quorate_network_services_refresh_failures_total{job="network",instance="a",quorate="network"}
+        values: 0+1x30
+      - series: quorate_network_services_map_expiration_timestamp{job="network",instance="a",quorate="network"}
+        values: 43500+0x30
+      - series: quorate_network_services_crl_expiration_timestamp{job="network",instance="a",quorate="network"}
+        values: 1200000+0x30
+      - series: quorate_network_services_pending_requests{job="network",instance="a",quorate="network"}
+        values: 0+50x30
+    promql_expr_test:
+      - expr: *fired
+        eval_time: 30m
+        exp_samples:
+          - labels: '{alertname="QuorateNetworkServicesUnavailable"}'
+            value: 1
+          - labels: '{alertname="QuorateNetworkRefreshFailing"}'
+            value: 1
+          - labels: '{alertname="QuorateNetworkMapExpiresSoon"}'
+            value: 1
+          - labels: '{alertname="QuorateNetworkCrlExpiresSoon"}'
+            value: 1
+          - labels: '{alertname="QuorateNetworkRequestBacklog"}'
+            value: 1

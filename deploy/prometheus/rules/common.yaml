@@ -1,4 +1,4 @@
-# Alerts for nodes, notaries, firewalls and orderers alike.
+# Alerts for nodes, notaries, firewalls, network services and orderers alike.
 # The setup and the runbooks are in docs/how-to/alerts.md.
 groups:
   - name: quorate-common

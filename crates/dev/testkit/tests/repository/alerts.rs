@@ -46,7 +46,9 @@ fn every_alert_has_a_runbook_and_a_test() {
 
 #[test]
 fn metrics_of_every_dashboard_and_rule_file_are_checked() {
-    let checked = [NODE_FILES, FIREWALL_FILES, ORDERER_FILES].concat();
+    // tests/helm/test_chart.py checks these against the network services and a member.
+    let network_files = ["rules/members.yaml", "rules/network-services.yaml"];
+    let checked = [NODE_FILES, FIREWALL_FILES, ORDERER_FILES, &network_files].concat();
     for file in files("deploy/grafana").chain(files("deploy/prometheus/rules")) {
         assert!(
             checked.iter().any(|name| file.ends_with(name)),
