@@ -425,7 +425,7 @@ impl Database {
 }
 
 /// Closes a pooled connection on drop, unless the connection has been taken out of the guard.
-struct DiscardGuard(Option<Connection>);
+pub(crate) struct DiscardGuard(pub(crate) Option<Connection>);
 
 impl Drop for DiscardGuard {
     fn drop(&mut self) {

@@ -224,6 +224,15 @@ pub enum SchemaError {
         /// See [`Options::command_args`](crate::Options::command_args).
         command_args: String,
     },
+    /// A node was given the network services' database, or the reverse.
+    #[error(
+        "the database holds the tables of {owner}; give each node and the network services a \
+         database or schema of their own"
+    )]
+    Foreign {
+        /// The kind of server whose tables the database holds.
+        owner: &'static str,
+    },
     /// The database was migrated by a newer release.
     #[error(
         "the database has version {found} of '{component}', but this binary supports \

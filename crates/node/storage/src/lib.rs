@@ -1,5 +1,5 @@
 //! Stores all durable data of a node in one PostgreSQL or SQLite database. This is the only crate
-//! that contains SQL.
+//! that contains SQL, so it also has the tables of the [`network`] services.
 //!
 //! A [`Store`] serves reads. To write, an instance first acquires a lease ([`lease::Candidate`])
 //! and uses the resulting [`Fence`] to create a [`Writer`]. The writer commits each [`UnitOfWork`]
@@ -33,6 +33,7 @@ pub mod lease;
 mod logins;
 mod mark;
 pub mod migrate;
+pub mod network;
 mod options;
 mod order;
 mod pool;

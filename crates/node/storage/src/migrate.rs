@@ -14,6 +14,7 @@
 //! older releases can use the database afterwards is decided in `compatibility`.
 
 mod compatibility;
+pub(crate) mod network;
 
 use quorate_identity::SecureHash;
 use quorate_ledger::Timestamp;
@@ -31,6 +32,9 @@ use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
 /// The name under which migrations of the node's own (non-application) tables are recorded.
 const CORE: &str = "quorate";
+
+/// The name under which migrations of the network services' tables are recorded.
+const NETWORK_SERVICES: &str = "network-services";
 
 /// A migration of the node's own tables.
 struct CoreMigration {
@@ -480,6 +484,10 @@ async fn read_usable(
     connection: &mut Connection,
 ) -> Result<Vec<Migration>, Error> {
     let mut applied = read_applied(connection).await?;
+    if applied.iter().any(|row| row.component == NETWORK_SERVICES) {
+        let owner = "the network services";
+        return Err(SchemaError::Foreign { owner }.into());
+    }
     compatibility::remove_tolerated(known, &mut applied, connection).await?;
     let migrations = compare(known, applied);
     check_history(&migrations)?;
@@ -683,10 +691,9 @@ fn map_privilege_error(store: &Store, error: Error) -> Error {
     error
 }
 
-/// Runs the pending migrations on `connection`, which must not be reused after a failure.
-async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migration>, Error> {
+/// Starts the migration transaction, and creates the schema and `quorate_migrations` if necessary.
+async fn lock_and_prepare(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     lock(store, connection).await?;
-    let operation = "migrating the schema";
     if let Some(schema) = store.database().options().postgres_schema() {
         let operation = "creating the schema";
         let sql = "SELECT nspname::TEXT FROM pg_namespace WHERE nspname = $1";
@@ -699,7 +706,13 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
         }
     }
     let created = connection.script(MIGRATIONS_TABLE).await;
-    created.context(operation)?;
+    created.context("migrating the schema")
+}
+
+/// Runs the pending migrations on `connection`, which must not be reused after a failure.
+async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migration>, Error> {
+    lock_and_prepare(store, connection).await?;
+    let operation = "migrating the schema";
     let known = known(store);
     let mut migrations = read_usable(&known, connection).await?;
     compatibility::coordinate_with_instances(&pending(&known, &migrations), connection).await?;
