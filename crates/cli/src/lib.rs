@@ -3,9 +3,9 @@
 //! [`run`] is the whole program. Call it from your own `main` to build a binary that contains your
 //! applications.
 //!
-//! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `orderer`
-//! and `channel`. `service` has what the long-running commands share. `demo` and `bench` are in the
-//! `quorate-devtools` crate.
+//! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `network`,
+//! `orderer` and `channel`. `service` has what the long-running commands share. `demo` and `bench`
+//! are in the `quorate-devtools` crate.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -21,6 +21,7 @@ mod channel;
 mod firewall;
 mod help_files;
 mod keys;
+mod network;
 mod node;
 mod orderer;
 mod password_file;
@@ -42,7 +43,7 @@ use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 
 use node::configuration::load_options;
-use node::{database, explain, network, notary};
+use node::{database, explain, notary};
 use orderer::crypto;
 
 /// The release version of the binary.
@@ -76,7 +77,7 @@ enum Command {
     Watchdog(watchdog::Arguments),
     /// Inspect and migrate a node's database
     Database(database::Arguments),
-    /// Bootstrap a network from a directory of node configurations
+    /// Operate a network: its CAs, doorman, network map and parameters, or bootstrap one
     Network(network::Arguments),
     /// List, import and export keys, change key store passwords, and hash RPC passwords
     Keys(keys::Arguments),

@@ -8,7 +8,7 @@ mod commands;
 mod interactive;
 mod invoke;
 mod names;
-mod output;
+pub(crate) mod output;
 #[cfg(test)]
 mod tests;
 

@@ -11,7 +11,7 @@ use quorate_flow::SigningRetries;
 use quorate_hsm::{DEFAULT_SESSIONS, DEFAULT_TIMEOUT, MAX_SESSIONS, Options};
 use quorate_identity::SignatureScheme;
 use quorate_identity::node_keys::KeyPurpose;
-use quorate_runtime::config::{Report, Section, expand_dotted_keys};
+use quorate_runtime::config::{ConfigError, Report, Section, expand_dotted_keys};
 use quorate_runtime::hocon;
 use quorate_runtime::tasks::error_chain;
 
@@ -23,6 +23,9 @@ const PKCS11: &str = "PKCS11";
 
 /// The `cryptoServiceName` that selects file-based key stores.
 const FILE_BASED: &str = "BC_SIMPLE";
+
+/// The key that names the file with the HSM's connection settings.
+const FILE: &str = "cryptoServiceConf";
 
 /// The maximum absolute value of `cryptoServiceFlowRetryCount`.
 const MAX_RETRIES: i64 = 1_000;
@@ -48,15 +51,10 @@ pub(super) fn decode(
     base: &Path,
     options: &LoadOptions,
 ) -> CryptoServices {
-    let timeout = root.duration_or(
-        "cryptoServiceTimeout",
-        "milliseconds",
-        DEFAULT_TIMEOUT,
-        Duration::from_millis(10)..=Duration::from_secs(600),
-    );
-    let identity = decode_hsm(root, report, base, options, timeout);
+    let timeout = timeout(root);
+    let identity = decode_token(root, report, base, options, timeout);
     let tls_section = enterprise.section("tlsCryptoServiceConfig");
-    let tls = decode_hsm(&tls_section, report, base, options, timeout);
+    let tls = decode_token(&tls_section, report, base, options, timeout);
     tls_section.finish();
     enterprise.warn_ignored(
         "previousIdentityKeyAliases",
@@ -117,7 +115,27 @@ fn flow_retries(root: &Section<'_>) -> SigningRetries {
     }
 }
 
-fn decode_hsm(
+fn timeout(root: &Section<'_>) -> Duration {
+    root.duration_or(
+        "cryptoServiceTimeout",
+        "milliseconds",
+        DEFAULT_TIMEOUT,
+        Duration::from_millis(10)..=Duration::from_secs(600),
+    )
+}
+
+/// Decodes `cryptoServiceName`, `cryptoServiceConf` and `cryptoServiceTimeout` for a server other
+/// than a node. Returns `None` if its keys are in files, or if it has reported a problem.
+pub fn decode_hsm(
+    root: &Section<'_>,
+    report: &Report,
+    base: &Path,
+    options: &LoadOptions,
+) -> Option<HsmConfiguration> {
+    decode_token(root, report, base, options, timeout(root))
+}
+
+fn decode_token(
     section: &Section<'_>,
     report: &Report,
     base: &Path,
@@ -125,7 +143,6 @@ fn decode_hsm(
     timeout: Duration,
 ) -> Option<HsmConfiguration> {
     const NAME: &str = "cryptoServiceName";
-    const FILE: &str = "cryptoServiceConf";
     let name = section.text(NAME);
     let file = section.text(FILE);
     match name.as_deref() {
@@ -158,9 +175,37 @@ fn decode_hsm(
         );
         return None;
     };
-    let path = base.join(&file);
+    decode_file(&base.join(file), section, report, base, options, timeout)
+}
+
+/// Loads a file in the format of `cryptoServiceConf`, for a command without a configuration file.
+///
+/// # Errors
+/// Returns an error if the file cannot be read or contains invalid settings.
+pub fn load_hsm_file(path: &Path, options: &LoadOptions) -> Result<HsmConfiguration, ConfigError> {
+    let (report, base) = (Report::new(options.on_unknown_keys), Path::new("."));
+    let decoded = decode_file(
+        path,
+        &Section::root(None, &report),
+        &report,
+        base,
+        options,
+        DEFAULT_TIMEOUT,
+    );
+    report.finish()?;
+    Ok(decoded.expect("a configuration without problems is complete"))
+}
+
+fn decode_file(
+    path: &Path,
+    section: &Section<'_>,
+    report: &Report,
+    base: &Path,
+    options: &LoadOptions,
+    timeout: Duration,
+) -> Option<HsmConfiguration> {
     let variables = substitution_variables(&options.environment, base);
-    let tree = hocon::parse_file_and_list(&path, &variables)
+    let tree = hocon::parse_file_and_list(path, &variables)
         .inspect_err(|error| section.report_problem(FILE, error_chain(error)));
     let (tree, files) = tree.ok()?;
     report.add_files(files);

@@ -157,15 +157,23 @@ pub(super) fn decode(
     dev_mode: bool,
 ) -> Option<DatabaseConfiguration> {
     let properties = root.section("dataSourceProperties");
-    let replaces_h2 = dev_mode && selects_embedded_h2(&properties);
-    if replaces_h2 {
+    let cause = embedded_h2_cause(&properties).filter(|_| dev_mode);
+    if let Some(cause) = cause {
         let reason = format!(
-            "selects Corda's embedded H2 database; in development mode, the node uses the SQLite \
-             file {DEFAULT_FILE} in its base directory instead, and does not read H2 files"
+            "{cause}; in development mode, the node uses the SQLite file {DEFAULT_FILE} in its \
+             base directory instead. To use PostgreSQL, set dataSource.url"
         );
         root.report_warning("dataSourceProperties", reason);
     }
-    decode_sections(root, properties, base, dev_mode, replaces_h2)
+    decode_sections(root, properties, base, dev_mode, cause.is_some())
+}
+
+/// Decodes `dataSourceProperties` and `database` for a server other than a node. Returns `None`
+/// only if it has reported a problem. `runMigration` defaults to `true` for the default SQLite file.
+pub fn decode_database(root: &Section<'_>, base: &Path) -> Option<DatabaseConfiguration> {
+    let properties = root.section("dataSourceProperties");
+    let is_default = !properties.is_present();
+    decode_sections(root, properties, base, is_default, false)
 }
 
 /// Decodes the database at `key` that a notary's workers share. H2 is never replaced here, because
@@ -179,9 +187,9 @@ pub(super) fn decode_shared(
     decode_sections(jpa, jpa.section(key), base, dev_mode, false)
 }
 
-/// Returns whether Corda would run H2 in its own process. That is its default for a missing class
-/// or URL.
-fn selects_embedded_h2(properties: &Section<'_>) -> bool {
+/// Returns why Corda would run H2 in its own process, if it would. That is its default for a
+/// missing class or URL.
+fn embedded_h2_cause(properties: &Section<'_>) -> Option<&'static str> {
     let source = properties.value("dataSource").and_then(Value::as_object);
     // An environment variable may set the URL in any letter case.
     let members = source.into_iter().flatten();
@@ -194,16 +202,22 @@ fn selects_embedded_h2(properties: &Section<'_>) -> bool {
     let class = properties
         .value("dataSourceClassName")
         .and_then(Value::text);
-    properties.is_present()
+    let cause = if class.is_none() && urls.clone().next().is_none() {
+        "has no URL"
+    } else {
+        "selects Corda's embedded H2 database, whose files Quorate cannot read"
+    };
+    let selects_h2 = properties.is_present()
         && class.is_none_or(|class| class.starts_with("org.h2."))
-        && urls.all(|url| url.text().is_some_and(is_embedded))
+        && urls.all(|url| url.text().is_some_and(is_embedded));
+    selects_h2.then_some(cause)
 }
 
 fn decode_sections(
     root: &Section<'_>,
     properties: Section<'_>,
     base: &Path,
-    dev_mode: bool,
+    migrates_by_default: bool,
     replaces_h2: bool,
 ) -> Option<DatabaseConfiguration> {
     let source = properties.section("dataSource");
@@ -278,7 +292,7 @@ fn decode_sections(
     check_java_settings(&properties, &source);
 
     let section = root.section("database");
-    let run_migration = section.boolean_or("runMigration", dev_mode);
+    let run_migration = section.boolean_or("runMigration", migrates_by_default);
     let schema = section.text("schema");
     if let Some(schema) = &schema {
         let is_forbidden = |c: char| c.is_control() || matches!(c, '"' | '\'' | '\\' | ';');

@@ -1,0 +1,145 @@
+//! `quorate network`: the network operator's commands.
+
+mod members;
+mod parameters;
+mod requests;
+mod root;
+mod serve;
+mod signers;
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, ensure};
+use clap::{Args, Subcommand};
+use comfy_table::{Table, presets};
+use quorate_flow::App;
+use quorate_ledger::limits::MAX_NETWORK_FILE_BYTES;
+use quorate_network_services::Registry;
+use quorate_network_services::config::Configuration;
+use quorate_runtime::Clock;
+use quorate_storage::network::NetworkStore;
+use serde_json::Value;
+
+use crate::node::configuration::load_options;
+use crate::node::network as bootstrap;
+
+#[derive(Args)]
+pub(crate) struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a ready-to-run network from a directory of `*_node.conf` files. Run it again to add
+    /// nodes
+    Bootstrap(bootstrap::BootstrapArguments),
+    /// Create and use the root CA, on an offline machine
+    #[command(subcommand)]
+    Root(root::Command),
+    /// Manage the keys and certificates of the doorman and the network map
+    Signers(signers::Arguments),
+    /// Create or upgrade the tables of the network services
+    Migrate(ServiceLocation),
+    /// Run the doorman and the network map service
+    Serve(serve::Arguments),
+    /// List, approve and reject certificate requests
+    Requests(requests::Arguments),
+    /// Show, set and update the network parameters
+    Parameters(parameters::Arguments),
+    /// List the certified names, and whether the map lists them
+    Members(members::ListArguments),
+    /// Permanently revoke all certificates of a member, and remove it from the map
+    Revoke(members::RevokeArguments),
+    /// Publish a CRL of the root CA, or of another CA above the doorman
+    ImportCrl(members::ImportCrlArguments),
+}
+
+/// Options that locate the configuration of the network services.
+#[derive(Args)]
+pub(crate) struct ServiceLocation {
+    /// Base directory of the network services
+    #[arg(short, long, default_value = ".", global = true)]
+    base_directory: PathBuf,
+    /// Configuration file [default: network.conf in the base directory]
+    #[arg(short = 'f', long, global = true)]
+    config_file: Option<PathBuf>,
+}
+
+impl ServiceLocation {
+    fn load(&self) -> Result<Configuration> {
+        let base = crate::canonical_base_directory(&self.base_directory)?;
+        Ok(Configuration::load(
+            &base,
+            self.config_file.as_deref(),
+            &load_options(),
+        )?)
+    }
+
+    async fn open(&self) -> Result<Registry> {
+        Ok(Registry::open(&self.load()?, Clock::system()).await?)
+    }
+
+    /// Runs a command with the database and the signing keys, and then closes the database.
+    async fn run(&self, command: impl AsyncFnOnce(&Registry) -> Result<()>) -> Result<ExitCode> {
+        let registry = self.open().await?;
+        let outcome = command(&registry).await;
+        registry.close().await;
+        outcome.map(|()| ExitCode::SUCCESS)
+    }
+}
+
+pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
+    match arguments.command {
+        Command::Bootstrap(arguments) => bootstrap::run(arguments, apps).await,
+        Command::Root(command) => root::run(command),
+        Command::Signers(arguments) => signers::run(arguments),
+        Command::Migrate(location) => migrate(&location).await,
+        Command::Serve(arguments) => serve::run(arguments).await,
+        Command::Requests(arguments) => requests::run(arguments).await,
+        Command::Parameters(arguments) => parameters::run(arguments).await,
+        Command::Members(arguments) => members::list(arguments).await,
+        Command::Revoke(arguments) => members::revoke(arguments).await,
+        Command::ImportCrl(arguments) => members::import_crl(arguments).await,
+    }
+}
+
+async fn migrate(location: &ServiceLocation) -> Result<ExitCode> {
+    let database = location.load()?.database;
+    let store = NetworkStore::connect(database.store_options()).await?;
+    store.migrate().await?;
+    store.close().await;
+    show!("The schema of {} is current.", database.url);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Reads a CSR, CRL or node info, which may come from another organisation.
+fn read_document(path: &Path) -> Result<Vec<u8>> {
+    let (mut bytes, limit) = (Vec::new(), MAX_NETWORK_FILE_BYTES);
+    let file = std::fs::File::open(path);
+    let read = file.and_then(|file| file.take(limit as u64 + 1).read_to_end(&mut bytes));
+    read.with_context(|| format!("cannot read {}", path.display()))?;
+    ensure!(
+        bytes.len() <= limit,
+        "{} exceeds {limit} bytes",
+        path.display()
+    );
+    Ok(bytes)
+}
+
+/// Prints the text fields `columns` of each row.
+fn print_table(columns: &[&str], rows: &[Value]) -> Result<()> {
+    let mut table = Table::new();
+    table.load_style(presets::NOTHING);
+    table.set_header(columns.iter().map(|name| name.to_uppercase()));
+    for row in rows {
+        table.add_row(columns.iter().map(|name| row[name].as_str().unwrap_or("-")));
+    }
+    for column in table.column_iter_mut() {
+        column.set_padding((0, 2));
+    }
+    Ok(crate::print(&(table.trim_fmt() + "\n"))?)
+}

@@ -1,0 +1,114 @@
+//! `quorate network members`, `revoke` and `import-crl`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Result, ensure};
+use clap::Args;
+use quorate_identity::{CertRole, UnixTime, X500Name};
+use quorate_network_services::Registry;
+use quorate_network_services::doorman::Status;
+use quorate_network_services::members::{self, Member};
+use serde_json::{Value, json};
+
+use super::{ServiceLocation, print_table, read_document};
+
+#[derive(Args)]
+pub(super) struct ListArguments {
+    #[command(flatten)]
+    location: ServiceLocation,
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+}
+
+#[derive(Args)]
+pub(super) struct RevokeArguments {
+    #[command(flatten)]
+    location: ServiceLocation,
+    /// Legal name of the member or service identity
+    name: X500Name,
+    /// Revoke the member even if it provides a notary
+    #[arg(long)]
+    force: bool,
+}
+
+#[derive(Args)]
+pub(super) struct ImportCrlArguments {
+    #[command(flatten)]
+    location: ServiceLocation,
+    /// CRL in PEM or DER, such as the output of `quorate network root revoke`
+    file: PathBuf,
+}
+
+pub(super) async fn list(arguments: ListArguments) -> Result<ExitCode> {
+    let command = async |registry: &Registry| {
+        let members = members::list(registry).await?;
+        let rows = Vec::from_iter(members.iter().map(|it| describe(it, registry)));
+        if arguments.json {
+            return crate::print_json(&rows);
+        }
+        print_table(
+            &["name", "status", "published", "expires", "doorman"],
+            &rows,
+        )
+    };
+    arguments.location.run(command).await
+}
+
+fn describe(member: &Member, registry: &Registry) -> Value {
+    let (request, node) = (&member.request, member.node.as_ref());
+    // The node info shows which certificate the member uses, which may not be its newest.
+    let (status, path) = match (&request.status, node) {
+        (_, Some((_, info))) if member.is_listed => ("listed", Some(info.identities[0].path())),
+        (_, Some((_, info))) => ("dropped", Some(info.identities[0].path())),
+        (Status::Approved(path), None) if request.role == CertRole::ServiceIdentity => {
+            ("service", Some(path))
+        }
+        (Status::Approved(path), None) => ("certified", Some(path)),
+        (other, None) => (other.as_str(), None),
+    };
+    let doorman = registry.signers().doorman().path().leaf();
+    let is_current = path.map(|path| path.certificates().contains(doorman));
+    json!({
+        "name": request.name,
+        "status": status,
+        "published": node.map(|(node, _)| UnixTime::from(node.published_at).to_string()),
+        "expires": path.map(|path| path.expires_at().to_string()),
+        "doorman": is_current.map(|it| if it { "current" } else { "former" }),
+        "addresses": node.map(|(_, info)| &info.addresses),
+        "platformVersion": node.map(|(_, info)| info.platform_version),
+    })
+}
+
+pub(super) async fn revoke(arguments: RevokeArguments) -> Result<ExitCode> {
+    let RevokeArguments {
+        location,
+        name,
+        force,
+    } = arguments;
+    let command = async |registry: &Registry| {
+        let revoked = members::revoke(registry, &name, force).await?;
+        show!("Revoked {name} (certificates: {})", revoked.certificates);
+        ensure!(
+            revoked.without_crl == 0,
+            "nodes still accept {} of them, because a retired doorman issued them; revoke that \
+             doorman with `quorate network root revoke` and `quorate network import-crl`",
+            revoked.without_crl
+        );
+        Ok(())
+    };
+    location.run(command).await
+}
+
+pub(super) async fn import_crl(arguments: ImportCrlArguments) -> Result<ExitCode> {
+    let file = read_document(&arguments.file)?;
+    let command = async |registry: &Registry| {
+        match registry.import_crl(&file).await? {
+            true => show!("Published the CRL."),
+            false => show!("This CRL, or a newer one, is already published."),
+        }
+        Ok(())
+    };
+    arguments.location.run(command).await
+}

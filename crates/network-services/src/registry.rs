@@ -1,0 +1,433 @@
+//! Reads the published state, and commits changes together with the map and CRLs that follow from
+//! them. Which changes are allowed is decided by the callers.
+
+mod state;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use axum::body::Bytes;
+use quorate_identity::{
+    CertRole, Certificate, CertificatePath, Crl, Revocation, SecureHash, TrustStore, UnixTime,
+};
+use quorate_ledger::network::{
+    NetworkMapContent, SignedNetworkMap, SignedNetworkParameters, SignedParametersUpdate,
+};
+use quorate_ledger::{Timestamp, canonical};
+use quorate_runtime::Clock;
+use quorate_runtime::tasks::{blocking, lock};
+use quorate_storage::network::{Filter, NetworkStore, Node, Session, Status};
+
+pub(crate) use self::state::Parameters;
+use self::state::{State, key_hash};
+use crate::config::{Configuration, SIGNATURES_PER_VALIDITY};
+use crate::error::Error;
+use crate::signers::Signers;
+
+/// The shortest silence after which a node leaves the map. Nodes republish only twice a day.
+const MIN_EVENT_HORIZON: Duration = Duration::from_hours(48);
+
+/// A process's access to the network's database and signing keys.
+///
+/// Pass it to the functions of [`doorman`](crate::doorman), [`members`](crate::members) and
+/// [`parameters`](crate::parameters). Each of them is one transaction and is cancellation-safe.
+#[derive(Debug)]
+pub struct Registry {
+    configuration: Configuration,
+    signers: Signers,
+    store: NetworkStore,
+    clock: Clock,
+    cache: Mutex<Option<Arc<Published>>>,
+}
+
+/// One committed version of the map, the parameters and the CRLs.
+#[derive(Debug)]
+pub(crate) struct Published {
+    hash: Option<SecureHash>,
+    state: State,
+    /// The encoded signed map and its content.
+    pub(crate) map: Option<(Bytes, NetworkMapContent)>,
+    /// The roots and CRLs against which members are verified.
+    pub(crate) trust: TrustStore,
+}
+
+impl Published {
+    pub(crate) fn parameters(&self) -> Option<&Parameters> {
+        self.state.parameters.as_ref()
+    }
+
+    /// Returns the newest CRL of the CA `issuer`.
+    pub(crate) fn crl_of(&self, issuer: &Certificate) -> Option<&Crl> {
+        let crls = self.state.crls.iter();
+        let own = crls.filter(|crl| crl.issuer().key_hash() == issuer.key_hash());
+        own.max_by_key(|crl| crl.next_update())
+    }
+
+    /// Returns when the first CA's newest CRL expires. Retired doormen do not count.
+    pub(crate) fn crl_expiry(&self) -> Option<UnixTime> {
+        let issuers = self.state.crls.iter().map(Crl::issuer);
+        let active = issuers.filter(|issuer| !is_retired(&self.state, issuer));
+        active
+            .filter_map(|it| self.crl_of(it))
+            .map(Crl::next_update)
+            .min()
+    }
+
+    /// Returns whether the issuer of `path` is a doorman that still signs CRLs.
+    pub(crate) fn can_revoke(&self, path: &CertificatePath) -> bool {
+        issuer_key(path).is_some_and(|key| self.state.signers.signs_crls(&key))
+    }
+
+    /// Fails if there is a map that nodes would refuse, for example because it has expired.
+    pub(crate) fn verify_map(&self, now: Timestamp) -> Result<(), Error> {
+        if let Some((map, _)) = &self.map {
+            SignedNetworkMap::decode(map)?.verify(&self.trust, now.into())?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn lists(&self, node: &Node) -> bool {
+        let map = self.map.as_ref();
+        map.is_some_and(|(_, map)| map.node_infos.get(&node.name) == Some(&node.hash))
+    }
+}
+
+fn issuer_key(path: &CertificatePath) -> Option<SecureHash> {
+    path.certificates().get(1).map(Certificate::key_hash)
+}
+
+fn is_retired(state: &State, ca: &Certificate) -> bool {
+    ca.role() == Some(CertRole::DoormanCa) && !state.signers.signs_crls(&ca.key_hash())
+}
+
+impl Registry {
+    /// Loads the signing keys and opens the database.
+    ///
+    /// # Errors
+    /// Fails if either is unavailable, or if a migration is pending and `runMigration` is not set.
+    pub async fn open(configuration: &Configuration, clock: Clock) -> Result<Self, Error> {
+        let (options, now) = (
+            configuration.signer_options()?,
+            UnixTime(clock.now_seconds()),
+        );
+        let signers = blocking("load signers", move || Signers::load(&options, now)).await??;
+        Self::with_signers(configuration, signers, clock).await
+    }
+
+    /// Like [`open`](Self::open), with signing keys that are already loaded.
+    pub async fn with_signers(
+        configuration: &Configuration,
+        signers: Signers,
+        clock: Clock,
+    ) -> Result<Self, Error> {
+        let database = &configuration.database;
+        let store = NetworkStore::connect(database.store_options()).await?;
+        if !store.is_current().await? {
+            if !database.run_migration {
+                return Err(Error::Invalid(format!(
+                    "the database schema is not current; run `quorate network migrate{}`, or set \
+                     database.runMigration = true",
+                    database.command_args
+                )));
+            }
+            store.migrate().await?;
+        }
+        Ok(Self {
+            configuration: configuration.clone(),
+            signers,
+            store,
+            clock,
+            cache: Mutex::default(),
+        })
+    }
+
+    /// Deletes expired requests, drops silent nodes from the map, and re-signs what is due.
+    pub async fn refresh(&self) -> Result<(), Error> {
+        let mut change = self.change().await?;
+        let oldest = change.now - self.configuration.limits.request_expiry;
+        change.session.expire_requests(oldest).await?;
+        change.commit().await
+    }
+
+    /// Publishes a CRL, in DER or PEM, of a CA above the signers. Returns whether it is new.
+    ///
+    /// # Errors
+    /// Refuses a CRL of another CA, and one that revokes a current signer.
+    pub async fn import_crl(&self, file: &[u8]) -> Result<bool, Error> {
+        let crl = self.signers.read_crl(file)?;
+        let mut change = self.change().await?;
+        let trust = change.state.trust(&self.signers, change.now.into());
+        trust
+            .add_crl(&crl, change.now.into())
+            .map_err(Error::invalid)?;
+        if change.state.crls.iter().any(|known| known.covers(&crl)) {
+            return Ok(false);
+        }
+        // Revocations are permanent, so an older CRL stays if the new one omits an entry.
+        change.state.crls.retain(|known| !crl.covers(known));
+        change.state.crls.push(crl);
+        change.renew_signatures();
+        change.commit().await?;
+        Ok(true)
+    }
+
+    /// Closes the database connections.
+    pub async fn close(&self) {
+        self.store.close().await;
+    }
+
+    pub(crate) fn configuration(&self) -> &Configuration {
+        &self.configuration
+    }
+
+    /// Returns the signing keys that this process has loaded.
+    pub fn signers(&self) -> &Signers {
+        &self.signers
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    pub(crate) fn now(&self) -> Timestamp {
+        Timestamp::from_micros(self.clock.now_micros())
+    }
+
+    /// Runs `work` on a thread that may wait for an HSM.
+    pub(crate) async fn sign<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Signers) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let signers = self.signers.clone();
+        blocking("sign", move || work(&signers)).await?
+    }
+
+    /// Fails if this process may no longer change the published state.
+    pub(crate) fn check_signers(&self, published: &Published) -> Result<(), Error> {
+        published
+            .state
+            .signers
+            .check(&self.signers, self.now().into())
+    }
+
+    pub(crate) async fn read(&self) -> Result<Session, Error> {
+        Ok(self.store.read().await?)
+    }
+
+    /// Starts a transaction that affects neither the map nor the CRLs.
+    pub(crate) async fn write(&self) -> Result<Session, Error> {
+        Ok(self.store.write().await?)
+    }
+
+    /// Returns the newest committed state. Unless it has changed, this costs one small query.
+    pub(crate) async fn published(&self) -> Result<Arc<Published>, Error> {
+        self.published_in(&mut self.read().await?).await
+    }
+
+    async fn published_in(&self, session: &mut Session) -> Result<Arc<Published>, Error> {
+        let hash = session.state_hash().await?;
+        let cached = lock(&self.cache).clone();
+        if let Some(cached) = cached.filter(|cached| cached.hash == hash) {
+            return Ok(cached);
+        }
+        let bytes = session.state().await?;
+        let state = bytes.as_deref().map(State::decode).transpose()?;
+        let state = state.unwrap_or_default();
+        let map = match &state.map {
+            Some(map) => Some((
+                map.clone().into(),
+                SignedNetworkMap::decode(map)?.unverified()?,
+            )),
+            None => None,
+        };
+        let published = Arc::new(Published {
+            hash: bytes.as_deref().map(SecureHash::sha256),
+            trust: state.clone().trust(&self.signers, self.now().into()),
+            state,
+            map,
+        });
+        *lock(&self.cache) = Some(published.clone());
+        Ok(published)
+    }
+
+    /// Starts a transaction that may affect the map or the CRLs.
+    pub(crate) async fn change(&self) -> Result<Change<'_>, Error> {
+        let mut session = self.write().await?;
+        let before = self.published_in(&mut session).await?;
+        self.check_signers(&before)?;
+        let mut change = Change {
+            registry: self,
+            state: before.state.clone(),
+            now: self.now(),
+            session,
+            before,
+        };
+        if change.state.signers.adopt(&self.signers) {
+            change.renew_signatures();
+            if let Some(parameters) = change.state.parameters.take() {
+                let signed = self.sign(|signers| sign_again(parameters, signers));
+                change.set_parameters(signed.await?).await?;
+            }
+        }
+        Ok(change)
+    }
+}
+
+/// Signs the same parameters with the current map signer. Their hashes do not change.
+fn sign_again(mut parameters: Parameters, signers: &Signers) -> Result<Parameters, Error> {
+    let signer = signers.network_map();
+    parameters.current = SignedNetworkParameters::sign(&parameters.current.unverified()?, signer)?;
+    if let Some(signed) = &mut parameters.update {
+        let mut update = signed.unverified()?;
+        update.parameters =
+            SignedNetworkParameters::sign(&update.parameters.unverified()?, signer)?;
+        *signed = SignedParametersUpdate::sign(&update, signer)?;
+    }
+    Ok(parameters)
+}
+
+/// An open write transaction. Dropping it discards the changes.
+pub(crate) struct Change<'a> {
+    registry: &'a Registry,
+    state: State,
+    pub(crate) session: Session,
+    /// The published state at the start. No other process can change it meanwhile.
+    pub(crate) before: Arc<Published>,
+    pub(crate) now: Timestamp,
+}
+
+impl Change<'_> {
+    pub(crate) fn parameters(&self) -> Option<&Parameters> {
+        self.state.parameters.as_ref()
+    }
+
+    pub(crate) async fn set_parameters(&mut self, parameters: Parameters) -> Result<(), Error> {
+        self.session.put_parameters(&parameters.current).await?;
+        if let Some(update) = &parameters.update {
+            let proposed = update.unverified()?.parameters;
+            self.session.put_parameters(&proposed).await?;
+        }
+        self.state.parameters = Some(parameters);
+        self.state.map_due = None;
+        Ok(())
+    }
+
+    /// Makes the commit sign new CRLs and a new map, and check all node infos against the CRLs.
+    pub(crate) fn renew_signatures(&mut self) {
+        self.state.crls_due = None;
+    }
+
+    /// Signs what has changed or is due, and commits.
+    pub(crate) async fn commit(mut self) -> Result<(), Error> {
+        let has_new_crls = self.state.crls_due <= Some(self.now);
+        if has_new_crls {
+            self.sign_crls().await?;
+            self.delete_untrusted_nodes().await?;
+            self.state.map_due = None;
+        }
+        if self.sign_map().await? || has_new_crls {
+            self.session.put_state(self.state.encode()).await?;
+        }
+        Ok(self.session.commit().await?)
+    }
+
+    /// Returns a serial above `previous`. It follows the clock, so that it is also above the serials
+    /// that were lost when a backup was restored.
+    fn next_serial(&self, previous: Option<u64>) -> u64 {
+        let millis = u64::try_from(self.now.as_micros() / 1_000).unwrap_or(0);
+        millis.max(previous.unwrap_or(0).saturating_add(1))
+    }
+
+    async fn sign_crls(&mut self) -> Result<(), Error> {
+        let (registry, now) = (self.registry, UnixTime::from(self.now));
+        let validity = registry.configuration.crl_validity;
+        let next_update = UnixTime::from(self.now + validity);
+        let revoked = self.session.requests(Filter::Revoked).await?;
+        // A retired doorman's last CRL stays if it has entries, for members that join later.
+        let mut crls = std::mem::take(&mut self.state.crls);
+        crls.retain(|crl| !is_retired(&self.state, crl.issuer()) || !crl.revocations().is_empty());
+        let doormen = Vec::from_iter(self.state.signers.doormen(&registry.signers).cloned());
+        for doorman in doormen {
+            let key = key_hash(&doorman);
+            let mut entries = Vec::new();
+            for request in &revoked {
+                if let Status::Revoked(path) = &request.status
+                    && issuer_key(path) == Some(key)
+                {
+                    let (serial, time) = (path.leaf().serial().clone(), request.changed_at.into());
+                    entries.push(Revocation { serial, time });
+                }
+            }
+            entries.sort_by(|left, right| left.serial.cmp(&right.serial));
+            entries.dedup_by(|left, right| left.serial == right.serial);
+            let previous = self.before.crl_of(doorman.path().leaf());
+            let number = self.next_serial(previous.and_then(Crl::number));
+            let crl = registry
+                .sign(move |_| Ok(Crl::issue(&doorman, &entries, number, now, next_update)?));
+            crls.retain(|crl| crl.issuer().key_hash() != key);
+            crls.push(crl.await?);
+        }
+        self.state.crls = crls;
+        self.state.crls_due = Some(self.now + validity / SIGNATURES_PER_VALIDITY);
+        Ok(())
+    }
+
+    async fn delete_untrusted_nodes(&mut self) -> Result<(), Error> {
+        let now = UnixTime::from(self.now);
+        let trust = self.state.trust(&self.registry.signers, now);
+        let is_trusted = |path: &CertificatePath| trust.check_revocation(path, now).is_ok();
+        for node in self.session.nodes().await? {
+            let Some((_, signed)) = self.session.node(&node.name).await? else {
+                continue;
+            };
+            let identities = signed.unverified()?.identities;
+            if !identities.iter().all(|it| is_trusted(it.path())) {
+                self.session.delete_node(&node.name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Signs a new map if its members have changed or a signature is due. Returns whether it did.
+    async fn sign_map(&mut self) -> Result<bool, Error> {
+        let Some(Parameters {
+            current, update, ..
+        }) = self.state.parameters.clone()
+        else {
+            return Ok(false);
+        };
+        let (now, configuration) = (self.now, &self.registry.configuration);
+        let previous = self.before.map.as_ref().map(|(_, map)| map);
+        if previous.is_some_and(|map| map.expires_at < now) {
+            self.state.grace_until = Some(now + MIN_EVENT_HORIZON);
+        }
+        let horizon = current.unverified()?.event_horizon().max(MIN_EVENT_HORIZON);
+        let mut node_infos = BTreeMap::new();
+        for node in self.session.nodes().await? {
+            let has_grace = Some(now) < self.state.grace_until && self.before.lists(&node);
+            if now <= node.expires_at && (has_grace || now.since(node.published_at) <= horizon) {
+                node_infos.insert(node.name, node.hash);
+            }
+        }
+        let is_unchanged = previous.is_some_and(|map| map.node_infos == node_infos);
+        if is_unchanged && Some(now) < self.state.map_due {
+            return Ok(false);
+        }
+        let content = NetworkMapContent {
+            serial: self.next_serial(previous.map(|map| map.serial)),
+            expires_at: now + configuration.map_validity,
+            poll_interval_millis: configuration.polling_interval.as_millis() as u32,
+            node_infos,
+            parameters: current,
+            update,
+            crls: self.state.crls.iter().map(canonical::encode).collect(),
+        };
+        let map = self
+            .registry
+            .sign(move |signers| Ok(SignedNetworkMap::sign(&content, signers.network_map())?));
+        self.state.map = Some(map.await?.encode());
+        self.state.map_due = Some(now + configuration.map_validity / SIGNATURES_PER_VALIDITY);
+        Ok(true)
+    }
+}

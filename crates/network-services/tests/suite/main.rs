@@ -1,0 +1,32 @@
+//! Tests two instances of the network services on one database, over HTTP.
+
+#![allow(
+    clippy::unwrap_used,
+    clippy::panic,
+    reason = "this crate contains only tests and their helpers"
+)]
+
+/// Declares a test for each database engine. Each function takes a `support::Database`.
+macro_rules! on_both_engines {
+    ($($test:ident),* $(,)?) => {
+        mod sqlite {
+            $(#[tokio::test]
+            async fn $test() {
+                super::$test(crate::support::Database::sqlite()).await;
+            })*
+        }
+        mod postgres {
+            $(#[tokio::test]
+            #[ignore = "full tier: starts PostgreSQL"]
+            async fn $test() {
+                super::$test(crate::support::Database::postgres()).await;
+            })*
+        }
+    };
+}
+
+mod doorman;
+mod map;
+mod server;
+mod signers;
+mod support;
