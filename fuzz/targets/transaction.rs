@@ -11,9 +11,10 @@ use std::sync::LazyLock;
 
 use libfuzzer_sys::fuzz_target;
 use quorate_fuzz::NOW;
-use quorate_identity::{Certificate, CertificateAuthority};
+use quorate_identity::{CertificateAuthority, TrustStore};
 use quorate_ledger::network::{
-    NetworkParameters, NodeInfo, SignedNetworkParameters, SignedNodeInfo, SignedParametersUpdate,
+    NetworkParameters, NodeInfo, SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo,
+    SignedParametersAck, SignedParametersUpdate,
 };
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{AggregateQuery, VaultQuery};
@@ -25,8 +26,7 @@ use quorate_ledger::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-static ROOT: LazyLock<Certificate> =
-    LazyLock::new(|| CertificateAuthority::development().root().clone());
+static TRUST: LazyLock<TrustStore> = LazyLock::new(|| CertificateAuthority::development().trust());
 
 fuzz_target!(|input: &[u8]| {
     if let [selector, bytes @ ..] = input {
@@ -56,7 +56,7 @@ fn check(selector: u8, bytes: &[u8]) -> Option<()> {
             for (group, ..) in tear_off.components() {
                 let _ = tear_off.check_all_visible(group);
             }
-            let _ = tear_off.check_commands_visible(ROOT.public_key());
+            let _ = tear_off.check_commands_visible(TRUST.roots()[0].public_key()?);
             let _ = (tear_off.outputs(), tear_off.commands());
         }
         b'm' => {
@@ -74,10 +74,15 @@ fn check(selector: u8, bytes: &[u8]) -> Option<()> {
         b'r' => drop(decode!(NotarisationRequest)),
         b'o' => drop(decode!(TransactionState)),
         b'i' => drop(decode!(NodeInfo)),
-        b'I' => drop(decode!(SignedNodeInfo).verify(&ROOT, NOW)),
+        b'I' => drop(decode!(SignedNodeInfo).verify(&TRUST, NOW)),
         b'p' => _ = decode!(NetworkParameters).event_horizon(),
-        b'P' => drop(decode!(SignedNetworkParameters).verify(&ROOT, NOW)),
-        b'U' => drop(decode!(SignedParametersUpdate).verify(&ROOT, NOW)),
+        b'P' => drop(decode!(SignedNetworkParameters).verify(&TRUST, NOW)),
+        b'U' => drop(decode!(SignedParametersUpdate).verify(&TRUST, NOW)),
+        b'M' => {
+            let map = decode!(SignedNetworkMap);
+            let _ = (map.unverified(), map.verify(&TRUST, NOW));
+        }
+        b'A' => drop(decode!(SignedParametersAck).verify(&TRUST, NOW)),
         b'q' => {
             let query: VaultQuery = json(bytes)?;
             query.validate().ok()?;

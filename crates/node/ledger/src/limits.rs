@@ -124,6 +124,16 @@ pub const MAX_DESCRIPTION_BYTES: usize = 4_096;
 /// Maximum size of an encoded node info or network parameters file, including signatures and
 /// certificates, in bytes.
 pub const MAX_NETWORK_FILE_BYTES: usize = 2 * 1024 * 1024;
+/// Maximum size of an encoded signed network map, in bytes.
+pub const MAX_NETWORK_MAP_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of node infos in a network map.
+pub const MAX_MAP_NODES: usize = 10_000;
+/// Maximum number of CRLs in a network map.
+pub const MAX_MAP_CRLS: usize = 64;
+/// The shortest polling interval that a network map may specify, in milliseconds.
+pub const MIN_MAP_POLL_MILLIS: u32 = 100;
+/// The longest polling interval that a network map may specify, in milliseconds: one day.
+pub const MAX_MAP_POLL_MILLIS: u32 = 86_400_000;
 /// Maximum length of a host name, in bytes.
 pub const MAX_HOST_BYTES: usize = 253;
 

@@ -1,17 +1,18 @@
 //! Signed node infos and signed network parameters.
 //!
-//! Both are distributed as files. They must not be trusted until [`SignedNodeInfo::verify`] or
-//! [`SignedNetworkParameters::verify`] has checked their signatures and validated their certificate
-//! paths against the trust root. Signatures are checked over the exact bytes that were signed, and
-//! the caller supplies the current time. New parameters can be proposed in advance with a
-//! [`ParametersUpdate`].
+//! Both are distributed as files, or through a [`SignedNetworkMap`].
+//!
+//! They must not be trusted until [`SignedNodeInfo::verify`] or [`SignedNetworkParameters::verify`]
+//! has checked their signatures and validated their certificate paths against the trust root.
+//! Signatures are checked over the exact bytes that were signed, and the caller supplies the
+//! current time. New parameters can be proposed in advance with a [`ParametersUpdate`].
 
 use std::{collections::BTreeSet, fmt, str::FromStr, time::Duration};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{
-    CertRole, Certificate, CertificatePath, Identity, Party, PathError, PublicKey, SecureHash,
-    Signature, SignatureError, SigningError, SigningKey, UnixTime, X500Name, validate_path,
+    CertRole, CertificatePath, Identity, Party, PathError, PublicKey, SecureHash, Signature,
+    SignatureError, SigningError, SigningKey, TrustStore, UnixTime, X500Name, validate_path,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -19,13 +20,17 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     limits::{
-        MAX_ADDRESSES, MAX_DESCRIPTION_BYTES, MAX_HOST_BYTES, MAX_IDENTITIES, MAX_MESSAGE_BYTES,
-        MAX_NETWORK_FILE_BYTES, MAX_NOTARIES, MAX_TRANSACTION_BYTES, MIN_MESSAGE_BYTES,
-        PLATFORM_VERSION,
+        MAX_ADDRESSES, MAX_DESCRIPTION_BYTES, MAX_HOST_BYTES, MAX_IDENTITIES, MAX_MAP_POLL_MILLIS,
+        MAX_MESSAGE_BYTES, MAX_NETWORK_FILE_BYTES, MAX_NOTARIES, MAX_TRANSACTION_BYTES,
+        MIN_MAP_POLL_MILLIS, MIN_MESSAGE_BYTES, PLATFORM_VERSION,
     },
     signature::SignaturePurpose,
     time::Timestamp,
 };
+
+mod map;
+
+pub use map::{NetworkMapContent, SignedNetworkMap, SignedParametersAck};
 
 /// A host (a name, an IPv4 address or an IPv6 address) and a TCP port. The text and JSON form is
 /// `host:port`, with IPv6 addresses in brackets.
@@ -147,12 +152,12 @@ impl PartyAndCertificate {
 
     /// Returns the party's legal name.
     pub fn name(&self) -> &X500Name {
-        self.path.leaf().subject()
+        self.path.name()
     }
 
     /// Returns the party's public key.
     pub fn owning_key(&self) -> &PublicKey {
-        self.path.leaf().public_key()
+        self.path.public_key()
     }
 
     /// Returns the party's certificate path.
@@ -183,28 +188,27 @@ pub struct NodeInfo {
     pub serial: u64,
 }
 
-/// Verifies a signature against the public key in the certificate `signer`.
+/// Verifies a signature against the public key in the leaf of `signer`.
 fn verify_signature(
-    signer: &Certificate,
+    signer: &CertificatePath,
     message: &[u8],
     signature: &Signature,
 ) -> Result<(), NetworkError> {
     let result = signer.public_key().verify(message, signature);
     result.map_err(|source| NetworkError::Signature {
-        name: signer.subject().clone(),
+        name: signer.name().clone(),
         source,
     })
 }
 
 fn verify_path(
     path: &CertificatePath,
-    trust_root: &Certificate,
+    trust: &TrustStore,
     now: UnixTime,
     role: CertRole,
 ) -> Result<(), NetworkError> {
-    let name = path.leaf().subject().clone();
-    validate_path(path, trust_root, now, role)
-        .map_err(|source| NetworkError::Path { name, source })?;
+    let name = path.name().clone();
+    validate_path(path, trust, now, role).map_err(|source| NetworkError::Path { name, source })?;
     Ok(())
 }
 
@@ -259,7 +263,7 @@ pub struct SignedNodeInfo {
     signatures: Vec<Signature>,
 }
 
-/// A rule that the fields of a node info, of network parameters or of a parameters update violate.
+/// A rule that the fields of a node info, network parameters, an update or a network map violate.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum FieldError {
@@ -287,16 +291,22 @@ pub enum FieldError {
     /// The description of a parameters update is too long. Holds its length in bytes.
     #[error("the description has {0} bytes, but the limit is {MAX_DESCRIPTION_BYTES}")]
     Description(usize),
+    /// A network map is too large. Holds the count, what is counted, and the limit.
+    #[error("{0} {1} exceed the limit of {2}")]
+    MapLimit(usize, &'static str, usize),
+    /// The polling interval of a network map is out of range. Holds it in milliseconds.
+    #[error(
+        "the polling interval is {0} ms; expected {MIN_MAP_POLL_MILLIS} to {MAX_MAP_POLL_MILLIS}"
+    )]
+    PollInterval(u32),
 }
 
-/// An error from signing or verifying a node info or network parameters.
+/// An error from signing or verifying a node info, network parameters or a network map.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetworkError {
     /// The signed bytes of a node info, network parameters or parameters update cannot be decoded.
-    #[error(
-        "cannot decode the signed content of a node info, network parameters or parameters update"
-    )]
+    #[error("cannot decode the signed content of a node info, network parameters or network map")]
     Content(#[from] DecodeError),
     /// The node info to be signed is invalid.
     #[error("the node info cannot be signed: {0}")]
@@ -304,6 +314,12 @@ pub enum NetworkError {
     /// The network parameters to be signed are invalid.
     #[error("invalid network parameters: {0}")]
     Parameters(FieldError),
+    /// The network map to be signed is invalid.
+    #[error("the network map cannot be signed: {0}")]
+    Map(FieldError),
+    /// The network map has expired. Holds the time of expiry.
+    #[error("the network map expired at {0}")]
+    MapExpired(Timestamp),
     /// The number of signatures differs from the number of identities in the node info.
     #[error("the node info of {name} has {signatures} signatures for {identities} identities")]
     Signatures {
@@ -321,7 +337,7 @@ pub enum NetworkError {
     )]
     Keys(X500Name),
     /// The HSM that holds a key failed to sign.
-    #[error("cannot sign the node info, network parameters or parameters update")]
+    #[error("cannot sign the node info, network parameters or network map")]
     Signing(#[source] SigningError),
     /// The signature on a node info, network parameters or parameters update does not verify.
     #[error("the signature of {name} is not valid")]
@@ -371,17 +387,13 @@ impl SignedNodeInfo {
         Ok(Self { raw, signatures })
     }
 
-    /// Verifies that every identity has signed the node info and is certified under `trust_root` at
+    /// Verifies that every identity has signed the node info and is certified under `trust` at
     /// time `now`, and returns the node info.
     ///
     /// # Errors
     /// Returns an error if the content, a signature or a certificate path is invalid. No part of
     /// the node info may be used in that case.
-    pub fn verify(
-        &self,
-        trust_root: &Certificate,
-        now: UnixTime,
-    ) -> Result<NodeInfo, NetworkError> {
+    pub fn verify(&self, trust: &TrustStore, now: UnixTime) -> Result<NodeInfo, NetworkError> {
         let info = NodeInfo::decode(&self.raw)?;
         if info.identities.len() != self.signatures.len() {
             return Err(NetworkError::Signatures {
@@ -399,10 +411,15 @@ impl SignedNodeInfo {
                 Some(CertRole::ServiceIdentity) if index > 0 => CertRole::ServiceIdentity,
                 _ => CertRole::LegalIdentity,
             };
-            verify_path(&identity.path, trust_root, now, role)?;
-            verify_signature(leaf, &message, signature)?;
+            verify_path(&identity.path, trust, now, role)?;
+            verify_signature(&identity.path, &message, signature)?;
         }
         Ok(info)
+    }
+
+    /// Returns the content of a node info that was verified before it was stored.
+    pub fn unverified(&self) -> Result<NodeInfo, DecodeError> {
+        NodeInfo::decode(&self.raw)
     }
 
     /// Returns the hash of the signed bytes, which identifies the node info in lists and file
@@ -473,8 +490,8 @@ pub struct NetworkParameters {
     /// The version of the parameters. It starts at 1 and increases with every change.
     pub epoch: u32,
     /// The number of days, in addition to their configured period, for which nodes still detect
-    /// duplicate messages from a peer that has reset its queues. Inactive nodes are never removed
-    /// because of this setting.
+    /// duplicate messages from a peer that has reset its queues. A network map service also drops
+    /// nodes that are silent for this long.
     pub event_horizon_days: u32,
     /// Parties that used to be notaries. Their past signatures remain valid, but new transactions
     /// cannot use them.
@@ -626,7 +643,7 @@ impl SignedNetworkParameters {
         })
     }
 
-    /// Verifies the signature and the signer's certificate role and path against `trust_root` at
+    /// Verifies the signature and the signer's certificate role and path against `trust` at
     /// time `now`, and returns the parameters.
     ///
     /// # Errors
@@ -634,15 +651,15 @@ impl SignedNetworkParameters {
     /// parameters require a newer platform version. The parameters must not be used in that case.
     pub fn verify(
         &self,
-        trust_root: &Certificate,
+        trust: &TrustStore,
         now: UnixTime,
     ) -> Result<NetworkParameters, NetworkError> {
-        let signer = self.path.leaf();
-        let expected = match signer.role() {
+        let signer = &self.path;
+        let expected = match signer.leaf().role() {
             Some(CertRole::NetworkMap) => CertRole::NetworkMap,
             _ => CertRole::NetworkParameters,
         };
-        verify_path(&self.path, trust_root, now, expected)?;
+        verify_path(&self.path, trust, now, expected)?;
         let message = SignaturePurpose::NetworkParameters.message(&self.raw);
         verify_signature(signer, &message, &self.signature)?;
         let parameters = NetworkParameters::decode(&self.raw)?;
@@ -651,6 +668,12 @@ impl SignedNetworkParameters {
             return Err(NetworkError::PlatformVersion { required });
         }
         Ok(parameters)
+    }
+
+    /// Returns the content of parameters that were verified before they were stored. Their signer
+    /// may have expired since, or its root may have been removed.
+    pub fn unverified(&self) -> Result<NetworkParameters, DecodeError> {
+        NetworkParameters::decode(&self.raw)
     }
 
     /// Returns the hash by which transactions refer to the parameters.
@@ -679,8 +702,8 @@ pub struct ParametersUpdate {
     pub parameters: SignedNetworkParameters,
     /// An explanation of the change for node operators, at most [`MAX_DESCRIPTION_BYTES`] long.
     pub description: String,
-    /// The deadline for accepting the update. At this time it takes effect on the nodes that have
-    /// accepted it.
+    /// The deadline for accepting the update. Without a network map service, it takes effect at
+    /// this time on the nodes that have accepted it.
     pub update_deadline: Timestamp,
 }
 
@@ -722,20 +745,25 @@ impl SignedParametersUpdate {
     /// [`SignedNetworkParameters::verify`] fails.
     pub fn verify(
         &self,
-        trust_root: &Certificate,
+        trust: &TrustStore,
         now: UnixTime,
     ) -> Result<(ParametersUpdate, NetworkParameters), NetworkError> {
         const WHAT: &str = "parameters update";
         let update: ParametersUpdate =
             canonical::decode_v1(WHAT, &self.raw, MAX_NETWORK_FILE_BYTES)?;
-        let signer = update.parameters.path.leaf();
+        let signer = &update.parameters.path;
         let message = SignaturePurpose::ParametersUpdate.message(&self.raw);
         verify_signature(signer, &message, &self.signature)?;
-        let parameters = update.parameters.verify(trust_root, now)?;
+        let parameters = update.parameters.verify(trust, now)?;
         update
             .validate_fields()
             .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok((update, parameters))
+    }
+
+    /// Returns the content of an update that was verified before it was stored.
+    pub fn unverified(&self) -> Result<ParametersUpdate, DecodeError> {
+        canonical::decode_v1("parameters update", &self.raw, MAX_NETWORK_FILE_BYTES)
     }
 
     /// Returns the versioned canonical encoding, which is the content of the

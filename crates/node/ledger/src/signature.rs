@@ -33,6 +33,8 @@ pub(crate) enum SignaturePurpose {
     NodeInfo,
     NetworkParameters,
     ParametersUpdate,
+    NetworkMap,
+    ParametersAck,
 }
 
 impl SignaturePurpose {
@@ -45,6 +47,8 @@ impl SignaturePurpose {
             Self::NodeInfo => "quorate node info 1\n",
             Self::NetworkParameters => "quorate network parameters 1\n",
             Self::ParametersUpdate => "quorate parameters update 1\n",
+            Self::NetworkMap => "quorate network map 1\n",
+            Self::ParametersAck => "quorate parameters acknowledgement 1\n",
         }
     }
 

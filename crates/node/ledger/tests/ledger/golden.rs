@@ -1,14 +1,17 @@
 //! Golden tests for the bytes that are stored, sent, hashed and signed. A failure means that the
 //! change breaks existing ledgers: add a new format version instead.
 
-use quorate_identity::{CertificatePath, Identity, Party, PublicKey, Signature, X500Name};
+use quorate_identity::{
+    CertificatePath, Identity, Party, PublicKey, SecureHash, Signature, X500Name,
+};
 use quorate_ledger::{
     Component, FilteredTransaction, NotarisationMessage, NotarisationPayload, NotarisationRequest,
     NotarisationResponse, NotaryError, SignatureMetadata, SignedTransaction, Timestamp,
     TransactionSignature, TxId, WireTransaction,
     network::{
-        NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate, SignedNetworkParameters,
-        SignedNodeInfo, SignedParametersUpdate,
+        NetworkMapContent, NetworkParameters, NodeInfo, NotaryInfo, ParametersUpdate,
+        SignedNetworkMap, SignedNetworkParameters, SignedNodeInfo, SignedParametersAck,
+        SignedParametersUpdate,
     },
     sign_batch, sign_transaction, signable,
 };
@@ -172,6 +175,23 @@ fn network_parameters() {
     };
     let signed = SignedParametersUpdate::sign(&update, &self::identity()).unwrap();
     insta::assert_snapshot!("signed_parameters_update", dump(&signed.encode()));
+    let map = NetworkMapContent {
+        serial: 1_700_000_000_000,
+        expires_at: Timestamp::from_seconds(1_700_086_400),
+        poll_interval_millis: 60_000,
+        node_infos: [(
+            party("PartyA").name,
+            SecureHash::sha256(&node_info().encode()),
+        )]
+        .into(),
+        parameters: update.parameters,
+        update: Some(signed),
+        crls: vec![b"CRL".to_vec()],
+    };
+    let map = SignedNetworkMap::sign(&map, &self::identity()).unwrap();
+    insta::assert_snapshot!("signed_network_map", dump(&map.encode()));
+    let ack = SignedParametersAck::sign(parameters.hash(), &self::identity()).unwrap();
+    insta::assert_snapshot!("signed_parameters_ack", dump(&ack.encode()));
 
     // Version 2 is version 1 followed by the former notaries.
     let first = parameters.encode();

@@ -2,15 +2,15 @@
 //! root.
 
 use quorate_identity::{
-    CertificateAuthority, Identity, NodeKeys, SignatureScheme, UnixTime, X500Name,
+    CertificateAuthority, Identity, NodeKeys, SecureHash, SignatureScheme, UnixTime, X500Name,
 };
 use quorate_ledger::{
     Timestamp,
-    limits::{MAX_MESSAGE_BYTES, MIN_MESSAGE_BYTES},
+    limits::{MAX_MAP_CRLS, MAX_MESSAGE_BYTES, MIN_MESSAGE_BYTES},
     network::{
-        NetworkError, NetworkHostAndPort, NetworkParameters, NodeInfo, NotaryInfo,
-        ParametersUpdate, PartyAndCertificate, SignedNetworkParameters, SignedNodeInfo,
-        SignedParametersUpdate,
+        NetworkError, NetworkHostAndPort, NetworkMapContent, NetworkParameters, NodeInfo,
+        NotaryInfo, ParametersUpdate, PartyAndCertificate, SignedNetworkMap,
+        SignedNetworkParameters, SignedNodeInfo, SignedParametersAck, SignedParametersUpdate,
     },
 };
 
@@ -61,21 +61,21 @@ fn node_info_verifies_only_under_its_root() {
     let keys = [node.legal_identity().key(), service.key()];
     let signed = SignedNodeInfo::sign(&info, &keys).unwrap();
     let again = SignedNodeInfo::decode(&signed.encode()).unwrap();
-    assert_eq!(again.verify(network.root(), NOW).unwrap(), info);
+    assert_eq!(again.verify(&network.trust(), NOW).unwrap(), info);
     assert_eq!(info.legal_identity().unwrap().party(), node.party());
     assert_eq!(info.parties().count(), 2);
     assert_json_round_trip(&info);
 
     let foreign = test_ca("Other");
-    assert_untrusted(signed.verify(foreign.root(), NOW));
+    assert_untrusted(signed.verify(&foreign.trust(), NOW));
     let late = NOW.plus_days(100 * 365);
-    assert_untrusted(signed.verify(network.root(), late));
+    assert_untrusted(signed.verify(&network.trust(), late));
     // Every identity must sign, and a service identity alone is not a valid node.
     let incomplete = SignedNodeInfo::sign(&info, &keys[..1]);
     assert!(matches!(incomplete, Err(NetworkError::Keys(_))));
-    assert_untrusted(signed_by(&service).verify(network.root(), NOW));
+    assert_untrusted(signed_by(&service).verify(&network.trust(), NOW));
     // A TLS certificate is not valid as a ledger identity.
-    assert_untrusted(signed_by(node.tls()).verify(network.root(), NOW));
+    assert_untrusted(signed_by(node.tls()).verify(&network.trust(), NOW));
 }
 
 #[test]
@@ -87,7 +87,7 @@ fn no_byte_of_a_node_info_can_be_changed() {
         let mut forged = bytes.clone();
         forged[at] ^= 1 << (at % 8);
         let verified = SignedNodeInfo::decode(&forged)
-            .is_ok_and(|forged| forged.verify(network.root(), NOW).is_ok());
+            .is_ok_and(|forged| forged.verify(&network.trust(), NOW).is_ok());
         assert!(!verified, "byte {at}");
         assert!(SignedNodeInfo::decode(&bytes[..at]).is_err(), "cut at {at}");
     }
@@ -124,7 +124,7 @@ fn parameters_are_signed_by_the_network() {
     let network = test_ca("Network");
     let signed = SignedNetworkParameters::sign(&parameters(), network.network_map()).unwrap();
     let again = SignedNetworkParameters::decode(&signed.encode()).unwrap();
-    assert_eq!(again.verify(network.root(), NOW).unwrap(), parameters());
+    assert_eq!(again.verify(&network.trust(), NOW).unwrap(), parameters());
     assert_eq!(again.hash(), parameters().hash());
     assert!(parameters().is_notary(&party("Notary")) && !parameters().is_notary(&party("Alice")));
     assert_json_round_trip(&parameters());
@@ -146,14 +146,14 @@ fn parameters_are_signed_by_the_network() {
     let node = node(&network, "PartyA");
     let wrongly_signed =
         SignedNetworkParameters::sign(&parameters(), node.legal_identity()).unwrap();
-    assert_untrusted(wrongly_signed.verify(network.root(), NOW));
-    assert_untrusted(signed.verify(test_ca("Other").root(), NOW));
+    assert_untrusted(wrongly_signed.verify(&network.trust(), NOW));
+    assert_untrusted(signed.verify(&test_ca("Other").trust(), NOW));
     let newer = NetworkParameters {
         minimum_platform_version: 99,
         ..parameters()
     };
     let newer = SignedNetworkParameters::sign(&newer, network.network_map()).unwrap();
-    let error = newer.verify(network.root(), NOW).unwrap_err();
+    let error = newer.verify(&network.trust(), NOW).unwrap_err();
     assert!(matches!(
         error,
         NetworkError::PlatformVersion { required: 99 }
@@ -168,7 +168,7 @@ fn parameters_are_signed_by_the_network() {
         let Ok(forged) = SignedNetworkParameters::decode(&forged) else {
             continue;
         };
-        if let Ok(verified) = forged.verify(network.root(), NOW) {
+        if let Ok(verified) = forged.verify(&network.trust(), NOW) {
             assert_eq!(verified, parameters(), "byte {at}");
             assert_eq!(forged.hash(), parameters().hash(), "byte {at}");
         }
@@ -185,21 +185,21 @@ fn update_requires_parameters_signer() {
     };
     let signed = SignedParametersUpdate::sign(&update, network.network_map()).unwrap();
     let again = SignedParametersUpdate::decode(&signed.encode()).unwrap();
-    let verified = again.verify(network.root(), NOW).unwrap();
+    let verified = again.verify(&network.trust(), NOW).unwrap();
     assert_eq!(verified, (update.clone(), parameters()));
 
     let node = node(&network, "PartyA");
     let wrongly_signed = SignedParametersUpdate::sign(&update, node.legal_identity()).unwrap();
-    let verified = wrongly_signed.verify(network.root(), NOW);
+    let verified = wrongly_signed.verify(&network.trust(), NOW);
     assert!(matches!(verified, Err(NetworkError::Signature { .. })));
-    assert!(signed.verify(test_ca("Other").root(), NOW).is_err());
+    assert!(signed.verify(&test_ca("Other").trust(), NOW).is_err());
     let bytes = signed.encode();
     for at in 0..bytes.len() {
         let mut forged = bytes.clone();
         forged[at] ^= 1 << (at % 8);
         let verified = SignedParametersUpdate::decode(&forged)
             .ok()
-            .and_then(|forged| forged.verify(network.root(), NOW).ok());
+            .and_then(|forged| forged.verify(&network.trust(), NOW).ok());
         assert_eq!(verified, None, "byte {at}");
     }
     let oversized = ParametersUpdate {
@@ -259,4 +259,72 @@ fn addresses() {
     ] {
         assert!(text.parse::<NetworkHostAndPort>().is_err(), "{text}");
     }
+}
+
+#[test]
+fn map_verifies_only_from_the_map_signer_until_it_expires() {
+    let network = test_ca("Network");
+    let (trust, signer) = (network.trust(), network.network_map());
+    let expires_at = Timestamp::from_seconds(NOW.0);
+    let parameters = NetworkParameters::initial(Vec::new(), expires_at);
+    let mut content = NetworkMapContent {
+        serial: 1,
+        expires_at,
+        poll_interval_millis: 1_000,
+        node_infos: [(party("Alice").name, SecureHash::sha256(b"info"))].into(),
+        parameters: SignedNetworkParameters::sign(&parameters, signer).unwrap(),
+        update: None,
+        crls: vec![Vec::new(); MAX_MAP_CRLS],
+    };
+    let sign = |signer| SignedNetworkMap::sign(&content, signer).unwrap().encode();
+    let verify = |bytes: &[u8], now| SignedNetworkMap::decode(bytes).unwrap().verify(&trust, now);
+    let mut bytes = sign(signer);
+    assert_eq!(verify(&bytes, NOW).unwrap(), content);
+    let late = verify(&bytes, UnixTime(NOW.0 + 1));
+    assert!(matches!(late, Err(NetworkError::MapExpired(_))));
+    // This byte is part of the serial.
+    bytes[8] ^= 1;
+    assert!(matches!(
+        verify(&bytes, NOW),
+        Err(NetworkError::Signature { .. })
+    ));
+    let (member, foreign) = (node(&network, "PartyA"), test_ca("Network"));
+    for forger in [
+        member.legal_identity(),
+        network.doorman(),
+        foreign.network_map(),
+    ] {
+        assert_untrusted(verify(&sign(forger), NOW));
+    }
+
+    content.poll_interval_millis = 0;
+    let error = SignedNetworkMap::sign(&content, signer).unwrap_err();
+    assert!(error.to_string().contains("polling interval is 0 ms"));
+    content.crls.push(Vec::new());
+    let error = SignedNetworkMap::sign(&content, signer).unwrap_err();
+    assert!(error.to_string().contains("65 CRLs exceed"));
+}
+
+#[test]
+fn acknowledgement_binds_a_legal_identity_to_a_hash() {
+    let network = test_ca("Network");
+    let (member, hash) = (node(&network, "PartyA"), SecureHash::sha256(b"parameters"));
+    let sign = |signer| SignedParametersAck::sign(hash, signer).unwrap().encode();
+    let verify = |bytes: &[u8]| {
+        SignedParametersAck::decode(bytes)
+            .unwrap()
+            .verify(&network.trust(), NOW)
+    };
+    let mut bytes = sign(member.legal_identity());
+    assert_eq!(
+        verify(&bytes).unwrap(),
+        (member.legal_identity().into(), hash)
+    );
+    // This byte is part of the hash.
+    bytes[8] ^= 1;
+    assert!(matches!(
+        verify(&bytes),
+        Err(NetworkError::Signature { .. })
+    ));
+    assert_untrusted(verify(&sign(member.tls())));
 }
