@@ -128,8 +128,8 @@ async fn member_cannot_claim_another_identity(database: Database) {
         (&other_doorman, "has not certified"),
         (new_ca().doorman(), "is not valid"),
     ] {
-        let stranger = certify(&network, doorman, CertRole::NodeCa, "Stranger");
-        b.publish(&network.legal_identity(&stranger), 1)
+        let unlisted = certify(&network, doorman, CertRole::NodeCa, "Unlisted");
+        b.publish(&network.legal_identity(&unlisted), 1)
             .await
             .expect(403, reason);
     }
