@@ -25,6 +25,7 @@ mod notary_runbook;
 mod npm;
 mod orderer;
 mod orderer_harness;
+mod production;
 mod sdk;
 mod watchdog;
 

@@ -1,0 +1,9 @@
+//! Networks with `devMode = false`, whose nodes register with real network services.
+
+mod cas;
+mod outage;
+pub(crate) mod registration;
+mod rotation;
+mod service;
+pub(crate) mod support;
+mod tutorial;

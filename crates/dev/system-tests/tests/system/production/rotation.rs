@@ -1,0 +1,285 @@
+//! The procedures of `docs/how-to/rotate-certificates.md`. PartyB has two instances, and payments
+//! run in both directions throughout.
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::{Context as _, Result, ensure};
+use quorate_devtools::local_network::{Engine, LocalNode, Mode, NodeSpec, run};
+use quorate_identity::Certificate;
+use quorate_rpc::api::Identity;
+use quorate_testkit::poll::within;
+use quorate_testkit::{directory, machine};
+use rustix::process::Signal;
+
+use super::support::{PASSWORD, Production, Traffic, share_certificates};
+use crate::command::{CommandOutput, quorate_command};
+use crate::faults::support::network::with_peers;
+use crate::faults::support::{TIMEOUT, ensure_contains};
+
+const ORGANISATIONS: [&str; 3] = ["PartyB", "Notary", "PartyA"];
+
+/// A production network with payments running.
+struct Rotation {
+    production: Production,
+    traffic: Traffic,
+}
+
+impl Rotation {
+    async fn start(engine: Engine, mode: Mode) -> Result<Self> {
+        // PartyB disconnects if any step leaves a doorman without a CRL.
+        let party_b = NodeSpec::in_mode("PartyB", mode, 2);
+        let nodes = with_peers(party_b.with_config("crlCheckSoftFail = false"));
+        let production = Production::launch(engine, &nodes).await?;
+        let traffic = Traffic::start(&production.network).await?;
+        traffic.wait_for_progress().await?;
+        Ok(Self {
+            production,
+            traffic,
+        })
+    }
+
+    async fn finish(self) -> Result<()> {
+        self.traffic.finish(self.production.network).await
+    }
+
+    fn node(&mut self, label: &str) -> &mut LocalNode {
+        self.production.network.node(label)
+    }
+
+    /// Restarts a node's instances one at a time, the standby first. If there are several,
+    /// payments must settle while each is down.
+    async fn restart(&mut self, organisation: &str) -> Result<()> {
+        let mut instances = Vec::new();
+        for node in self.production.network.instances(organisation) {
+            instances.push((node.role().await == "active", node.label.clone()));
+        }
+        instances.sort();
+        for (_, label) in &instances {
+            let node = self.production.network.node(label);
+            node.signal(Signal::TERM)?;
+            ensure!(node.wait_for_exit().await?.success(), "{}", node.tail());
+            if instances.len() > 1 {
+                self.traffic.wait_for_progress().await?;
+                node.join().await?;
+            } else {
+                node.start().await?;
+            }
+            self.traffic.wait_for_progress().await?;
+        }
+        Ok(())
+    }
+
+    /// Puts the changed key stores of a node's first instance into effect.
+    async fn roll_out(&mut self, organisation: &str) -> Result<()> {
+        share_certificates(&self.production.network, organisation)?;
+        self.restart(organisation).await
+    }
+
+    /// Like [`Self::roll_out`], and waits until all nodes have the node's new certificates.
+    async fn roll_out_identity(&mut self, organisation: &str) -> Result<()> {
+        let before = self.identity_in_map(organisation, organisation).await?;
+        self.roll_out(organisation).await?;
+        for peer in ORGANISATIONS {
+            within(TIMEOUT, "the new node info is distributed", async || {
+                let known = self.identity_in_map(peer, organisation).await?;
+                ensure!(known != before, "{peer} has the old one of {organisation}");
+                Ok(())
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn identity_in_map(&self, peer: &str, organisation: &str) -> Result<Identity> {
+        let client = self.production.network.client(peer)?;
+        let map = client.network_map_snapshot().await?;
+        let mut identities = map.into_iter().flat_map(|info| info.legal_identities);
+        let found = identities.find(|identity| identity.party.name.organisation() == organisation);
+        found.with_context(|| format!("{peer} does not know {organisation}"))
+    }
+
+    async fn renew_with_doorman(&mut self, organisation: &str) -> Result<()> {
+        let node = self.production.network.node(organisation);
+        (self.production.operator.register(node, &["--renew"])).await?;
+        self.roll_out_identity(organisation).await
+    }
+
+    async fn restart_services(&mut self) -> Result<()> {
+        let process = &mut self.production.operator.process;
+        process.signal(Signal::TERM)?;
+        let status = process.wait_or_kill(TIMEOUT).await?;
+        ensure!(status.is_some_and(|status| status.success()), "{status:?}");
+        self.production.operator.start().await
+    }
+
+    /// Replaces the signers, and renews every node under the new doorman.
+    async fn replace_doorman(&mut self) -> Result<()> {
+        self.production.operator.replace_signers();
+        self.restart_services().await?;
+        for organisation in ORGANISATIONS {
+            self.renew_with_doorman(organisation).await?;
+        }
+        Ok(())
+    }
+
+    async fn retire_former_doorman(&mut self) -> Result<()> {
+        let operator = &self.production.operator;
+        let signers = operator.run(&["signers", "list"]).text();
+        let former = signers.lines().find(|line| line.contains("former"));
+        let id = former.and_then(|line| line.split_whitespace().next());
+        let retire = ["signers", "retire", id.with_context(|| signers.clone())?];
+        operator.run(&retire).assert_success(&[]);
+        self.restart_services().await
+    }
+
+    /// Returns the chain that PartyB presents on its P2P port: TLS, node CA, doorman and so on.
+    async fn served_chain(&self) -> Result<Vec<Certificate>> {
+        let mut port = 0;
+        for node in self.production.network.instances("PartyB") {
+            if node.role().await == "active" {
+                port = node.ports.p2p;
+            }
+        }
+        let mut connect = Command::new("openssl");
+        connect.args(["s_client", "-showcerts", &format!("127.0.0.1:{port}")]);
+        let output = CommandOutput::from(connect.stdin(Stdio::null()).output()?);
+        let chain = Certificate::from_pem(output.out.as_bytes()).with_context(|| output.text())?;
+        ensure!(chain.len() >= 3, "{}", output.text());
+        Ok(chain)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: rolling restarts under load"]
+async fn tls_and_node_certificates_are_renewed() -> Result<()> {
+    let _machine = machine::shared();
+    let mut rotation = Rotation::start(Engine::Sqlite, Mode::HotCold).await?;
+    let first = rotation.served_chain().await?;
+
+    rotation.node("PartyB").run(&["renew-certificates"])?;
+    rotation.roll_out_identity("PartyB").await?;
+    let second = rotation.served_chain().await?;
+    ensure!(second[0].key_hash() != first[0].key_hash() && second[1] == first[1]);
+
+    rotation.renew_with_doorman("PartyB").await?;
+    let third = rotation.served_chain().await?;
+    ensure!(third[1] != first[1] && third[1].key_hash() == first[1].key_hash());
+    rotation.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: rolling restarts under load"]
+async fn intermediate_is_replaced_and_revoked() -> Result<()> {
+    let _machine = machine::shared();
+    let mut rotation = Rotation::start(Engine::Sqlite, Mode::HotWarm).await?;
+    let old = rotation.served_chain().await?;
+    let files = rotation.production.operator.directory.clone();
+    for name in ["doorman.pem", "network-map.pem"] {
+        fs::rename(files.join(name), files.join(format!("old-{name}")))?;
+    }
+    rotation.replace_doorman().await?;
+    ensure!(rotation.served_chain().await?[2].key_hash() != old[2].key_hash());
+
+    let operator = &rotation.production.operator;
+    operator.run_root(&["revoke", "old-doorman.pem", "old-network-map.pem"]);
+    (operator.run(&["import-crl", "root-1/root.crl"])).assert_success(&[]);
+    for node in &rotation.production.network.nodes {
+        within(TIMEOUT, "the root's CRL arrives", async || {
+            let (_, metrics) = node.get("/metrics").await?;
+            ensure!(
+                metrics.contains("quorate_revoked_certificates 2"),
+                "{}",
+                node.label
+            );
+            Ok(())
+        })
+        .await?;
+    }
+    rotation.retire_former_doorman().await?;
+    // Nothing that a node has stored may depend on the revoked signers.
+    rotation.renew_with_doorman("PartyB").await?;
+    rotation.finish().await
+}
+
+async fn rotate_root(engine: Engine, mode: Mode) -> Result<()> {
+    let _machine = machine::shared();
+    let mut rotation = Rotation::start(engine, mode).await?;
+    let old = rotation.production.operator.root_file();
+    rotation.production.operator.create_root();
+    let new = rotation.production.operator.root_file();
+    let add = ["trust", "add", new.to_str().unwrap()];
+    let remove = ["trust", "remove", old.to_str().unwrap()];
+
+    for organisation in ORGANISATIONS {
+        rotation.node(organisation).run(&add)?;
+        rotation.roll_out(organisation).await?;
+    }
+    let too_early = rotation.node("PartyB").command(&remove).output()?;
+    CommandOutput::from(too_early).assert_failure(&["--renew"]);
+    rotation.replace_doorman().await?;
+    for organisation in ORGANISATIONS {
+        rotation.node(organisation).run(&remove)?;
+        rotation.roll_out(organisation).await?;
+    }
+    rotation.retire_former_doorman().await?;
+
+    for node in &rotation.production.network.nodes {
+        let roots = node.run(&["trust", "list"])?;
+        ensure_contains(&roots, &["Root CA 2"])?;
+        ensure!(!roots.contains("Root CA 1"), "{roots}");
+    }
+    // The doorman and the map work without the old root.
+    rotation.renew_with_doorman("PartyA").await?;
+    rotation.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: rolling restarts under load"]
+async fn root_is_replaced_in_hot_cold() -> Result<()> {
+    rotate_root(Engine::Sqlite, Mode::HotCold).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: rolling restarts under load"]
+async fn root_is_replaced_in_hot_hot() -> Result<()> {
+    rotate_root(Engine::Postgres, Mode::HotHot).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: rolling restarts under load"]
+async fn passwords_of_a_node_and_of_the_services_change() -> Result<()> {
+    const SETTINGS: &str = "certificatesDirectory = next\nkeyStorePassword = new-password\n";
+    let change = |base: &Path, stores: &[&str]| {
+        fs::write(base.join("old"), PASSWORD)?;
+        fs::write(base.join("new"), "new-password")?;
+        directory::copy(&base.join("certificates"), &base.join("next"))?;
+        let mut command = quorate_command(&base.join("next"), &["keys", "change-password"]);
+        run(command
+            .args(stores)
+            .args(["--password-file=../old", "--new-password-file=../new"]))
+    };
+    let _machine = machine::shared();
+    let mut rotation = Rotation::start(Engine::Postgres, Mode::HotHot).await?;
+
+    for node in rotation.production.network.instances("PartyB") {
+        change(
+            &node.directory,
+            &["nodekeystore.json", "sslkeystore.json", "truststore.json"],
+        )?;
+        let old = &node.configuration;
+        node.configure(&format!(
+            "{old}{SETTINGS}trustStorePassword = new-password\n"
+        ))?;
+    }
+    rotation.restart("PartyB").await?;
+
+    let base = &rotation.production.operator.directory;
+    change(base, &["signers.json"])?;
+    let file = base.join("network.conf");
+    fs::write(&file, fs::read_to_string(&file)? + SETTINGS)?;
+    rotation.restart_services().await?;
+    rotation.renew_with_doorman("PartyA").await?;
+    rotation.finish().await
+}
