@@ -69,7 +69,6 @@ admit() {
     register "$1" -t "/srv/public/$3.pem"
     run_as "$1" quorate database execute-migration
     start_node "$1"
-    members+=("$1")
     retry run_as dave quorate node ping "${1^}"
     run_as dave /srv/pay "$1" 70
     run_as "$1" /srv/pay bob 11
@@ -158,7 +157,7 @@ admit erin 10060 root-1
 equal "Erin's revocations" \
     "$(curl -sSf http://127.0.0.1:10062/metrics | sed -n 's/^quorate_revoked_certificates //p')" 1
 # Several polls have repeated the CRL by now.
-for user in "${members[@]}"; do
+for user in "${members[@]}" erin; do
     equal "revocations in the log of $user" "$(revocation_lines "$user")" 1
 done
 payments_continue
@@ -172,6 +171,18 @@ for user in "${members[@]}"; do
 done
 admit frank 10070 root-2
 
+# Erin has missed the rotation. Even when she trusts both roots, she is refused until she renews.
+run_as erin quorate node trust add /srv/public/root-2.pem
+stop erin
+start_node erin
+refused "0 of 1 succeeded" run_as erin quorate node ping Bob
+register erin --renew
+stop erin
+start_node erin
+retry run_as erin quorate node ping Bob
+run_as erin /srv/pay bob 13
+members+=(erin frank)
+
 block "Check the balances"
 for user in alice bob dave erin frank; do
     equal "balance of $user" "$(balance $user)" "$(expected $user)"
@@ -180,8 +191,8 @@ echo "$(cat /srv/*/payments | wc -l) payments were reconciled"
 check_isolation
 for user in "${members[@]}" netop; do
     # The page deletes the logs, so keep their warnings in the transcript.
-    grep -rh --include='*.log' ' WARN' "/srv/$user" | sed "s/^/$user: /" || true
-    equal "errors in the log of $user" "$(grep -r --include='*.log' ' ERRO' "/srv/$user" || true)" ""
+    grep -rh --include='*.log' WARN "/srv/$user" | sed "s/^/$user: /" || true
+    equal "errors in the log of $user" "$(grep -r --include='*.log' ERROR "/srv/$user" || true)" ""
 done
 
 block "Clean up"
