@@ -18,7 +18,9 @@ pub(crate) mod notary;
 mod obfuscate;
 mod ping;
 mod recover;
+mod registration;
 mod rpc_ssl;
+mod trust;
 
 use std::io::{self, Write as _};
 use std::path::Path;
@@ -79,8 +81,16 @@ pub(crate) struct Arguments {
 enum Command {
     /// Validate the configuration and print the effective values
     ValidateConfiguration,
+    /// Generate the node's keys and have the network's doorman certify them. If the command is
+    /// interrupted, run it again
+    InitialRegistration(registration::Arguments),
+    /// List, add or remove the root certificates that the node trusts
+    Trust(trust::Arguments),
     /// Write the node's signed node info file for other nodes' network maps, then exit
     GenerateNodeInfo,
+    /// Delete the network map and the node infos from a stopped node's database. CRLs and the network
+    /// parameters are kept
+    ClearNetworkCache,
     /// Obfuscate the values marked as `<encrypt{…}>` in a configuration file. Prints the result
     /// unless --write is given
     ObfuscateConfig(obfuscate::Arguments),
@@ -170,9 +180,19 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
             service::print_valid_configuration(&configuration.findings);
             Ok(ExitCode::SUCCESS)
         }
+        Command::InitialRegistration(arguments) => {
+            Box::pin(registration::run(arguments, load()?)).await
+        }
+        Command::Trust(arguments) => trust::run(&arguments, load),
         Command::GenerateNodeInfo => {
             let file = quorate_node::write_node_info(&load()?, &Clock::system())?;
             show!("{}", file.display());
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::ClearNetworkCache => {
+            let clear = quorate_node::clear_network_cache;
+            let count = recover::with_node_options(load()?, apps, clear).await?;
+            show!("Cleared the network map cache, which had {count} node info(s).");
             Ok(ExitCode::SUCCESS)
         }
         Command::ObfuscateConfig(arguments) => obfuscate::run(arguments, location),

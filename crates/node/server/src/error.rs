@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use quorate_identity::rpc_tls::RpcTlsError;
 use quorate_identity::{UnixTime, X500Name};
+use quorate_runtime::http_client::HttpError;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Error as StoreError, SchemaError};
 
 use crate::flows::applications::AppError;
+use crate::network::map_service::MapServiceError;
 
 /// An error that prevents a node from starting or forces it to stop serving.
 #[derive(Debug, thiserror::Error)]
@@ -32,12 +34,27 @@ pub enum NodeError {
          renew-certificates` and restart the node"
     )]
     CertificateExpired(UnixTime),
+    /// A CRL lists one of the node's certificates, or that of a CA above it.
+    #[error(
+        "this node's certificate is revoked, so peers refuse it; ask the network's operator \
+         whether it may register again with `quorate node initial-registration --replace-keys`"
+    )]
+    CertificateRevoked,
+    /// `crlCheckSoftFail` is off, and a CRL of the node's own CAs is missing or has expired.
+    #[error(
+        "a CRL of the network is missing or has expired, so this node refuses its peers; get a \
+         current CRL from the network's operator, or set crlCheckSoftFail = true"
+    )]
+    CrlUnavailable,
     /// An HSM failed the active instance's test signature, for the given reason.
     #[error("the HSM does not sign: {0}; restore access to it")]
     CannotSign(String),
     /// The network map cannot be loaded.
     #[error(transparent)]
     NetworkMap(#[from] crate::network::map::NetworkMapError),
+    /// The node has no cached network map, and the service provides no usable one.
+    #[error("cannot load the network map; check networkServices, and that the service is running")]
+    MapService(#[source] MapServiceError),
     /// The database cannot be opened or read.
     #[error("cannot use the database")]
     Store(#[from] StoreError),
@@ -53,6 +70,9 @@ pub enum NodeError {
     /// The configured RPC users are invalid.
     #[error("rpcUsers is invalid")]
     Users(#[from] crate::api::UsersError),
+    /// The HTTP client for the OIDC provider cannot be created.
+    #[error("cannot use oidc.caCertificatesPath")]
+    Oidc(#[source] quorate_runtime::http_client::HttpError),
     /// The RPC server's certificate cannot be loaded.
     #[error("cannot load the key store in rpcSettings.ssl")]
     RpcTls(#[from] RpcTlsError),
@@ -323,6 +343,15 @@ impl FailureReason {
     }
 }
 
+impl From<MapServiceError> for NodeError {
+    fn from(error: MapServiceError) -> Self {
+        match error {
+            MapServiceError::Store(error) => Self::Store(error),
+            error => Self::MapService(error),
+        }
+    }
+}
+
 impl NodeError {
     /// Returns the error code of this error, and whether the error is permanent.
     pub fn reason(&self) -> FailureReason {
@@ -333,9 +362,14 @@ impl NodeError {
             Self::Keys(error) if error.is_transient() => {
                 FailureReason::transient("security-module")
             }
+            Self::CertificateRevoked => FailureReason::permanent("keys"),
+            Self::CrlUnavailable => FailureReason::transient("keys"),
             Self::CannotSign(_) => FailureReason::transient("security-module"),
             Self::Keys(_) | Self::CertificateExpired(_) => FailureReason::permanent("keys"),
-            Self::NetworkMap(_) => FailureReason::permanent("network-map"),
+            Self::MapService(MapServiceError::Http(
+                HttpError::Request(..) | HttpError::Status(..),
+            )) => FailureReason::transient("network-map"),
+            Self::NetworkMap(_) | Self::MapService(_) => FailureReason::permanent("network-map"),
             Self::Store(error) | Self::Renewal(error) => FailureReason::from_store_error(error),
             Self::Quarantined { .. } | Self::NotaryStore(StoreError::Quarantined { .. }) => {
                 FailureReason::QUARANTINED
@@ -370,6 +404,7 @@ impl NodeError {
             // Loading the configuration normally reports this error first.
             Self::Users(_) => FailureReason::CONFIGURATION,
             Self::PauseInHotHot | Self::UnpartitionedWork => FailureReason::CONFIGURATION,
+            Self::Oidc(_) => FailureReason::CONFIGURATION,
             Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
             Self::Link(_) | Self::BrokerTls(_) => FailureReason::permanent("firewall-keys"),
             Self::Broker(_) => FailureReason::transient("broker"),

@@ -21,7 +21,7 @@
 //! | [`api`] | The gRPC and HTTP servers, and the operations that they offer |
 //! | `flows` | Runs the flow state machine and serves the requests of flows |
 //! | [`network`] | The network map, parameter updates and message routing |
-//! | [`keys`] | Loads the node's keys from key stores and HSMs |
+//! | [`keys`] | Loads the node's keys from key stores and HSMs, and registers them |
 //! | [`maintenance`] | Scheduled database cleanup |
 //! | `metrics` | Prometheus metrics |
 //!
@@ -49,6 +49,6 @@ pub use flows::monitor::FlowMonitorOptions;
 pub use flows::system::NotaryHealthCheck;
 pub use lifecycle::{
     LifecycleEvent, ListenAddresses, LogConnector, Node, NodeOptions, OfflineNode, RecoveryError,
-    control, mark_restored, wait_for_databases, write_node_info,
+    clear_network_cache, control, mark_restored, wait_for_databases, write_node_info,
 };
 pub use support_bundle::write_support_bundle;

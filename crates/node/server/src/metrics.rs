@@ -44,6 +44,46 @@ pub(crate) fn reset_singleton_gauges(metrics: &Metrics) {
 
 const INBOUND_QUEUE_LENGTH: &str = "quorate_p2p_inbound_queue_length";
 
+/// The state of the polling of the network map service.
+pub(crate) struct MapMetrics {
+    pub(crate) last_success: IntGauge,
+    pub(crate) expiry: IntGauge,
+    pub(crate) listed: IntGauge,
+    pub(crate) outdated: IntGauge,
+    pub(crate) unavailable: IntCounter,
+    pub(crate) refused: IntCounter,
+}
+
+impl MapMetrics {
+    pub(crate) fn new(metrics: &Metrics) -> Self {
+        let failures = metrics.counter_family(
+            "quorate_network_map_poll_failures_total",
+            "Polls that returned no network map, or one that the node refused.",
+            &["reason"],
+        );
+        Self {
+            last_success: metrics.gauge(
+                "quorate_network_map_last_success_timestamp_seconds",
+                "Time of the last poll that returned a valid network map, or 0.",
+            ),
+            expiry: metrics.gauge(
+                "quorate_network_map_expiry_timestamp_seconds",
+                "Time at which the network map in use expires.",
+            ),
+            listed: metrics.gauge(
+                "quorate_network_map_listed",
+                "1 if the network map lists this node.",
+            ),
+            outdated: metrics.gauge(
+                "quorate_network_parameters_outdated",
+                "1 if the network uses parameters that this node's operator has not accepted.",
+            ),
+            unavailable: failures.with_label_values(&["unavailable"]),
+            refused: failures.with_label_values(&["refused"]),
+        }
+    }
+}
+
 /// The gauges of how long flows have been waiting.
 pub(crate) struct FlowMonitorMetrics {
     pub(crate) heartbeat: IntGauge,

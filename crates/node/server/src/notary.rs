@@ -295,7 +295,7 @@ async fn release_overridden(writer: &Writer) -> Result<()> {
 fn members(node: &OfflineNode, spent: &SpentStates<'_>) -> Vec<X500Name> {
     let network = Arc::clone(&node.prepared.network.borrow());
     let own = &node.prepared.configuration.my_legal_name;
-    let names = network.nodes().map(|info| info.identities[0].name());
+    let names = network.member_names().into_iter();
     let is_other_worker =
         |name: &X500Name| name != own && network.can_act_for(name, spent.notary.name());
     names

@@ -22,7 +22,7 @@ use super::Caller;
 use crate::flows::applications::Applications;
 use crate::flows::cluster::is_draining;
 use crate::flows::driver::{failure_message, is_owner, rpc_origin};
-use crate::network::agreement::AgreementFollower;
+use crate::network::agreement::{AgreementFollower, accepted_hash};
 use crate::network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
 
 /// The number of finished flows read per query. One response holds at most [`MAX_FINISHED_FLOWS`],
@@ -200,12 +200,19 @@ impl Queries {
     ) -> RpcResult<Arc<ParametersProposal>> {
         let network = self.network.borrow();
         let reason = match network.proposed_parameters() {
-            Some(proposal) if proposal.hash() == hash => return Ok(Arc::clone(proposal)),
+            Some(proposal) if proposal.hash() == hash => {
+                let required = proposal.parameters.minimum_platform_version;
+                if required <= quorate_ledger::PLATFORM_VERSION {
+                    return Ok(Arc::clone(proposal));
+                }
+                format!("they require platform version {required}; upgrade this node first")
+            }
             Some(proposal) => format!(
                 "the proposed network parameters have the hash {}",
                 proposal.hash()
             ),
             None if network.parameters_hash() == hash => "they are already in effect".to_owned(),
+            None if network.has_service() => "the network map has no proposal".to_owned(),
             None => format!(
                 "this node has no proposal; a proposal is a file named \
                  {PARAMETERS_UPDATE_FILE} in its base directory"
@@ -490,6 +497,7 @@ impl Operations<Caller> for Queries {
 
     async fn network_parameters(&self, _: &Caller) -> RpcResult<api::NetworkParameters> {
         let agreement_state = self.agreement.load_state().await.map_err(store_error)?;
+        let accepted_hash = accepted_hash(&self.store).await.map_err(store_error)?;
         let network = self.network.borrow();
         // Fall back to the accepted proposal, because the proposal file may exist only on another
         // instance.
@@ -499,7 +507,8 @@ impl Operations<Caller> for Queries {
             parameters: proposal.parameters.clone(),
             description: proposal.update.description.clone(),
             update_deadline: proposal.update.update_deadline,
-            accepted: agreement_state.accepted() == Some(proposal),
+            accepted: agreement_state.accepted() == Some(proposal)
+                || accepted_hash == Some(proposal.hash()),
         });
         Ok(api::NetworkParameters {
             hash: network.parameters_hash(),

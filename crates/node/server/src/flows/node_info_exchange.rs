@@ -22,7 +22,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::flows::host::commit_error;
-use crate::network::map::{NODE_INFO_PREFIX, NetworkSnapshot, NodeInfoImporter, node_info_file};
+use crate::network::map::{
+    NODE_INFO_PREFIX, NetworkSnapshot, NodeInfoImporter, look_up, node_info_file,
+};
 
 /// How long to wait for flows to see a network map change. Flows see it immediately unless the node
 /// is stopping.
@@ -81,7 +83,14 @@ impl SideEffect for NodeInfoExchange {
             let request: NodeInfoRequest = serde_json::from_value(arguments).map_err(json_error)?;
             match request {
                 NodeInfoRequest::Of(keys) => to_json(&this.serials_of_key_owners(&keys)),
-                NodeInfoRequest::Lacking(offered) => to_json(&this.missing_or_outdated(offered)),
+                NodeInfoRequest::Lacking(offered) => {
+                    look_up(
+                        &this.flow_snapshot,
+                        &Vec::from_iter(offered.keys().cloned()),
+                    )
+                    .await;
+                    to_json(&this.missing_or_outdated(offered))
+                }
                 NodeInfoRequest::Signed(names) => to_json(&this.signed_infos(&names)?),
                 NodeInfoRequest::Learn(infos) => to_json(&this.import(infos).await?),
             }
@@ -112,6 +121,10 @@ impl NodeInfoExchange {
 
     fn missing_or_outdated(&self, offered: BTreeMap<X500Name, u64>) -> BTreeSet<X500Name> {
         let network = self.flow_snapshot.borrow();
+        if network.has_service() {
+            // A peer must not bring back a member that the service has removed.
+            return BTreeSet::new();
+        }
         let own = network.own().identities[0].name();
         let is_newer = |name: &X500Name, serial: u64| match network.node(name) {
             Some(known) => known.serial < serial && name != own,

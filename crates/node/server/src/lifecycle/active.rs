@@ -176,6 +176,11 @@ impl<'a> ActiveNode<'a> {
         startup.start_flow_monitor(&flows);
         startup.start_failure_detector(&flows);
 
+        // This follows the notary's checks, so that a misconfigured notary is never published.
+        if let Some(service) = &prepared.map_service {
+            service.start_active(&prepared.network.borrow(), writer, &services.core);
+        }
+
         let is_audited = prepared.configuration.events_to_record.includes_rpc();
         let audit = is_audited.then(|| {
             let (clock, entropy) = (prepared.clock.clone(), prepared.entropy.clone());
@@ -218,7 +223,7 @@ impl<'a> ActiveNode<'a> {
             },
             flows,
             writes: writer.health().clone(),
-            keys: KeyHealth::start(&prepared.keys, &prepared.clock, &services.core),
+            keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
             notary_worker: startup.notary_worker.get().map(|it| it.status()),
             draining: draining_rx,
         };

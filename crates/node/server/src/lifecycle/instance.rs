@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use quorate_flow::App;
-use quorate_identity::UnixTime;
+use quorate_identity::{NodeKeys, UnixTime};
 use quorate_ledger::Timestamp;
 use quorate_messaging::Broker;
 use quorate_runtime::operations::{Health, Readiness};
@@ -24,14 +24,15 @@ use super::notary::SharedNotaryDatabase;
 use super::prepared::{
     LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
 };
-use crate::api::ConsoleHost;
 use crate::api::queries::InstanceInfo;
+use crate::api::{ConsoleHost, Oidc};
 use crate::config::NodeConfiguration;
 use crate::error::NodeError;
 use crate::flows::applications::Applications;
 use crate::keys::load_or_create;
 use crate::network::agreement::AgreementFollower;
-use crate::network::map::{NetworkMap, NetworkMapError};
+use crate::network::map::{MapListing, NetworkMap, NetworkMapError};
+use crate::network::map_service::{MapContext, MapFollower};
 
 /// The configuration and process-wide services from which a node is built.
 pub struct NodeOptions {
@@ -83,10 +84,38 @@ pub fn write_node_info(
     Ok(published.map_err(NetworkMapError::from)?.path)
 }
 
+/// Loads the network map. Blocks on file I/O.
+fn load_map(
+    configuration: &NodeConfiguration,
+    keys: &NodeKeys,
+    clock: Clock,
+    listing: Option<MapListing>,
+) -> Result<NetworkMap, NetworkMapError> {
+    let (base, parameters) = (
+        &configuration.base_directory,
+        &configuration.parameters_directory,
+    );
+    NetworkMap::load_listed(
+        base,
+        parameters,
+        &configuration.local_node_info(keys),
+        clock,
+        listing,
+    )
+}
+
 impl Node {
     /// Reads the keys and the network map, opens the database and checks its schema. Migrates the
     /// schema if the configuration allows it. Does not start serving.
+    ///
+    /// A node with `networkServices` that has no cached map waits for the service, until the caller
+    /// cancels this function.
     pub async fn prepare(options: NodeOptions) -> Result<Self, NodeError> {
+        Box::pin(Self::open(options, true)).await
+    }
+
+    /// Like [`Node::prepare`], but fails instead of waiting unless `waits_for_map` is set.
+    pub(super) async fn open(options: NodeOptions, waits_for_map: bool) -> Result<Self, NodeError> {
         let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
         let started_at = Timestamp::from_micros(clock.now_micros());
         let applications = Arc::new(Applications::install(&options.apps)?);
@@ -105,13 +134,11 @@ impl Node {
                 let link = bridge.and_then(|bridge| bridge.link.as_ref());
                 let link = link.map(|files| files.load(now)).transpose()?;
                 let rpc_tls = load_rpc_tls(&configuration, &clock)?;
-                let own = configuration.local_node_info(&keys);
-                let map = NetworkMap::load(
-                    &configuration.base_directory,
-                    &configuration.parameters_directory,
-                    &own,
-                    clock,
-                )?;
+                // With a service, the parameters come from the database.
+                let map = match configuration.network_services {
+                    Some(_) => None,
+                    None => Some(load_map(&configuration, &keys, clock, None)?),
+                };
                 Ok::<_, NodeError>((configuration, keys, link, rpc_tls, map))
             })
             .await??
@@ -152,16 +179,39 @@ impl Node {
             true => None,
             false => SharedNotaryDatabase::open(&configuration, &keys, holder.clone()).await?,
         };
+        // Apply the stored CRLs before the first map is verified, because its signer may be revoked.
+        let crls = super::crls::load(&store).await?;
+        for crl in &crls {
+            // The network map receives the same CRLs below, and logs any error.
+            let _ = keys.trust().add_crl(crl, UnixTime(clock.now_seconds()));
+        }
+        let mut follower = None;
+        if let Some(services) = &configuration.network_services {
+            let context = MapContext::new(services, &keys, &store, &clock)?;
+            follower = Some(MapFollower::open(context, &options.metrics, waits_for_map).await?);
+        }
+        let map = if let Some(map) = map {
+            map
+        } else {
+            let (configuration, keys, clock) = (configuration.clone(), keys.clone(), clock.clone());
+            let listing = follower.as_ref().map(MapFollower::listing);
+            let load = move || load_map(&configuration, &keys, clock, listing);
+            blocking("read the network map", load).await??
+        };
         let network = map.subscribe();
         let agreement = AgreementFollower {
             store: store.clone(),
-            trust_root: keys.trust_root().clone(),
             clock: clock.clone(),
             network: network.clone(),
             agreed: map.agreed(),
         };
         let accepted = agreement.load_state().await?;
         let login_key = store.login_key().await?;
+        let oidc = configuration
+            .oidc
+            .clone()
+            .map(|settings| Oidc::start(settings, &clock, &tasks));
+        let oidc = oidc.transpose().map_err(NodeError::Oidc)?;
         // Spawn tasks only after the last step that can fail, so that the caller can try again.
         follow_promotions(&store, &tasks);
         if let Some(shared) = &notary_database {
@@ -171,9 +221,15 @@ impl Node {
         let introducer = map.importer();
         map.with_poll_interval(configuration.node_info_poll_interval)
             .spawn_watcher(&tasks);
+        introducer.add_crls(crls).await;
         agreement.apply(&accepted).await;
         let follow = agreement.clone().follow(tasks.shutdown().clone());
         tasks.spawn("accepted network parameters", follow);
+
+        let map_service = match follower {
+            Some(follower) => Some(follower.start(introducer.clone(), &tasks).await),
+            None => None,
+        };
 
         let instance_info = InstanceInfo {
             resource: LEASE_RESOURCE.to_owned(),
@@ -183,7 +239,7 @@ impl Node {
             legal_name: configuration.my_legal_name.clone(),
             started_at,
         };
-        Ok(Self {
+        let node = Self {
             prepared: PreparedNode {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
                 configuration,
@@ -199,6 +255,7 @@ impl Node {
                 network,
                 agreement,
                 introducer,
+                map_service,
                 clock,
                 entropy: options.entropy,
                 metrics: options.metrics,
@@ -206,13 +263,16 @@ impl Node {
                 instance_operations: None,
                 console: None,
                 login_key,
+                oidc,
             },
             health: options.health,
             readiness: options.readiness,
             holder,
             control: NodeControl::new(exclusion.enabled),
             notary_log: options.notary_log,
-        })
+        };
+        super::crls::monitor(&node.prepared, &tasks);
+        Ok(node)
     }
 
     /// Returns the name and version of each installed application.

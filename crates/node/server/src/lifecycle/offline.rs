@@ -49,7 +49,7 @@ impl OfflineNode {
     /// port is in use, because the bridges connect to it.
     pub async fn open(options: NodeOptions) -> Result<Self, NodeError> {
         let messaging = options.tasks.child("offline");
-        let node = Node::prepare(options).await?;
+        let node = Box::pin(Node::open(options, false)).await?;
         let (mut prepared, holder) = (node.prepared, node.holder);
         prepared.open_marks(true).await?;
         let mut node_infos = StoredNodeInfos::default();

@@ -15,14 +15,15 @@ use tokio::sync::watch;
 use super::cluster_worker::NotaryCluster;
 use super::instance_api::InstanceOperations;
 use super::notary::SharedNotaryDatabase;
-use crate::api::ConsoleHost;
 use crate::api::queries::{InstanceInfo, Queries};
+use crate::api::{ConsoleHost, Oidc};
 use crate::config::{NodeConfiguration, RpcTls};
 use crate::error::NodeError;
 use crate::flows::applications::Applications;
 use crate::keys::describe_identity;
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{NetworkSnapshot, NodeInfoImporter};
+use crate::network::map_service::MapService;
 
 /// The name under which the database stores the leases of a node's instances.
 pub(crate) const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
@@ -51,6 +52,7 @@ pub(crate) struct PreparedNode {
     pub(crate) agreement: AgreementFollower,
     /// Submits node infos received from peers to the network map.
     pub(crate) introducer: NodeInfoImporter,
+    pub(super) map_service: Option<MapService>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) metrics: Metrics,
@@ -61,6 +63,7 @@ pub(crate) struct PreparedNode {
     /// The key of the console's login sessions. It is read at startup, so that users can log in
     /// during a database outage.
     pub(super) login_key: HmacKey,
+    pub(super) oidc: Option<Arc<Oidc>>,
     /// Whether the startup option to pause all existing flows has yet to be applied. They are
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.
@@ -105,10 +108,17 @@ impl PreparedNode {
         Some((identity, configured.service.clone()))
     }
 
+    /// Returns the node's keys with a trust store that follows `crlCheckSoftFail`.
+    pub(super) fn p2p_keys(&self) -> NodeKeys {
+        let is_strict = !self.configuration.crl_check_soft_fail;
+        let trust = self.keys.trust().clone().with_strict(is_strict);
+        self.keys.clone().with_trust(trust)
+    }
+
     /// Returns the TLS settings for connections with peers, directly or through a firewall.
     pub(crate) fn messaging_security(&self) -> quorate_messaging::Security {
         let (network, clock) = (self.network.clone(), certificate_clock(&self.clock));
-        let security = quorate_messaging::Security::from_node_keys(&self.keys, clock)
+        let security = quorate_messaging::Security::from_node_keys(&self.p2p_keys(), clock)
             .with_serving_names(move |party| network.borrow().serving_nodes(party));
         let link = self.bridge_link.clone();
         match (&self.broker, &self.configuration.external_bridge) {

@@ -233,7 +233,7 @@ pub(crate) fn other_members(node: &OfflineNode) -> Vec<X500Name> {
 fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {
     let own = &prepared.configuration.my_legal_name;
     let network = prepared.network.borrow();
-    let names = network.nodes().map(|info| info.identities[0].name());
+    let names = network.member_names().into_iter();
     names.filter(|name| *name != own).cloned().collect()
 }
 

@@ -205,7 +205,8 @@ impl<'a> Startup<'a> {
                 flows: flows.clone(),
                 notary: notary.clone(),
             }),
-            network: prepared.network.clone(),
+            // Flows must know a new member before they receive its messages.
+            network: flow_snapshot.clone(),
             own_names: self.own_names(),
             metrics: RouterMetrics::new(&prepared.metrics),
             spans: MessageSpans::new(self.traces.clone(), prepared.clock.clone()),
@@ -426,6 +427,10 @@ impl<'a> Startup<'a> {
         let build_view = network_view_builder(prepared);
         let (flows, messaging) = (flows.clone(), messaging.clone());
         let set_addresses = move |snapshot: &NetworkSnapshot| {
+            // Without an address, a peer's messages stay queued and it is not dialled.
+            for name in snapshot.revoked() {
+                messaging.set_addresses(name, Vec::new());
+            }
             let parties = snapshot.parties();
             for party in parties.filter(|party| !own_names.contains(&party.name)) {
                 messaging.set_addresses(&party.name, snapshot.addresses(&party.name));

@@ -6,6 +6,9 @@
 //! at their deadline, or that a newer proposal withdrew them before it. Every instance follows the
 //! stored state ([`AgreementFollower`]), regardless of its local files.
 //!
+//! With a network map service, only the accepted hash is stored. The deadline has no effect:
+//! `map_service` switches the parameters when the map does.
+//!
 //! [`SeenParameters`] detects, from their transactions, that other parties use different
 //! parameters.
 
@@ -13,8 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{Certificate, SecureHash, UnixTime, X500Name};
-use quorate_ledger::network::{NetworkError, SignedNetworkParameters, SignedParametersUpdate};
+use quorate_identity::{SecureHash, UnixTime, X500Name};
+use quorate_ledger::DecodeError;
+use quorate_ledger::network::{SignedNetworkParameters, SignedParametersUpdate};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Clock, Shutdown};
 use quorate_storage::{CommitError, Error as StoreError, Store, UnitOfWork, Writer};
@@ -27,6 +31,9 @@ use crate::network::map::{
 
 /// The key of the database setting that stores which network parameters the operator accepted.
 const AGREEMENT_SETTING: &str = "agreedNetworkParameters";
+
+/// The key of the database setting with the hash of the accepted proposal of a network map service.
+const ACCEPTED_HASH_SETTING: &str = "acceptedNetworkParameters";
 
 /// How often an instance reloads the operator-accepted network parameters from the database.
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(10);
@@ -60,7 +67,7 @@ enum StoredAgreementError {
     #[error(transparent)]
     Malformed(#[from] serde_json::Error),
     #[error(transparent)]
-    Rejected(#[from] NetworkError),
+    Content(#[from] DecodeError),
 }
 
 impl AgreementState {
@@ -69,19 +76,21 @@ impl AgreementState {
         self.accepted.as_ref()
     }
 
-    fn from_json(
-        stored: &str,
-        trust_root: &Certificate,
-        now: UnixTime,
-    ) -> Result<Self, StoredAgreementError> {
+    /// Decodes the stored state. It is not verified again, so that it outlives its signer's root.
+    fn from_json(stored: &str) -> Result<Self, StoredAgreementError> {
         let stored: StoredAgreement = serde_json::from_str(stored)?;
         let current = stored.current.map(|signed| {
-            let parameters = signed.verify(trust_root, now)?;
-            Ok::<_, NetworkError>(Arc::new(VerifiedParameters { signed, parameters }))
+            let parameters = signed.unverified()?;
+            Ok::<_, DecodeError>(Arc::new(VerifiedParameters { signed, parameters }))
         });
-        let accepted = stored
-            .accepted
-            .map(|signed| ParametersProposal::verify(signed, trust_root, now).map(Arc::new));
+        let accepted = stored.accepted.map(|signed| {
+            let update = signed.unverified()?;
+            Ok::<_, DecodeError>(Arc::new(ParametersProposal {
+                signed: Some(signed),
+                parameters: update.parameters.unverified()?,
+                update,
+            }))
+        });
         Ok(Self {
             current: current.transpose()?,
             accepted: accepted.transpose()?,
@@ -91,7 +100,10 @@ impl AgreementState {
     fn to_json(&self) -> String {
         let stored = StoredAgreement {
             current: self.current.as_ref().map(|entry| entry.signed.clone()),
-            accepted: self.accepted.as_ref().map(|entry| entry.signed.clone()),
+            accepted: self
+                .accepted
+                .as_ref()
+                .and_then(|entry| entry.signed.clone()),
         };
         serde_json::to_string(&stored).expect("strings and options always serialise to JSON")
     }
@@ -130,11 +142,16 @@ impl AgreementState {
     }
 }
 
+/// Returns the hash of the last proposal of a network map service that the operator has accepted.
+pub(crate) async fn accepted_hash(store: &Store) -> Result<Option<SecureHash>, StoreError> {
+    let stored = store.setting(ACCEPTED_HASH_SETTING).await?;
+    Ok(stored.and_then(|hash| hash.parse().ok()))
+}
+
 /// Applies the accepted network parameters in the database to the network map. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct AgreementFollower {
     pub(crate) store: Store,
-    pub(crate) trust_root: Certificate,
     pub(crate) clock: Clock,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
     /// Notifies the network map when parameters that the operator accepted take effect.
@@ -149,11 +166,11 @@ impl AgreementFollower {
     }
 
     fn decode(&self, stored: Option<&str>) -> AgreementState {
-        let Some(stored) = stored else {
+        // An agreement from before the network had a map service no longer applies.
+        let Some(stored) = stored.filter(|_| !self.network.borrow().has_service()) else {
             return AgreementState::default();
         };
-        let now = UnixTime(self.clock.now_seconds());
-        let state = AgreementState::from_json(stored, &self.trust_root, now);
+        let state = AgreementState::from_json(stored);
         state.unwrap_or_else(|error| {
             tracing::error!(
                 error = error_chain(&error),
@@ -236,6 +253,13 @@ impl ParametersAcceptor {
         refreshed.map_err(|error| CommitError::Transient(Arc::new(error)))?;
         tracing::info!(hash = %proposal.hash(), deadline = %proposal.update.update_deadline,
             "accepted new network parameters");
+        if proposal.signed.is_none() {
+            let unit =
+                UnitOfWork::setting(ACCEPTED_HASH_SETTING, Some(proposal.hash().to_string()));
+            self.writer.commit(unit).await?;
+            self.agreement.network.borrow().request_poll();
+            return Ok(());
+        }
         let next = AgreementState {
             accepted: Some(proposal),
             ..known.state.clone()
@@ -268,6 +292,9 @@ impl ParametersAcceptor {
     /// Activates the accepted network parameters at their deadline, or discards them if a newer
     /// proposal withdraws them first. Runs until shutdown.
     pub(crate) async fn run(self: Arc<Self>, shutdown: Shutdown) {
+        if self.agreement.network.borrow().has_service() {
+            return;
+        }
         let clock = &self.agreement.clock;
         // The hash of the last unaccepted proposal that was logged as past its deadline.
         let mut overdue = None;
@@ -374,7 +401,7 @@ mod tests {
             update_deadline: Timestamp::from_seconds(NOW + deadline),
         };
         let signed = SignedParametersUpdate::sign(&update, signer).unwrap();
-        ParametersProposal::verify(signed, ca.root(), UnixTime(NOW)).unwrap()
+        ParametersProposal::verify(signed, &ca.trust(), UnixTime(NOW)).unwrap()
     }
 
     #[test]
@@ -441,9 +468,8 @@ mod tests {
             })),
             accepted: Some(Arc::new(later)),
         };
-        let root = CertificateAuthority::development().root().clone();
         for state in [state, AgreementState::default()] {
-            let read = AgreementState::from_json(&state.to_json(), &root, UnixTime(NOW));
+            let read = AgreementState::from_json(&state.to_json());
             assert_eq!(read.unwrap(), state);
         }
     }

@@ -7,10 +7,13 @@
 //! generates the node's own node info and writes it to the base directory, for the operator to
 //! distribute.
 //!
-//! There is no network map server. A flow may receive node infos from a peer for nodes that have no
-//! file ([`NetworkMap::import`]). Files always take precedence, so an operator can block a node
-//! with an empty file. Nodes are not dropped when they are inactive for longer than the event
-//! horizon. Certificates are validated when a file is read. Later expiry is detected by TLS on each
+//! With a network map service, [`map_service`](super::map_service) supplies the parameters and
+//! further node infos, and the parameter files are not used.
+//!
+//! Without a service, a flow may receive node infos from a peer for nodes that have no file
+//! ([`NetworkMap::import`]). Files always take precedence, so an operator can block a node with an
+//! empty file. Nodes are not dropped when they are inactive for longer than the event horizon.
+//! Certificates are validated when a file is read. Later expiry is detected by TLS on each
 //! connection.
 //!
 //! [`NetworkMap`] reads the files. Other components use the [`NetworkSnapshot`].
@@ -22,28 +25,34 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{CertRole, UnixTime, X500Name};
+use quorate_identity::{Crl, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::{NetworkError, PartyAndCertificate, SignedNodeInfo};
+use quorate_ledger::network::{NetworkError, SignedNodeInfo};
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use quorate_runtime::{Clock, Shutdown, Tasks};
 use tokio::sync::{mpsc, oneshot, watch};
 
 mod directory;
 pub(crate) mod files;
+mod listing;
 mod own_info;
 mod parameters;
+mod revocations;
 mod snapshot;
 
 pub use directory::MAX_NODE_INFOS;
-use directory::{KnownKeys, NodeInfoDirectory, PollTime, VerifiedNodeInfo, select_node_infos};
+pub(crate) use directory::VerifiedNodeInfo;
+use directory::{KnownKeys, NodeInfoDirectory, PollTime, select_node_infos};
 pub use files::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX, NetworkFileError,
-    PARAMETERS_UPDATE_FILE, node_info_file,
+    ADDITIONAL_NODE_INFOS_DIRECTORY, CRL_FILE, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX,
+    NetworkFileError, PARAMETERS_UPDATE_FILE, node_info_file,
 };
+pub(crate) use listing::{MapListing, look_up};
 pub use own_info::{LocalNodeInfo, LocalNodeInfoError, PublishedNodeInfo};
 use parameters::ParametersWatcher;
 pub use parameters::{AcceptedParametersSender, ParametersProposal, VerifiedParameters};
+use revocations::Revocations;
+pub(crate) use revocations::revoked_certificates;
 pub use snapshot::NetworkSnapshot;
 
 /// The default interval for polling the network map files. See [`NetworkMap::with_poll_interval`].
@@ -54,6 +63,9 @@ const IMPORT_QUEUE_CAPACITY: usize = 16;
 
 /// The text logged instead of a file name for a node info that was received from a peer.
 const PEER_SOURCE: &str = "a node info received from a peer";
+
+/// The text logged instead of a file name for a node info that the service lists.
+const SERVICE_SOURCE: &str = "a node info from the network map service";
 
 /// The result of importing one node info from a peer.
 ///
@@ -97,7 +109,9 @@ pub enum NetworkMapError {
 
 /// A change to the network map that does not come from its files, and the channel for the result.
 enum MapRequest {
+    SetListing(MapListing, oneshot::Sender<()>),
     Import(Vec<SignedNodeInfo>, oneshot::Sender<Vec<ImportResult>>),
+    AddCrls(Vec<Crl>, oneshot::Sender<()>),
     SetRevoked(BTreeSet<String>, oneshot::Sender<()>),
 }
 
@@ -109,12 +123,31 @@ pub(crate) struct NodeInfoImporter {
 }
 
 impl NodeInfoImporter {
+    /// Replaces what the network map service provides, and returns once the change is published.
+    pub(crate) async fn set_listing(&self, listing: MapListing) {
+        let (reply, done) = oneshot::channel();
+        // Both fail only if the node is stopping.
+        let _ = self
+            .requests
+            .send(MapRequest::SetListing(listing, reply))
+            .await;
+        let _ = done.await;
+    }
+
     /// Runs [`NetworkMap::import`] on the map's task. Returns `None` if the node is stopping.
     pub(crate) async fn import(&self, infos: Vec<SignedNodeInfo>) -> Option<Vec<ImportResult>> {
         let (reply, results) = oneshot::channel();
         let request = MapRequest::Import(infos, reply);
         self.requests.send(request).await.ok()?;
         results.await.ok()
+    }
+
+    /// Runs [`NetworkMap::add_crls`] on the map's task, and returns once it has finished.
+    pub(crate) async fn add_crls(&self, crls: Vec<Crl>) {
+        let (reply, done) = oneshot::channel();
+        // Both fail only if the node is stopping.
+        let _ = self.requests.send(MapRequest::AddCrls(crls, reply)).await;
+        let _ = done.await;
     }
 
     /// Excludes the nodes whose node info files have these names, whatever this map's own files
@@ -146,6 +179,7 @@ pub struct NetworkMap {
     from_peers: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
     /// The names of the node info files that some instance of this node has found empty.
     revoked: BTreeSet<String>,
+    revocations: Revocations,
     import_requests: mpsc::Receiver<MapRequest>,
     /// Cloned to create handles for importing node infos. It also keeps the import channel open.
     importer: NodeInfoImporter,
@@ -172,37 +206,50 @@ impl NetworkMap {
         own: &LocalNodeInfo<'_>,
         clock: Clock,
     ) -> Result<Self, NetworkMapError> {
-        let trust_root = own.keys.trust_root();
+        Self::load_listed(base_directory, parameters_directory, own, clock, None)
+    }
+
+    /// Like [`load`](Self::load). A `listing` from the service replaces the parameter files.
+    pub(crate) fn load_listed(
+        base_directory: &Path,
+        parameters_directory: &Path,
+        own: &LocalNodeInfo<'_>,
+        clock: Clock,
+        listing: Option<MapListing>,
+    ) -> Result<Self, NetworkMapError> {
+        let trust = own.keys.trust();
         let now = poll_time(&clock);
         let agreed = AcceptedParametersSender::new(None);
         let parameters = ParametersWatcher::load(
+            listing,
             parameters_directory,
             agreed.subscribe(),
-            trust_root.clone(),
+            trust.clone(),
             now.wall,
         )?;
         let path = base_directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
         if let Err(source) = fs::create_dir_all(&path).and_then(|()| fs::read_dir(&path)) {
             return Err(NetworkMapError::Directory { path, source });
         }
-        let mut directory = NodeInfoDirectory::new(path, trust_root.clone());
+        let mut directory = NodeInfoDirectory::new(path, trust.clone());
         directory.poll(now, false);
         let published = own.publish(
             base_directory,
             &directory.files_of(own.keys.name()),
             Timestamp::from_micros(clock.now_micros()),
         )?;
-        if published.written {
+        if published.written && parameters.known().listing.is_none() {
             tracing::info!(file = %published.path.display(),
                 "wrote a new node info for this node; distribute it to the other nodes of \
                  the network");
         }
+        let revocations = Revocations::new(parameters_directory, own.keys.trust(), now.wall);
         let mut known_keys = KnownKeys::default();
         let mut notices = BTreeSet::new();
         let snapshot = build_snapshot(
             &directory,
             std::iter::empty(),
-            &BTreeSet::new(),
+            (&BTreeSet::new(), &revocations),
             &parameters,
             &published,
             &mut known_keys,
@@ -213,8 +260,9 @@ impl NetworkMap {
             requests,
             empty_files: watch::Sender::new(directory.empty_files()),
         };
-        Ok(Self {
+        let mut map = Self {
             directory,
+            revocations,
             parameters,
             agreed,
             own: published,
@@ -227,7 +275,10 @@ impl NetworkMap {
             clock,
             interval: POLL_INTERVAL,
             published: watch::Sender::new(Arc::new(snapshot)),
-        })
+        };
+        // Read the CRL file after the node infos, which supply the names of revoked members.
+        map.add_crls(&[]);
+        Ok(map)
     }
 
     /// Sets the interval for polling the node info and network parameters files.
@@ -273,6 +324,7 @@ impl NetworkMap {
     /// file I/O.
     pub fn poll(&mut self) -> bool {
         let now = poll_time(&self.clock);
+        let crls_changed = self.add_crls(&[]);
         let infos_changed = self.directory.poll(now, true);
         let empty_files = self.directory.empty_files();
         if *self.importer.empty_files.borrow() != empty_files {
@@ -280,10 +332,21 @@ impl NetworkMap {
         }
         let parameters_changed = self.parameters.poll(now.wall);
         if !infos_changed && !parameters_changed {
-            return false;
+            return crls_changed;
         }
         self.publish(&[]);
         true
+    }
+
+    /// Adds CRLs to the node's trust store, and removes the members that they revoke. CRLs of
+    /// untrusted CAs are skipped. Returns whether a new snapshot was published. Blocks.
+    pub fn add_crls(&mut self, crls: &[Crl]) -> bool {
+        let (network, now) = (self.snapshot(), poll_time(&self.clock).wall);
+        let changed = self.revocations.update(crls, &network, now);
+        if changed {
+            self.publish(&[]);
+        }
+        changed
     }
 
     /// Verifies node infos received from a peer, as if they were files, and returns a result for
@@ -293,6 +356,7 @@ impl NetworkMap {
     /// Some changes can be made only by the operator, through a file. A received node info is
     /// ignored if:
     ///
+    /// * the network has a map service
     /// * a file for that node exists
     /// * it gives a known party a different key, because the holder of a stolen key can sign node
     ///   infos with any serial
@@ -300,7 +364,7 @@ impl NetworkMap {
     /// * it names an identity that the network's CA did not admit directly
     pub fn import(&mut self, infos: &[SignedNodeInfo]) -> Vec<ImportResult> {
         let now = poll_time(&self.clock).wall;
-        let root = self.directory.trust_root();
+        let root = self.directory.trust();
         let verify = |signed: &SignedNodeInfo| {
             let info = signed.verify(root, now)?;
             let signed = signed.clone();
@@ -314,8 +378,8 @@ impl NetworkMap {
                 let known_party = before.party(identity.name());
                 known_party
                     .is_none_or(|known_party| known_party.owning_key == *identity.owning_key())
+                    && !before.has_service()
                     && !ours.contains(identity.name())
-                    && is_admitted_by_network_ca(identity)
             })
         };
         let capacity = MAX_NODE_INFOS.saturating_sub(self.from_peers.len());
@@ -332,8 +396,11 @@ impl NetworkMap {
         }
         verified
             .into_iter()
-            .map(|candidate| {
-                candidate.map(|candidate| is_selected(&candidate).then(|| candidate.name().clone()))
+            .map(|candidate| match candidate {
+                Ok(candidate) => Ok(is_selected(&candidate).then(|| candidate.name().clone())),
+                // The sender may not have the CRL yet, which must not fail its flow.
+                Err(error) if files::is_revocation(&error) => Ok(None),
+                Err(error) => Err(error),
             })
             .collect()
     }
@@ -343,7 +410,7 @@ impl NetworkMap {
         let snapshot = Arc::new(build_snapshot(
             &self.directory,
             self.from_peers.values().chain(candidates),
-            &self.revoked,
+            (&self.revoked, &self.revocations),
             &self.parameters,
             &self.own,
             &mut self.known_keys,
@@ -373,7 +440,16 @@ impl NetworkMap {
                 self.poll();
                 // The caller may have stopped waiting for the reply.
                 match request {
+                    Some(MapRequest::SetListing(listing, reply)) => {
+                        self.parameters.set_listing(listing);
+                        self.publish(&[]);
+                        let _ = reply.send(());
+                    }
                     Some(MapRequest::Import(infos, reply)) => drop(reply.send(self.import(&infos))),
+                    Some(MapRequest::AddCrls(crls, reply)) => {
+                        self.add_crls(&crls);
+                        let _ = reply.send(());
+                    }
                     Some(MapRequest::SetRevoked(files, reply)) => {
                         if files != self.revoked {
                             self.revoked = files;
@@ -390,18 +466,6 @@ impl NetworkMap {
     }
 }
 
-/// Returns whether the network's CA approved exactly this legal name, by certifying either the
-/// identity itself or a node CA with the same name.
-///
-/// A node CA can also certify names for any part of its organisation. Without this check, one
-/// member could appear as any number of nodes.
-fn is_admitted_by_network_ca(identity: &PartyAndCertificate) -> bool {
-    let issuer = identity.path().certificates().get(1);
-    issuer.is_some_and(|issuer| {
-        issuer.role() != Some(CertRole::NodeCa) || issuer.subject() == identity.name()
-    })
-}
-
 fn poll_time(clock: &Clock) -> PollTime {
     PollTime {
         wall: UnixTime(clock.now_seconds()),
@@ -412,8 +476,8 @@ fn poll_time(clock: &Clock) -> PollTime {
 fn build_snapshot<'a>(
     directory: &'a NodeInfoDirectory,
     from_peers: impl Iterator<Item = &'a Arc<VerifiedNodeInfo>>,
-    revoked: &BTreeSet<String>,
-    parameters: &ParametersWatcher,
+    (revoked, revocations): (&BTreeSet<String>, &Revocations),
+    parameters: &'a ParametersWatcher,
     own: &PublishedNodeInfo,
     known_keys: &mut KnownKeys,
     reported: &mut BTreeSet<String>,
@@ -428,9 +492,18 @@ fn build_snapshot<'a>(
         !revoked.is_empty()
             && (revoked.contains(*file) || revoked.contains(&node_info_file(info.name())))
     };
-    let candidates = directory.verified().chain(from_peers);
+    let listed = parameters
+        .known()
+        .listing
+        .iter()
+        .flat_map(|it| it.nodes.values());
+    let listed = listed
+        .filter(|node| in_files.contains(node.name()) || !directory.has_file_of(node.name()))
+        .map(|node| (SERVICE_SOURCE, node));
+    let candidates = directory.verified().chain(from_peers).chain(listed);
     let (nodes, mut notices) = select_node_infos(
-        candidates.filter(|candidate| !is_revoked(candidate)),
+        candidates
+            .filter(|candidate| !is_revoked(candidate) && !revocations.excludes(&candidate.1.info)),
         &own.info.identities[0].party(),
         parameters.known().current.minimum_platform_version,
         known_keys,
@@ -447,7 +520,7 @@ fn build_snapshot<'a>(
         signed: own.signed.clone(),
     };
     let (snapshot, snapshot_notices) =
-        NetworkSnapshot::build(own, nodes, parameters.known().clone());
+        NetworkSnapshot::build(own, nodes, parameters.known().clone(), revocations.names());
     notices.extend(snapshot_notices);
     let notices: BTreeSet<String> = notices.into_iter().collect();
     for notice in notices.difference(reported) {

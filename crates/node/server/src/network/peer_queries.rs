@@ -20,7 +20,7 @@ use quorate_messaging::{QueryClient, QueryHandler};
 use quorate_runtime::tasks::{error_chain, lock};
 use tokio::sync::watch;
 
-use crate::network::map::NetworkSnapshot;
+use crate::network::map::{NetworkSnapshot, look_up};
 
 /// The maximum length in characters of a peer's reason for refusing a query.
 const MAX_REASON_CHARS: usize = 500;
@@ -214,9 +214,11 @@ impl QueryServer {
 impl QueryHandler for QueryServer {
     fn respond(&self, from: X500Name, request: Vec<u8>, limit: usize) -> BoxFuture<'_, Vec<u8>> {
         Box::pin(async move {
+            look_up(&self.network, std::slice::from_ref(&from)).await;
             if self.network.borrow().node(&from).is_none() {
                 return refusal(&format!(
-                    "{from} is not in its network map; its operator needs the nodeInfo file"
+                    "{from} is not in its network map; its operator needs the nodeInfo file, \
+                     unless a network map service lists the node"
                 ));
             }
             let mut query = request.as_slice();

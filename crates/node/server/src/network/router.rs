@@ -561,6 +561,12 @@ impl Inbound for MessageRouter {
 fn check_member(from: &X500Name, network: &NetworkSnapshot) -> Result<(), DeliveryError> {
     match network.node(from) {
         Some(_) => Ok(()),
+        None if network.has_service() => {
+            // The sender may have joined since the last poll.
+            network.request_poll();
+            let reason = format!("{from} is not in the network map of the receiving node");
+            Err(DeliveryError::temporary(reason))
+        }
         None => Err(DeliveryError::temporary(format!(
             "{from} is not in the network map of the receiving node; that node's operator \
              needs the sender's nodeInfo file"

@@ -19,7 +19,7 @@ async fn metrics(node: &ActiveNode) -> String {
 }
 
 /// Returns the value of `metric` (including any labels), or `None` if the node does not export it.
-async fn metric_value(node: &ActiveNode, metric: &str) -> Option<f64> {
+pub(crate) async fn metric_value(node: &ActiveNode, metric: &str) -> Option<f64> {
     let text = metrics(node).await;
     let mut lines = text.lines();
     let value = lines.find_map(|line| line.strip_prefix(metric)?.strip_prefix(' '))?;
@@ -40,6 +40,18 @@ pub(crate) async fn assert_cluster_metrics(worker: &ActiveNode) {
     let exported = metrics(worker).await;
     let queried = queried_metrics(NODE_FILES).into_iter();
     for name in queried.filter(|name| is_cluster_metric(name)) {
+        assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
+    }
+}
+
+/// The prefix of the metrics that exist only with a network map service.
+const MAP_PREFIX: &str = "quorate_network_";
+
+/// Checks that `node` exports the queried metrics of the network map.
+pub(crate) async fn assert_map_metrics(node: &ActiveNode) {
+    let exported = metrics(node).await;
+    let queried = queried_metrics(NODE_FILES).into_iter();
+    for name in queried.filter(|name| name.starts_with(MAP_PREFIX)) {
         assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }
 }
@@ -93,7 +105,7 @@ async fn flows_and_messages_are_measured_on_both_sides() {
     let exported = metrics(&a).await + &metrics(&notary).await;
     let queried = queried_metrics(NODE_FILES).into_iter();
     let queried = queried.filter(|name| !CONDITIONAL_METRICS.contains(&name.as_str()));
-    for name in queried.filter(|name| !is_cluster_metric(name)) {
+    for name in queried.filter(|name| !is_cluster_metric(name) && !name.starts_with(MAP_PREFIX)) {
         assert!(exported.contains(&format!("# TYPE {name} ")), "{name}");
     }
     stop_all([a, b, notary]).await;

@@ -39,7 +39,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The configuration of one node in a test network.
 pub(crate) struct NodeSpec {
-    organisation: &'static str,
+    pub(crate) organisation: &'static str,
     /// Additional lines for `node.conf`.
     extra: String,
     postgres: bool,
@@ -99,7 +99,7 @@ fn database_name(network_number: u64, organisation: &str) -> String {
 
 impl TestNetwork {
     /// Runs the bootstrapper on the network's directory.
-    async fn bootstrap(&self, mut options: BootstrapOptions) {
+    pub(crate) async fn bootstrap(&self, mut options: BootstrapOptions) {
         options.directory = self.dir.path().to_owned();
         let run = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
         tokio::task::spawn_blocking(run).await.unwrap().unwrap();

@@ -12,6 +12,7 @@ use quorate_rpc::api::{
 use crate::keys::EXPIRY_WARNING_DAYS;
 use crate::lifecycle::prepared::PreparedNode;
 use crate::lifecycle::quarantine::Database;
+use crate::network::map_service::{MapService, MapStatus};
 
 const RENEW: &str = "Run `quorate node renew-certificates`, copy `certificates/` to the other \
     instances, restart them one at a time, and distribute the new node info.";
@@ -34,13 +35,14 @@ pub(super) struct Assessor {
     certificates: Vec<Certificate>,
     /// How to end the quarantine of the node's database, and of the notary workers' shared one.
     quarantine_remedies: [&'static str; 2],
+    map_service: Option<MapService>,
 }
 
 impl Assessor {
     pub(super) fn new(prepared: &PreparedNode) -> Self {
         let (keys, link) = (&prepared.keys, prepared.bridge_link.as_ref());
         let expiry = |identity: &Identity| identity.path().expires_at();
-        let ca = expiry(keys.node_ca()).min(keys.trust_root().validity().not_after);
+        let ca = expiry(keys.node_ca()).min(keys.root().validity().not_after);
         // A renewal does not help a certificate that expires with its CA.
         let renewable = |identity: &Identity| Some(expiry(identity)).filter(|it| *it < ca);
         let certificates = [
@@ -72,6 +74,7 @@ impl Assessor {
         Self {
             certificates: certificates.collect(),
             quarantine_remedies: databases.map(|it| prepared.quarantine_remedy(it)),
+            map_service: prepared.map_service.clone(),
         }
     }
 
@@ -110,6 +113,13 @@ impl Assessor {
                 .filter_map(|it| expiry_warning(it, now)),
         );
         warnings.extend(release_warning(overview));
+        if let Some(status) = self.map_service.as_ref().map(MapService::status) {
+            if status.unaccepted.is_some() && overview.health == NodeHealth::Healthy {
+                overview.health = NodeHealth::Degraded;
+                overview.summary = "The node uses outdated network parameters.".into();
+            }
+            warnings.extend(map_warnings(&status, now));
+        }
         warnings.sort_by_key(|warning| !warning.critical);
         overview.warnings = warnings;
     }
@@ -166,6 +176,32 @@ fn expiry_warning(certificate: &Certificate, now: Timestamp) -> Option<NodeWarni
     };
     let message = format!("The {purpose} certificate {when} at {expires}.");
     Some(warning("certificate-expiry", days < 0, message, remedy))
+}
+
+fn map_warnings(status: &MapStatus, now: Timestamp) -> Vec<NodeWarning> {
+    let mut warnings = Vec::new();
+    if let Some(failure) = &status.failure {
+        let message = format!("This instance cannot update the network map: {failure}.");
+        let remedy = "Check `networkServices`, and contact the network's operator. The node keeps \
+            working, but receives no new members or revocations.";
+        warnings.push(warning(
+            "network-map",
+            now > status.expires_at,
+            message,
+            remedy,
+        ));
+    } else if !status.is_listed {
+        let message = "The network map does not list this node.".to_owned();
+        let remedy = "Search the active instance's log for `cannot publish the node info`.";
+        warnings.push(warning("not-listed", true, message, remedy));
+    }
+    if let Some(hash) = status.unaccepted {
+        let message = format!("The network has switched to the parameters {hash}.");
+        let remedy = "Review them with `networkParameters`, and accept them with \
+            `acceptNewNetworkParameters`.";
+        warnings.push(warning("outdated-parameters", true, message, remedy));
+    }
+    warnings
 }
 
 fn release_warning(overview: &NodeOverview) -> Option<NodeWarning> {

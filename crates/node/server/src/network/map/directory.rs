@@ -11,12 +11,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{Certificate, Party, PublicKey, UnixTime, X500Name};
+use quorate_identity::{Party, PublicKey, TrustStore, UnixTime, X500Name};
 use quorate_ledger::network::{NodeInfo, SignedNodeInfo};
 use quorate_runtime::tasks::error_chain;
 
-use super::PEER_SOURCE;
-use super::files::{FileFingerprint, NODE_INFO_PREFIX, node_info_file, read_node_info};
+use super::files::{
+    FileFingerprint, NODE_INFO_PREFIX, NetworkFileError, is_revocation, node_info_file,
+    read_node_info,
+};
+use super::{PEER_SOURCE, SERVICE_SOURCE};
 
 /// The maximum number of node info files that are read. Further files, in name order, are skipped
 /// with a warning.
@@ -31,7 +34,7 @@ const REVALIDATE_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct NodeInfoDirectory {
     path: PathBuf,
-    trust_root: Certificate,
+    trust: TrustStore,
     files: BTreeMap<String, FileEntry>,
     /// The current problem with the node info directory itself, kept so that it is logged once.
     problem: Option<String>,
@@ -54,14 +57,14 @@ enum FileStatus {
 
 /// A verified node info together with its signed form.
 #[derive(Debug)]
-pub(super) struct VerifiedNodeInfo {
-    pub(super) info: NodeInfo,
-    pub(super) signed: SignedNodeInfo,
+pub(crate) struct VerifiedNodeInfo {
+    pub(crate) info: NodeInfo,
+    pub(crate) signed: SignedNodeInfo,
 }
 
 impl VerifiedNodeInfo {
     /// Returns the legal name of the node that this node info describes.
-    pub(super) fn name(&self) -> &X500Name {
+    pub(crate) fn name(&self) -> &X500Name {
         self.info.identities[0].name()
     }
 }
@@ -74,10 +77,10 @@ pub(super) struct PollTime {
 }
 
 impl NodeInfoDirectory {
-    pub(super) fn new(path: PathBuf, trust_root: Certificate) -> Self {
+    pub(super) fn new(path: PathBuf, trust: TrustStore) -> Self {
         Self {
             path,
-            trust_root,
+            trust,
             files: BTreeMap::new(),
             problem: None,
         }
@@ -87,8 +90,8 @@ impl NodeInfoDirectory {
         &self.path
     }
 
-    pub(super) fn trust_root(&self) -> &Certificate {
-        &self.trust_root
+    pub(super) fn trust(&self) -> &TrustStore {
+        &self.trust
     }
 
     /// Returns whether a file with the standard node info name of `node` exists, whether or not its
@@ -161,7 +164,7 @@ impl NodeInfoDirectory {
         let was_valid = previous.is_some_and(|entry| matches!(entry.status, FileStatus::Valid(_)));
         let is_new = previous.is_none();
         let is_second_poll = unchanged.is_some();
-        let (status, changed) = match read_node_info(&path, &self.trust_root, now.wall) {
+        let (status, changed) = match read_node_info(&path, &self.trust, now.wall) {
             Ok((signed, info)) => {
                 tracing::info!(file = %path.display(), node = %info.identities[0].name(),
                     serial = info.serial, "read a node info");
@@ -170,7 +173,11 @@ impl NodeInfoDirectory {
             }
             Err(error) => {
                 let report = !reported && (is_second_poll || !defer_reports);
-                if report {
+                let is_revoked = matches!(&error, NetworkFileError::Rejected { source, .. } if is_revocation(source));
+                if report && fingerprint.is_some_and(|it| it.is_empty()) {
+                    tracing::warn!(file = %path.display(),
+                        "a node info file is empty, so its node is revoked on this node only");
+                } else if report && !is_revoked {
                     tracing::warn!(error = %error_chain(&error),
                         "ignoring an invalid node info file");
                 }
@@ -340,7 +347,7 @@ pub(super) fn select_node_infos<'a>(
         }
         // Remember only keys from files. A node info from a peer, whatever its serial, must not
         // block a file that is added later.
-        let in_file = file != PEER_SOURCE;
+        let in_file = ![PEER_SOURCE, SERVICE_SOURCE].contains(&file);
         if in_file && (known.0.len() < MAX_NODE_INFOS || known.0.contains_key(name)) {
             known.0.insert(name.clone(), (info.serial, key.clone()));
         }

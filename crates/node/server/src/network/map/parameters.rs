@@ -5,11 +5,13 @@
 //! description and a deadline, and this module only exposes it. Acceptance by the node operator is
 //! handled elsewhere. Accepted parameters arrive through [`AcceptedParametersSender`] when they
 //! take effect.
+//!
+//! With a network map service, both come from the [`MapListing`] instead.
 
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_identity::{Certificate, SecureHash, UnixTime};
+use quorate_identity::{SecureHash, TrustStore, UnixTime};
 use quorate_ledger::network::{
     NetworkError, NetworkParameters, ParametersUpdate, SignedNetworkParameters,
     SignedParametersUpdate,
@@ -17,11 +19,11 @@ use quorate_ledger::network::{
 use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 
-use super::NetworkMapError;
 use super::files::{
     FileChange, NETWORK_PARAMETERS_FILE, NetworkFileError, PARAMETERS_UPDATE_FILE, WatchedFile,
     read_parameters, read_signed, write_public,
 };
+use super::{MapListing, NetworkMapError};
 
 /// Verified network parameters together with their signed form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,8 +41,8 @@ pub type AcceptedParametersSender = watch::Sender<Option<Arc<VerifiedParameters>
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ParametersProposal {
     /// The proposed network parameters update with its signature, as it is distributed to the
-    /// nodes.
-    pub signed: SignedParametersUpdate,
+    /// nodes in a file. `None` if the proposal comes from a network map service.
+    pub signed: Option<SignedParametersUpdate>,
     /// The decoded network parameters proposal, with its description and deadline.
     pub update: ParametersUpdate,
     /// The proposed network parameters.
@@ -57,24 +59,24 @@ impl ParametersProposal {
     /// Reads and verifies a file with proposed network parameters.
     pub(crate) fn read(
         path: &Path,
-        trust_root: &Certificate,
+        trust: &TrustStore,
         now: UnixTime,
     ) -> Result<Self, NetworkFileError> {
         let expected = "signed network parameters proposal";
         read_signed(path, expected, SignedParametersUpdate::decode, |signed| {
-            Self::verify(signed, trust_root, now)
+            Self::verify(signed, trust, now)
         })
     }
 
     /// Verifies a signed network parameters proposal against the trust root.
     pub(crate) fn verify(
         signed: SignedParametersUpdate,
-        trust_root: &Certificate,
+        trust: &TrustStore,
         now: UnixTime,
     ) -> Result<Self, NetworkError> {
-        let (update, parameters) = signed.verify(trust_root, now)?;
+        let (update, parameters) = signed.verify(trust, now)?;
         Ok(Self {
-            signed,
+            signed: Some(signed),
             update,
             parameters,
         })
@@ -88,11 +90,13 @@ pub(super) struct KnownParameters {
     pub(super) hash: SecureHash,
     /// The proposed network parameters, if their epoch is later than the current one.
     pub(super) proposed: Option<Arc<ParametersProposal>>,
+    /// The source of the parameters, if the network has a map service.
+    pub(super) listing: Option<MapListing>,
 }
 
 /// Watches the network parameter files and determines the current parameters.
 pub(super) struct ParametersWatcher {
-    trust_root: Certificate,
+    trust: TrustStore,
     file: WatchedFile,
     update_file: WatchedFile,
     agreed: watch::Receiver<Option<Arc<VerifiedParameters>>>,
@@ -101,20 +105,24 @@ pub(super) struct ParametersWatcher {
 
 impl ParametersWatcher {
     pub(super) fn load(
+        listing: Option<MapListing>,
         directory: &Path,
         agreed: watch::Receiver<Option<Arc<VerifiedParameters>>>,
-        trust_root: Certificate,
+        trust: TrustStore,
         now: UnixTime,
     ) -> Result<Self, NetworkMapError> {
         let path = directory.join(NETWORK_PARAMETERS_FILE);
-        if matches!(path.try_exists(), Ok(false)) {
+        let (file, (signed, parameters)) = if let Some(listing) = &listing {
+            let VerifiedParameters { signed, parameters } = (*listing.parameters).clone();
+            (WatchedFile::new(path), (signed, parameters))
+        } else if matches!(path.try_exists(), Ok(false)) {
             return Err(NetworkMapError::ParametersMissing { path });
-        }
-        let (file, (signed, parameters)) =
-            WatchedFile::read(path, |path| read_parameters(path, &trust_root, now))
-                .map_err(NetworkMapError::Parameters)?;
+        } else {
+            WatchedFile::read(path, |path| read_parameters(path, &trust, now))
+                .map_err(NetworkMapError::Parameters)?
+        };
         Ok(Self {
-            trust_root,
+            trust,
             file,
             update_file: WatchedFile::new(directory.join(PARAMETERS_UPDATE_FILE)),
             agreed,
@@ -122,12 +130,27 @@ impl ParametersWatcher {
                 current: Arc::new(parameters),
                 hash: signed.hash(),
                 proposed: None,
+                listing,
             },
         })
     }
 
     pub(super) fn known(&self) -> &KnownParameters {
         &self.known
+    }
+
+    pub(super) fn set_listing(&mut self, listing: MapListing) {
+        let hash = listing.parameters.signed.hash();
+        if hash != self.known.hash {
+            self.activate(listing.parameters.parameters.clone(), hash);
+        }
+        let known = self.known.proposed.as_ref().map(|it| it.hash());
+        match &listing.proposed {
+            Some(proposal) if Some(proposal.hash()) != known => log_proposal(proposal),
+            _ => {}
+        }
+        self.known.proposed.clone_from(&listing.proposed);
+        self.known.listing = Some(listing);
     }
 
     /// Waits until the network parameters that the node operator accepted take effect.
@@ -140,8 +163,11 @@ impl ParametersWatcher {
     /// Polls the network parameter files and the parameters that the operator accepted. Returns
     /// whether the current or the proposed parameters have changed.
     pub(super) fn poll(&mut self, now: UnixTime) -> bool {
+        if self.known.listing.is_some() {
+            return false;
+        }
         let replaced = self.poll_parameters_file(now);
-        let agreed = self.poll_accepted();
+        let agreed = self.poll_accepted(now);
         let proposed = self.poll_proposal_file(now);
         replaced || agreed || proposed
     }
@@ -151,7 +177,7 @@ impl ParametersWatcher {
     fn poll_parameters_file(&mut self, now: UnixTime) -> bool {
         let change = self
             .file
-            .poll(|path| read_parameters(path, &self.trust_root, now));
+            .poll(|path| read_parameters(path, &self.trust, now));
         match change {
             FileChange::Unchanged => false,
             FileChange::Removed => {
@@ -183,7 +209,7 @@ impl ParametersWatcher {
     fn poll_proposal_file(&mut self, now: UnixTime) -> bool {
         let change = self
             .update_file
-            .poll(|path| ParametersProposal::read(path, &self.trust_root, now));
+            .poll(|path| ParametersProposal::read(path, &self.trust, now));
         let proposal = match change {
             FileChange::Unchanged => return false,
             FileChange::Removed => return self.known.proposed.take().is_some(),
@@ -198,21 +224,14 @@ impl ParametersWatcher {
         if !self.is_newer(&proposal.parameters) {
             return self.known.proposed.take().is_some();
         }
-        tracing::warn!(
-            description = proposal.update.description,
-            epoch = proposal.parameters.epoch,
-            deadline = %proposal.update.update_deadline,
-            "new network parameters are proposed; `run networkParameters` in the shell shows them, \
-             and `run acceptNewNetworkParameters parametersHash: {}` accepts them",
-            proposal.hash()
-        );
+        log_proposal(&proposal);
         self.known.proposed = Some(Arc::new(proposal));
         true
     }
 
     /// Activates the network parameters that the operator has accepted. Also writes them to the
     /// `network-parameters` file, for the next start and for operators to copy.
-    fn poll_accepted(&mut self) -> bool {
+    fn poll_accepted(&mut self, now: UnixTime) -> bool {
         let Some(agreed) = self.agreed.borrow_and_update().clone() else {
             return false;
         };
@@ -223,6 +242,10 @@ impl ParametersWatcher {
             tracing::warn!(file = %self.file.path().display(),
                 "not overwriting the invalid network parameters file, because it may be \
                  newer than the accepted parameters");
+        } else if let Err(error) = agreed.signed.verify(&self.trust, now) {
+            tracing::warn!(file = %self.file.path().display(), error = %error_chain(&error),
+                "not writing the accepted network parameters to the file, because their signer \
+                 is no longer trusted");
         } else if let Err(error) = write_public(self.file.path(), &agreed.signed.encode()) {
             tracing::warn!(file = %self.file.path().display(), error = %error_chain(&error),
                 "cannot write the accepted network parameters to the file; they remain \
@@ -247,4 +270,15 @@ impl ParametersWatcher {
             .proposed
             .take_if(|proposal| proposal.parameters.epoch <= epoch);
     }
+}
+
+fn log_proposal(proposal: &ParametersProposal) {
+    tracing::warn!(
+        description = proposal.update.description,
+        epoch = proposal.parameters.epoch,
+        deadline = %proposal.update.update_deadline,
+        "new network parameters are proposed; `run networkParameters` in the shell shows them, \
+         and `run acceptNewNetworkParameters parametersHash: {}` accepts them",
+        proposal.hash()
+    );
 }

@@ -26,6 +26,7 @@ pub struct NetworkSnapshot {
     /// provide the service.
     providers: BTreeMap<X500Name, Vec<X500Name>>,
     known: KnownParameters,
+    revoked: Vec<X500Name>,
 }
 
 impl NetworkSnapshot {
@@ -35,6 +36,7 @@ impl NetworkSnapshot {
         own: VerifiedNodeInfo,
         mut nodes: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
         known: KnownParameters,
+        revoked: &BTreeSet<X500Name>,
     ) -> (Self, Vec<String>) {
         let own_name = own.name().clone();
         nodes.insert(own_name.clone(), Arc::new(own));
@@ -106,6 +108,15 @@ impl NetworkSnapshot {
                     notary.identity.owning_key.to_string_short(),
                     party.owning_key.to_string_short()
                 )),
+                None if known
+                    .listing
+                    .as_ref()
+                    .is_some_and(|it| !it.missing.is_empty()) => {}
+                None if known.listing.is_some() => notices.push(format!(
+                    "the network map service lists no node that provides the notary {}",
+                    notary.identity
+                )),
+                None if revoked.contains(&notary.identity.name) => {}
                 None => notices.push(format!(
                     "no node info gives an address for the notary {}; copy the nodeInfo file \
                      of a node that provides it into {}",
@@ -114,7 +125,9 @@ impl NetworkSnapshot {
                 )),
             }
         }
+        let revoked = revoked.iter().filter(|name| !parties.contains_key(*name));
         let snapshot = Self {
+            revoked: revoked.cloned().collect(),
             own: own_name,
             nodes,
             parties,
@@ -137,6 +150,25 @@ impl NetworkSnapshot {
         self.nodes.values().map(|node| &node.info)
     }
 
+    /// Returns the legal names of all members, including those whose node infos the network map
+    /// service has not delivered. A recovery must not skip them silently.
+    pub(crate) fn member_names(&self) -> BTreeSet<&X500Name> {
+        let missing = self.known.listing.iter().flat_map(|it| it.missing.iter());
+        self.nodes.keys().chain(missing).collect()
+    }
+
+    /// Returns whether a network map service determines the members and the parameters.
+    pub(crate) fn has_service(&self) -> bool {
+        self.known.listing.is_some()
+    }
+
+    /// Requests an additional poll of the network map service, if there is one.
+    pub(crate) fn request_poll(&self) {
+        if let Some(listing) = &self.known.listing {
+            listing.poll_requests.notify_one();
+        }
+    }
+
     /// Returns the node info of the node with this legal name.
     #[must_use]
     pub fn node(&self, legal_name: &X500Name) -> Option<&NodeInfo> {
@@ -152,6 +184,12 @@ impl NetworkSnapshot {
     /// Returns all addressable parties: nodes and services, including this node.
     pub fn parties(&self) -> impl Iterator<Item = &Party> {
         self.parties.values()
+    }
+
+    /// Returns the parties that have left the network map because their certificates are revoked.
+    #[must_use]
+    pub fn revoked(&self) -> &[X500Name] {
+        &self.revoked
     }
 
     /// Returns the node or service identity with this name.
@@ -256,6 +294,7 @@ impl NetworkSnapshot {
                 .filter(|service| self.party(&service.name) == Some(service))
                 .collect(),
             parties: self.parties.clone(),
+            revoked: self.revoked.clone(),
             providers: self.providers.clone(),
             flow_timeout,
             backchain_limits: BackchainLimits::default(),
