@@ -36,7 +36,7 @@ async function main(run) {
   process.exit();
 }
 
-// A page with its own cookies, which may request only URLs below `base`.
+// A page with its own cookies, which may request only URLs below `allowedUrls`.
 class Tab {
   problems = [];
   #expectedErrors = [];
@@ -44,6 +44,7 @@ class Tab {
   constructor(page, base) {
     this.page = page;
     this.base = base;
+    this.allowedUrls = [base];
     page.on("pageerror", (error) => this.report(`uncaught exception: ${error.message}`));
     page.on("console", (message) => {
       if (message.type() !== "error" || this.#isExpected(message)) return;
@@ -54,7 +55,8 @@ class Tab {
       return dialog.dismiss();
     });
     page.context().on("request", (request) => {
-      if (!request.url().startsWith(base)) this.report(`external request: ${request.url()}`);
+      const isAllowed = this.allowedUrls.some((prefix) => request.url().startsWith(prefix));
+      if (!isAllowed) this.report(`external request: ${request.url()}`);
     });
   }
 

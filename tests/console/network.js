@@ -16,7 +16,7 @@ const PARTY_A = "O=PartyA, L=London, C=GB";
 const PARTY_B = "O=PartyB, L=New York, C=US";
 
 const settings = JSON.parse(process.argv[2]);
-const adminCertificate = {
+const adminCertificate = settings.adminTls && {
   cert: fs.readFileSync(`${settings.adminTls}/client.crt`),
   key: fs.readFileSync(`${settings.adminTls}/client.key`),
 };

@@ -83,7 +83,7 @@ impl PageError {
             404 | 410 => "Not found",
             409 | 501 => "Not possible",
             400..=499 => "Invalid request",
-            503 | 504 => "Temporarily unavailable",
+            502..=504 => "Temporarily unavailable",
             _ => "Internal error",
         }
     }

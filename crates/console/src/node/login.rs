@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use askama::Template;
 use axum::body::{Body, to_bytes};
-use axum::extract::{OriginalUri, Query, Request};
-use axum::http::header::{COOKIE, SET_COOKIE};
+use axum::extract::{OriginalUri, Query, RawQuery, Request};
+use axum::http::header::{AUTHORIZATION, COOKIE, HOST, REFRESH, SET_COOKIE};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Redirect, Response};
@@ -13,7 +13,8 @@ use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use cookie::{Cookie, SameSite};
 use quorate_identity::SecureHash;
-use quorate_node::api::ConsoleApi;
+use quorate_node::api::{ConsoleApi, OidcCallback};
+use quorate_rpc::RpcError;
 use serde::Deserialize;
 
 use super::action::{Notice, done};
@@ -34,11 +35,21 @@ const SUBMIT_HEADER: &str = "x-console-submit";
 
 const SESSION_COOKIE: &str = "session";
 const NOTICE_COOKIE: &str = "notice";
+/// Holds the state of a login while the browser is at the OIDC provider.
+const PENDING_LOGIN_COOKIE: &str = "pending-login";
+
+/// The query of the login page after an OIDC user has logged out.
+const AFTER_OIDC_LOGOUT: &str = "after=oidc";
+/// The pages that need no login session.
+const PUBLIC_PAGES: [&str; 4] = ["/login", "/oidc-login", OidcCallback::PATH, "/oidc-logout"];
 
 pub(super) fn routes() -> Router {
     Router::new()
         .route("/login", get(login_page).post(log_in))
         .route("/logout", post(log_out))
+        .route("/oidc-login", get(start_oidc_login))
+        .route(OidcCallback::PATH, get(finish_oidc_login))
+        .route("/oidc-logout", get(log_out_of_provider))
 }
 
 /// The middleware of all pages. It requires a login session, checks forms, and adds the frame.
@@ -67,16 +78,18 @@ async fn authenticate(
     let cookies = Cookies::new(&api, request.headers());
     let is_query = request.method().is_safe();
     let mut session = None;
-    if request.uri().path() != "/login" {
+    if !PUBLIC_PAGES.contains(&request.uri().path()) {
         let token = cookies.get(request.headers(), SESSION_COOKIE);
-        session = Session::resume(&api, &token.unwrap_or_default()).await;
+        let authorization = request.headers().get(AUTHORIZATION);
+        let authorization = authorization.map(HeaderValue::as_bytes).unwrap_or_default();
+        session = Session::resume(&api, &token.unwrap_or_default(), authorization).await?;
         let Some(session) = &session else {
             return Ok(redirect_to_login(&request, &cookies));
         };
         frame.navigation = super::navigation(api.port);
         frame.has_search = session.is_on_web_port();
         frame.user = Some(session.name().to_owned());
-        frame.csrf_token = Some(session.csrf_token());
+        frame.csrf_token = session.can_log_out().then(|| session.csrf_token());
         request.extensions_mut().insert(session.clone());
     }
     if !is_query {
@@ -200,9 +213,14 @@ impl Cookies {
     /// Sets or removes a cookie. It has no `Path`, so the browser limits it to the console's
     /// directory, including any path prefix (RFC 6265, section 5.1.4).
     fn set(&self, response: &mut Response, name: &str, value: Option<String>) {
+        let same_site = match name {
+            // The provider's redirect to the console is a cross-site navigation.
+            PENDING_LOGIN_COOKIE => SameSite::Lax,
+            _ => SameSite::Strict,
+        };
         let mut cookie = Cookie::build(format!("{}{name}", self.prefix))
             .http_only(true)
-            .same_site(SameSite::Strict)
+            .same_site(same_site)
             .secure(self.is_secure)
             .build();
         match value {
@@ -215,11 +233,32 @@ impl Cookies {
     }
 }
 
-#[derive(Default, Template)]
+#[derive(Template)]
 #[template(path = "login.html")]
 struct LoginForm {
     user: String,
     error: Option<PageError>,
+    /// The target of a link. The CSP would block a form's redirect to the provider.
+    oidc_login_url: Option<String>,
+    offers_oidc_logout: bool,
+}
+
+impl LoginForm {
+    fn new(api: &ConsoleApi, destination: &Destination) -> Self {
+        let url = || format::url("oidc-login", &[("next", &destination.next)]);
+        Self {
+            user: String::new(),
+            error: None,
+            oidc_login_url: api.has_oidc_login().then(url),
+            offers_oidc_logout: false,
+        }
+    }
+}
+
+#[derive(Template)]
+#[template(path = "logged-in.html")]
+struct LoggedIn {
+    url: String,
 }
 
 #[derive(Deserialize)]
@@ -247,8 +286,16 @@ impl Destination {
     }
 }
 
-async fn login_page() -> Result<Page, PageError> {
-    Page::new("", "Log in", &LoginForm::default())
+async fn login_page(
+    Extension(api): Extension<ConsoleApi>,
+    Query(destination): Query<Destination>,
+    RawQuery(query): RawQuery,
+) -> Result<Page, PageError> {
+    let form = LoginForm {
+        offers_oidc_logout: query.as_deref() == Some(AFTER_OIDC_LOGOUT),
+        ..LoginForm::new(&api, &destination)
+    };
+    Page::new("", "Log in", &form)
 }
 
 async fn log_in(
@@ -265,9 +312,63 @@ async fn log_in(
         }
         Err(error) => {
             let (status, error) = (error.status, Some(error));
-            (status, Page::new("", "Log in", &LoginForm { user, error })).into_response()
+            let form = LoginForm {
+                user,
+                error,
+                ..LoginForm::new(&api, &destination)
+            };
+            (status, Page::new("", "Log in", &form)).into_response()
         }
     }
+}
+
+async fn start_oidc_login(
+    Extension(api): Extension<ConsoleApi>,
+    Query(destination): Query<Destination>,
+    headers: HeaderMap,
+) -> Result<Response, PageError> {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok());
+    let started = api.start_oidc_login(host.unwrap_or_default(), destination.url());
+    let (url, pending) = started.await.map_err(oidc_error)?;
+    let mut response = Redirect::to(&url).into_response();
+    Cookies::new(&api, &headers).set(&mut response, PENDING_LOGIN_COOKIE, Some(pending));
+    Ok(response)
+}
+
+async fn finish_oidc_login(
+    Extension(api): Extension<ConsoleApi>,
+    Query(callback): Query<OidcCallback>,
+    headers: HeaderMap,
+) -> Result<Response, PageError> {
+    let cookies = Cookies::new(&api, &headers);
+    let pending = cookies
+        .get(&headers, PENDING_LOGIN_COOKIE)
+        .unwrap_or_default();
+    let (url, token) = api
+        .finish_oidc_login(&pending, callback)
+        .await
+        .map_err(oidc_error)?;
+    // A redirect would continue the provider's cross-site navigation, in which the browser does not
+    // send the session cookie. A refresh is a new, same-site navigation.
+    let refresh = [(REFRESH, format!("0; url={url}"))];
+    let mut response = (refresh, Page::new("", "Logged in", &LoggedIn { url })?).into_response();
+    cookies.set(&mut response, SESSION_COOKIE, Some(token));
+    cookies.set(&mut response, PENDING_LOGIN_COOKIE, None);
+    Ok(response)
+}
+
+async fn log_out_of_provider(Extension(api): Extension<ConsoleApi>) -> Result<Redirect, PageError> {
+    let url = api.oidc_logout_url().await.map_err(oidc_error)?;
+    Ok(Redirect::to(&url))
+}
+
+/// Avoids status 503, whose page repeats the request and could not follow it to the provider.
+fn oidc_error(error: RpcError) -> PageError {
+    let mut error = PageError::from(error);
+    if error.status == StatusCode::SERVICE_UNAVAILABLE {
+        error.status = StatusCode::BAD_GATEWAY;
+    }
+    error
 }
 
 async fn log_out(
@@ -277,12 +378,16 @@ async fn log_out(
 ) -> Response {
     let message = match session.log_out().await {
         Ok(()) => "You have logged out.",
+        Err(error) if !session.can_log_out() => return PageError::from(error).into_response(),
         Err(_) => {
             "This browser has logged out. The instance cannot write to its database, so a copy of \
              the session cookie would stay valid until it expires."
         }
     };
-    let mut response = done("login", message);
+    let mut response = match session.is_oidc_user() {
+        true => done(&format!("login?{AFTER_OIDC_LOGOUT}"), message),
+        false => done("login", message),
+    };
     Cookies::new(&api, &headers).set(&mut response, SESSION_COOKIE, None);
     response
 }

@@ -23,13 +23,22 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Returns the session of a cookie's token, or `None` if it is not valid.
-    pub(super) async fn resume(api: &ConsoleApi, token: &str) -> Option<Self> {
-        Some(Self {
-            user: api.authenticate(token).await?,
+    /// Returns the session of a cookie's token, or else of a bearer token in `authorization`. An
+    /// invalid cookie is ignored, but an invalid bearer token is an error.
+    pub(super) async fn resume(
+        api: &ConsoleApi,
+        cookie: &str,
+        authorization: &[u8],
+    ) -> Result<Option<Self>, RpcError> {
+        let (user, secret) = match api.authenticate(cookie).await {
+            Some(user) => (Some(user), cookie.as_bytes()),
+            None => (api.authenticate_bearer(authorization).await?, authorization),
+        };
+        Ok(user.map(|user| Self {
+            user,
             api: api.clone(),
-            csrf_key: HmacKey::new(token.as_bytes()),
-        })
+            csrf_key: HmacKey::new(secret),
+        }))
     }
 
     /// Returns the legal name of the node.

@@ -12,8 +12,8 @@
 //! An unknown key is rejected, and the error suggests the closest known key. All problems in a file
 //! are reported together.
 //!
-//! Quorate adds the keys `builtInApps`, `apps`, `highAvailability`, `operations.address` and
-//! `logging`, and `whenHeld` and `whenLost` in the mutual exclusion section.
+//! Quorate adds the keys `builtInApps`, `apps`, `highAvailability`, `operations.address`, `oidc`
+//! and `logging`, and `whenHeld` and `whenLost` in the mutual exclusion section.
 //!
 //! This module only reads files. It opens no port or database and creates no directory. Start
 //! reading at [`NodeConfiguration::load`].
@@ -25,7 +25,9 @@ mod database;
 mod firewall;
 mod foreign;
 mod maintenance;
+mod network_services;
 mod notary;
+mod oidc;
 mod ordering;
 mod rpc;
 
@@ -56,7 +58,8 @@ pub use availability::{
     DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, Mode, MutualExclusion,
     WhenHeld, WhenLost,
 };
-pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration};
+pub use crypto_service::{decode_hsm, load_hsm_file};
+pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration, decode_database};
 pub use firewall::ExternalBridge;
 pub use maintenance::EventsToRecord;
 pub use notary::NotaryConfiguration;
@@ -69,6 +72,7 @@ use crate::keys::KeyOptions;
 use crate::keys::hsm::CryptoServices;
 use crate::maintenance::{MaintenanceMode, Period};
 use crate::network::map::LocalNodeInfo;
+use crate::network::services::NetworkServices;
 
 /// The name of the configuration file in a node's base directory.
 pub const FILE_NAME: &str = "node.conf";
@@ -93,6 +97,8 @@ pub struct NodeConfiguration {
     pub my_legal_name: X500Name,
     /// Whether the node generates development certificates and accepts the well-known passwords.
     pub dev_mode: bool,
+    /// Whether peers are accepted while a CRL is missing or has expired.
+    pub crl_check_soft_fail: bool,
     /// The names of the built-in applications to install, or `None` if `builtInApps` is not set. In
     /// development mode, the default is all of them.
     pub built_in_apps: Option<Vec<String>>,
@@ -111,12 +117,18 @@ pub struct NodeConfiguration {
     pub rpc: RpcSettings,
     /// The RPC users, from `rpcUsers` or `security.authService`.
     pub rpc_users: Vec<crate::api::RpcUser>,
+    /// The OIDC provider whose users may also log in.
+    pub oidc: Option<crate::api::OidcSettings>,
     /// The listen address of the JSON-over-HTTP API, if enabled.
     pub web_address: Option<NetworkHostAndPort>,
     /// The listen address of the operations endpoint (health, metrics and log levels), if enabled.
     pub operations_address: Option<NetworkHostAndPort>,
     /// The directory that holds the key stores and the trust store.
     pub certificates_directory: PathBuf,
+    /// The network's doorman and network map, or `None` if the network is managed with files.
+    pub network_services: Option<NetworkServices>,
+    /// The contact address in the node's certificate signing requests.
+    pub email_address: Option<String>,
     /// The directory of the network parameter files (`networkParametersPath`).
     pub parameters_directory: PathBuf,
     /// The password that protects the node's private keys at rest.
@@ -417,6 +429,7 @@ fn decode(
     let configured_dev_mode = root.boolean_or("devMode", false);
     let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
     let built_in_apps = built_in_apps(root, &options.built_in_apps, dev_mode);
+    let crl_check_soft_fail = root.boolean_or("crlCheckSoftFail", true);
     let app_settings = apps::decode(root);
 
     let p2p = root.required::<NetworkHostAndPort>(
@@ -461,6 +474,7 @@ fn decode(
 
     let rpc = rpc::decode_settings(root, base);
     let rpc_users = rpc::users(root);
+    let oidc = oidc::decode(root, base);
     let web_address = root.parsed::<NetworkHostAndPort>("webAddress");
     let operations = root.section("operations");
     let operations_address = operations.parsed::<NetworkHostAndPort>("address");
@@ -480,6 +494,8 @@ fn decode(
     let trust_store_password = password("trustStorePassword", DEVELOPMENT_TRUST_STORE_PASSWORD);
     let certificates = root.text_or("certificatesDirectory", "certificates");
     let parameters = root.text("networkParametersPath");
+    let network_services = network_services::decode(root, base);
+    let email_address = root.text("emailAddress");
 
     let mut database = database::decode(root, base, dev_mode);
     let mut notary = notary::decode(root, base, dev_mode, my_legal_name.as_ref());
@@ -543,15 +559,19 @@ fn decode(
         base_directory: base.to_owned(),
         my_legal_name: my_legal_name?,
         dev_mode,
+        crl_check_soft_fail,
         built_in_apps,
         app_settings,
         advertised_addresses: advertised,
         p2p_listen: p2p_listen?,
         rpc,
         rpc_users,
+        oidc,
         web_address,
         operations_address,
         certificates_directory: base.join(certificates),
+        network_services,
+        email_address,
         parameters_directory: parameters.map_or_else(|| base.to_owned(), |path| base.join(path)),
         key_store_password: key_store_password?,
         trust_store_password: trust_store_password?,

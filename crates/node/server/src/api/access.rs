@@ -19,6 +19,7 @@ use base64::engine::general_purpose::STANDARD;
 use quorate_flow::FlowTrace;
 use quorate_identity::SecureHash;
 use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
+use quorate_ledger::Timestamp;
 use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
 use quorate_rpc::{ErrorCode, Method, Password, RpcError};
 use quorate_runtime::tasks::{blocking, lock};
@@ -57,8 +58,8 @@ const MAX_KNOWN_LOGINS: usize = 1024;
 pub const MAX_CREDENTIAL_BYTES: usize = 1024;
 /// The maximum number of logins that wait for the verification of a password hash.
 const MAX_QUEUED_LOGINS: usize = 256;
-/// The minimum duration of a failed login if any password is hashed. It hides whether a hash was
-/// computed, and therefore whether the user exists.
+/// The minimum duration of a failed login if any password is hashed. It hides whether the user
+/// exists only if the hash, including its time in the queue, takes less than this.
 const FAILED_LOGIN_DURATION: Duration = Duration::from_millis(250);
 
 const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
@@ -119,7 +120,7 @@ pub enum UsersError {
 
 /// The operations that a user may invoke and the flows that the user may start.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Permissions {
+pub(crate) struct Permissions {
     all: bool,
     /// The RPC operations that the user may invoke, by name or by prefix (`vault*`). `start` holds
     /// the permitted flows in the same form.
@@ -153,6 +154,24 @@ impl Patterns {
 }
 
 impl Permissions {
+    /// Parses a list of permissions. The error is the first one with an invalid syntax.
+    pub(crate) fn parse<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<Self, &'a str> {
+        let mut permissions = Self::default();
+        for text in texts {
+            if !permissions.add(text.trim()) {
+                return Err(text);
+            }
+        }
+        Ok(permissions)
+    }
+
+    pub(super) fn unknown_operations(&self) -> impl Iterator<Item = String> {
+        let named = self.invoke.exact.iter();
+        named
+            .filter(|name| name.parse::<Method>().is_err())
+            .cloned()
+    }
+
     fn add(&mut self, permission: &str) -> bool {
         if permission.eq_ignore_ascii_case("ALL") {
             self.all = true;
@@ -233,6 +252,8 @@ pub struct Caller {
     pub interface: &'static str,
     /// The trace span of this RPC call and its parent span, if tracing is enabled.
     pub trace: Option<FlowTrace>,
+    /// When an OIDC user's token or session expires, which ends streams and long polls.
+    pub(super) expires_at: Option<Timestamp>,
     permissions: Arc<Permissions>,
 }
 
@@ -325,16 +346,12 @@ impl Users {
             if password.is_empty() || password.len() > MAX_CREDENTIAL_BYTES {
                 return Err(UsersError::InvalidPassword(name));
             }
-            let mut permissions = Permissions::default();
-            for permission in &user.permissions {
-                if !permissions.add(permission.trim()) {
-                    let permission = permission.clone();
-                    return Err(UsersError::InvalidPermission {
-                        user: name,
-                        permission,
-                    });
+            let permissions = Permissions::parse(&user.permissions).map_err(|permission| {
+                UsersError::InvalidPermission {
+                    user: name.clone(),
+                    permission: permission.to_owned(),
                 }
-            }
+            })?;
             let configured = digest(password);
             let (hash, known) = if password.starts_with(PasswordHash::PREFIX) {
                 let hash = PasswordHash::parse(password)
@@ -360,9 +377,13 @@ impl Users {
     /// warning at startup.
     pub fn unknown_operations(&self) -> BTreeSet<String> {
         let entries = self.users.values();
-        let named = entries.flat_map(|entry| &entry.permissions.invoke.exact);
-        let unknown = named.filter(|name| name.parse::<Method>().is_err());
-        unknown.cloned().collect()
+        entries
+            .flat_map(|entry| entry.permissions.unknown_operations())
+            .collect()
+    }
+
+    fn has_hashes(&self) -> bool {
+        self.users.values().any(|entry| entry.hash.is_some())
     }
 
     pub(super) fn password_digest(&self, user: &str) -> Option<SecureHash> {
@@ -405,7 +426,7 @@ pub(super) struct Connection {
     pub(super) peer: std::net::SocketAddr,
     pub(super) is_tls: bool,
     verified: Arc<Mutex<Option<(SecureHash, Caller)>>>,
-    has_login_session: Arc<AtomicBool>,
+    has_sent_valid_token: Arc<AtomicBool>,
 }
 
 impl Connection {
@@ -414,7 +435,7 @@ impl Connection {
             peer,
             is_tls: false,
             verified: Arc::default(),
-            has_login_session: Arc::default(),
+            has_sent_valid_token: Arc::default(),
         }
     }
 
@@ -433,12 +454,25 @@ impl Connection {
             origin: self.peer.to_string(),
             interface,
             trace: None,
+            expires_at: None,
             permissions,
         }
     }
 
+    /// Returns the caller for a verified session or bearer token. Unlike a password, a token is not
+    /// cached on the connection, because it can expire.
+    pub(super) fn token_caller(
+        &self,
+        user: Arc<str>,
+        permissions: Arc<Permissions>,
+        interface: &'static str,
+    ) -> Caller {
+        self.has_sent_valid_token.store(true, Ordering::Relaxed);
+        self.caller(user, permissions, interface)
+    }
+
     pub(super) fn has_logged_in(&self) -> bool {
-        lock(&self.verified).is_some() || self.has_login_session.load(Ordering::Relaxed)
+        lock(&self.verified).is_some() || self.has_sent_valid_token.load(Ordering::Relaxed)
     }
 }
 
@@ -446,7 +480,6 @@ impl Connection {
 #[derive(Debug, Clone)]
 pub(super) struct Authenticator {
     users: Arc<Users>,
-    has_hashes: bool,
     logins: Arc<Mutex<LoginLimiter>>,
     hash_queue: Arc<Semaphore>,
     /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
@@ -456,7 +489,6 @@ pub(super) struct Authenticator {
 impl Authenticator {
     pub(super) fn new(users: Users) -> Self {
         Self {
-            has_hashes: users.users.values().any(|entry| entry.hash.is_some()),
             users: Arc::new(users),
             logins: Arc::default(),
             hash_queue: Arc::new(Semaphore::new(MAX_QUEUED_LOGINS)),
@@ -517,7 +549,7 @@ impl Authenticator {
         } else {
             self.verify_digest(user, password, address, now)
         };
-        if verified.is_err() && self.has_hashes {
+        if verified.is_err() && self.users.has_hashes() {
             tokio::time::sleep_until((now + FAILED_LOGIN_DURATION).into()).await;
         }
         let (user, permissions) = verified?;
@@ -572,8 +604,7 @@ impl Authenticator {
     /// Returns the caller for a verified login session, or `None` if the user does not exist.
     pub(super) fn resume(&self, connection: &Connection, user: &str) -> Option<Caller> {
         let (name, entry) = self.users.users.get_key_value(user)?;
-        connection.has_login_session.store(true, Ordering::Relaxed);
-        Some(connection.caller(
+        Some(connection.token_caller(
             name.clone(),
             entry.permissions.clone(),
             super::CONSOLE_INTERFACE,

@@ -18,10 +18,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 
+use super::CONSOLE_INTERFACE;
 use super::access::{Caller, Connection};
-use super::dispatcher::{RpcDispatcher, ServerState, log_call};
+use super::dispatcher::{RpcDispatcher, ServerState, log_call, log_failed_login};
 use super::listen::{IoStream, handshake, tls_acceptor};
 use super::logins::{Claims, Logins};
+use super::oidc::{Oidc, OidcCallback, USER_PREFIX, login_not_configured};
 
 /// The first byte of a TLS connection: the handshake record type (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
@@ -161,7 +163,81 @@ impl ConsoleApi {
             .dispatcher
             .log_in(&self.connection, user, password)
             .await?;
-        Ok(self.logins.issue(&caller.user))
+        self.logins.issue(&caller.user)
+    }
+
+    /// Returns whether users can log in through an OIDC provider.
+    pub fn has_oidc_login(&self) -> bool {
+        self.oidc().and_then(Oidc::code_flow).is_ok()
+    }
+
+    /// Returns the URL of the OIDC provider's login page, and a secret token that the browser must
+    /// keep for [`Self::finish_oidc_login`]. `host` is the request's `Host` header.
+    ///
+    /// # Errors
+    /// `NOT_READY` if the provider's endpoints cannot be fetched.
+    pub async fn start_oidc_login(
+        &self,
+        host: &str,
+        destination: String,
+    ) -> RpcResult<(String, String)> {
+        let (url, pending) = self.oidc()?.code_flow()?.start(host).await?;
+        Ok((url, self.logins.issue_pending(pending, destination)?))
+    }
+
+    /// Completes an OIDC login that any instance has started, and writes the outcome to the audit
+    /// log. Returns the login's destination and the secret token of a new session.
+    ///
+    /// # Errors
+    /// `UNAUTHENTICATED` if a check fails, `PERMISSION_DENIED` for a user without a configured role,
+    /// and `NOT_READY` if the provider is unavailable.
+    pub async fn finish_oidc_login(
+        &self,
+        pending: &str,
+        callback: OidcCallback,
+    ) -> RpcResult<(String, String)> {
+        let oidc = self.oidc()?;
+        let log = |error: &RpcError| self.log_refusal(error);
+        let pending = self.logins.verify_pending(pending).ok_or_else(|| {
+            let message = "the login has expired, or was not started in this browser";
+            RpcError::new(ErrorCode::Unauthenticated, message)
+                .with_remedy("log in again, at an address in oidc.console.redirectUrls")
+        });
+        let pending = pending.inspect_err(log)?;
+        let user = oidc
+            .finish_login(&pending.login, callback)
+            .await
+            .inspect_err(log)?;
+        let caller = oidc.caller(&self.connection, &user, CONSOLE_INTERFACE);
+        let token = self.logins.issue_oidc(user);
+        log_call(&caller, "login", None, &token);
+        Ok((pending.destination, token?))
+    }
+
+    /// Returns the URL of the OIDC provider's logout page, or `UNIMPLEMENTED` if it has none.
+    pub async fn oidc_logout_url(&self) -> RpcResult<String> {
+        self.oidc()?.code_flow()?.logout_url().await
+    }
+
+    /// Returns the user of the bearer token in an `authorization` header. Returns `None` if the
+    /// header has none, or if this node does not accept bearer tokens. Fails like
+    /// [`Self::finish_oidc_login`].
+    pub async fn authenticate_bearer(
+        &self,
+        authorization: &[u8],
+    ) -> RpcResult<Option<ConsoleUser>> {
+        let dispatcher = &self.server.dispatcher;
+        let verified = dispatcher.verify_bearer(&self.connection, authorization, CONSOLE_INTERFACE);
+        let caller = verified
+            .await
+            .transpose()
+            .inspect_err(|error| self.log_refusal(error))?;
+        Ok(caller.map(|caller| ConsoleUser {
+            api: self.clone(),
+            caller,
+            claims: None,
+            may_be_revoked: false,
+        }))
     }
 
     /// Returns the user of a login session, or `None` if `token` is invalid, expired or revoked.
@@ -171,15 +247,30 @@ impl ConsoleApi {
         if is_revoked == Some(true) {
             return None;
         }
-        Some(ConsoleUser {
-            caller: self
+        let caller = match claims.oidc_user() {
+            Some(user) => self
+                .oidc()
+                .ok()?
+                .caller(&self.connection, &user, CONSOLE_INTERFACE),
+            None => self
                 .server
                 .dispatcher
                 .resume(&self.connection, &claims.user)?,
-            claims,
+        };
+        Some(ConsoleUser {
+            caller,
+            claims: Some(claims),
             may_be_revoked: is_revoked.is_none(),
             api: self.clone(),
         })
+    }
+
+    fn oidc(&self) -> RpcResult<&Oidc> {
+        self.logins.oidc.as_deref().ok_or_else(login_not_configured)
+    }
+
+    fn log_refusal(&self, error: &RpcError) {
+        log_failed_login(None, &self.connection, "/console", error);
     }
 }
 
@@ -188,7 +279,8 @@ impl ConsoleApi {
 pub struct ConsoleUser {
     api: ConsoleApi,
     caller: Caller,
-    claims: Claims,
+    /// The login session, or `None` for a bearer token.
+    claims: Option<Claims>,
     /// Whether the database was unavailable when the session was checked.
     may_be_revoked: bool,
 }
@@ -197,6 +289,16 @@ impl ConsoleUser {
     /// Returns the user's login name.
     pub fn name(&self) -> &str {
         &self.caller.user
+    }
+
+    /// Returns whether an OIDC provider has authenticated the user.
+    pub fn is_oidc_user(&self) -> bool {
+        self.name().starts_with(USER_PREFIX)
+    }
+
+    /// Returns whether the user has a login session. The node cannot revoke a bearer token.
+    pub fn can_log_out(&self) -> bool {
+        self.claims.is_some()
     }
 
     /// Returns whether the user may call `method` with at least some arguments.
@@ -234,7 +336,9 @@ impl ConsoleUser {
 
     /// Revokes the login session on all instances. Fails if the database cannot be written.
     pub async fn log_out(&self) -> RpcResult<()> {
-        let outcome = self.api.logins.revoke(&self.claims).await;
+        let no_session = || RpcError::invalid("a bearer token has no login session");
+        let claims = self.claims.as_ref().ok_or_else(no_session)?;
+        let outcome = self.api.logins.revoke(claims).await;
         log_call(&self.caller, "logout", None, &outcome);
         outcome
     }

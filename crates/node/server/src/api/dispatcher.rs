@@ -13,6 +13,7 @@ use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use quorate_flow::{FlowTrace, TraceContext};
 use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
 use quorate_rpc::methods::{Access, Call};
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api};
 use quorate_runtime::traces::{Span, SpanKind};
@@ -20,6 +21,7 @@ use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::{Authenticator, Caller, Connection};
+use super::oidc::{Oidc, bearer_token};
 use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions};
 
 /// The maximum number of RPC calls that the node executes concurrently.
@@ -42,7 +44,8 @@ pub(super) struct ServerState {
 }
 
 impl ServerState {
-    /// Passes an RPC call to the dispatcher. A long poll ends early if the server stops.
+    /// Passes an RPC call to the dispatcher. A long poll ends early if the server stops or the
+    /// caller's token expires.
     pub(super) async fn call<C: Call>(
         &self,
         caller: &Caller,
@@ -52,6 +55,7 @@ impl ServerState {
         tokio::select! {
             outcome = self.dispatcher.call(caller, request) => outcome,
             () = self.shutdown.requested(), if is_long_poll => Err(stopping_error()),
+            error = self.dispatcher.expiry(caller), if is_long_poll => Err(error),
         }
     }
 
@@ -63,8 +67,11 @@ impl ServerState {
     ) -> RpcResult<C::Response> {
         self.dispatcher.ready()?;
         tokio::select! {
-            outcome = self.dispatcher.execute(caller, request) => outcome,
+            // Otherwise, a stream that always has updates could outlive its token.
+            biased;
+            error = self.dispatcher.expiry(caller) => Err(error),
             () = self.shutdown.requested() => Err(stopping_error()),
+            outcome = self.dispatcher.execute(caller, request) => outcome,
         }
     }
 }
@@ -73,6 +80,7 @@ impl ServerState {
 pub struct RpcDispatcher {
     node: Arc<dyn NodeOperations>,
     authenticator: Authenticator,
+    pub(super) oidc: Option<Arc<Oidc>>,
     call_permits: Arc<Semaphore>,
     wait_permits: Arc<Semaphore>,
     pub(super) legal_name: X500Name,
@@ -87,6 +95,7 @@ impl RpcDispatcher {
         Self {
             node,
             authenticator: Authenticator::new(options.users),
+            oidc: options.oidc,
             call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
             wait_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WAITS)),
             legal_name: options.legal_name,
@@ -123,10 +132,15 @@ impl RpcDispatcher {
             .ok_or_else(|| RpcError::internal("the request has no connection information"))?;
         let header = |name: &str| request.headers.get(name).map(|value| value.as_bytes());
         let authorization = header(AUTHORIZATION.as_str());
-        let mut result = self
-            .authenticator
-            .authenticate(connection, authorization, interface, Instant::now())
-            .await;
+        let bearer = self.verify_bearer(connection, authorization.unwrap_or_default(), interface);
+        let mut result = match bearer.await {
+            Some(result) => result,
+            None => {
+                self.authenticator
+                    .authenticate(connection, authorization, interface, Instant::now())
+                    .await
+            }
+        };
         if let Ok(caller) = &mut result
             && self.traces.is_enabled()
         {
@@ -140,6 +154,32 @@ impl RpcDispatcher {
             log_failed_login(user.as_deref(), connection, request.uri.path(), error);
         }
         result
+    }
+
+    /// Verifies the bearer token in an `authorization` header. Returns `None` if the header has
+    /// none, or if this node does not accept bearer tokens.
+    pub(super) async fn verify_bearer(
+        &self,
+        connection: &Connection,
+        authorization: &[u8],
+        interface: &'static str,
+    ) -> Option<RpcResult<Caller>> {
+        let (oidc, token) = (self.oidc.as_ref()?, bearer_token(authorization)?);
+        let user = oidc.verify_access_token(token).await?;
+        Some(user.map(|user| oidc.caller(connection, &user, interface)))
+    }
+
+    /// Completes when the caller's token expires, and never for a user with a password.
+    async fn expiry(&self, caller: &Caller) -> RpcError {
+        let Some(expires_at) = caller.expires_at else {
+            return std::future::pending().await;
+        };
+        let remaining = expires_at.since(Timestamp::from_micros(self.clock.now_micros()));
+        if !remaining.is_zero() {
+            self.clock.sleep(remaining).await;
+        }
+        RpcError::new(ErrorCode::Unauthenticated, "the token has expired")
+            .with_remedy("repeat the request with a new token")
     }
 
     /// Verifies the password of a console login, and writes the outcome to the audit log.
@@ -422,7 +462,12 @@ impl RpcDispatcher {
 const AUDIT_TARGET: &str = "quorate::audit";
 
 /// `user` is `None` for an unknown name, which may be a password typed into the wrong field.
-fn log_failed_login(user: Option<&str>, connection: &Connection, path: &str, error: &RpcError) {
+pub(super) fn log_failed_login(
+    user: Option<&str>,
+    connection: &Connection,
+    path: &str,
+    error: &RpcError,
+) {
     let method_path: String = path.chars().take(MAX_LOGGED_METHOD_CHARS).collect();
     tracing::warn!(
         target: AUDIT_TARGET,
@@ -430,6 +475,7 @@ fn log_failed_login(user: Option<&str>, connection: &Connection, path: &str, err
         origin = %connection.peer,
         method = ?method_path,
         outcome = %error.code,
+        reason = error.message,
         "RPC login failed"
     );
 }

@@ -16,6 +16,7 @@ mod feed;
 mod grpc;
 mod listen;
 pub(crate) mod logins;
+mod oidc;
 mod openapi;
 pub(crate) mod operations;
 pub(crate) mod queries;
@@ -31,11 +32,13 @@ use quorate_rpc::methods::Operations;
 use quorate_rpc::{RpcResult, async_trait};
 use quorate_runtime::{Clock, Entropy, Traces};
 
+pub(crate) use access::Permissions;
 pub use access::{Caller, MAX_CREDENTIAL_BYTES, RpcUser, Users, UsersError};
 pub use console::{ConsoleApi, ConsoleHost, ConsolePort, ConsoleUser};
 pub use dispatcher::RpcDispatcher;
 pub use grpc::RpcServer;
 pub use listen::ListenOptions;
+pub use oidc::{Oidc, OidcCallback, OidcClient, OidcSettings};
 pub use web::WebServer;
 
 /// The functions that the RPC dispatcher needs from a node, in addition to the RPC methods.
@@ -95,6 +98,8 @@ pub const CONSOLE_INTERFACE: &str = "console";
 pub struct RpcOptions {
     /// The users who may call the API.
     pub users: Users,
+    /// The OIDC provider whose users may also call the API.
+    pub oidc: Option<Arc<Oidc>>,
     /// The node's legal name.
     pub legal_name: X500Name,
     /// The release version of the software, shown to clients and on the status page.
@@ -103,7 +108,7 @@ pub struct RpcOptions {
     pub traces: Traces,
     /// The source of random trace and span ids.
     pub entropy: Entropy,
-    /// The clock that timestamps the trace spans of RPC calls.
+    /// The clock that timestamps the trace spans of RPC calls and expires tokens.
     pub clock: Clock,
 }
 
@@ -112,7 +117,14 @@ pub struct RpcOptions {
 /// Share one dispatcher between the gRPC and HTTP servers, so that failed logins on both count
 /// towards the same limits.
 pub fn new_dispatcher(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Arc<RpcDispatcher> {
-    for operation in options.users.unknown_operations() {
+    let mut unknown = options.users.unknown_operations();
+    unknown.extend(
+        options
+            .oidc
+            .iter()
+            .flat_map(|oidc| oidc.unknown_operations()),
+    );
+    for operation in unknown {
         tracing::warn!(
             %operation,
             "an RPC user's permission names an operation that this node does not have; \

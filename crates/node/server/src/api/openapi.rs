@@ -63,10 +63,13 @@ pub(super) fn description(release: &str) -> Value {
                  may include a remedy."
             ),
         },
-        "security": [{ "basic": [] }],
+        "security": [{ "basic": [] }, { "bearer": [] }],
         "paths": builder.paths,
         "components": {
-            "securitySchemes": { "basic": { "type": "http", "scheme": "basic" } },
+            "securitySchemes": {
+                "basic": { "type": "http", "scheme": "basic" },
+                "bearer": { "type": "http", "scheme": "bearer", "bearerFormat": "JWT" },
+            },
             "schemas": builder.generator.definitions(),
         },
     })

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::{FromRequest, FromRequestParts, RawPathParams, Request, State};
-use axum::http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HOST, ORIGIN, WWW_AUTHENTICATE};
+use axum::http::header::{
+    ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_TYPE, HOST, ORIGIN, WWW_AUTHENTICATE,
+};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use axum::middleware::{self, Next};
@@ -34,6 +36,7 @@ use super::console::ConsoleHost;
 use super::dispatcher::{RpcDispatcher, ServerState};
 use super::feed::{self, Feed};
 use super::listen::{ListenOptions, Listener};
+use super::oidc::bearer_token;
 use super::openapi::{self, ErrorBody, UploadedAttachment};
 
 /// How long a client may take to send the headers of a request. This also limits the idle time
@@ -180,15 +183,22 @@ impl IntoResponse for ErrorResponse {
 struct Authenticated(Caller);
 
 impl FromRequestParts<ServerState> for Authenticated {
-    type Rejection = ErrorResponse;
+    type Rejection = Response;
 
-    async fn from_request_parts(
-        parts: &mut Parts,
-        web: &ServerState,
-    ) -> Result<Self, ErrorResponse> {
-        Ok(Self(
-            web.dispatcher.authenticate(parts, WEB_INTERFACE).await?,
-        ))
+    async fn from_request_parts(parts: &mut Parts, web: &ServerState) -> Result<Self, Response> {
+        let mut response = match web.dispatcher.authenticate(parts, WEB_INTERFACE).await {
+            Ok(caller) => return Ok(Self(caller)),
+            Err(error) => ErrorResponse(error).into_response(),
+        };
+        let authorization = parts.headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+        if authorization.and_then(bearer_token).is_some()
+            && web.dispatcher.oidc.is_some()
+            && let Some(challenge) = response.headers_mut().get_mut(WWW_AUTHENTICATE)
+        {
+            // RFC 6750, section 3. OAuth libraries then request a new token.
+            *challenge = HeaderValue::from_static("Bearer error=\"invalid_token\"");
+        }
+        Err(response)
     }
 }
 

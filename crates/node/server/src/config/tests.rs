@@ -450,7 +450,6 @@ fn invalid_values_are_rejected_with_remedy() {
             "WAIT, EXIT, MANUAL",
         ),
         ("cryptoServiceName = UTIMACO", "use PKCS11"),
-        ("crlCheckSoftFail = false", "set it to true"),
         (
             "enterpriseConfiguration.smmStartMode = Careful",
             "Normal or Safe",
@@ -587,10 +586,32 @@ fn invalid_values_are_rejected_with_remedy() {
 }
 
 #[test]
+fn network_services_have_two_exclusive_forms() {
+    let zone = r#"compatibilityZoneURL = "http://z""#;
+    let section = r#"networkServices { doormanURL = "https://d", networkMapURL = "http://m" }"#;
+    for (text, expected) in [
+        (zone, "http://z/ http://z/"),
+        (section, "https://d/ http://m/"),
+    ] {
+        let found = parse_valid(&minimal_with(text)).network_services.unwrap();
+        let urls = format!("{} {}", found.doorman_url, found.network_map_url);
+        assert_eq!(urls, expected);
+    }
+    for (key, value, reason) in [
+        ("compatibilityZoneURL", "\"http://z\"", "cannot be combined"),
+        ("networkServices.doormanURL", "host", "valid URL"),
+        ("networkServices.networkMapURL", "null", "missing"),
+        ("networkServices.csrToken", "\"a\\nb\"", "printable ASCII"),
+    ] {
+        assert_rejected(&format!("{section}\n{key} = {value}"), key, reason);
+    }
+}
+
+#[test]
 fn ineffective_keys_produce_warnings() {
     let config = parse_valid(&minimal_with(
-        "compatibilityZoneURL = \"http://10.102.32.106:8080/\", sshd { port = 2222 }, \
-         emailAddress = a, verifierType = InMemory\n\
+        "extraNetworkMapKeys = [], sshd { port = 2222 }, \
+         jarDirs = [], verifierType = InMemory\n\
          crlCheckSoftFail = true, tlsCertCrlDistPoint = \"http://x\", \
          cordappSignerKeyFingerprintBlacklist = []\n\
          enterpriseConfiguration { externalBridge = false, tuning { flowThreadPoolSize = 4 } }, \
@@ -602,9 +623,8 @@ fn ineffective_keys_produce_warnings() {
     ));
     let warnings = to_strings(&config.findings.warnings);
     for key in [
-        "compatibilityZoneURL",
+        "extraNetworkMapKeys",
         "sshd",
-        "tlsCertCrlDistPoint",
         "dataSourceProperties.dataSource.url",
     ] {
         assert_any_contains(&warnings, &format!("`{key}`: "));
@@ -1129,4 +1149,34 @@ fn audit_and_maintenance_settings_are_decoded() {
     assert_rejected(&format!("{audit} = SOME"), audit, "NONE, RPC, ALL");
     let cleanup = "enterpriseConfiguration.processedMessageCleanup.generalRetentionPeriodInDays";
     assert_rejected(&format!("{cleanup} = -1"), cleanup, "from 1");
+}
+
+#[test]
+fn oidc_settings_are_validated_and_redacted() {
+    let valid = minimal_with(
+        r#"oidc {
+            issuer = "https://id.example.com", audience = node
+            roles = [ { name = a, permissions = [ ALL ] } ]
+            console { clientId = web, clientSecret = hunter2 }
+            console.redirectUrls = [ "https://node/console/oidc-callback" ]
+        }"#,
+    );
+    let config = parse_valid(&valid);
+    assert!(!format!("{config:?}").contains("hunter2"));
+    assert!(config.findings.secrets.contains(&Secret::new("hunter2")));
+    assert_eq!(config.oidc.unwrap().issuer, "https://id.example.com");
+    for (change, expected) in [
+        (r#"issuer = "http://id""#, "must use https"),
+        (r#"issuer = "https://a:b@id""#, "without a user name"),
+        ("audience = web", "must differ from console.clientId"),
+        ("audience = null, console = null", "is missing"),
+        ("roles = []", "is empty"),
+        ("roles = [{ name = a, permissions = [x] }]", "'x' is not"),
+        ("console.clientSecret = null", "confidential client"),
+        ("console.redirectUrls = []", "must list URLs"),
+    ] {
+        let found = problems(&format!("{valid}\noidc {{ {change} }}"));
+        assert_eq!(found.len(), 1, "{found:?}");
+        assert_any_contains(&found, expected);
+    }
 }

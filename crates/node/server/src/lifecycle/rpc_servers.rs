@@ -72,6 +72,7 @@ pub(super) fn connect_console(
     let logins = Logins {
         key: prepared.login_key.clone(),
         users: options.users.clone(),
+        oidc: options.oidc.clone(),
         store: prepared.store.clone(),
         is_read_only: prepared.configuration.read_only,
         revocation: tokio::sync::Mutex::default(),
@@ -91,6 +92,7 @@ pub(super) fn connect_console(
 fn rpc_options(prepared: &PreparedNode, traces: Traces) -> Result<RpcOptions, NodeError> {
     Ok(RpcOptions {
         users: Users::new(prepared.configuration.rpc_users.iter().cloned())?,
+        oidc: prepared.oidc.clone(),
         legal_name: prepared.instance_info.legal_name.clone(),
         release: prepared.instance_info.release.clone(),
         traces,

@@ -766,6 +766,15 @@ impl Instance {
 
     /// Starts an instance whose RPC and web listeners use the same options.
     pub(crate) fn with_listen_options(shared: &Arc<FakeDatabase>, listen: ListenOptions) -> Self {
+        Self::with_oidc(shared, listen, None, Clock::system())
+    }
+
+    pub(crate) fn with_oidc(
+        shared: &Arc<FakeDatabase>,
+        listen: ListenOptions,
+        oidc: Option<Arc<api::Oidc>>,
+        clock: Clock,
+    ) -> Self {
         static INSTANCE_COUNT: AtomicU64 = AtomicU64::new(1);
         logs::init();
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -780,11 +789,12 @@ impl Instance {
         });
         let options = RpcOptions {
             users: users(),
+            oidc,
             legal_name: party("PartyA").name,
             release: "0.1.0".into(),
             traces: Traces::disabled(),
             entropy: Entropy::system(),
-            clock: Clock::system(),
+            clock,
         };
         let dispatcher = api::new_dispatcher(node.clone(), options);
         let tasks = Tasks::new("test");

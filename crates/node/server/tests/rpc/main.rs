@@ -5,6 +5,7 @@
 
 mod failover;
 mod fake;
+mod oidc;
 mod openapi;
 mod web;
 

@@ -16,7 +16,7 @@ pub(crate) const OPS: &str = "Authorization: Basic b3BzOnNlY3JldA==\r\n";
 const APP: &str = "Authorization: Basic YXBwOnNlY3JldA==\r\n";
 pub(crate) const JSON: &str = "Content-Type: application/json\r\n";
 
-async fn open(instance: &Instance, head: &str, body: &[u8]) -> TcpStream {
+pub(crate) async fn open(instance: &Instance, head: &str, body: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(instance.web).await.unwrap();
     let head = format!(
         "{head}Host: node\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",

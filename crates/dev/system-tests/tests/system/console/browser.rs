@@ -9,11 +9,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use prost::Message as _;
-use quorate_devtools::local_network::{Balancer, Engine, Mode, NodeSpec};
+use quorate_devtools::local_network::{self, Balancer, Engine, Mode, NodeSpec};
 use quorate_devtools::local_orderers::genesis_block;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::common::HeaderType;
 use quorate_fabric::proto::orderer::BatchTimeout;
+use quorate_testkit::ports::free_port;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
@@ -51,8 +52,71 @@ async fn screenshots_are_generated() -> Result<()> {
     run("screenshots.js", party_b, NodeSpec::single("PartyC")).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: needs Node.js and Chromium"]
+async fn single_sign_on_works_with_a_real_provider() -> Result<()> {
+    const CLIENT_SECRET: &str = "needs+encoding: 100%";
+    let party_b = NodeSpec::in_mode("PartyB", Mode::HotWarm, 2);
+    let mut network = Network::new(Engine::Postgres, &with_peers(party_b))?;
+    let balancer = Balancer::start(&network, "PartyB").await?;
+    let arguments = "req -x509 -newkey rsa:2048 -nodes -keyout provider.key -out provider.crt \
+        -subj /CN=localhost -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE";
+    let mut openssl = std::process::Command::new("openssl");
+    local_network::run(
+        openssl
+            .args(arguments.split(' '))
+            .current_dir(network.path()),
+    )?;
+
+    let ports = network.instances("PartyB").map(|it| it.ports.operations);
+    let ports = ports.chain([balancer.address().port()]);
+    let mut settings = settings(&network, &balancer);
+    settings["redirectUrls"] = ports
+        .map(|port| console_url(port) + "oidc-callback")
+        .collect();
+    settings["clientSecret"] = CLIENT_SECRET.into();
+    settings["issuers"] = json!({
+        "PartyA": format!("http://localhost:{}", free_port()),
+        "PartyB": format!("https://localhost:{}", free_port()),
+    });
+    let roles = json!([
+        { "name": "operators", "permissions": ["ALL"] },
+        { "name": "viewers", "permissions": ["InvokeRpc.nodeOverview"] },
+    ]);
+    let of_a = json!({
+        "issuer": settings["issuers"]["PartyA"], "audience": "urn:quorate:PartyA", "roles": roles,
+        "rolesClaim": "scope",
+    });
+    let of_b = json!({
+        "issuer": settings["issuers"]["PartyB"], "audience": "urn:quorate:PartyB", "roles": roles,
+        "caCertificatesPath": network.path().join("provider.crt"),
+        "console": {
+            "clientId": "console", "clientSecret": CLIENT_SECRET, "scopes": ["groups"],
+            "redirectUrls": settings["redirectUrls"],
+        },
+    });
+    // The HTTP client needs no system roots here, and must not use the proxy for loopback.
+    let launcher = "env SSL_CERT_FILE=/dev/null SSL_CERT_DIR=/nonexistent NO_PROXY= \
+        HTTP_PROXY=http://127.0.0.1:1 HTTPS_PROXY=http://127.0.0.1:1";
+    for (label, oidc) in [("PartyA", &of_a), ("PartyB-1", &of_b), ("PartyB-2", &of_b)] {
+        let node = network.node(label);
+        let text = std::fs::read_to_string(node.directory.join("node.conf"))?;
+        node.configure(&format!("{text}\noidc = {oidc}"))?;
+        node.launcher = launcher.split(' ').map(Into::into).collect();
+    }
+    network.start().await?;
+    run_script("oidc.js", &settings, &mut network, None).await?;
+
+    let logs = String::from_iter(network.instances("PartyB").map(|node| node.log()));
+    for expected in ["oidc:demo", "cannot fetch the OIDC provider's keys"] {
+        ensure!(logs.contains(expected), "the logs lack {expected}");
+    }
+    // The second is the start of every JWT.
+    ensure!(!logs.contains(CLIENT_SECRET) && !logs.contains("eyJhbGci"));
+    network.finish().await
+}
+
 async fn run(script: &str, party_b: NodeSpec, party_c: NodeSpec) -> Result<()> {
-    let modules = npm::packages("console").await;
     let mut nodes = Vec::from(with_peers(party_b));
     nodes.push(party_c);
     let mut network = Network::new(Engine::Postgres, &nodes)?;
@@ -62,8 +126,20 @@ async fn run(script: &str, party_b: NodeSpec, party_c: NodeSpec) -> Result<()> {
     network.start().await?;
     let balancer = Balancer::start(&network, "PartyB").await?;
     let mut cluster = start_orderers().await?;
-    let settings = settings(&network, &balancer, &cluster);
+    let mut settings = settings(&network, &balancer);
+    settings["orderers"] = cluster.orderers.iter().map(|it| it.console_url()).collect();
+    settings["adminTls"] = json!(cluster.orderers[0].admin_tls(""));
+    run_script(script, &settings, &mut network, Some(&mut cluster)).await?;
+    network.finish().await
+}
 
+async fn run_script(
+    script: &str,
+    settings: &Value,
+    network: &mut Network,
+    mut cluster: Option<&mut cluster::Network>,
+) -> Result<()> {
+    let modules = npm::packages("console").await;
     let mut child = Command::new("node")
         .arg(npm::scripts("console").join(script))
         .arg(settings.to_string())
@@ -75,31 +151,35 @@ async fn run(script: &str, party_b: NodeSpec, party_c: NodeSpec) -> Result<()> {
     let mut responses = child.stdin.take().unwrap();
     let mut requests = BufReader::new(child.stdout.take().unwrap()).lines();
     while let Some(request) = requests.next_line().await? {
-        match request.split_once(' ') {
-            Some(("kill", label)) => network.node(label).kill()?,
-            Some(("freeze", label)) => network.node(label).signal(Signal::STOP)?,
-            Some(("start", label)) => _ = network.node(label).join().await?,
-            Some(("order", asset)) => order_transfer(&cluster, asset).await,
-            Some(("restart-orderer", number)) => restart(&mut cluster, number.parse()?).await,
+        match (request.split_once(' '), &mut cluster) {
+            (Some(("kill", label)), _) => network.node(label).kill()?,
+            (Some(("freeze", label)), _) => network.node(label).signal(Signal::STOP)?,
+            (Some(("start", label)), _) => _ = network.node(label).join().await?,
+            (Some(("order", asset)), Some(cluster)) => order_transfer(cluster, asset).await,
+            (Some(("restart-orderer", number)), Some(cluster)) => {
+                restart(cluster, number.parse()?).await
+            }
             _ => bail!("{script} made the unknown request {request:?}"),
         }
         responses.write_all(b"done\n").await?;
     }
     ensure!(child.wait().await?.success(), "{script} failed; see above");
-    network.finish().await
+    Ok(())
 }
 
-fn settings(network: &Network, balancer: &Balancer, cluster: &cluster::Network) -> Value {
-    let url = |port: u16| format!("http://127.0.0.1:{port}/console/");
+fn console_url(port: u16) -> String {
+    format!("http://127.0.0.1:{port}/console/")
+}
+
+fn settings(network: &Network, balancer: &Balancer) -> Value {
     let nodes = network.nodes.iter().map(|node| {
-        let urls = json!({ "web": url(node.ports.web), "operations": url(node.ports.operations) });
+        let [web, operations] = [node.ports.web, node.ports.operations].map(console_url);
+        let urls = json!({ "web": web, "operations": operations });
         (node.label.clone(), urls)
     });
     json!({
-        "balancer": url(balancer.address().port()),
+        "balancer": console_url(balancer.address().port()),
         "nodes": Value::from_iter(nodes),
-        "orderers": Value::from_iter(cluster.orderers.iter().map(|it| it.console_url())),
-        "adminTls": cluster.orderers[0].admin_tls(""),
         "hostileName": HOSTILE_NAME,
         "directory": network.path(),
         "target": Path::new(env!("CARGO_TARGET_TMPDIR")).parent(),
