@@ -193,6 +193,7 @@ static NETWORK: LazyLock<Arc<NetworkView>> = LazyLock::new(|| {
         me: party("Me"),
         services: Vec::new(),
         parties: ["You", "Other"].map(|n| (name(n), party(n))).into(),
+        revoked: Vec::new(),
         providers: BTreeMap::new(),
         app_settings: BTreeMap::new(),
         flow_timeout: Default::default(),

@@ -171,6 +171,7 @@ impl TestNetwork {
             me: me.clone(),
             services: Vec::new(),
             parties: self.parties.clone(),
+            revoked: Vec::new(),
             providers: BTreeMap::new(),
             app_settings: self.settings.get(&me.name).cloned().unwrap_or_default(),
             flow_timeout: FlowTimeout::default(),

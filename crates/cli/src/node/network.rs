@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use anyhow::Result;
-use clap::{Args, Subcommand};
+use clap::Args;
 use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
@@ -13,23 +13,23 @@ use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_runtime::{Clock, Entropy};
 
 #[derive(Args)]
-pub(crate) struct Arguments {
-    #[command(subcommand)]
-    command: Command,
-}
-
-#[derive(Subcommand)]
-enum Command {
-    /// Create a ready-to-run network from a directory of `*_node.conf` files. Run it again to add
-    /// nodes
-    Bootstrap(BootstrapArguments),
-}
-
-#[derive(Args)]
-struct BootstrapArguments {
-    /// Directory that contains the `*_node.conf` files
+pub(crate) struct BootstrapArguments {
+    /// Directory that contains the `*_node.conf` files, and the `*.csr` and `nodeInfo-*` files of
+    /// members that keep their own keys
     #[arg(long, default_value = ".")]
     dir: PathBuf,
+    /// Create a private CA for members that keep their own keys, even in an empty directory
+    #[arg(long)]
+    production: bool,
+    /// Make this identity in a `nodeInfo-*` file a non-validating notary
+    #[arg(long, value_name = "NAME")]
+    notary: Vec<X500Name>,
+    /// Make this identity in a `nodeInfo-*` file a validating notary
+    #[arg(long, value_name = "NAME")]
+    validating_notary: Vec<X500Name>,
+    /// Revoke all certificates of this member permanently, by adding them to `network.crl`
+    #[arg(long, value_name = "NAME")]
+    revoke: Vec<X500Name>,
     /// Minimum platform version that a node needs to participate
     #[arg(long)]
     minimum_platform_version: Option<u32>,
@@ -57,9 +57,19 @@ struct BootstrapArguments {
     description: String,
 }
 
-pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
-    let Command::Bootstrap(arguments) = arguments.command;
+pub(crate) async fn run(
+    arguments: BootstrapArguments,
+    apps: Vec<Arc<dyn App>>,
+) -> Result<ExitCode> {
+    let notaries = arguments.notary.into_iter().map(|name| (name, false));
+    let validating = arguments
+        .validating_notary
+        .into_iter()
+        .map(|name| (name, true));
     let options = BootstrapOptions {
+        production: arguments.production,
+        notaries: notaries.chain(validating).collect(),
+        revoked: arguments.revoke,
         directory: arguments.dir,
         minimum_platform_version: arguments.minimum_platform_version,
         max_message_size: arguments.max_message_size,

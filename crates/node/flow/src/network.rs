@@ -22,6 +22,8 @@ pub struct NetworkView {
     pub services: Vec<Party>,
     /// The network map: all addressable parties, keyed by legal name.
     pub parties: BTreeMap<X500Name, Party>,
+    /// The parties that are missing from `parties` because their certificates are revoked.
+    pub revoked: Vec<X500Name>,
     /// The nodes that provide each shared service, keyed by the service's name. A request may go to
     /// any of these nodes.
     pub providers: BTreeMap<X500Name, Vec<X500Name>>,

@@ -567,8 +567,13 @@ impl FlowState {
     /// condition that the flow must wait for.
     fn perform(&mut self, sequence: u32, request: Request) -> Result<Reply, WaitCondition> {
         let unknown = |what: String| Reply::Failed(FlowError::Unknown { what });
-        let unknown_party =
-            |name: &X500Name| unknown(format!("party '{name}' (no node info is available for it)"));
+        let unknown_party = |name: &X500Name| {
+            let reason = match self.network.revoked.contains(name) {
+                true => "its certificate is revoked",
+                false => "no node info is available for it",
+            };
+            unknown(format!("party '{name}' ({reason})"))
+        };
         Ok(match request {
             Request::OpenSession { peer, flow } => {
                 if self.network.party(&peer).is_none() {

@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use crate::options::Options;
 use crate::peers::Peers;
 use crate::queues::{Inbound, OutboundQueue};
+use crate::revocation::OpenConnections;
 use crate::security::Security;
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel::hub::Hub;
@@ -29,6 +30,7 @@ pub(crate) struct Context {
     pub(crate) pending: Slots,
     /// The authenticated inbound connections.
     pub(crate) connections: ConnectionLimiter,
+    pub(crate) open: OpenConnections,
     /// The registry of connected firewall bridges, if the node is behind a firewall.
     pub(crate) bridges: Option<Arc<Hub>>,
 }

@@ -31,6 +31,7 @@
 //! | `query` | Requests and responses that bypass the queues |
 //! | `outbound` | One sending task per peer |
 //! | `context`, `peers` | The state that those tasks share |
+//! | `revocation` | Closes the open connections of revoked peers |
 //! | `tunnel` | The protocol between float, bridge and node |
 //! | `security` | TLS credentials, and the way in which peers reach the node |
 //! | `broker` | An external broker as the tunnel's transport between bridge and node |
@@ -50,6 +51,7 @@ mod outbound;
 mod peers;
 mod query;
 mod queues;
+mod revocation;
 mod security;
 mod service;
 mod status;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_identity::tls::validate_peer_path;
-use quorate_identity::{Clock, NodeKeys, PeerError, TlsParty, X500Name};
+use quorate_identity::{CertificatePath, Clock, NodeKeys, PeerError, TlsParty, X500Name};
 use rustls::{ClientConfig, ServerConfig};
 
 use crate::broker::Broker;
@@ -105,9 +105,19 @@ impl Security {
         self.party.client_config(Some(expected), self.clock.clone())
     }
 
-    /// Validates the certificates that a peer presented to the firewall, and returns its name.
-    pub(crate) fn validate_peer(&self, certificates: &[Vec<u8>]) -> Result<X500Name, PeerError> {
-        validate_peer_path(self.party.trust_root(), certificates, (self.clock)())
+    /// Validates the certificates that a peer presented to the firewall.
+    pub(crate) fn validate_peer(
+        &self,
+        certificates: &[Vec<u8>],
+    ) -> Result<CertificatePath, PeerError> {
+        validate_peer_path(self.party.trust(), certificates, (self.clock)())?;
+        CertificatePath::from_ders(certificates).map_err(PeerError::Certificate)
+    }
+
+    /// Returns whether the current CRLs still permit a path that was validated earlier.
+    pub(crate) fn passes_crl_check(&self, path: &CertificatePath) -> bool {
+        let now = (self.clock)();
+        self.party.trust().check_revocation(path, now).is_ok()
     }
 
     /// Returns the legal names of the nodes that may receive messages for `peer`.

@@ -18,6 +18,7 @@ use crate::outbound::PeerSender;
 use crate::peers::Peers;
 use crate::query::{QueryClient, QueryHandler, QueryServer};
 use crate::queues::{Inbound, OutboundQueue};
+use crate::revocation::OpenConnections;
 use crate::security::Security;
 use crate::status::{Change, Direction, Event, OutboundState, PeerStatus, Status};
 use crate::transport::HostAndPort;
@@ -83,6 +84,7 @@ impl Messaging {
             connections: ConnectionLimiter::new(options.max_connections),
             bridges: tunnel::node::hub(&options, &security),
             peers: Peers::new(),
+            open: OpenConnections::default(),
             options,
             security,
             inbound,
@@ -117,6 +119,10 @@ impl Messaging {
         let tasks = tasks.child("messaging");
         let listening = inbound::listen(context.clone(), self.port, self.queries, tasks.clone());
         tasks.spawn_essential("listener", listening);
+        let (checked, shutdown) = (context.clone(), tasks.shutdown().clone());
+        tasks.spawn_essential("CRL checks", async move {
+            shutdown.run(checked.open.enforce(&checked.security)).await;
+        });
         let queries = QueryClient::start(&context, &tasks);
         Handle {
             context,

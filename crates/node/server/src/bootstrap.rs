@@ -1,9 +1,8 @@
 //! The network bootstrapper: generates node directories, keys, node infos and network parameters
 //! from a set of node configurations.
 //!
-//! It is meant for development, and for networks whose members trust the operator who runs it,
-//! because one host generates the keys of all nodes. The directories are then moved to the hosts
-//! that run the nodes.
+//! It generates the keys of each node whose configuration it is given, which suits development. A
+//! member that keeps its own keys supplies a CSR file and then its node info instead.
 //!
 //! The bootstrapper can be run again after a configuration is added or changed. Existing identities
 //! are kept, unchanged files stay byte-identical, and the epoch of the network parameters increases
@@ -16,33 +15,38 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{Certificate, Identity, NodeKeys, PublicKey, UnixTime, X500Name};
+use quorate_identity::{Crl, Identity, NodeKeys, PublicKey, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
-use quorate_ledger::network::NotaryInfo;
+use quorate_ledger::network::{NotaryInfo, SignedNodeInfo};
 use quorate_runtime::{Clock, Entropy};
 
 use crate::config::{FILE_NAME, LoadOptions};
 use crate::keys::{
     CertificatesDirectory, DirectoryContents, IDENTITY_SCHEME, NodeKeysError, open_lock,
 };
-use crate::network::map::files::{read_node_info, write_public};
+use crate::network::map::files::{read_signed, write_public};
 use crate::network::map::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE,
+    ADDITIONAL_NODE_INFOS_DIRECTORY, CRL_FILE, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE,
     PublishedNodeInfo, node_info_file,
 };
 
 mod authority;
 mod error;
+mod members;
 mod migration;
 mod parameters;
 mod plan;
+mod registry;
 mod report;
 
 use authority::NetworkCa;
 pub use error::BootstrapError;
+use members::Members;
+pub use parameters::replace_notaries;
 use parameters::{ExistingParameters, FinalParameters, sign};
 pub use plan::{CONFIGURATION_SUFFIX, MAX_NODES};
-use plan::{ConfigSource, NetworkPlan, PlannedNode};
+use plan::{ConfigSource, NetworkPlan, PlannedNode, ROOT_FILE};
+use registry::Registry;
 pub use report::{
     BootstrapReport, BootstrappedNode, ConfigurationChange, KeysChange, ParametersChange,
 };
@@ -53,8 +57,14 @@ const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
 /// Options for the network bootstrapper.
 #[derive(Debug, Clone, Default)]
 pub struct BootstrapOptions {
-    /// The directory that contains `*_node.conf` files, node directories, or both.
+    /// The directory that contains `*_node.conf` files, node directories, node infos and CSRs.
     pub directory: PathBuf,
+    /// Whether a new network gets a private CA even if no configuration has `devMode = false`.
+    pub production: bool,
+    /// The identities in node infos that become notaries, and whether each is validating.
+    pub notaries: BTreeMap<X500Name, bool>,
+    /// The members whose certificates are revoked, permanently.
+    pub revoked: Vec<X500Name>,
     /// The lowest platform version that may join the network.
     pub minimum_platform_version: Option<u32>,
     /// The network's maximum message size in bytes. If this or another network parameter option is
@@ -97,7 +107,7 @@ pub fn bootstrap(
 ) -> Result<BootstrapReport, BootstrapError> {
     let now = Timestamp::from_micros(clock.now_micros());
     // Check first, so that no lock file is left in a directory that was named by mistake.
-    plan::check_directory(&options.directory)?;
+    plan::check_directory(options)?;
     let work_dir = options.directory.join(BOOTSTRAPPER_DIRECTORY);
     let lock = open_lock(&work_dir).map_err(BootstrapError::io(&work_dir, "write"))?;
     lock.try_lock().map_err(|error| match error {
@@ -107,18 +117,41 @@ pub fn bootstrap(
         fs::TryLockError::Error(source) => BootstrapError::io(&work_dir, "write")(source),
     })?;
 
-    let plan = NetworkPlan::read(options)?;
+    let mut plan = NetworkPlan::read(options)?;
+    let members = Members::read(&mut plan)?;
     let existing = read_existing_keys(&plan, now.into())?;
     let roots = existing
         .iter()
         .filter_map(|(name, found)| Some((*name, found.root()?)));
-    let ca = NetworkCa::select(&plan, roots, &work_dir, now.into(), entropy)?;
+    let ca = NetworkCa::select(
+        &plan,
+        roots,
+        &members,
+        options.production,
+        &work_dir,
+        now.into(),
+        entropy,
+    )?;
+    members.verify(&ca.trust(), now.into())?;
     let mut warnings = ca.warnings();
     let mut services = services(&plan, &existing)?;
     migration::inherit_services(&plan, &existing, &ca, now.into(), &mut services)?;
     let parameters = ExistingParameters::read(&plan, &ca, now.into(), &mut warnings)?;
     check_no_identity_lost(&plan, &existing, &services, &parameters)?;
-    check_no_identity_replaced(&plan, &existing, ca.root(), now.into())?;
+    let member_notaries = members.notaries(options, &plan, &parameters)?;
+    let mut registry = Registry::read(&plan, ca.certificate_authority(), &work_dir, now.into())?;
+    for keys in existing.values().filter_map(DirectoryContents::keys) {
+        registry.record_generated(keys);
+    }
+    for identity in members.0.values().flat_map(|it| &it.info.identities) {
+        registry.record_requested(identity.path());
+    }
+    for name in &options.revoked {
+        registry.revoke(name)?;
+    }
+    let certified = plan.csr_files.iter().map(|file| registry.certify(file));
+    let certified = certified.collect::<Result<_, _>>()?;
+    check_new_identities(&plan, &existing, &services, &registry)?;
     // Validate the options with the existing notaries, because new notaries may not have keys yet.
     let previous_notaries = parameters.notaries().to_vec();
     let trial = parameters.apply_options(options, previous_notaries, now);
@@ -132,8 +165,18 @@ pub fn bootstrap(
     }
 
     ca.save()?;
+    for node in &plan.keyless {
+        install_configuration(node)?;
+        warnings.push(format!(
+            "the keys of {} are not in {}, so its node info is used as it is; if they are lost, \
+             restore the certificates directory from a backup",
+            node.name(),
+            node.configuration.certificates_directory.display()
+        ));
+    }
     let mut nodes = Vec::with_capacity(plan.nodes.len());
     let mut generator = KeyGenerator {
+        plan: &plan,
         ca: &ca,
         services,
         identities: BTreeMap::new(),
@@ -148,6 +191,7 @@ pub fn bootstrap(
         let service = node.service_name();
         let had_service = service.is_some_and(|name| generator.services.contains_key(name));
         let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;
+        registry.record_generated(&keys);
         let info = publish_node_info(node, &keys, now)?;
         let notary = node.notary_info(&keys);
         let is_new_notary = (notary.as_ref())
@@ -170,9 +214,9 @@ pub fn bootstrap(
             info,
         });
     }
-    let notaries = nodes
-        .iter()
-        .filter_map(|node| node.notary.clone())
+    let notaries = member_notaries
+        .into_iter()
+        .chain(nodes.iter().filter_map(|node| node.notary.clone()))
         .map(|notary| (notary.identity.name.clone(), notary))
         .collect::<BTreeMap<_, _>>()
         .into_values()
@@ -188,12 +232,19 @@ pub fn bootstrap(
     }
     let proposal = options.proposal.as_ref();
     let parameters = parameters.finish(desired, proposal, &ca, &mut warnings)?;
-    distribute(&nodes, &plan, &parameters)?;
+    if let Some(public) = &plan.public {
+        write_if_changed(&public.join(ROOT_FILE), ca.root().to_pem().as_bytes())?;
+    }
+    distribute(&nodes, &members, &plan, &parameters, &registry.save()?)?;
     for warning in &warnings {
         tracing::warn!("network bootstrapper: {warning}");
     }
     Ok(BootstrapReport {
         nodes,
+        members: Vec::from_iter(members.0.into_iter().map(|(name, it)| (name, it.file))),
+        certified,
+        revoked: options.revoked.clone(),
+        public_directory: plan.public.clone(),
         root: ca.root().clone(),
         development: ca.is_development(),
         parameters_hash: parameters.signed.hash(),
@@ -301,37 +352,49 @@ fn check_no_identity_lost(
     Ok(())
 }
 
-/// Fails if the bootstrapper would generate a new identity for a node that has no keys here but
-/// already has a node info. Its database may be on another host, and the newer node info would
-/// replace the old identity on all nodes.
-fn check_no_identity_replaced(
+/// Fails if a node already has a node info with another identity key than `key`. Its database may
+/// be on another host, and a newer node info would replace the old identity on all nodes.
+fn check_identity_not_replaced(
+    plan: &NetworkPlan,
+    node: &PlannedNode,
+    key: Option<&PublicKey>,
+) -> Result<(), BootstrapError> {
+    let received = plan
+        .destinations()
+        .map(|(base, _)| base.join(ADDITIONAL_NODE_INFOS_DIRECTORY));
+    for dir in std::iter::once(node.directory.clone()).chain(received) {
+        let path = dir.join(node_info_file(node.name()));
+        // An expired node info still counts. An empty one, which removes a node, does not.
+        let decode = |bytes: &[u8]| SignedNodeInfo::decode(bytes)?.unverified();
+        if let Ok(info) = read_signed(&path, "signed node info", decode, Ok)
+            && info.legal_identity().map(|it| it.owning_key()) != key
+        {
+            return Err(BootstrapError::IdentityAlreadyPublished {
+                node: node.name().clone(),
+                directory: node.configuration.certificates_directory.clone(),
+                info: path,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Fails if this run would generate keys for a name that already has some.
+fn check_new_identities(
     plan: &NetworkPlan,
     existing: &ExistingKeys<'_>,
-    root: &Certificate,
-    now: UnixTime,
+    services: &BTreeMap<X500Name, Identity>,
+    registry: &Registry<'_>,
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
-        let keys = existing[node.name()].keys();
-        if keys.is_some() || node.configuration.crypto_services.identity.is_some() {
-            continue;
+        if let Some(service) = node.service_name().filter(|it| !services.contains_key(*it)) {
+            registry.check_not_requested(service)?;
         }
-        let file = node_info_file(node.name());
-        let received = plan
-            .nodes
-            .iter()
-            .map(|other| other.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY));
-        for dir in std::iter::once(node.directory.clone()).chain(received) {
-            let path = dir.join(&file);
-            // Ignore an invalid node info, because operators empty this file to remove a node.
-            let Ok((_, info)) = read_node_info(&path, root, now) else {
-                continue;
-            };
-            if info.identities[0].name() == node.name() {
-                return Err(BootstrapError::IdentityAlreadyPublished {
-                    node: node.name().clone(),
-                    directory: node.configuration.certificates_directory.clone(),
-                    info: path,
-                });
+        if existing[node.name()].keys().is_none() {
+            registry.check_not_requested(node.name())?;
+            // An HSM may still hold the published key, which is compared once it has been loaded.
+            if node.configuration.crypto_services.identity.is_none() {
+                check_identity_not_replaced(plan, node, None)?;
             }
         }
     }
@@ -340,6 +403,7 @@ fn check_no_identity_replaced(
 
 /// Generates node keys, and tracks the keys that must be shared or unique in one bootstrapper run.
 struct KeyGenerator<'a> {
+    plan: &'a NetworkPlan,
     ca: &'a NetworkCa,
     services: BTreeMap<X500Name, Identity>,
     /// Maps each identity key to the node that owns it, to detect shared keys.
@@ -372,6 +436,8 @@ impl KeyGenerator<'_> {
                 let ca = self.ca.certificate_authority();
                 let now = self.now.into();
                 let keys = node.with_certificates_dir(|dir| Ok(dir.generate_keys(ca, now)))??;
+                let key = keys.legal_identity().key().public();
+                check_identity_not_replaced(self.plan, node, Some(key))?;
                 (keys, KeysChange::Created)
             }
         };
@@ -463,30 +529,36 @@ fn publish_node_info(
         })
 }
 
-/// Writes the network parameters and all node infos into every node's directory. Running nodes pick
+/// Writes the CRL, the network parameters and all node infos for every node. Running nodes pick
 /// up the files. The node infos of retired nodes are empty, which revokes them.
 fn distribute(
     nodes: &[BootstrappedNode],
+    members: &Members,
     plan: &NetworkPlan,
     parameters: &FinalParameters,
+    crl: &Crl,
 ) -> Result<(), BootstrapError> {
     let infos: Vec<_> = nodes
         .iter()
         .map(|node| (node_info_file(&node.name), node.info.signed.encode()))
+        .chain((members.0.iter()).map(|(name, it)| (node_info_file(name), it.signed.encode())))
         .chain((plan.retired.iter()).map(|node| (node_info_file(node.name()), Vec::new())))
         .collect();
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();
-    for node in &plan.nodes {
-        let dir = node.directory.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
+    for (base, parameters_directory) in plan.destinations() {
+        write_if_changed(
+            &parameters_directory.join(CRL_FILE),
+            crl.to_pem().as_bytes(),
+        )?;
+        let dir = base.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
         fs::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
         for (file, bytes) in &infos {
             write_if_changed(&dir.join(file), bytes)?;
         }
         // Write the parameters last, so that the node infos of new notaries exist when the
         // parameters take effect.
-        let dir = &node.configuration.parameters_directory;
-        fs::create_dir_all(dir).map_err(BootstrapError::io(dir, "write"))?;
+        let dir = parameters_directory;
         write_if_changed(&dir.join(NETWORK_PARAMETERS_FILE), &parameters)?;
         if let Some(update) = &update {
             write_if_changed(&dir.join(PARAMETERS_UPDATE_FILE), update)?;
@@ -499,6 +571,11 @@ fn write_if_changed(path: &Path, bytes: &[u8]) -> Result<(), BootstrapError> {
     let same_size = fs::metadata(path).is_ok_and(|metadata| metadata.len() == bytes.len() as u64);
     if same_size && fs::read(path).is_ok_and(|present| present == bytes) {
         return Ok(());
+    }
+    if let Some(dir) = path.parent().filter(|dir| !dir.exists()) {
+        fs::create_dir_all(dir)
+            .and_then(|()| fs::File::open(dir.join(".."))?.sync_all())
+            .map_err(BootstrapError::io(dir, "write"))?;
     }
     write_public(path, bytes).map_err(BootstrapError::io(path, "write"))
 }

@@ -563,6 +563,7 @@ impl World {
             parties: (0..NODES)
                 .map(|n| (self.name(n).clone(), party(n)))
                 .collect(),
+            revoked: Vec::new(),
             providers: BTreeMap::new(),
             app_settings: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),

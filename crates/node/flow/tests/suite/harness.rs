@@ -350,6 +350,7 @@ impl Harness {
             parties: ["Me", "You", "Other"]
                 .map(|organisation| (name(organisation), party(organisation)))
                 .into(),
+            revoked: Vec::new(),
             providers: BTreeMap::new(),
             app_settings: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),

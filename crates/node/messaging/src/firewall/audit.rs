@@ -20,6 +20,7 @@ use quorate_runtime::{Clock, Metrics};
 use serde_json::{Map, Value, json};
 
 use crate::status::Direction;
+use crate::tunnel::frame::PEER_REVOKED;
 use crate::tunnel::relay::RelaySummary;
 
 /// Maximum number of rejected connections that are logged individually per second.
@@ -134,10 +135,10 @@ impl AuditLog {
             rejections.logged += 1;
             std::mem::take(&mut rejections.suppressed)
         };
-        // Unauthenticated clients and probes connect constantly, so only failures of known peers
-        // are logged at info level.
+        // Unauthenticated clients, probes and revoked peers connect constantly, so only failures of
+        // other peers are logged at info level.
         let label = label(direction);
-        match peer {
+        match peer.filter(|_| reason != PEER_REVOKED) {
             Some(peer) => {
                 tracing::info!(direction = label, address, %peer, "connection rejected: {reason}");
             }

@@ -19,7 +19,7 @@ use quorate_identity::tls::{
     HandshakeSide as TlsSide, certificate_verify_side, validate_peer_path,
 };
 use quorate_identity::{
-    Certificate, Clock as CertificateClock, PeerError, SecureHash, X500Name, peer_name, server_name,
+    Clock as CertificateClock, PeerError, SecureHash, X500Name, peer_name, server_name,
 };
 use quorate_runtime::tasks::{error_chain, lock};
 use tokio::net::TcpStream;
@@ -32,6 +32,7 @@ use super::audit::AuditLog;
 use super::proxy::{Proxy, ProxyError, ProxyVersion};
 use crate::amqp::frame_guard::{FrameGuard, Side};
 use crate::status::Direction;
+use crate::transport::accept::with_readable_reason;
 use crate::transport::{AddressError, BoxStream, ConnectError, HostAndPort, connect, sanitise};
 use crate::tunnel::control::{
     Control, ControlHandler, SignError, SignFuture, Signer, remote_tls_party,
@@ -196,7 +197,7 @@ impl Bridge {
         if !response.send(&mut float).await {
             return;
         }
-        let identity = service.path.leaf().subject();
+        let identity = service.path.name();
         let connection = (!self.has_local_float).then(|| {
             let elapsed = started.elapsed();
             self.audit
@@ -230,6 +231,8 @@ impl Bridge {
                 opened = self.forward_to_instance(&endpoint, service, arrival.clone()) => {
                     match opened {
                         Err(error @ BridgeError::NodeUnreachable(_)) => error,
+                        // During a rolling restart, another instance may trust the peer's root.
+                        Err(error @ BridgeError::Peer(_)) => error,
                         other => return other,
                     }
                 }
@@ -246,9 +249,8 @@ impl Bridge {
         service: Service,
         arrival: InboundPeer,
     ) -> Result<(BoxStream, X500Name, Service), BridgeError> {
-        let root = Certificate::from_der(&service.root)
-            .map_err(|error| BridgeError::NodeIdentity(io::Error::other(error)))?;
-        let peer = validate_peer_path(&root, &arrival.certificates, (self.clock)())?;
+        let trust = service.trust().map_err(BridgeError::NodeIdentity)?;
+        let peer = validate_peer_path(&trust, &arrival.certificates, (self.clock)())?;
         let mut stream = endpoint
             .open(Purpose::InboundPeer(arrival))
             .await
@@ -286,7 +288,7 @@ impl Bridge {
         if !response.send(&mut stream).await {
             return;
         }
-        let identity = node.path.leaf().subject();
+        let identity = node.path.name();
         let elapsed = started.elapsed();
         let (audit, address) = (&self.audit, &request.address);
         let connection = audit.connected(Direction::Outbound, address, &found, identity, elapsed);
@@ -314,7 +316,7 @@ impl Bridge {
         let tls = TlsConnector::from(config)
             .connect(server_name(&request.requested), tcp)
             .await
-            .map_err(BridgeError::Tls)?;
+            .map_err(|error| BridgeError::Tls(with_readable_reason(error)))?;
         let found = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())?;
         Ok((tls, found))
     }
@@ -374,7 +376,7 @@ impl ControlHandler for NodeLink {
     fn set_services(&self, services: Vec<Service>) {
         if let Some(node) = lock(&self.bridge.nodes).get_mut(&self.index) {
             for service in &services {
-                let name = service.path.leaf().subject();
+                let name = service.path.name();
                 tracing::info!(node = %node.endpoint, "the node serves {name}");
             }
             node.services = services;

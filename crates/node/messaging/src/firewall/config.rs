@@ -424,7 +424,7 @@ impl LinkFiles {
             "a key store has only one password",
         );
         check_tls_keys(&link);
-        link.note_unneeded("crlCheck", "CRLs are not checked");
+        link.note_unneeded("crlCheck", NODE_CHECKS_CRLS);
         let key_store = link.required::<String>("sslKeystore", "specify the link's key store");
         let trust_store =
             link.required::<String>("trustStoreFile", "specify the link's trust store");
@@ -458,7 +458,7 @@ impl LinkFiles {
             (&self.key_store, self.key_store_password.expose()),
             (&self.trust_store, self.trust_store_password.expose()),
         )?;
-        let (path, root) = (party.identity().path(), party.trust_root());
+        let (path, root) = (party.identity().path(), party.trust());
         if let Err(source) = validate_path(path, root, now, CertRole::Tls) {
             let path = self.key_store.clone();
             return Err(LinkError::Certificates { path, source });
@@ -666,7 +666,7 @@ fn check_unsupported_keys(root: &Section<'_>) {
         ("whitelistedHeaders", "the set of message headers is fixed"),
         ("jvmArgs", "Quorate does not run on a JVM"),
         ("systemProperties", "Quorate does not run on a JVM"),
-        ("useProxyForCrls", "CRLs are not checked"),
+        ("useProxyForCrls", NODE_CHECKS_CRLS),
     ] {
         root.note_unneeded(key, reason);
     }
@@ -678,24 +678,28 @@ fn check_unsupported_keys(root: &Section<'_>) {
     check_tls_keys(root);
 }
 
+const NODE_CHECKS_CRLS: &str = "the node checks every peer against the network's CRLs";
+
 /// Handles the TLS keys that Corda accepts both at the top level and for each link.
 fn check_tls_keys(section: &Section<'_>) {
     const SOFT_FAIL: &str = "crlCheckSoftFail";
     section.note_unneeded("useOpenSsl", "TLS is built in");
+    let hard_fail = format!("{NODE_CHECKS_CRLS}; set {SOFT_FAIL} = false in node.conf");
     if section.has(SOFT_FAIL) && !section.boolean_or(SOFT_FAIL, true) {
-        let reason = "CRLs are not checked, so a hard failure cannot be enforced; set it to true";
-        section.report_problem(SOFT_FAIL, reason);
+        section.warn_ignored(SOFT_FAIL, &hard_fail);
+    } else {
+        section.note_unneeded(SOFT_FAIL, NODE_CHECKS_CRLS);
     }
-    section.note_unneeded(SOFT_FAIL, "CRLs are not checked");
     let revocation = section.section("revocationConfig");
     match revocation.text("mode").as_deref() {
-        Some("HARD_FAIL") => revocation.report_problem(
+        Some("HARD_FAIL") => revocation.warn_ignored("mode", &hard_fail),
+        None | Some("OFF" | "SOFT_FAIL" | "EXTERNAL_SOURCE") => {
+            revocation.note_unneeded("mode", NODE_CHECKS_CRLS);
+        }
+        Some(_) => revocation.report_problem(
             "mode",
-            "CRLs are not checked, so revocation cannot be enforced; set OFF to run without \
-             the check",
+            "must be OFF, SOFT_FAIL, HARD_FAIL or EXTERNAL_SOURCE",
         ),
-        None | Some("OFF" | "SOFT_FAIL" | "EXTERNAL_SOURCE") => {}
-        Some(_) => revocation.report_problem("mode", "must be OFF or SOFT_FAIL"),
     }
     revocation.finish();
 }

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use quorate_identity::tls::peer_rejection;
 use quorate_identity::{Clock as CertificateClock, X500Name, peer_name};
 use quorate_runtime::listener::{Listener, Slot, Slots};
 use quorate_runtime::tasks::error_chain;
@@ -26,7 +25,7 @@ use tokio_rustls::server::TlsStream;
 use super::audit::AuditLog;
 use crate::amqp::frame_guard::{FrameGuard, Side};
 use crate::status::Direction;
-use crate::transport::accept::await_handshake;
+use crate::transport::accept::{await_handshake, with_readable_reason};
 use crate::transport::configure_socket;
 use crate::transport::limiter::ConnectionLimiter;
 use crate::tunnel::control::remote_tls_party;
@@ -123,7 +122,7 @@ impl Float {
             Some(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
                 return reject(None, "the client disconnected during the TLS handshake");
             }
-            Some(Err(error)) => return reject(None, &handshake_failure_reason(&error)),
+            Some(Err(error)) => return reject(None, &error_chain(&with_readable_reason(error))),
             None => return reject(None, "the TLS handshake did not finish in time"),
         };
         let Some(_permit) = self.connections.try_acquire(&peer.name) else {
@@ -195,23 +194,13 @@ impl Float {
             Ok(opened) => opened,
             Err(error) => return reject(Some(&name), &error_chain(&error)),
         };
-        let identity = service.path.leaf().subject();
+        let identity = service.path.name();
         let (audit, address, elapsed) = (&self.audit, from.to_string(), started.elapsed());
         let connection = audit.connected(Direction::Inbound, &address, &name, identity, elapsed);
         let guard = FrameGuard::relay(Side::Receiver, service.max_message);
         let summary = relay(tls, inside, guard, self.lifetime).await;
         connection.record_disconnect(&summary);
     }
-}
-
-/// Describes a failed TLS handshake, preferring the certificate verifier's reason if the float
-/// rejected the peer.
-fn handshake_failure_reason(error: &io::Error) -> String {
-    let rejection = error
-        .get_ref()
-        .and_then(|cause| cause.downcast_ref::<rustls::Error>())
-        .and_then(peer_rejection);
-    rejection.map_or_else(|| error_chain(error), |rejection| error_chain(rejection))
 }
 
 /// Returns whether the stream starts with `phrase`, without consuming any bytes. Returns as soon as

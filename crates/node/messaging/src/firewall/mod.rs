@@ -25,7 +25,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{Clock as CertificateClock, TlsParty, UnixTime, X500Name};
+use quorate_identity::{CertificatePath, Clock as CertificateClock, TlsParty, UnixTime, X500Name};
 use quorate_runtime::listener::{Listener, Slots};
 use quorate_runtime::operations::ReadinessReport;
 use quorate_runtime::telemetry::RollingFile;
@@ -427,8 +427,8 @@ impl BridgeAcceptor {
         let Self { port, expected } = self;
         tracing::info!("listening for bridges on {}", port.listener.address());
         let shutdown = tasks.shutdown().clone();
-        let serve = move |stream, name: X500Name, from: SocketAddr| async move {
-            let from = from.to_string();
+        let serve = move |stream, path: CertificatePath, from: SocketAddr| async move {
+            let (name, from) = (path.name().clone(), from.to_string());
             if name != expected {
                 tracing::warn!(
                     %from,

@@ -9,7 +9,7 @@ mod link;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_identity::X500Name;
+use quorate_identity::CertificatePath;
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Shutdown, Tasks};
 use tokio::io::AsyncReadExt;
@@ -48,7 +48,7 @@ pub(crate) async fn listen(
         handshake_timeout: context.options.handshake_timeout,
     };
     let shutdown = tasks.shutdown().clone();
-    let serve = move |stream, name, from| serve(context, queries, shutdown, stream, name, from);
+    let serve = move |stream, path, from| serve(context, queries, shutdown, stream, path, from);
     listener.serve(tasks, serve).await;
 }
 
@@ -67,8 +67,8 @@ async fn listen_on_broker(
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("stream through the broker", async move {
             let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
-            if let Some((stream, name)) = client {
-                serve(context, queries, shutdown, stream, name, from).await;
+            if let Some((stream, path)) = client {
+                serve(context, queries, shutdown, stream, path, from).await;
             }
         });
     }
@@ -79,16 +79,28 @@ async fn serve(
     queries: Option<Arc<QueryServer>>,
     shutdown: Shutdown,
     stream: BoxStream,
-    name: X500Name,
+    client: CertificatePath,
     from: SocketAddr,
 ) {
     let peer = match &context.bridges {
-        Some(hub) => accept_peer(hub, &context.security, stream, &name, from, &shutdown).await,
-        None => Some((stream, name, from)),
+        Some(hub) => {
+            accept_peer(
+                hub,
+                &context.security,
+                stream,
+                client.name(),
+                from,
+                &shutdown,
+            )
+            .await
+        }
+        None => Some((stream, client, from)),
     };
-    let Some((mut stream, name, from)) = peer else {
+    let Some((stream, path, from)) = peer else {
         return;
     };
+    let name = path.name().clone();
+    let mut stream = context.open.register(stream, path);
     let Some(_permit) = context.connections.try_acquire(&name) else {
         let peer = name;
         tracing::warn!(%from, %peer, "rejected a connection: the connection limit is reached");

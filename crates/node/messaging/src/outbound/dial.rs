@@ -8,7 +8,7 @@ use fe2o3_amqp::connection::ConnectionHandle;
 use fe2o3_amqp::session::SessionHandle;
 use fe2o3_amqp::types::definitions::SenderSettleMode;
 use fe2o3_amqp::{Connection, Sender, Session};
-use quorate_identity::{X500Name, peer_name, server_name};
+use quorate_identity::{X500Name, server_name};
 use quorate_runtime::tasks::error_chain;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_rustls::TlsConnector;
@@ -20,6 +20,7 @@ use crate::amqp::stream::{GuardedStream, StreamMonitor};
 use crate::amqp::{CLOSE_TIMEOUT, FRAME_QUEUE_CAPACITY, describe_close};
 use crate::context::Context;
 use crate::queues::QueueError;
+use crate::transport::accept::{peer_path, with_readable_reason};
 use crate::transport::{BoxStream, ConnectError, HostAndPort, connect};
 use crate::tunnel::frame::{DialRequest, OpenRequest};
 use crate::tunnel::hub::OpenError;
@@ -198,16 +199,18 @@ pub(crate) async fn connect_tls(
         let tls = TlsConnector::from(security.client_config(&expected))
             .connect(server_name(peer), tcp)
             .await
-            .map_err(|error| DialError::Tls(address.clone(), error))?;
-        let found = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default());
+            .map_err(|error| DialError::Tls(address.clone(), with_readable_reason(error)))?;
+        let found = peer_path(tls.get_ref().1);
         (Box::new(tls) as BoxStream, expected, found)
     };
     // The TLS verifier, here or in the bridge, has already rejected other names. This independent
     // second check exists because sending one organisation's messages to another would be the worst
     // possible failure here.
     let found = match found {
-        Ok(name) if expected.contains(&name) => return Ok(stream),
-        Ok(name) => format!("it is {name}"),
+        Ok(path) if expected.contains(path.name()) => {
+            return Ok(context.open.register(stream, path));
+        }
+        Ok(path) => format!("it is {}", path.name()),
         Err(error) => error_chain(&error),
     };
     Err(DialError::WrongPeer {

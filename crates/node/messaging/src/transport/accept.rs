@@ -10,11 +10,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{X500Name, peer_name};
+use quorate_identity::tls::peer_rejection;
+use quorate_identity::{CertificatePath, PathError, PeerError};
 use quorate_runtime::listener::{Evicted, Listener, Slot, Slots};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, Tasks};
-use rustls::ServerConfig;
+use rustls::{CommonState, ServerConfig};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
@@ -32,11 +33,11 @@ pub(crate) struct TlsListener {
 
 impl TlsListener {
     /// Accepts connections until `tasks` shuts down, and calls `serve` in the connection's task
-    /// with the legal name and address of each authenticated client.
+    /// with the certificates and address of each authenticated client.
     pub(crate) async fn serve<F>(
         self,
         tasks: Tasks,
-        serve: impl FnOnce(BoxStream, X500Name, SocketAddr) -> F + Clone + Send + 'static,
+        serve: impl FnOnce(BoxStream, CertificatePath, SocketAddr) -> F + Clone + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
@@ -47,8 +48,8 @@ impl TlsListener {
             let (serve, shutdown) = (serve.clone(), shutdown.clone());
             Some(async move {
                 let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
-                if let Some((stream, name)) = client {
-                    serve(stream, name, from).await;
+                if let Some((stream, path)) = client {
+                    serve(stream, path, from).await;
                 }
             })
         };
@@ -56,20 +57,43 @@ impl TlsListener {
     }
 }
 
-async fn handshake(acceptor: TlsAcceptor, tcp: TcpStream) -> io::Result<(BoxStream, X500Name)> {
+async fn handshake(
+    acceptor: TlsAcceptor,
+    tcp: TcpStream,
+) -> io::Result<(BoxStream, CertificatePath)> {
     configure_socket(&tcp)?;
     accept_tls(acceptor, tcp).await
 }
 
-/// Performs the server's side of a TLS handshake, and returns the client's legal name.
+/// Performs the server's side of a TLS handshake, and returns the client's certificates.
 pub(crate) async fn accept_tls(
     acceptor: TlsAcceptor,
     stream: impl Stream + 'static,
-) -> io::Result<(BoxStream, X500Name)> {
+) -> io::Result<(BoxStream, CertificatePath)> {
     let tls = acceptor.accept(stream).await?;
-    let name = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
+    let path = peer_path(tls.get_ref().1)
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-    Ok((Box::new(tls), name))
+    Ok((Box::new(tls), path))
+}
+
+/// Returns the certificates that the other side presented in a completed handshake.
+pub(crate) fn peer_path(connection: &CommonState) -> Result<CertificatePath, PeerError> {
+    let certificates = connection.peer_certificates().unwrap_or_default();
+    CertificatePath::from_ders(certificates).map_err(PeerError::Certificate)
+}
+
+/// Returns the certificate verifier's reason if it made a handshake fail.
+fn rejection(error: &io::Error) -> Option<&PeerError> {
+    peer_rejection(error.get_ref()?.downcast_ref()?)
+}
+
+/// Replaces a handshake's error with the certificate verifier's reason, if there is one. The TLS
+/// library would display that reason in its debug format.
+pub(crate) fn with_readable_reason(error: io::Error) -> io::Error {
+    match rejection(&error) {
+        Some(reason) => io::Error::new(error.kind(), error_chain(reason)),
+        None => error,
+    }
 }
 
 /// Waits for a connection's TLS handshake. Returns `None` on shutdown, or after logging that the
@@ -85,8 +109,18 @@ pub(crate) async fn await_handshake<T>(
     let handshake = timeout(limit, Box::pin(handshake));
     match shutdown.run(slot.run(handshake)).await? {
         Ok(Ok(Ok(client))) => return Some(client),
+        // A revoked peer keeps dialling, and the node has already logged its revocation.
+        Ok(Ok(Err(error)))
+            if matches!(
+                rejection(&error),
+                Some(PeerError::Path(PathError::Revoked { .. }))
+            ) =>
+        {
+            tracing::debug!(%from, "rejected a connection from a revoked peer");
+        }
         Ok(Ok(Err(error))) if error.kind() == io::ErrorKind::InvalidData => {
-            tracing::info!(%from, "rejected a connection: {}", error_chain(&error));
+            let reason = error_chain(&with_readable_reason(error));
+            tracing::info!(%from, "rejected a connection: {reason}");
         }
         Ok(Ok(Err(error))) => {
             tracing::debug!(%from, "a connection was closed during its TLS handshake: {error}");

@@ -11,9 +11,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use quorate_identity::{
-    Certificate, Identity, RemoteError, RemoteSigner, SecureHash, SigningKey, TlsParty,
-};
+use quorate_identity::{Identity, RemoteError, RemoteSigner, SecureHash, SigningKey, TlsParty};
 use quorate_runtime::tasks::{error_chain, lock};
 use tokio::io::split;
 use tokio::runtime::Handle;
@@ -112,10 +110,11 @@ impl Control {
     }
 
     /// Sends the remote bridge or float the list of node TLS identities that this process serves.
-    pub(crate) async fn announce(&self, mut services: Vec<Service>) {
+    pub(crate) async fn announce(&self, services: Vec<Service>) {
+        let mut services: Vec<_> = services.iter().flat_map(Service::announcements).collect();
         if services.len() > MAX_SERVICES {
             tracing::error!(
-                "{} identities are served, but only {MAX_SERVICES} can be announced",
+                "only {MAX_SERVICES} of {} pairs of identity and root can be announced",
                 services.len()
             );
             services.truncate(MAX_SERVICES);
@@ -210,7 +209,10 @@ impl Control {
                     }
                     frame = frames.recv() => match frame {
                         Some(ControlFrame::Heartbeat) => {}
-                        Some(ControlFrame::Announce(services)) => handler.set_services(services),
+                        Some(ControlFrame::Announce(announced)) => {
+                            let services = announced.into_iter().map(Service::from);
+                            handler.set_services(Service::merge(services));
+                        }
                         Some(ControlFrame::Sign { id, .. })
                             if signing.len() >= MAX_PENDING_SIGNATURES =>
                         {
@@ -256,15 +258,14 @@ impl Signer for Arc<Control> {
 
 /// Builds TLS credentials for the node identity `service` that delegate signing to `signer`.
 pub(crate) fn remote_tls_party(service: &Service, signer: Arc<dyn Signer>) -> io::Result<TlsParty> {
-    let root = Certificate::from_der(&service.root).map_err(io::Error::other)?;
-    let public = service.path.leaf().public_key().clone();
+    let public = service.path.public_key().clone();
     let key = RemoteKey {
         key: service.key(),
         signer,
     };
     let key = SigningKey::remote(public, Arc::new(key));
     let identity = Identity::new(key, service.path.clone()).map_err(io::Error::other)?;
-    Ok(TlsParty::new(identity, root)
+    Ok(TlsParty::new(identity, service.trust()?)
         .with_served_names(service.names.clone())
         .tls13_only())
 }

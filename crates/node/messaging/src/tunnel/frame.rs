@@ -6,7 +6,7 @@
 use std::io;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::{CertificatePath, SecureHash, TlsParty, X500Name};
+use quorate_identity::{Certificate, CertificatePath, SecureHash, TlsParty, TrustStore, X500Name};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -19,8 +19,10 @@ const VERSION: u16 = 1;
 const MAGIC: [u8; 4] = *b"QRTN";
 /// Maximum size of a firewall tunnel frame in bytes. It fits the certificates of many nodes.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
-/// Maximum number of node TLS identities that one bridge or node can announce.
+/// Maximum number of announcements from one bridge or node.
 pub(crate) const MAX_SERVICES: usize = 256;
+/// The reason with which a node rejects a revoked peer that the firewall has forwarded.
+pub(crate) const PEER_REVOKED: &str = "the peer's certificate is revoked";
 
 /// The first frame that a firewall bridge sends on a connection to a float or node.
 #[derive(Debug, BorshSerialize, BorshDeserialize)]
@@ -105,7 +107,7 @@ pub(crate) enum ControlFrame {
     Heartbeat,
     /// Lists all node identities that the sending node or bridge serves, replacing its previous
     /// list.
-    Announce(Vec<Service>),
+    Announce(Vec<Announcement>),
     /// Requests a TLS handshake signature.
     Sign {
         id: u64,
@@ -119,29 +121,85 @@ pub(crate) enum ControlFrame {
     },
 }
 
+/// The wire form of a [`Service`], which is announced once for each of its roots. A firewall that
+/// supports only one root uses the first announcement, so the protocol version stays the same.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub(crate) struct Announcement {
+    path: CertificatePath,
+    root: Vec<u8>,
+    names: Vec<X500Name>,
+    max_message: u64,
+}
+
 /// A node identity that the firewall serves: the certificates that it presents to peers, and the
-/// root that peers must chain to.
-#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+/// roots that peers may chain to.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Service {
     /// The certificate path of the node's TLS key, leaf first.
     pub(crate) path: CertificatePath,
-    /// The network's root certificate, in DER.
-    pub(crate) root: Vec<u8>,
+    /// The root certificates that the node trusts, in DER.
+    pub(crate) roots: Vec<Vec<u8>>,
     /// The legal names by which peers can request this node identity from the firewall.
     pub(crate) names: Vec<X500Name>,
     /// Maximum message size in bytes, including the message overhead.
     pub(crate) max_message: u64,
 }
 
+impl From<Announcement> for Service {
+    fn from(announced: Announcement) -> Self {
+        Self {
+            path: announced.path,
+            roots: vec![announced.root],
+            names: announced.names,
+            max_message: announced.max_message,
+        }
+    }
+}
+
 impl Service {
     /// Creates the description of a node's identity that is announced to the firewall.
     pub(crate) fn from_party(party: &TlsParty, max_message: u64) -> Self {
+        let (path, trust) = (party.identity().path(), party.trust());
+        let mut roots = trust.roots().to_vec();
+        // The node's own root goes first, for a firewall that supports only one.
+        roots.sort_by_key(|root| Some(root) != trust.root_of(path));
         Self {
-            path: party.identity().path().clone(),
-            root: party.trust_root().der().to_vec(),
+            path: path.clone(),
+            roots: roots.iter().map(|root| root.der().to_vec()).collect(),
             names: party.served_names().to_vec(),
             max_message,
         }
+    }
+
+    /// Combines the services that have the same TLS certificate into one with all their roots.
+    pub(crate) fn merge(services: impl IntoIterator<Item = Self>) -> Vec<Self> {
+        let mut unique: Vec<Self> = Vec::new();
+        for mut service in services {
+            match unique.iter_mut().find(|it| it.key() == service.key()) {
+                Some(known) => {
+                    service.roots.retain(|root| !known.roots.contains(root));
+                    known.roots.append(&mut service.roots);
+                }
+                None => unique.push(service),
+            }
+        }
+        unique
+    }
+
+    pub(crate) fn announcements(&self) -> impl Iterator<Item = Announcement> {
+        self.roots.iter().map(|root| Announcement {
+            path: self.path.clone(),
+            root: root.clone(),
+            names: self.names.clone(),
+            max_message: self.max_message,
+        })
+    }
+
+    /// Returns the node's roots. The store has no CRLs, because the node checks those itself.
+    pub(crate) fn trust(&self) -> io::Result<TrustStore> {
+        let roots = self.roots.iter().map(|der| Certificate::from_der(der));
+        let roots = roots.collect::<Result<_, _>>().map_err(io::Error::other)?;
+        TrustStore::new(roots).map_err(io::Error::other)
     }
 
     /// Returns the fingerprint of the node's TLS certificate, which identifies it to the firewall.

@@ -265,12 +265,7 @@ pub(crate) fn update_services(
     sender.send_if_modified(|services| {
         // Collect the identities while holding the channel's lock, so that a stale list cannot
         // overwrite a newer one.
-        let mut unique: Vec<Service> = Vec::new();
-        for service in served() {
-            if !unique.iter().any(|known| known.key() == service.key()) {
-                unique.push(service);
-            }
-        }
+        let unique = Service::merge(served());
         let changed = *services != unique;
         *services = unique;
         changed
@@ -339,7 +334,7 @@ mod tests {
         ];
         let services = paths.map(|path| Service {
             path,
-            root: Vec::new(),
+            roots: Vec::new(),
             names: Vec::new(),
             max_message: 1,
         });
@@ -347,7 +342,7 @@ mod tests {
             let hub = Hub::new(Vec::new(), None);
             for session in 0..2 {
                 let link = Link {
-                    name: root.subject().clone(),
+                    name: ca.doorman().name().clone(),
                     from: String::new(),
                     control: Control::new().0,
                     services: Vec::new(),

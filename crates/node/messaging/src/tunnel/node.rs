@@ -10,12 +10,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use quorate_identity::tls::certificate_verify_side;
-use quorate_identity::{PeerError, SecureHash, SigningKey, X500Name};
+use quorate_identity::{CertificatePath, PathError, PeerError, SecureHash, SigningKey, X500Name};
 use quorate_runtime::Shutdown;
 use quorate_runtime::tasks::{blocking, error_chain};
 
 use super::control::{SignError, SignFuture, Signer};
-use super::frame::{InboundPeer, OpenResponse, Service};
+use super::frame::{InboundPeer, OpenResponse, PEER_REVOKED, Service};
 use super::hub::Hub;
 use crate::options::Options;
 use crate::security::Security;
@@ -44,7 +44,7 @@ pub(crate) fn hub(options: &Options, security: &Security) -> Option<Arc<Hub>> {
 }
 
 /// Handles a connection from `bridge`. If it carries an inbound peer with valid certificates,
-/// returns it with that peer's name and address. Other connections are passed to `hub`.
+/// returns it with that peer's path and address. Other connections are passed to `hub`.
 pub(crate) async fn accept_peer(
     hub: &Arc<Hub>,
     security: &Security,
@@ -52,7 +52,7 @@ pub(crate) async fn accept_peer(
     bridge: &X500Name,
     from: SocketAddr,
     shutdown: &Shutdown,
-) -> Option<(BoxStream, X500Name, SocketAddr)> {
+) -> Option<(BoxStream, CertificatePath, SocketAddr)> {
     let expected = security.bridge_auth.as_ref()?.expected.as_ref();
     if expected.is_some_and(|expected| expected != bridge) {
         tracing::warn!(
@@ -65,12 +65,17 @@ pub(crate) async fn accept_peer(
     let from = from.to_string();
     let (arrival, mut stream) = hub.receive(stream, bridge, &from, shutdown).await?;
     match validate_arrival(security, &arrival) {
-        Ok((name, from)) => {
+        Ok((path, from)) => {
             let certificates = Vec::new();
             let sent = OpenResponse::Opened { certificates }
                 .send(&mut stream)
                 .await;
-            sent.then_some((stream, name, from))
+            sent.then_some((stream, path, from))
+        }
+        Err(ArrivalError::Peer(PeerError::Path(PathError::Revoked { .. }))) => {
+            let response = OpenResponse::Failed(PEER_REVOKED.to_owned());
+            response.send(&mut stream).await;
+            None
         }
         Err(error) => {
             let reason = error_chain(&error);
@@ -87,13 +92,13 @@ pub(crate) async fn accept_peer(
 fn validate_arrival(
     security: &Security,
     arrival: &InboundPeer,
-) -> Result<(X500Name, SocketAddr), ArrivalError> {
+) -> Result<(CertificatePath, SocketAddr), ArrivalError> {
     if arrival.requested != security.party.identity().path().leaf().fingerprint() {
         return Err(ArrivalError::OtherIdentity);
     }
-    let name = security.validate_peer(&arrival.certificates)?;
+    let path = security.validate_peer(&arrival.certificates)?;
     let from = arrival.from.parse().map_err(|_| ArrivalError::Address)?;
-    Ok((name, from))
+    Ok((path, from))
 }
 
 /// Signs with the node's TLS key for handshakes that the firewall performs.

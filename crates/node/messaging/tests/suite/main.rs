@@ -14,5 +14,6 @@ mod firewall;
 mod hostile;
 mod proton;
 mod queries;
+mod revocation;
 mod support;
 mod throughput;

@@ -35,7 +35,7 @@ fn write_keys(dir: &Path, keys: &NodeKeys) {
         .map(|certificate| pem("CERTIFICATE", certificate.der()))
         .collect();
     std::fs::write(dir.join("own.pem"), chain).unwrap();
-    let root = pem("CERTIFICATE", keys.trust_root().der());
+    let root = pem("CERTIFICATE", keys.root().der());
     std::fs::write(dir.join("root.pem"), root).unwrap();
     let key = pem("PRIVATE KEY", &keys.tls().key().pair().unwrap().to_pkcs8());
     std::fs::write(dir.join("own.key"), key).unwrap();

@@ -7,11 +7,15 @@
 use std::path::{Path, PathBuf};
 
 use quorate_atomic_file::SECRET_MODE;
-use quorate_identity::{Certificate, CertificateAuthority, KeyStoreError, UnixTime, X500Name};
+use quorate_identity::{
+    Certificate, CertificateAuthority, KeyStoreError, TrustStore, UnixTime, X500Name,
+};
 use quorate_runtime::{Entropy, Secret};
 
-use super::plan::NetworkPlan;
+use super::members::Members;
+use super::plan::{NetworkPlan, ROOT_FILE};
 use super::{BootstrapError, IDENTITY_SCHEME};
+use crate::network::map::files::read;
 
 /// The name of the file that holds the keys of a network's private CA.
 const CA_FILE: &str = "authority.json";
@@ -39,11 +43,19 @@ impl NetworkCa {
     /// all nodes are in development mode, and a private CA otherwise. Writes nothing.
     pub(super) fn select<'a>(
         plan: &NetworkPlan,
-        mut roots: impl Iterator<Item = (&'a X500Name, &'a Certificate)>,
+        roots: impl Iterator<Item = (&'a X500Name, &'a Certificate)>,
+        members: &'a Members,
+        production: bool,
         work_dir: &Path,
         now: UnixTime,
         entropy: &Entropy,
     ) -> Result<Self, BootstrapError> {
+        let file = work_dir.join(CA_FILE);
+        let has_no_ca = matches!(file.try_exists(), Ok(false));
+        let published = published_root(plan)?;
+        // Node infos are not verified yet, so they must not override the operator's own files.
+        let claimed = members.roots().filter(|_| has_no_ca && published.is_none());
+        let mut roots = roots.chain(claimed);
         let first = roots.next();
         if let Some((first, root)) = first
             && let Some((second, other)) = roots.find(|(_, other)| *other != root)
@@ -55,17 +67,22 @@ impl NetworkCa {
                 second_root: other.subject().clone(),
             });
         }
-        let file = work_dir.join(CA_FILE);
+        let first = first.map(|(_, root)| root).or(published.as_ref());
         let production_node = plan.nodes.iter().find(|node| !node.configuration.dev_mode);
         let development = match first {
-            Some((_, root)) => CertificateAuthority::is_development_root(root),
-            None => production_node.is_none() && matches!(file.try_exists(), Ok(false)),
+            Some(root) => CertificateAuthority::is_development_root(root),
+            None => {
+                production_node.is_none() && !production && plan.csr_files.is_empty() && has_no_ca
+            }
         };
         if development {
             if let Some(node) = production_node {
                 return Err(BootstrapError::DevelopmentNetwork {
                     node: node.name().clone(),
                 });
+            }
+            if production {
+                return Err(BootstrapError::NotProduction);
             }
             return Ok(Self {
                 ca: CertificateAuthority::development(),
@@ -74,8 +91,8 @@ impl NetworkCa {
         }
         let (ca, unsaved_password) = match (load(work_dir, &file)?, first) {
             (Some(ca), None) => (ca, None),
-            (Some(ca), Some((_, root))) if ca.root() == root => (ca, None),
-            (_, Some((_, root))) => {
+            (Some(ca), Some(root)) if ca.root() == root => (ca, None),
+            (_, Some(root)) => {
                 let root = root.subject().clone();
                 return Err(BootstrapError::CaMissing { path: file, root });
             }
@@ -121,6 +138,11 @@ impl NetworkCa {
         self.ca.root()
     }
 
+    /// Returns a trust store with the root and no CRLs.
+    pub(super) fn trust(&self) -> TrustStore {
+        self.ca.trust()
+    }
+
     pub(super) fn is_development(&self) -> bool {
         matches!(self.kind, CaKind::Development)
     }
@@ -141,6 +163,16 @@ impl NetworkCa {
             )],
         }
     }
+}
+
+/// Returns the root that an earlier run has published to members without a directory.
+fn published_root(plan: &NetworkPlan) -> Result<Option<Certificate>, BootstrapError> {
+    let path = plan.public.as_ref().map(|public| public.join(ROOT_FILE));
+    let Some(path) = path.filter(|path| path.exists()) else {
+        return Ok(None);
+    };
+    let roots = Certificate::from_pem(&read(&path, "certificate")?);
+    Ok(roots.map_err(BootstrapError::malformed(&path))?.pop())
 }
 
 fn load(work_dir: &Path, file: &Path) -> Result<Option<CertificateAuthority>, BootstrapError> {

@@ -1,9 +1,10 @@
 //! Errors of the network bootstrapper.
 
+use std::error::Error;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{IssueError, KeyStoreError, SecureHash, X500Name};
+use quorate_identity::{CertificateName, IssueError, KeyStoreError, SecureHash, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::NetworkError;
 
@@ -19,7 +20,8 @@ pub enum BootstrapError {
     /// The network bootstrapper's directory contains no node configurations.
     #[error(
         "{} contains neither *{CONFIGURATION_SUFFIX} files nor node directories with a \
-         {FILE_NAME}; add one *{CONFIGURATION_SUFFIX} file for each node",
+         {FILE_NAME}; add one *{CONFIGURATION_SUFFIX} file for each node, or pass --production \
+         to create a CA for members that generate their own keys",
         .directory.display()
     )]
     NoConfigurations {
@@ -260,11 +262,11 @@ pub enum BootstrapError {
         /// The legal name of the first of two nodes that trust different root certificates.
         first: X500Name,
         /// The subject of the first node's root certificate.
-        first_root: X500Name,
+        first_root: CertificateName,
         /// The legal name of the second of two nodes that trust different root certificates.
         second: X500Name,
         /// The subject of the second node's root certificate.
-        second_root: X500Name,
+        second_root: CertificateName,
     },
     /// The bootstrapper cannot find the keys of the CA that certified the existing nodes.
     #[error(
@@ -276,7 +278,7 @@ pub enum BootstrapError {
         /// The expected path of the file with the keys of the network's CA.
         path: PathBuf,
         /// The subject of the root certificate that the nodes trust.
-        root: X500Name,
+        root: CertificateName,
     },
     /// The file with the keys of the network's CA cannot be read or written.
     #[error("cannot access the network's CA file {}", .path.display())]
@@ -299,6 +301,12 @@ pub enum BootstrapError {
         /// The legal name of the node with `devMode = false`.
         node: X500Name,
     },
+    /// A private CA was requested for a network that uses development keys.
+    #[error(
+        "--production was given, but this directory has nodes under the INSECURE development \
+         root; bootstrap a new network in another directory"
+    )]
+    NotProduction,
     /// The bootstrapper's options produce invalid network parameters.
     #[error("cannot create the network parameters; check the options")]
     Parameters(#[source] Box<NetworkError>),
@@ -322,19 +330,81 @@ pub enum BootstrapError {
         /// The underlying signing or I/O error.
         source: Box<LocalNodeInfoError>,
     },
+    /// A node info, CRL or other public file is unreadable or fails verification.
+    #[error(transparent)]
+    File(Box<NetworkFileError>),
+    /// A CSR or a recorded certificate cannot be parsed, or has a bad signature.
+    #[error("the file {} is invalid; replace or remove it", .path.display())]
+    Malformed {
+        /// The path of the invalid file.
+        path: PathBuf,
+        /// The parser's error.
+        source: Box<dyn Error + Send + Sync>,
+    },
+    /// A node info lists no identity.
+    #[error("the node info {} has no legal identity; remove it", .path.display())]
+    NoIdentity {
+        /// The path of the node info.
+        path: PathBuf,
+    },
+    /// A valid CSR cannot be granted.
+    #[error("the request of {name} is refused, because {reason}; remove {}", .path.display())]
+    RequestRefused {
+        /// The path of the CSR.
+        path: PathBuf,
+        /// The requested legal name.
+        name: X500Name,
+        /// The rule that the request violates.
+        reason: &'static str,
+    },
+    /// A configuration needs keys for a name whose member has generated its own.
+    #[error(
+        "{0} already has keys that the bootstrapper does not hold; put its nodeInfo file in the \
+         network directory instead of its configuration, or revoke it with --revoke first"
+    )]
+    NameTaken(X500Name),
+    /// No certificate is known for a name that is to be revoked.
+    #[error(
+        "cannot revoke {0}: no certificate has that name; check the name, or put the member's \
+         nodeInfo file in the network directory"
+    )]
+    UnknownMember(X500Name),
+    /// The node infos do not determine the key of a notary.
+    #[error(
+        "cannot make {0} a notary: put the nodeInfo files of its nodes in the network directory; \
+         they and the network parameters must agree on its key"
+    )]
+    UnknownNotary(X500Name),
     /// A file system operation failed.
     #[error("cannot {action} {}; check its owner and permissions", .path.display())]
     Io {
         /// The path of the file or directory that the bootstrapper could not access.
         path: PathBuf,
-        /// The operation that failed: `read`, `write` or `move`.
+        /// The operation that failed: `read`, `write`, `move` or `remove`.
         action: &'static str,
         /// The underlying I/O error.
         source: io::Error,
     },
 }
 
+impl From<NetworkFileError> for BootstrapError {
+    fn from(error: NetworkFileError) -> Self {
+        Self::File(Box::new(error))
+    }
+}
+
 impl BootstrapError {
+    /// Returns a closure for `map_err` that wraps a parser's error with the path.
+    pub(super) fn malformed<E: Error + Send + Sync + 'static>(
+        path: &Path,
+    ) -> impl FnOnce(E) -> Self {
+        let path = path.to_owned();
+        move |source| Self::Malformed {
+            path,
+            source: Box::new(source),
+        }
+    }
+
     /// Returns a closure for `map_err` that wraps an I/O error with the path and the failed
     /// operation.
     pub(super) fn io(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> Self {

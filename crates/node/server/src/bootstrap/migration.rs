@@ -17,7 +17,7 @@ use crate::lifecycle::seal::SealFile;
 
 impl PlannedNode {
     /// Returns the name of the notary that the node provides, if any.
-    fn notary_name(&self) -> Option<&X500Name> {
+    pub(super) fn notary_name(&self) -> Option<&X500Name> {
         let notary = self.configuration.notary.as_ref()?;
         Some(notary.service_legal_name.as_ref().unwrap_or(self.name()))
     }
@@ -67,6 +67,7 @@ pub(super) fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapEr
         nodes,
         retired,
         missing_digests,
+        ..NetworkPlan::default()
     })
 }
 

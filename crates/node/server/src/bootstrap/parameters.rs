@@ -39,10 +39,9 @@ impl ExistingParameters {
         let mut newest: Option<(SignedNetworkParameters, NetworkParameters)> = None;
         let mut diverged = false;
         let mut proposed: Option<ParametersProposal> = None;
-        for node in plan.nodes.iter().chain(&plan.retired) {
-            let directory = &node.configuration.parameters_directory;
+        for directory in plan.parameters_directories() {
             let path = directory.join(PARAMETERS_UPDATE_FILE);
-            if let Ok(found) = ParametersProposal::read(&path, ca.root(), now)
+            if let Ok(found) = ParametersProposal::read(&path, &ca.trust(), now)
                 && proposed
                     .as_ref()
                     .is_none_or(|known| found.parameters.epoch > known.parameters.epoch)
@@ -53,7 +52,7 @@ impl ExistingParameters {
             if matches!(path.try_exists(), Ok(false)) {
                 continue;
             }
-            match read_parameters(&path, ca.root(), now) {
+            match read_parameters(&path, &ca.trust(), now) {
                 Ok((signed, parameters)) => {
                     let (epoch, hash) = (parameters.epoch, signed.hash());
                     let known = newest.as_ref().map(|(s, p)| (p.epoch, s.hash()));
@@ -113,22 +112,7 @@ impl ExistingParameters {
             Some((_, newest)) => newest.clone(),
             None => NetworkParameters::initial(Vec::new(), now),
         };
-        parameters.notaries = notaries;
-        // Applications use the first notary by default, so new notaries go after the existing ones.
-        parameters.notaries.sort_by_key(|notary| {
-            let mut existing = self.notaries().iter();
-            let position = existing.position(|known| known.identity.name == notary.identity.name);
-            position.unwrap_or(usize::MAX)
-        });
-        // Keep removed notaries as former notaries: their signatures appear in backchains that
-        // other nodes have yet to verify.
-        let previous = self.notaries().iter().map(|notary| &notary.identity);
-        let mut former = std::mem::take(&mut parameters.former_notaries);
-        former.extend(previous.cloned());
-        former.retain(|notary| {
-            !parameters.is_notary(notary) && !options.distrusted_notaries.contains(&notary.name)
-        });
-        parameters.former_notaries = former;
+        replace_notaries(&mut parameters, notaries, &options.distrusted_notaries);
         if let Some(version) = options.minimum_platform_version {
             parameters.minimum_platform_version = version;
         }
@@ -262,9 +246,30 @@ impl ExistingParameters {
                 },
                 None => ParametersChange::Unchanged,
             },
-            proposal: proposal.map(|proposal| proposal.signed),
+            proposal: proposal.and_then(|proposal| proposal.signed),
         })
     }
+}
+
+/// Makes `notaries` the current notaries of `parameters`. Removed notaries become former notaries,
+/// because their signatures appear in backchains that other nodes have yet to verify. Former
+/// notaries with a `distrusted` name are dropped.
+pub fn replace_notaries(
+    parameters: &mut NetworkParameters,
+    notaries: Vec<NotaryInfo>,
+    distrusted: &[X500Name],
+) {
+    let previous = std::mem::replace(&mut parameters.notaries, notaries);
+    // Applications use the first notary by default, so new notaries go after the existing ones.
+    parameters.notaries.sort_by_key(|notary| {
+        let mut existing = previous.iter();
+        let position = existing.position(|known| known.identity.name == notary.identity.name);
+        position.unwrap_or(usize::MAX)
+    });
+    let mut former = std::mem::take(&mut parameters.former_notaries);
+    former.extend(previous.into_iter().map(|notary| notary.identity));
+    former.retain(|notary| !parameters.is_notary(notary) && !distrusted.contains(&notary.name));
+    parameters.former_notaries = former;
 }
 
 /// The network parameters to distribute to the nodes.
@@ -330,7 +335,7 @@ fn propose(
     let signed = SignedParametersUpdate::sign(&update, ca.certificate_authority().network_map())
         .map_err(|error| BootstrapError::Parameters(Box::new(error)))?;
     Ok(ParametersProposal {
-        signed,
+        signed: Some(signed),
         update,
         parameters: desired,
     })

@@ -11,6 +11,11 @@ use quorate_storage::DatabaseUrl;
 
 use super::{BootstrapError, BootstrapOptions};
 use crate::config::{FILE_NAME, NodeConfiguration};
+use crate::network::map::NODE_INFO_PREFIX;
+
+/// The directory with the files that the operator sends to members, and the root's file in it.
+const PUBLIC_DIRECTORY: &str = "public";
+pub(super) const ROOT_FILE: &str = "network-root.pem";
 
 /// The file name suffix of a node configuration that the bootstrapper has not yet moved into a node
 /// directory. The rest of the file name becomes the directory name.
@@ -20,8 +25,15 @@ pub const CONFIGURATION_SUFFIX: &str = "_node.conf";
 pub const MAX_NODES: usize = 1_000;
 
 /// The nodes found in the network directory, checked for conflicts and sorted by legal name.
+#[derive(Default)]
 pub(super) struct NetworkPlan {
     pub(super) nodes: Vec<PlannedNode>,
+    /// The nodes that have a directory here but keep their keys elsewhere.
+    pub(super) keyless: Vec<PlannedNode>,
+    pub(super) node_info_files: Vec<PathBuf>,
+    pub(super) csr_files: Vec<PathBuf>,
+    /// The directory with the files for members that have no directory here, if it is needed.
+    pub(super) public: Option<PathBuf>,
     /// The nodes of sealed database notaries that a cluster replaces. They are only read.
     pub(super) retired: Vec<PlannedNode>,
     /// The initial digest for each worker of a migrated notary whose `node.conf` has none yet.
@@ -71,16 +83,20 @@ impl PlannedNode {
     }
 }
 
-/// The `*_node.conf` files and node directories in the network directory, each sorted by name.
+/// The bootstrapper's inputs in the network directory, each sorted by name.
 #[derive(Default)]
 struct ConfigSources {
     /// Each `*_node.conf` file, paired with the node directory named after it.
     files: Vec<(PathBuf, PathBuf)>,
     directories: Vec<PathBuf>,
+    node_infos: Vec<PathBuf>,
+    csrs: Vec<PathBuf>,
+    public: Option<PathBuf>,
 }
 
 impl ConfigSources {
-    fn find(dir: &Path) -> Result<Self, BootstrapError> {
+    fn find(options: &BootstrapOptions) -> Result<Self, BootstrapError> {
+        let dir = &options.directory;
         let read_error = || BootstrapError::io(dir, "read");
         let mut sources = Self::default();
         for entry in fs::read_dir(dir).map_err(read_error())? {
@@ -97,34 +113,44 @@ impl ConfigSources {
             {
                 let directory = dir.join(stem);
                 sources.files.push((path, directory));
+            } else if name.starts_with(NODE_INFO_PREFIX) {
+                sources.node_infos.push(path);
+            } else if path.extension().is_some_and(|it| it == "csr") {
+                sources.csrs.push(path);
             } else if path.join(FILE_NAME).is_file() {
                 sources.directories.push(path);
             }
         }
-        let count = sources.files.len() + sources.directories.len();
+        let public_inputs = sources.node_infos.len() + sources.csrs.len();
+        sources.public = Some(dir.join(PUBLIC_DIRECTORY)).filter(|public| {
+            options.production || public_inputs > 0 || public.join(ROOT_FILE).exists()
+        });
+        let count = public_inputs + sources.files.len() + sources.directories.len();
         let directory = dir.to_owned();
-        if count == 0 {
+        if count == 0 && sources.public.is_none() {
             return Err(BootstrapError::NoConfigurations { directory });
         }
         if count > MAX_NODES {
             return Err(BootstrapError::TooManyNodes { directory, count });
         }
+        sources.node_infos.sort();
+        sources.csrs.sort();
         sources.files.sort();
         sources.directories.sort();
         Ok(sources)
     }
 }
 
-/// Checks that `dir` contains at least one and at most [`MAX_NODES`] node configurations.
-pub(super) fn check_directory(dir: &Path) -> Result<(), BootstrapError> {
-    ConfigSources::find(dir).map(drop)
+/// Checks that the network directory has something to bootstrap, and at most [`MAX_NODES`] nodes.
+pub(super) fn check_directory(options: &BootstrapOptions) -> Result<(), BootstrapError> {
+    ConfigSources::find(options).map(drop)
 }
 
 impl NetworkPlan {
     /// Reads all node configurations and runs the conflict checks that need no cryptographic keys.
     pub(super) fn read(options: &BootstrapOptions) -> Result<Self, BootstrapError> {
         let dir = &options.directory;
-        let sources = ConfigSources::find(dir)?;
+        let sources = ConfigSources::find(options)?;
         let load = |base: &Path, file: &Path| {
             NodeConfiguration::load(base, Some(file), &options.load).map_err(|source| {
                 BootstrapError::Configuration {
@@ -162,10 +188,29 @@ impl NetworkPlan {
             }
             insert(&mut nodes, node)?;
         }
-        let plan = super::migration::retire(nodes.into_values().collect())?;
+        let plan = Self {
+            node_info_files: sources.node_infos,
+            csr_files: sources.csrs,
+            public: sources.public,
+            ..super::migration::retire(nodes.into_values().collect())?
+        };
         plan.check_ports()?;
         plan.check_notaries()?;
         Ok(plan)
+    }
+
+    /// Returns the base directory and parameters directory of each recipient of the public files.
+    pub(super) fn destinations(&self) -> impl Iterator<Item = (&Path, &Path)> {
+        let nodes = self.nodes.iter().chain(&self.keyless);
+        let nodes = nodes.map(|it| (&*it.directory, &*it.configuration.parameters_directory));
+        nodes.chain(self.public.as_deref().map(|public| (public, public)))
+    }
+
+    /// Returns the directories in which earlier runs have left network parameters and CRLs.
+    pub(super) fn parameters_directories(&self) -> impl Iterator<Item = &Path> {
+        let retired = self.retired.iter();
+        let retired = retired.map(|it| &*it.configuration.parameters_directory);
+        self.destinations().map(|(_, dir)| dir).chain(retired)
     }
 
     /// Checks that no two nodes listen on the same port of one host, or advertise the same address.

@@ -1,5 +1,5 @@
 //! Detects that the active instance can no longer use its keys, because a certificate has expired
-//! or an HSM does not sign.
+//! or fails the CRL check, or an HSM does not sign.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const PROBE_MESSAGE: &[u8] = b"Quorate HSM health check v1\0";
 
 /// Shows whether the node's keys are usable.
 pub(super) struct KeyHealth {
-    expires_at: UnixTime,
+    keys: NodeKeys,
     clock: Clock,
     /// Why the last test signature failed.
     hsm_failure: watch::Receiver<Option<String>>,
@@ -44,7 +44,7 @@ impl KeyHealth {
             });
         }
         Self {
-            expires_at: keys.expires_at(),
+            keys: keys.clone(),
             clock: clock.clone(),
             hsm_failure,
         }
@@ -52,10 +52,12 @@ impl KeyHealth {
 
     /// Returns the reason why the keys are unusable now, if there is one.
     pub(super) fn failure(&self) -> Option<NodeError> {
-        if UnixTime(self.clock.now_seconds()) > self.expires_at {
-            return Some(NodeError::CertificateExpired(self.expires_at));
+        let (now, expires_at) = (UnixTime(self.clock.now_seconds()), self.keys.expires_at());
+        if now > expires_at {
+            return Some(NodeError::CertificateExpired(expires_at));
         }
-        self.hsm_failure.borrow().clone().map(NodeError::CannotSign)
+        let hsm_failure = self.hsm_failure.borrow().clone().map(NodeError::CannotSign);
+        super::crls::own_failure(&self.keys, now).or(hsm_failure)
     }
 }
 

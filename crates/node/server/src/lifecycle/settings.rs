@@ -1,5 +1,5 @@
 //! Updates an active instance's network map from the settings that all instances of the node share
-//! in the database: revocations, node infos that peers sent, and accepted network parameters.
+//! in the database: CRLs, local revocations, node infos that peers sent, and accepted parameters.
 //!
 //! The operator revokes a node by emptying its node info file. Each instance has its own files, so
 //! the instance that finds an empty file records the revocation, and withdraws it when that file is
@@ -9,12 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_identity::{Crl, TrustStore};
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, Topic, UnitOfWork, Writer};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
+use super::crls;
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
 use crate::flows::node_info_exchange::StoredNodeInfos;
@@ -39,6 +41,7 @@ pub(super) struct SharedSettings {
     writer: Writer,
     map: NodeInfoImporter,
     agreement: AgreementFollower,
+    trust: TrustStore,
     instance: String,
     loaded: Mutex<Loaded>,
 }
@@ -49,6 +52,7 @@ struct Loaded {
     empty_files: BTreeSet<String>,
     revoked: Option<BTreeSet<String>>,
     node_infos: StoredNodeInfos,
+    crls: Vec<Crl>,
 }
 
 impl SharedSettings {
@@ -64,10 +68,13 @@ impl SharedSettings {
             map: prepared.introducer.clone(),
             agreement: prepared.agreement.clone(),
             instance: prepared.instance_info.instance.clone(),
+            trust: prepared.keys.trust().clone(),
             loaded: Mutex::default(),
         });
         let mut foreign = writer.changes(Topic::Settings);
         let mut empty_files = settings.map.empty_files();
+        let (mut network, mut crl_version) =
+            (prepared.network.clone(), settings.trust.crl_version());
         settings.reload().await?;
         let (this, shutdown) = (Arc::clone(&settings), tasks.shutdown().clone());
         let follow = async move {
@@ -75,8 +82,12 @@ impl SharedSettings {
                 tokio::select! {
                     Ok(()) = foreign.changed() => {}
                     Ok(()) = empty_files.changed() => {}
+                    Ok(()) = network.changed() => if crl_version == this.trust.crl_version() {
+                        continue;
+                    },
                     else => return,
                 }
+                crl_version = this.trust.crl_version();
                 while let Err(error) = this.reload().await {
                     let error = error_chain(&error);
                     tracing::warn!(error, "cannot reload the node's shared settings, retrying");
@@ -105,6 +116,12 @@ impl SharedSettings {
             loaded.revoked = Some(revoked);
         }
         loaded.node_infos.load(&self.store, &self.map).await?;
+        let stored = crls::load(&self.store).await?;
+        if stored != loaded.crls {
+            self.map.add_crls(stored.clone()).await;
+            loaded.crls = stored;
+        }
+        crls::save(&self.trust, &loaded.crls, &self.writer).await?;
         self.agreement.reload().await?;
         Ok(())
     }

@@ -22,6 +22,8 @@ use quorate_testkit::assert_contains;
 
 use crate::name;
 
+mod public_files;
+
 const SECONDS: i64 = 1_800_000_000;
 
 /// A temporary directory in which a network is bootstrapped.
@@ -496,6 +498,11 @@ fn used_identity_is_not_replaced() {
     let away = fixture.path("Notary/away");
     std::fs::rename(&notary, &away).unwrap();
 
+    let remove_own_info = |node| {
+        std::fs::remove_file(fixture.path(node).join(node_info_file(&name(node)))).unwrap();
+    };
+    remove_own_info("Notary");
+
     // A notary's key is never replaced, because its states cannot be spent without that key.
     fixture.assert_rejected(&["O=Notary,", "restore the certificates directory"]);
     std::fs::create_dir(&notary).unwrap();
@@ -506,6 +513,7 @@ fn used_identity_is_not_replaced() {
 
     // A party's database shows that its identity was used.
     std::fs::remove_dir_all(fixture.path("PartyA/certificates")).unwrap();
+    remove_own_info("PartyA");
     fixture.put("PartyA/persistence.db", "what a node writes");
     fixture.assert_rejected(&["O=PartyA,", "PartyA/persistence.db"]);
     std::fs::remove_file(fixture.path("PartyA/persistence.db")).unwrap();
@@ -513,7 +521,6 @@ fn used_identity_is_not_replaced() {
     // If the database is elsewhere, the node infos held by other nodes show that the identity was
     // used.
     let file = node_info_file(&name("PartyA"));
-    std::fs::remove_file(fixture.path("PartyA").join(&file)).unwrap();
     fixture.assert_rejected(&["O=PartyA,", &file]);
     fixture.remove_node_infos("PartyA");
     assert_keys(&fixture.run().unwrap(), &[Kept, Created, Kept]);

@@ -121,7 +121,7 @@ fn all_settings_are_decoded() {
                 auditServiceConfiguration.loggingIntervalSec = 5\n\
                 silencedIPs = [ \"10.0.0.1\", \"::1\" ]\n\
                 inboundConfig { maxPendingHandshakes = 9, maxConnections = 8 }\n\
-                operations.address = \"localhost:9443\", revocationConfig.mode = OFF\n\
+                operations.address = \"localhost:9443\"\n\
                 healthCheck = true";
     let float = parse(&format!("{FLOAT}{extra}")).unwrap();
     let millis = Duration::from_millis;
@@ -170,14 +170,9 @@ fn errors_name_the_key_and_remedy() {
             "",
         ),
         (
-            format!("{FLOAT}revocationConfig.mode = HARD_FAIL"),
+            format!("{FLOAT}revocationConfig.mode = NEVER"),
             "revocationConfig.mode",
-            "set OFF",
-        ),
-        (
-            format!("{FLOAT}crlCheckSoftFail = false"),
-            "crlCheckSoftFail",
-            "set it to true",
+            "must be OFF",
         ),
         (
             format!("{FLOAT}tunnelingCryptoServiceConfig.name = X"),
@@ -259,6 +254,7 @@ fn keys_without_effect_produce_notes() {
     for line in [
         "politeShutdownPeriod = 2500",
         "crlCheckSoftFail = true",
+        "revocationConfig.mode = OFF",
         "enableAMQPPacketTrace = true",
         "networkParametersPath = ${baseDirectory}/network-parameters",
         "floatOuterConfig.tunnelSSLConfiguration.crlCheckSoftFail = true",
@@ -268,5 +264,16 @@ fn keys_without_effect_produce_notes() {
             notes.len() == 1 && line.starts_with(&notes[0].key),
             "{notes:?}"
         );
+    }
+}
+
+#[test]
+fn hard_fail_keys_refer_to_the_node() {
+    for line in [
+        "crlCheckSoftFail = false",
+        "revocationConfig.mode = HARD_FAIL",
+    ] {
+        let findings = parse(&format!("{FLOAT}{line}")).unwrap().findings;
+        assert!(format!("{:?}", findings.warnings).contains("in node.conf"));
     }
 }

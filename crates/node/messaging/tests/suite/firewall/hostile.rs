@@ -141,7 +141,7 @@ async fn float_admits_only_members_to_served_nodes() {
     // The client presents its own certificate but trusts our root. Otherwise it would abort the
     // handshake before the float could reject it.
     let member = keys(&name("Member"));
-    let party = TlsParty::new(outsider.tls().clone(), member.trust_root().clone());
+    let party = TlsParty::new(outsider.tls().clone(), member.trust().clone());
     let target = fixture.inside.name.clone();
     // In TLS 1.3, the client finishes its handshake before it learns of the rejection.
     if let Ok(mut tls) = fixture.connect_as(&party, &target).await {

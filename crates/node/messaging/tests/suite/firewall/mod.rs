@@ -4,7 +4,7 @@
 //! These tests run real floats and bridges in this process, with keys in files. The tests of the
 //! `quorate` binary run them as separate processes.
 
-mod dmz;
+pub(crate) mod dmz;
 mod hostile;
 mod proxies;
 mod queries;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use quorate_identity::{Certificate, SecureHash, UnixTime, X500Name};
+use quorate_identity::{Crl, CrlError, PathError, SecureHash, TrustStore, UnixTime, X500Name};
 use quorate_ledger::DecodeError;
 use quorate_ledger::limits::MAX_NETWORK_FILE_BYTES;
 use quorate_ledger::network::{
@@ -24,6 +24,9 @@ pub const NETWORK_PARAMETERS_FILE: &str = "network-parameters";
 
 /// The name of the file with proposed network parameters in a node's base directory.
 pub const PARAMETERS_UPDATE_FILE: &str = "network-parameters-update";
+
+/// The name of the file with the bootstrapper's CRL, next to the network parameters.
+pub const CRL_FILE: &str = "network.crl";
 
 /// The file mode for node infos and other public files: readable by all users.
 const PUBLIC_MODE: u32 = 0o644;
@@ -88,35 +91,69 @@ pub enum NetworkFileError {
         /// The reason why the node info or network parameters failed verification.
         source: NetworkError,
     },
+    /// A CRL file is malformed, or was not signed by a CA of this network.
+    #[error("the file {} is not a CRL of this network; get it again from the network's operator",
+        .path.display())]
+    Crl {
+        /// The path of the rejected file.
+        path: PathBuf,
+        /// The reason why the CRL was rejected.
+        source: Box<CrlError>,
+    },
+}
+
+/// Returns whether a verification failed because a certificate is revoked.
+pub(crate) fn is_revocation(error: &NetworkError) -> bool {
+    matches!(
+        error,
+        NetworkError::Path {
+            source: PathError::Revoked { .. },
+            ..
+        }
+    )
+}
+
+/// Reads a CRL file and adds it to `trust`.
+pub(crate) fn read_crl(
+    path: &Path,
+    trust: &TrustStore,
+    now: UnixTime,
+) -> Result<Crl, NetworkFileError> {
+    Crl::from_pem(&read(path, "CRL")?)
+        .and_then(|crl| trust.add_crl(&crl, now).map(|_| crl))
+        .map_err(|source| NetworkFileError::Crl {
+            path: path.to_owned(),
+            source: Box::new(source),
+        })
 }
 
 /// Reads and verifies a node info file.
 pub(crate) fn read_node_info(
     path: &Path,
-    trust_root: &Certificate,
+    trust: &TrustStore,
     now: UnixTime,
 ) -> Result<(SignedNodeInfo, NodeInfo), NetworkFileError> {
     read_signed(path, "signed node info", SignedNodeInfo::decode, |signed| {
-        signed.verify(trust_root, now).map(|info| (signed, info))
+        signed.verify(trust, now).map(|info| (signed, info))
     })
 }
 
 /// Reads and verifies a network parameters file.
 pub(crate) fn read_parameters(
     path: &Path,
-    trust_root: &Certificate,
+    trust: &TrustStore,
     now: UnixTime,
 ) -> Result<(SignedNetworkParameters, NetworkParameters), NetworkFileError> {
     let expected = "signed network parameters";
     read_signed(path, expected, SignedNetworkParameters::decode, |signed| {
-        let parameters = signed.verify(trust_root, now)?;
+        let parameters = signed.verify(trust, now)?;
         Ok((signed, parameters))
     })
 }
 
 /// Reads, decodes and verifies a signed network map file. `expected` describes its content in
 /// errors.
-pub(super) fn read_signed<S, T>(
+pub(crate) fn read_signed<S, T>(
     path: &Path,
     expected: &'static str,
     decode: impl FnOnce(&[u8]) -> Result<S, DecodeError>,
@@ -134,7 +171,8 @@ pub(super) fn read_signed<S, T>(
     })
 }
 
-fn read(path: &Path, expected: &'static str) -> Result<Vec<u8>, NetworkFileError> {
+/// Reads a regular file of limited size. `expected` describes its content in errors.
+pub(crate) fn read(path: &Path, expected: &'static str) -> Result<Vec<u8>, NetworkFileError> {
     let read_error = |source| NetworkFileError::Read {
         path: path.to_owned(),
         source,

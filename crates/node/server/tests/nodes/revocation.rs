@@ -1,0 +1,66 @@
+//! Tests the effects of a CRL on running nodes.
+
+use std::fs;
+
+use quorate_node::bootstrap::BootstrapOptions;
+use quorate_node::network::map::CRL_FILE;
+use quorate_testkit::assert_contains;
+use quorate_testkit::poll::until;
+
+use crate::world::*;
+
+async fn wait_for_response(node: &ActiveNode, path: &str, status: u16, text: &str) {
+    until(&format!("{path} returns {status} {text}"), async || {
+        let (found, body) = http(node.operations, "GET", path, None, "").await;
+        (found == status && body.contains(text))
+            .then_some(())
+            .ok_or(body)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: starts four nodes and waits for several polls"]
+async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
+    let mut specs = two_parties_and_notary();
+    specs.push(node_spec("PartyC").with("crlCheckSoftFail = false"));
+    let world = TestNetwork::new(specs).await;
+    let remove_crl = |node| fs::remove_file(world.directory(node).join(CRL_FILE)).unwrap();
+    remove_crl("PartyC");
+    let [a, b, c, notary] = world
+        .start_all(["PartyA", "PartyB", "PartyC", "Notary"])
+        .await;
+    wait_for_response(&c, "/healthz", 503, "crlCheckSoftFail").await;
+    let (client_a, client_b) = (a.client().await, b.client().await);
+    issue(&client_a, "10").await;
+    pay(&client_a, "10", "PartyB").await.unwrap();
+    until("PartyB is paid", async || balance(&client_b).await == 1000).await;
+    let signed_by_b = pay(&client_b, "10", "PartyA").await.unwrap();
+    until("PartyA is paid", async || balance(&client_a).await == 1000).await;
+
+    let revoked = vec![name("PartyB")];
+    world
+        .bootstrap(BootstrapOptions {
+            revoked,
+            ..BootstrapOptions::default()
+        })
+        .await;
+    wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
+    wait_for_response(&b, "/metrics", 200, "\nquorate_own_certificate_revoked 1").await;
+    wait_for_response(&a, "/metrics", 200, "\nquorate_revoked_certificates 1").await;
+    wait_for_response(&c, "/healthz", 200, "").await;
+    pay(&client_a, "5", "PartyC").await.unwrap();
+    let client_c = c.client().await;
+    until("PartyC is paid", async || balance(&client_c).await == 500).await;
+    assert!(client_c.transaction(signed_by_b).await.unwrap().is_final);
+    assert_contains(&pay(&client_a, "1", "PartyB").await.unwrap_err(), "revoked");
+
+    // The database keeps the CRL.
+    stop_all([a, b]).await;
+    remove_crl("PartyA");
+    let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
+    let refused = pay(&a.client().await, "1", "PartyB").await;
+    assert_contains(&refused.unwrap_err(), "revoked");
+    wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
+    stop_all([a, b, c, notary]).await;
+}
