@@ -10,7 +10,8 @@ use quorate_fuzz::{NOW, fixture, parts};
 use quorate_identity::pem;
 use quorate_identity::x509::{self, ChainOptions, ExtendedUsage, Pool, RevocationList};
 use quorate_identity::{
-    CertRole, Certificate, CertificatePath, KeyPair, PublicKey, X500Name, mutual_tls, validate_path,
+    CertRole, Certificate, CertificateAuthority, CertificatePath, Crl, Csr, KeyPair, PublicKey,
+    TrustStore, X500Name, mutual_tls, validate_path,
 };
 
 static CA: LazyLock<x509::Certificate> = LazyLock::new(|| {
@@ -20,10 +21,14 @@ static CA_KEY: LazyLock<x509::SigningKey> = LazyLock::new(|| {
     x509::SigningKey::from_pem(&fixture("crypto/special/org1-ca/key.pem")).unwrap()
 });
 
+static NETWORK_CA: LazyLock<CertificateAuthority> =
+    LazyLock::new(CertificateAuthority::development);
+
 fuzz_target!(|input: &[u8]| match input {
     [b'c', rest @ ..] => fabric_chain(&parts(rest)),
     [b'd', rest @ ..] => other_der(rest),
     [b'n', rest @ ..] => node_path(&parts(rest)),
+    [b'r', rest @ ..] => request_or_crl(rest),
     [b't', rest @ ..] => text(rest),
     _ => {}
 });
@@ -89,11 +94,26 @@ fn node_path(ders: &[&[u8]]) {
         return;
     };
     assert_eq!(path.to_ders(), ders);
-    let root = path.certificates().last().unwrap();
+    let trust = TrustStore::from(path.certificates().last().unwrap().clone());
     let role = path.leaf().role().unwrap_or(CertRole::NetworkMap);
-    match validate_path(&path, root, NOW, role) {
-        Ok(name) => assert_eq!(&name, path.leaf().subject()),
+    match validate_path(&path, &trust, NOW, role) {
+        Ok(name) => assert_eq!(&name, path.name()),
         Err(error) => drop(error.to_string()),
+    }
+}
+
+/// Decodes a node's CSR or a doorman's CRL, in DER or PEM.
+fn request_or_crl(bytes: &[u8]) {
+    if let Ok(request) = Csr::parse(bytes) {
+        check_name(request.name());
+    }
+    let doorman = NETWORK_CA.doorman().path().certificates().to_vec();
+    for crl in [Crl::new(bytes, doorman), Crl::from_pem(bytes)]
+        .into_iter()
+        .flatten()
+    {
+        assert_eq!(Crl::from_pem(crl.to_pem().as_bytes()).unwrap(), crl);
+        let _ = NETWORK_CA.trust().add_crl(&crl, NOW);
     }
 }
 

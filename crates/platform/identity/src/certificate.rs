@@ -1,11 +1,13 @@
 //! Parses the certificates of a Corda-style network into the fields that path validation needs.
 //!
 //! A [`Certificate`] is only known to be well formed. [`crate::path`] decides whether it is
-//! trusted. Parsing is strict: unknown critical extensions are rejected, as RFC 5280 requires, and
-//! so are subjects and issuers that are not legal names.
+//! trusted. Parsing is strict: unknown critical extensions are rejected, as RFC 5280 requires.
+//! A certificate with a role must have a legal name and an Ed25519 or P-256 key. One without a role
+//! may belong to an external CA, which can have any name and also an RSA, P-384 or P-521 key.
+
+mod fields;
 
 use std::fmt;
-use std::ops::Range;
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -14,14 +16,16 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use time::OffsetDateTime;
-use time::format_description::well_known::Rfc3339;
 use x509_parser::extensions::{GeneralName, GeneralSubtree, ParsedExtension};
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
+pub use self::fields::{CertificateName, SerialNumber};
 use crate::hash::SecureHash;
-use crate::keys::{KeyError, PublicKey, SIGNATURE_BYTES, SignatureError, SignatureScheme};
+use crate::keys::{KeyError, PublicKey};
 use crate::name::{NameError, X500Name};
+pub use crate::validity::{UnixTime, Validity};
+use crate::x509::reader::{Reader, explicit, unsigned};
+use crate::x509::{self, KeyKind, Signed};
 use crate::{der, pem};
 
 /// The maximum size of a DER certificate, in bytes.
@@ -33,78 +37,8 @@ pub const MAX_PATH_CERTIFICATES: usize = 8;
 /// The object identifier of Corda's certificate role extension, whose value is the role number.
 pub const ROLE_OID: &str = "1.3.6.1.4.1.50530.1.1";
 
-/// Object identifiers of signature algorithms.
-const ED25519_OID: &str = "1.3.101.112";
-const ECDSA_SHA256_OID: &str = "1.2.840.10045.4.3.2";
-
-/// A point in time in seconds since the Unix epoch, which is the precision of certificates.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    BorshSerialize,
-    BorshDeserialize,
-)]
-#[serde(transparent)]
-pub struct UnixTime(pub i64);
-
-impl UnixTime {
-    /// The number of seconds in a day.
-    pub const DAY: i64 = 86_400;
-
-    /// Adds `seconds`, which may be negative, saturating on overflow.
-    #[must_use]
-    pub const fn plus_seconds(self, seconds: i64) -> Self {
-        Self(self.0.saturating_add(seconds))
-    }
-
-    /// Adds `days`, which may be negative, saturating on overflow.
-    #[must_use]
-    pub const fn plus_days(self, days: i64) -> Self {
-        self.plus_seconds(days.saturating_mul(Self::DAY))
-    }
-}
-
-impl From<std::time::SystemTime> for UnixTime {
-    fn from(time: std::time::SystemTime) -> Self {
-        let seconds =
-            |duration: std::time::Duration| i64::try_from(duration.as_secs()).unwrap_or(i64::MAX);
-        match time.duration_since(std::time::UNIX_EPOCH) {
-            Ok(after) => Self(seconds(after)),
-            Err(before) => Self(-seconds(before.duration())),
-        }
-    }
-}
-
-impl fmt::Display for UnixTime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let text = OffsetDateTime::from_unix_timestamp(self.0)
-            .ok()
-            .and_then(|time| time.format(&Rfc3339).ok());
-        match text {
-            Some(text) => f.write_str(&text),
-            None => write!(f, "{} s since 1970", self.0),
-        }
-    }
-}
-
-/// The validity period of a certificate. Both ends are inclusive.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Validity {
-    /// The first second at which the certificate is valid.
-    pub not_before: UnixTime,
-    /// The last second at which the certificate is valid.
-    pub not_after: UnixTime,
-}
-
-/// The role of a certificate in Corda's certificate hierarchy. Root certificates have no role.
+/// The role of a certificate in Corda's certificate hierarchy. The root, and any intermediate CAs
+/// above the doorman, have no role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum CertRole {
@@ -151,7 +85,7 @@ impl CertRole {
     }
 
     /// Returns whether a certificate with the role `parent` may issue a certificate with this role.
-    /// `None` denotes the root.
+    /// `None` denotes the root or an intermediate CA above the doorman.
     #[must_use]
     pub const fn may_be_issued_by(self, parent: Option<Self>) -> bool {
         match self {
@@ -195,30 +129,37 @@ pub enum CertificateError {
     /// The input is not a DER-encoded X.509 version 3 certificate, or has trailing bytes.
     #[error("the data is not a single DER-encoded X.509 version 3 certificate")]
     Malformed,
-    /// The certificate's subject or issuer is not a valid legal name.
-    #[error("the {field} of the certificate is not a valid legal name")]
-    Name {
-        /// The certificate field that is not a valid legal name: `subject` or `issuer`.
-        field: &'static str,
-        /// The reason why the certificate's subject or issuer is not a valid legal name.
-        source: NameError,
-    },
+    /// The certificate has a role, but its subject is not a valid legal name.
+    #[error("the subject of the certificate is not a valid legal name")]
+    Name(#[source] NameError),
+    /// The key of a certificate without a role is too weak or unsupported.
+    #[error(
+        "the key in the certificate of {0} is unsupported; a CA must use RSA with 2048 to 8192 \
+         bits, P-256, P-384, P-521 or Ed25519"
+    )]
+    CaKey(CertificateName),
+    /// The first certificate of a path cannot identify a party.
+    #[error(
+        "the certificate path starts with {0}, which lacks a legal name or an Ed25519 or P-256 \
+         key; put the leaf certificate first"
+    )]
+    Leaf(CertificateName),
     /// The certificate's public key is malformed or uses an unsupported algorithm.
     #[error("the public key in the certificate of {subject} is invalid or unsupported")]
     Key {
         /// The subject of the certificate whose public key was rejected.
-        subject: X500Name,
+        subject: CertificateName,
         /// The reason why the public key was rejected.
         source: KeyError,
     },
     /// The certificate's signature is malformed or uses an unsupported algorithm.
     #[error(
-        "the certificate of {subject} is signed with {algorithm}, but only Ed25519 and ECDSA \
-         with SHA-256 are supported"
+        "the certificate of {subject} is signed with {algorithm}, but only Ed25519, and ECDSA \
+         and RSA with SHA-256, SHA-384 or SHA-512, are supported"
     )]
     SignatureAlgorithm {
         /// The subject of the certificate whose signature is malformed or unsupported.
-        subject: X500Name,
+        subject: CertificateName,
         /// The object identifier of the signature algorithm.
         algorithm: String,
     },
@@ -226,7 +167,7 @@ pub enum CertificateError {
     #[error("the extension {oid} of the certificate of {subject} is {problem}")]
     Extension {
         /// The subject of the certificate that has the rejected extension.
-        subject: X500Name,
+        subject: CertificateName,
         /// The object identifier of the rejected certificate extension, in dotted notation.
         oid: String,
         /// The reason why the certificate extension was rejected, such as `malformed`.
@@ -253,14 +194,12 @@ pub struct Certificate(Arc<CertificateFields>);
 
 struct CertificateFields {
     der: CertificateDer<'static>,
-    signed: Range<usize>,
-    signature_scheme: SignatureScheme,
-    /// The issuer's signature as 64 raw bytes. An ECDSA signature is converted from the DER form
-    /// that it has in the certificate.
-    signature: [u8; SIGNATURE_BYTES],
-    subject: X500Name,
-    issuer: X500Name,
-    public_key: PublicKey,
+    serial: SerialNumber,
+    subject: CertificateName,
+    issuer: CertificateName,
+    /// The `SubjectPublicKeyInfo` in DER.
+    spki: Vec<u8>,
+    public_key: Option<PublicKey>,
     validity: Validity,
     extensions: Extensions,
 }
@@ -272,6 +211,8 @@ pub(crate) struct Extensions {
     pub(crate) max_intermediates: Option<u32>,
     pub(crate) signs_certificates: bool,
     pub(crate) signs_data: bool,
+    pub(crate) signs_crls: bool,
+    pub(crate) key_id: Option<Vec<u8>>,
     pub(crate) permitted: Option<Vec<X500Name>>,
     pub(crate) excluded: Vec<X500Name>,
 }
@@ -285,40 +226,33 @@ impl Certificate {
         if der.len() > MAX_CERTIFICATE_BYTES {
             return Err(CertificateError::TooLarge { length: der.len() });
         }
-        let (rest, parsed) =
+        let (_, parsed) =
             X509Certificate::from_der(der).map_err(|_| CertificateError::Malformed)?;
-        if !rest.is_empty()
-            || parsed.version() != X509Version::V3
-            || parsed.signature_algorithm != parsed.tbs_certificate.signature
-        {
+        let (signed, serial) = read_strictly(der).ok_or(CertificateError::Malformed)?;
+        if parsed.version() != X509Version::V3 {
             return Err(CertificateError::Malformed);
         }
-        let name = |field, name| {
-            X500Name::from_parsed(name).map_err(|source| CertificateError::Name { field, source })
-        };
-        let subject = name("subject", parsed.subject())?;
-        let issuer = name("issuer", parsed.issuer())?;
-        let public_key = PublicKey::from_spki_der(parsed.public_key().raw).map_err(|source| {
-            CertificateError::Key {
-                subject: subject.clone(),
-                source,
-            }
-        })?;
-        let (signature_scheme, signature) =
-            read_signature(&parsed).ok_or_else(|| CertificateError::SignatureAlgorithm {
-                subject: subject.clone(),
-                algorithm: parsed.signature_algorithm.algorithm.to_id_string(),
-            })?;
+        let subject = CertificateName::from_parsed(parsed.subject());
+        let issuer = CertificateName::from_parsed(parsed.issuer());
         let extensions = Extensions::read(&parsed, &subject)?;
-        let signed = parsed.tbs_certificate.as_ref();
-        if der != encode_certificate(signed, signature_scheme, &parsed.signature_value.data) {
-            return Err(CertificateError::Malformed);
+        let has_role = extensions.role.is_some();
+        if has_role && subject.legal_name().is_none() {
+            X500Name::from_parsed(parsed.subject()).map_err(CertificateError::Name)?;
         }
-        let start = signed.as_ptr() as usize - der.as_ptr() as usize;
+        let spki = parsed.public_key().raw;
+        let public_key = match PublicKey::from_spki_der(spki) {
+            Ok(key) => Some(key),
+            Err(source) if has_role => return Err(CertificateError::Key { subject, source }),
+            Err(_) if is_external_ca_key(spki) => None,
+            Err(_) => return Err(CertificateError::CaKey(subject)),
+        };
+        if signed.secure_algorithm().is_none() {
+            let algorithm = parsed.signature_algorithm.algorithm.to_id_string();
+            return Err(CertificateError::SignatureAlgorithm { subject, algorithm });
+        }
         Ok(Self(Arc::new(CertificateFields {
-            signed: start..start + signed.len(),
-            signature_scheme,
-            signature,
+            serial,
+            spki: spki.to_vec(),
             subject,
             issuer,
             public_key,
@@ -360,22 +294,35 @@ impl Certificate {
         &self.0.der
     }
 
-    /// Returns the legal name of the certificate's subject.
+    /// Returns the name of the certificate's subject.
     #[must_use]
-    pub fn subject(&self) -> &X500Name {
+    pub fn subject(&self) -> &CertificateName {
         &self.0.subject
     }
 
     /// Returns the issuer name that the certificate states. The name is not verified.
     #[must_use]
-    pub fn issuer(&self) -> &X500Name {
+    pub fn issuer(&self) -> &CertificateName {
         &self.0.issuer
     }
 
-    /// Returns the certified public key.
+    /// Returns the certified public key, or `None` if it is neither an Ed25519 nor a P-256 key.
     #[must_use]
-    pub fn public_key(&self) -> &PublicKey {
-        &self.0.public_key
+    pub fn public_key(&self) -> Option<&PublicKey> {
+        self.0.public_key.as_ref()
+    }
+
+    /// Returns the SHA-256 hash of the `SubjectPublicKeyInfo`, which distinguishes CAs that have
+    /// the same name.
+    #[must_use]
+    pub fn key_hash(&self) -> SecureHash {
+        SecureHash::sha256(&self.0.spki)
+    }
+
+    /// Returns the number under which the issuer's CRL would list this certificate.
+    #[must_use]
+    pub fn serial(&self) -> &SerialNumber {
+        &self.0.serial
     }
 
     /// Returns the validity period of the certificate.
@@ -384,7 +331,7 @@ impl Certificate {
         self.0.validity
     }
 
-    /// Returns the certificate's role, or `None` for a root certificate.
+    /// Returns the certificate's role, or `None` for a CA above the doorman.
     #[must_use]
     pub fn role(&self) -> Option<CertRole> {
         self.0.extensions.role
@@ -400,47 +347,38 @@ impl Certificate {
         &self.0.extensions
     }
 
-    /// Verifies this certificate's signature with the public key of `issuer`.
-    pub(crate) fn verify_issued_by(&self, issuer: &Self) -> Result<(), SignatureError> {
-        let key = issuer.public_key();
-        if key.scheme() != self.0.signature_scheme {
-            return Err(SignatureError::Mismatch {
-                key: key.to_string_short(),
-            });
-        }
-        key.verify_any_form(&self.0.der[self.0.signed.clone()], &self.0.signature)
+    /// Returns whether this certificate names `issuer` and is signed with its key.
+    #[must_use]
+    pub fn is_issued_by(&self, issuer: &Self) -> bool {
+        self.issuer() == issuer.subject() && issuer.has_signed(self.der())
+    }
+
+    /// Returns whether the certified key signed `der`, which is a certificate or a CRL.
+    pub(crate) fn has_signed(&self, der: &[u8]) -> bool {
+        Signed::read(der).is_some_and(|signed| signed.is_signed_by(&self.0.spki))
     }
 }
 
-/// Builds the canonical DER encoding of a certificate from its signed part and its signature. The
-/// signature does not cover the outer encoding, and the parser tolerates non-DER tags. The input is
-/// therefore compared with this encoding, so that each certificate has only one accepted form.
-fn encode_certificate(signed: &[u8], scheme: SignatureScheme, signature: &[u8]) -> Vec<u8> {
-    // id-Ed25519 (RFC 8410) and ecdsa-with-SHA256 (RFC 5758), both without parameters.
-    let algorithm: &[u8] = match scheme {
-        SignatureScheme::Ed25519 => &[0x2b, 0x65, 0x70],
-        SignatureScheme::EcdsaP256 => &[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x04, 0x03, 0x02],
-    };
-    let algorithm = der::sequence(&[&der::element(der::OBJECT_IDENTIFIER, algorithm)]);
-    der::sequence(&[signed, &algorithm, &der::bit_string(signature)])
+/// Reads the parts for which `x509-parser` is too tolerant. The signature does not cover the outer
+/// encoding, so only one form is accepted. A negative serial number could not be revoked.
+fn read_strictly(der: &[u8]) -> Option<(Signed<'_>, SerialNumber)> {
+    let signed = Signed::read(der)?;
+    let mut fields = Reader::new(signed.body.content);
+    fields.expect(explicit(0))?;
+    let serial = SerialNumber::from_bytes(unsigned(fields.integer()?)?);
+    (fields.element()?.raw == signed.algorithm.raw).then_some((signed, serial))
 }
 
-fn read_signature(
-    parsed: &X509Certificate<'_>,
-) -> Option<(SignatureScheme, [u8; SIGNATURE_BYTES])> {
-    let bytes = &*parsed.signature_value.data;
-    match parsed.signature_algorithm.algorithm.to_id_string().as_str() {
-        ED25519_OID => Some((SignatureScheme::Ed25519, bytes.try_into().ok()?)),
-        ECDSA_SHA256_OID => {
-            let signature = p256::ecdsa::Signature::from_der(bytes).ok()?;
-            Some((SignatureScheme::EcdsaP256, signature.to_bytes().into()))
-        }
-        _ => None,
-    }
+fn is_external_ca_key(spki: &[u8]) -> bool {
+    x509::PublicKey::from_spki_der(spki)
+        .is_ok_and(|key| matches!(key.kind(), KeyKind::Rsa | KeyKind::Ecdsa(_)) && !key.is_weak())
 }
 
 impl Extensions {
-    fn read(parsed: &X509Certificate<'_>, subject: &X500Name) -> Result<Self, CertificateError> {
+    fn read(
+        parsed: &X509Certificate<'_>,
+        subject: &CertificateName,
+    ) -> Result<Self, CertificateError> {
         let mut extensions = Self::default();
         let mut seen = Vec::new();
         for extension in parsed.extensions() {
@@ -465,6 +403,10 @@ impl Extensions {
                 ParsedExtension::KeyUsage(usage) => {
                     extensions.signs_certificates = usage.key_cert_sign();
                     extensions.signs_data = usage.digital_signature();
+                    extensions.signs_crls = usage.crl_sign();
+                }
+                ParsedExtension::SubjectKeyIdentifier(id) => {
+                    extensions.key_id = Some(id.0.to_vec())
                 }
                 ParsedExtension::NameConstraints(constraints) => {
                     let problem = "a name constraint on something other than complete legal names";
@@ -482,7 +424,6 @@ impl Extensions {
                 // restrictive.
                 ParsedExtension::ExtendedKeyUsage(_)
                 | ParsedExtension::SubjectAlternativeName(_)
-                | ParsedExtension::SubjectKeyIdentifier(_)
                 | ParsedExtension::AuthorityKeyIdentifier(_) => {}
                 ParsedExtension::ParseError { .. } => return Err(invalid("malformed")),
                 _ if extension.critical => return Err(invalid("critical but unsupported")),
@@ -490,11 +431,15 @@ impl Extensions {
             }
             seen.push(oid);
         }
+        // An external CA without a key usage is unrestricted (RFC 5280, 6.1.4 n).
+        if extensions.role.is_none() && matches!(parsed.key_usage(), Ok(None)) {
+            (extensions.signs_certificates, extensions.signs_crls) = (true, true);
+        }
         Ok(extensions)
     }
 }
 
-fn read_role(value: &[u8]) -> Option<CertRole> {
+pub(crate) fn read_role(value: &[u8]) -> Option<CertRole> {
     match value {
         [der::INTEGER, 1, number] => CertRole::from_number(*number),
         _ => None,
@@ -532,7 +477,7 @@ impl fmt::Debug for Certificate {
 /// A list of certificates from the leaf (first) towards the root.
 ///
 /// The root may be the last element or may be omitted, since the validator already has it. The
-/// order is not checked until [`crate::path::validate_path`] runs. A path is serialised as a list
+/// order is not checked until [`crate::validate_path`] runs. A path is serialised as a list
 /// of DER byte strings in borsh and as a list of base64 strings in serde. Deserialisation enforces
 /// the size limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -542,10 +487,43 @@ impl CertificatePath {
     /// Creates a path from certificates, leaf first.
     ///
     /// # Errors
-    /// Returns [`CertificateError::PathLength`] if the list is empty or too long.
+    /// Returns an error if the list is empty or too long, or if the leaf lacks a legal name or an
+    /// Ed25519 or P-256 key.
     pub fn new(certificates: Vec<Certificate>) -> Result<Self, CertificateError> {
         check_path_length(certificates.len())?;
+        let leaf = &certificates[0];
+        if leaf.subject().legal_name().is_none() || leaf.public_key().is_none() {
+            return Err(CertificateError::Leaf(leaf.subject().clone()));
+        }
         Ok(Self(certificates))
+    }
+
+    /// Parses a path from PEM certificates, leaf first.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Certificate::from_pem`] and [`CertificatePath::new`].
+    pub fn from_pem(text: &[u8]) -> Result<Self, CertificateError> {
+        Self::new(Certificate::from_pem(text)?)
+    }
+
+    /// Encodes the certificates as PEM, leaf first.
+    #[must_use]
+    pub fn to_pem(&self) -> String {
+        self.0.iter().map(Certificate::to_pem).collect()
+    }
+
+    /// Returns the legal name in the leaf certificate.
+    #[must_use]
+    pub fn name(&self) -> &X500Name {
+        let name = self.leaf().subject().legal_name();
+        name.expect("the leaf is checked on construction")
+    }
+
+    /// Returns the public key in the leaf certificate.
+    #[must_use]
+    pub fn public_key(&self) -> &PublicKey {
+        let key = self.leaf().public_key();
+        key.expect("the leaf is checked on construction")
     }
 
     /// Parses a path from DER-encoded certificates, leaf first.
@@ -585,7 +563,7 @@ impl CertificatePath {
     }
 }
 
-fn check_path_length(length: usize) -> Result<(), CertificateError> {
+pub(crate) fn check_path_length(length: usize) -> Result<(), CertificateError> {
     if length == 0 || length > MAX_PATH_CERTIFICATES {
         return Err(CertificateError::PathLength { length });
     }
@@ -614,21 +592,31 @@ impl BorshSerialize for CertificatePath {
 
 impl BorshDeserialize for CertificatePath {
     fn deserialize_reader<R: std::io::Read>(reader: &mut R) -> std::io::Result<Self> {
-        let invalid =
-            |error: CertificateError| std::io::Error::new(std::io::ErrorKind::InvalidData, error);
-        // Both lengths are checked against their limits before allocating.
-        let count = u32::deserialize_reader(reader)? as usize;
-        check_path_length(count).map_err(invalid)?;
-        let mut certificates = Vec::with_capacity(count);
-        for _ in 0..count {
-            let length = u32::deserialize_reader(reader)? as usize;
-            if length > MAX_CERTIFICATE_BYTES {
-                return Err(invalid(CertificateError::TooLarge { length }));
-            }
-            let mut der = vec![0; length];
-            reader.read_exact(&mut der)?;
-            certificates.push(Certificate::from_der(&der).map_err(invalid)?);
-        }
-        Self::new(certificates).map_err(invalid)
+        Self::new(decode_certificates(reader)?).map_err(invalid_data)
     }
+}
+
+/// Decodes a borsh list of DER certificates. Checks both lengths before allocating.
+pub(crate) fn decode_certificates(
+    reader: &mut impl std::io::Read,
+) -> std::io::Result<Vec<Certificate>> {
+    let count = u32::deserialize_reader(reader)? as usize;
+    check_path_length(count).map_err(invalid_data)?;
+    let mut certificates = Vec::with_capacity(count);
+    for _ in 0..count {
+        let length = u32::deserialize_reader(reader)? as usize;
+        if length > MAX_CERTIFICATE_BYTES {
+            return Err(invalid_data(CertificateError::TooLarge { length }));
+        }
+        let mut der = vec![0; length];
+        reader.read_exact(&mut der)?;
+        certificates.push(Certificate::from_der(&der).map_err(invalid_data)?);
+    }
+    Ok(certificates)
+}
+
+pub(crate) fn invalid_data(
+    error: impl std::error::Error + Send + Sync + 'static,
+) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::InvalidData, error)
 }

@@ -37,11 +37,10 @@ impl Identity {
     /// Returns an error if the leaf certificate certifies a different key.
     pub fn new(key: impl Into<SigningKey>, path: CertificatePath) -> Result<Self, KeyMismatch> {
         let key = key.into();
-        let leaf = path.leaf();
-        if leaf.public_key() != key.public() {
+        if path.public_key() != key.public() {
             return Err(KeyMismatch {
-                subject: leaf.subject().clone(),
-                certified: leaf.public_key().to_string_short(),
+                subject: path.name().clone(),
+                certified: path.public_key().to_string_short(),
                 held: key.public().to_string_short(),
             });
         }
@@ -69,7 +68,7 @@ impl Identity {
     /// Returns the legal name in the identity's leaf certificate.
     #[must_use]
     pub fn name(&self) -> &X500Name {
-        self.path.leaf().subject()
+        self.path.name()
     }
 
     /// Returns the identity as a party: its legal name and public key.

@@ -3,6 +3,7 @@
 //! [`read`] checks that the private key matches a certificate. It does not decide whether that
 //! certificate is trusted or has the right role, which a node validates at startup.
 
+use std::cmp::Reverse;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
@@ -100,8 +101,9 @@ impl From<Pkcs12Error> for KeyFileError {
 
 /// Reads one entry from the combined content of PKCS#12 and PEM files.
 ///
-/// `password` and `alias` apply to PKCS#12. With a private key, the entry gets the key's certificate
-/// followed by its issuers. Without one, it gets the certificates in their original order.
+/// `password` and `alias` apply to PKCS#12. With a private key, the entry gets the key's newest
+/// certificate followed by its issuers. Without one, it gets the certificates in their original
+/// order.
 ///
 /// # Errors
 /// Returns an error if a file cannot be decoded within the limits, or if the files do not contain
@@ -220,40 +222,71 @@ pub fn assemble(
     private_key: Option<Zeroizing<Vec<u8>>>,
     certificates: Vec<Vec<u8>>,
 ) -> Result<Entry, KeyFileError> {
-    let mut parsed = Vec::new();
-    for der in &certificates {
-        match X509Certificate::from_der(der) {
-            Ok(([], certificate)) if der.len() <= MAX_CERTIFICATE_BYTES => parsed.push(certificate),
-            _ => return Err(KeyFileError::Certificate),
-        }
-    }
-    if parsed.is_empty() {
-        return Err(KeyFileError::Certificate);
-    }
-    let certificates = match &private_key {
-        Some(key) => chain_of(key, &parsed)?,
-        None => certificates.clone(),
-    };
-    if certificates.len() > MAX_PATH_CERTIFICATES {
-        return Err(KeyFileError::TooLarge);
-    }
+    let public = private_key.as_ref().map(|key| public_key_of(key));
     Ok(Entry {
-        certificates,
+        certificates: order(public.transpose()?.as_deref(), &certificates)?,
         private_key,
     })
 }
 
-/// Returns the certificate of a private key, followed by its issuers.
-fn chain_of(
-    pkcs8: &[u8],
-    certificates: &[X509Certificate<'_>],
-) -> Result<Vec<Vec<u8>>, KeyFileError> {
+/// Returns `existing` with other certificates for the same key, which may be in an HSM. Only a
+/// trusted certificate, which has neither a private key nor issuers, can change its key.
+///
+/// # Errors
+/// As for [`assemble`].
+pub fn with_certificates(
+    existing: &Entry,
+    certificates: Vec<Vec<u8>>,
+) -> Result<Entry, KeyFileError> {
+    match (&existing.private_key, existing.certificates.as_slice()) {
+        (None, [leaf, _, ..]) => Ok(Entry {
+            certificates: order(Some(parse(leaf)?.public_key().raw), &certificates)?,
+            private_key: None,
+        }),
+        (key, _) => assemble(key.clone(), certificates),
+    }
+}
+
+fn parse(der: &[u8]) -> Result<X509Certificate<'_>, KeyFileError> {
+    match X509Certificate::from_der(der) {
+        Ok(([], certificate)) if der.len() <= MAX_CERTIFICATE_BYTES => Ok(certificate),
+        _ => Err(KeyFileError::Certificate),
+    }
+}
+
+/// Returns the `SubjectPublicKeyInfo` of a private key.
+fn public_key_of(pkcs8: &[u8]) -> Result<Vec<u8>, KeyFileError> {
     let key = any_supported_type(&PrivateKeyDer::Pkcs8(pkcs8.into()))
         .map_err(|_| KeyFileError::UnsupportedKey)?;
     let public = key.public_key().ok_or(KeyFileError::UnsupportedKey)?;
-    let leaf = certificates
-        .iter()
-        .find(|c| c.public_key().raw == &public[..]);
+    Ok(public.to_vec())
+}
+
+/// Checks the certificates, and returns the chain of `public`, or else all of them.
+fn order(public: Option<&[u8]>, certificates: &[Vec<u8>]) -> Result<Vec<Vec<u8>>, KeyFileError> {
+    let parsed = certificates.iter().map(|der| parse(der));
+    let mut parsed = parsed.collect::<Result<Vec<_>, _>>()?;
+    if parsed.is_empty() {
+        return Err(KeyFileError::Certificate);
+    }
+    // After a renewal, a key has several certificates. Prefer the one that was issued last.
+    parsed.sort_by_key(|c| Reverse((c.validity().not_before, c.validity().not_after)));
+    let ordered = match public {
+        Some(public) => chain_of(public, &parsed)?,
+        None => certificates.to_vec(),
+    };
+    if ordered.len() > MAX_PATH_CERTIFICATES {
+        return Err(KeyFileError::TooLarge);
+    }
+    Ok(ordered)
+}
+
+/// Returns the first certificate of a public key, followed by its issuers.
+fn chain_of(
+    public: &[u8],
+    certificates: &[X509Certificate<'_>],
+) -> Result<Vec<Vec<u8>>, KeyFileError> {
+    let leaf = certificates.iter().find(|c| c.public_key().raw == public);
     let mut next = Some(leaf.ok_or(KeyFileError::Mismatch)?);
     let mut unused = Vec::from_iter(certificates);
     let mut chain = Vec::new();

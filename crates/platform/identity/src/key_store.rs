@@ -28,6 +28,7 @@ use crate::hash::SecureHash;
 use crate::identity::{Identity, KeyMismatch};
 use crate::keys::{KeyError, KeyPair, PublicKey};
 use crate::signing::{RemoteError, SigningKey};
+use crate::trust::{TrustError, TrustStore};
 
 /// The maximum size of a key store file, in bytes.
 pub const MAX_KEY_STORE_BYTES: u64 = 1_048_576;
@@ -195,6 +196,14 @@ pub enum KeyStoreError {
         /// The fingerprints of the certificate's public key and of the stored private key.
         source: KeyMismatch,
     },
+    /// The certificates in a trust store cannot be used as roots.
+    #[error("the trust store {} is invalid", .path.display())]
+    Roots {
+        /// The path of the trust store.
+        path: PathBuf,
+        /// The reason why the roots were rejected.
+        source: TrustError,
+    },
     /// The key store to be written has more than [`MAX_ENTRIES`] entries.
     #[error("cannot write the key store {}: {count} entries exceed the limit of {MAX_ENTRIES}",
         .path.display())]
@@ -262,6 +271,11 @@ impl KeyStore {
         self.entries.insert(alias.to_owned(), entry);
     }
 
+    /// Removes the entry stored under `alias`, if there is one.
+    pub fn remove(&mut self, alias: &str) {
+        self.entries.remove(alias);
+    }
+
     /// Returns the entry stored under `alias`.
     #[must_use]
     pub fn entry(&self, alias: &str) -> Option<&Entry> {
@@ -314,6 +328,17 @@ impl KeyStore {
     /// password is wrong.
     pub fn read(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
         SealedFile::parse(path, &read_limited(path)?)?.open(path, password)
+    }
+
+    /// Like [`KeyStore::read`], but returns an empty key store if the file does not exist.
+    ///
+    /// # Errors
+    /// Returns an error if the file exists and cannot be read.
+    pub fn read_or_new(path: &Path, password: &str) -> Result<Self, KeyStoreError> {
+        match Self::read(path, password) {
+            Err(KeyStoreError::Missing { .. }) => Ok(Self::new()),
+            other => other,
+        }
     }
 
     fn seal(&self, password: &str) -> Vec<u8> {
@@ -587,7 +612,7 @@ impl KeyStoreReader {
                     })?
             }
             (None, Some(find)) => {
-                find(certificates.leaf().public_key()).map_err(|source| KeyStoreError::Hsm {
+                find(certificates.public_key()).map_err(|source| KeyStoreError::Hsm {
                     path: path.clone(),
                     alias: alias.clone(),
                     source,
@@ -607,14 +632,14 @@ impl KeyStoreReader {
 /// A function that finds the HSM key that belongs to a public key.
 pub(crate) type HsmKeyLookup<'a> = dyn Fn(&PublicKey) -> Result<SigningKey, RemoteError> + 'a;
 
-/// Writes a key store with the given identities, by alias. For a private key that is in an HSM,
-/// only the certificates are stored.
+/// Writes identities to a key store, by alias, and keeps its other entries. For a private key that
+/// is in an HSM, only the certificates are stored.
 pub(crate) fn write_identities(
     path: &Path,
     password: &str,
     identities: &[(&str, &Identity)],
 ) -> Result<(), KeyStoreError> {
-    let mut store = KeyStore::new();
+    let mut store = KeyStore::read_or_new(path, password)?;
     for (alias, identity) in identities {
         let private_key = identity.key().pair().map(KeyPair::to_pkcs8);
         store.insert(alias, identity.path().to_ders(), private_key);
@@ -622,18 +647,59 @@ pub(crate) fn write_identities(
     store.write(path, password)
 }
 
-pub(crate) fn read_trust_store(path: &Path, password: &str) -> Result<Certificate, KeyStoreError> {
-    let root = KeyStoreReader::open(path, password)?.certificate_path(ROOT_ALIAS)?;
-    Ok(root.leaf().clone())
+/// Reads the roots of a trust store: the first certificate of each entry whose alias starts with
+/// `cordarootca`, in the order of the aliases.
+///
+/// # Errors
+/// Returns an error if the file cannot be read, or has no root or an invalid one.
+pub fn read_trust_store(path: &Path, password: &str) -> Result<TrustStore, KeyStoreError> {
+    let store = KeyStore::read(path, password)?;
+    let path = path.to_owned();
+    let mut roots = Vec::new();
+    for (alias, entry) in store.entries {
+        if alias.starts_with(ROOT_ALIAS)
+            && let Some(der) = entry.certificates.first()
+        {
+            match Certificate::from_der(der) {
+                Ok(root) => roots.push(root),
+                Err(source) => {
+                    return Err(KeyStoreError::Certificate {
+                        path,
+                        alias,
+                        source,
+                    });
+                }
+            }
+        }
+    }
+    if roots.is_empty() {
+        let alias = ROOT_ALIAS.to_owned();
+        return Err(KeyStoreError::MissingEntry { path, alias });
+    }
+    TrustStore::new(roots).map_err(|source| KeyStoreError::Roots { path, source })
 }
 
-pub(crate) fn write_trust_store(
+/// Replaces the roots in a trust store with those of `trust`, under the aliases `cordarootca`,
+/// `cordarootca-2` and so on. Other entries are kept. CRLs are not stored.
+///
+/// # Errors
+/// Returns an error if the file has another password or cannot be written.
+pub fn write_trust_store(
     path: &Path,
     password: &str,
-    root: &Certificate,
+    trust: &TrustStore,
 ) -> Result<(), KeyStoreError> {
-    let mut store = KeyStore::new();
-    store.insert(ROOT_ALIAS, vec![root.der().to_vec()], None);
+    let mut store = KeyStore::read_or_new(path, password)?;
+    store
+        .entries
+        .retain(|alias, _| !alias.starts_with(ROOT_ALIAS));
+    for (number, root) in (1..).zip(trust.roots()) {
+        let alias = match number {
+            1 => ROOT_ALIAS.to_owned(),
+            _ => format!("{ROOT_ALIAS}-{number}"),
+        };
+        store.insert(&alias, vec![root.der().to_vec()], None);
+    }
     store.write(path, password)
 }
 

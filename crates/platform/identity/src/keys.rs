@@ -291,18 +291,9 @@ impl PublicKey {
                 key: self.to_string_short(),
             });
         }
-        self.verify_any_form(message, &signature.0)
-    }
-
-    /// Like [`PublicKey::verify`], but also accepts high-S signatures, as X.509 does.
-    pub(crate) fn verify_any_form(
-        &self,
-        message: &[u8],
-        signature: &[u8],
-    ) -> Result<(), SignatureError> {
         self.0
             .parsed
-            .verify_sig(message, signature)
+            .verify_sig(message, &signature.0)
             .map_err(|_| SignatureError::Mismatch {
                 key: self.to_string_short(),
             })

@@ -31,7 +31,7 @@ pub fn generate(
         .iter()
         .map(|name| {
             let keys = NodeKeys::generate(&ca, name, SignatureScheme::EcdsaP256, now)?;
-            Ok(TlsParty::new(keys.tls().clone(), ca.root().clone()))
+            Ok(TlsParty::new(keys.tls().clone(), ca.trust()))
         })
         .collect()
 }
@@ -46,10 +46,10 @@ pub fn load(
     (key_store, key_store_password): (&Path, &str),
     (trust_store, trust_store_password): (&Path, &str),
 ) -> Result<TlsParty, KeyStoreError> {
-    let root = key_store::read_trust_store(trust_store, trust_store_password)?;
+    let trust = key_store::read_trust_store(trust_store, trust_store_password)?;
     let keys = KeyStoreReader::open(key_store, key_store_password)?;
     let identity = keys.identity(KeyPurpose::Tls.alias(), None)?;
-    Ok(TlsParty::new(identity, root))
+    Ok(TlsParty::new(identity, trust))
 }
 
 /// Writes the key store and the trust store that [`load`] reads, creating their directories
@@ -65,7 +65,7 @@ pub fn save(
     for path in [key_store, trust_store] {
         key_store::create_private_dir(path.parent().unwrap_or(Path::new(".")))?;
     }
-    key_store::write_trust_store(trust_store, trust_store_password, party.trust_root())?;
+    key_store::write_trust_store(trust_store, trust_store_password, party.trust())?;
     let identities = [(KeyPurpose::Tls.alias(), party.identity())];
     key_store::write_identities(key_store, key_store_password, &identities)
 }

@@ -1,5 +1,5 @@
 //! The keys of one node (its node CA, legal identity, TLS key and, for a notary, the service
-//! identity) and its trust root, stored in three files in the `certificates` directory.
+//! identity) and its trusted roots, stored in three files in the `certificates` directory.
 //!
 //! The file names and aliases follow Corda's, so that operators can use Corda's documentation.
 //! [`crate::key_store`] encrypts and replaces the files.
@@ -13,8 +13,9 @@ use crate::key_store::{self, HsmKeyLookup, KeyStoreError, KeyStoreReader};
 use crate::keys::{KeyPair, PublicKey, SignatureScheme};
 use crate::name::X500Name;
 use crate::party::Party;
-use crate::path::{PathError, validate_path};
+use crate::path::PathError;
 use crate::signing::{RemoteError, SigningKey};
+use crate::trust::{TrustStore, validate_path};
 
 /// The name of the key store file for the node CA, the legal identity and the notary service
 /// identity.
@@ -23,7 +24,7 @@ pub const NODE_KEY_STORE: &str = "nodekeystore.json";
 /// The name of the key store file for the TLS key.
 pub const SSL_KEY_STORE: &str = "sslkeystore.json";
 
-/// The name of the trust store file, which contains the network's root certificate.
+/// The name of the trust store file, which contains the network's root certificates.
 pub const TRUST_STORE: &str = "truststore.json";
 
 /// The key store password of development nodes, the same as Corda's. Not a secret.
@@ -122,14 +123,14 @@ impl KeyProvider for FileKeyProvider {
     }
 }
 
-/// All private keys and certificates of one node, and the root certificate that the node trusts.
+/// All private keys and certificates of one node, and the root certificates that the node trusts.
 #[derive(Debug, Clone)]
 pub struct NodeKeys {
     node_ca: Identity,
     legal_identity: Identity,
     tls: Identity,
     notary_service: Option<Identity>,
-    trust_root: Certificate,
+    trust: TrustStore,
 }
 
 impl NodeKeys {
@@ -173,11 +174,25 @@ impl NodeKeys {
         let node_ca = Identity::new_unchecked(key, path);
         let identity = generate_key(KeyPurpose::LegalIdentity, scheme)?;
         let tls = generate_key(KeyPurpose::Tls, SignatureScheme::EcdsaP256)?;
+        Self::issue(node_ca, identity, tls, ca.trust(), now)
+    }
+
+    /// Has a certified node CA issue certificates for a legal identity key and a TLS key.
+    ///
+    /// # Errors
+    /// Returns an error if the node CA's certificate is not valid at `now`, or its HSM fails.
+    pub fn issue(
+        node_ca: Identity,
+        identity: SigningKey,
+        tls: SigningKey,
+        trust: TrustStore,
+        now: UnixTime,
+    ) -> Result<Self, IssueError> {
         Ok(Self {
             legal_identity: node_ca.issue_end_entity(CertRole::LegalIdentity, identity, now)?,
             tls: node_ca.issue_end_entity(CertRole::Tls, tls, now)?,
             notary_service: None,
-            trust_root: ca.root().clone(),
+            trust,
             node_ca,
         })
     }
@@ -244,10 +259,24 @@ impl NodeKeys {
         self.notary_service.as_ref()
     }
 
-    /// Returns the network's root certificate.
+    /// Returns the roots and CRLs with which the node validates certificates.
     #[must_use]
-    pub fn trust_root(&self) -> &Certificate {
-        &self.trust_root
+    pub fn trust(&self) -> &TrustStore {
+        &self.trust
+    }
+
+    /// Replaces the trust store.
+    #[must_use]
+    pub fn with_trust(mut self, trust: TrustStore) -> Self {
+        self.trust = trust;
+        self
+    }
+
+    /// Returns the trusted root of the node's legal identity, or the first root if it has none.
+    #[must_use]
+    pub fn root(&self) -> &Certificate {
+        let own = self.trust.root_of(self.legal_identity.path());
+        own.unwrap_or(&self.trust.roots()[0])
     }
 
     /// Returns the names under which peers can address this node: its legal name and the name of
@@ -266,18 +295,19 @@ impl NodeKeys {
     /// # Errors
     /// Returns an error for the first path that is not valid at `now`.
     pub fn validate(&self, now: UnixTime) -> Result<(), PathError> {
-        let root = &self.trust_root;
+        // A node must be able to start in order to fetch CRLs.
+        let trust = &self.trust.clone().with_strict(false);
         let identity = self.legal_identity.path();
-        validate_path(identity, root, now, CertRole::LegalIdentity)?;
-        let tls_name = validate_path(self.tls.path(), root, now, CertRole::Tls)?;
+        validate_path(identity, trust, now, CertRole::LegalIdentity)?;
+        let tls_name = validate_path(self.tls.path(), trust, now, CertRole::Tls)?;
         if tls_name != *self.name() {
             return Err(PathError::NameNotPermitted {
-                issuer: self.name().clone(),
-                subject: tls_name,
+                issuer: self.name().clone().into(),
+                subject: tls_name.into(),
             });
         }
         if let Some(service) = &self.notary_service {
-            validate_path(service.path(), root, now, CertRole::ServiceIdentity)?;
+            validate_path(service.path(), trust, now, CertRole::ServiceIdentity)?;
         }
         Ok(())
     }
@@ -302,14 +332,14 @@ impl NodeKeys {
     }
 
     /// Writes the node's two key stores and its trust store to `directory`, creating it (mode 0700)
-    /// if necessary.
+    /// if necessary. Entries with other aliases are kept.
     ///
     /// Each file is replaced atomically, and any mix of old and new files of the same node is
     /// consistent. The node key store is written last, because [`NodeKeys::exists_in`] checks for
     /// it.
     ///
     /// # Errors
-    /// Returns an error if a file cannot be written.
+    /// Returns an error if a file has another password or cannot be written.
     pub fn save(
         &self,
         directory: &Path,
@@ -318,7 +348,7 @@ impl NodeKeys {
     ) -> Result<(), KeyStoreError> {
         key_store::create_private_dir(directory)?;
         let trust_store = directory.join(TRUST_STORE);
-        key_store::write_trust_store(&trust_store, trust_store_password, &self.trust_root)?;
+        key_store::write_trust_store(&trust_store, trust_store_password, &self.trust)?;
 
         let tls = [(KeyPurpose::Tls.alias(), &self.tls)];
         key_store::write_identities(&directory.join(SSL_KEY_STORE), key_store_password, &tls)?;
@@ -370,7 +400,7 @@ impl NodeKeys {
                 .then_some(&find as &HsmKeyLookup<'_>);
             store.identity(purpose.alias(), hsm_lookup)
         };
-        let trust_root =
+        let trust =
             key_store::read_trust_store(&directory.join(TRUST_STORE), trust_store_password)?;
         let ssl = KeyStoreReader::open(&directory.join(SSL_KEY_STORE), key_store_password)?;
         let tls = identity(&ssl, KeyPurpose::Tls)?;
@@ -384,7 +414,7 @@ impl NodeKeys {
             legal_identity: identity(&node, KeyPurpose::LegalIdentity)?,
             tls,
             notary_service,
-            trust_root,
+            trust,
         })
     }
 }

@@ -3,11 +3,13 @@
 //! The rules are those of RFC 5280 (signatures, validity, basic constraints, path length, key usage
 //! and name constraints) plus Corda's role hierarchy: root, doorman, node CA, and below the node CA
 //! a legal identity and a TLS certificate. The caller always states the expected role, so that a
-//! stolen TLS key cannot sign transactions.
+//! stolen TLS key cannot sign transactions. CAs without a role are allowed only between the root
+//! and the doorman or network map signer.
 //!
-//! All functions are pure and take the current time as an argument. Revocation is not supported.
+//! All functions are pure and take the current time as an argument. [`crate::trust`] adds
+//! revocation.
 
-use crate::certificate::{CertRole, Certificate, CertificatePath, MAX_PATH_CERTIFICATES, UnixTime};
+use crate::certificate::{CertRole, Certificate, CertificateName, SerialNumber, UnixTime};
 use crate::name::X500Name;
 
 /// The reason why a certificate path is invalid.
@@ -24,11 +26,11 @@ pub enum PathError {
     )]
     UntrustedRoot {
         /// The subject of the leaf certificate.
-        subject: X500Name,
+        subject: CertificateName,
         /// The issuer of the last certificate in the path.
-        issuer: X500Name,
-        /// The subject of the trusted root.
-        root: X500Name,
+        issuer: CertificateName,
+        /// The subject of the first trusted root.
+        root: CertificateName,
     },
     /// A certificate's issuer is not the subject of the next certificate in the path.
     #[error(
@@ -37,19 +39,19 @@ pub enum PathError {
     )]
     BrokenChain {
         /// The subject of the certificate whose issuer is not next in the path.
-        subject: X500Name,
+        subject: CertificateName,
         /// The issuer that the certificate names.
-        issuer: X500Name,
+        issuer: CertificateName,
         /// The subject of the next certificate in the path.
-        next: X500Name,
+        next: CertificateName,
     },
     /// A certificate's signature was not made with its issuer's key.
     #[error("the certificate of {subject} was not signed by the key of {issuer}")]
     BadSignature {
         /// The subject of the certificate whose signature is invalid.
-        subject: X500Name,
+        subject: CertificateName,
         /// The issuer that the certificate names.
-        issuer: X500Name,
+        issuer: CertificateName,
     },
     /// A certificate in the path is not valid yet.
     #[error(
@@ -58,7 +60,7 @@ pub enum PathError {
     )]
     NotYetValid {
         /// The subject of the certificate that is not valid yet.
-        subject: X500Name,
+        subject: CertificateName,
         /// The start of the certificate's validity period.
         not_before: UnixTime,
         /// The time at which the certificate path was validated.
@@ -71,7 +73,7 @@ pub enum PathError {
     )]
     Expired {
         /// The subject of the certificate that has expired.
-        subject: X500Name,
+        subject: CertificateName,
         /// The end of the certificate's validity period.
         not_after: UnixTime,
         /// The time at which the certificate path was validated.
@@ -81,15 +83,15 @@ pub enum PathError {
     #[error("the certificate of {subject} was issued by {issuer}, which is not a CA")]
     NotACa {
         /// The name of the issuer that is not a CA.
-        issuer: X500Name,
+        issuer: CertificateName,
         /// The subject of the issued certificate.
-        subject: X500Name,
+        subject: CertificateName,
     },
     /// The path violates the path length constraint of a CA.
     #[error("{issuer} allows {allowed} subordinate CAs, but the path has {found}")]
     TooLong {
         /// The name of the CA that has the path length constraint.
-        issuer: X500Name,
+        issuer: CertificateName,
         /// The number of subordinate CAs that the constraint allows.
         allowed: u32,
         /// The number of subordinate CAs in the path.
@@ -99,16 +101,16 @@ pub enum PathError {
     #[error("the name constraints of {issuer} do not permit the name {subject}")]
     NameNotPermitted {
         /// The name of the CA that has the name constraints.
-        issuer: X500Name,
+        issuer: CertificateName,
         /// The subject name that is not permitted.
-        subject: X500Name,
+        subject: CertificateName,
     },
     /// A certificate has a Corda role that a CA with its issuer's role is not allowed to certify.
     #[error("the certificate of {subject} has the role {}, which cannot be issued by a \
          certificate with the role {}", role_text(*.role), role_text(*.issuer_role))]
     RoleHierarchy {
         /// The subject of the certificate whose role its issuer may not certify.
-        subject: X500Name,
+        subject: CertificateName,
         /// The Corda role of the rejected certificate, or `None` if it has none, like a root.
         role: Option<CertRole>,
         /// The role of the certificate's issuer.
@@ -119,100 +121,159 @@ pub enum PathError {
         role_text(*.role))]
     WrongRole {
         /// The subject of the leaf certificate.
-        subject: X500Name,
+        subject: CertificateName,
         /// The role of the leaf certificate.
         role: Option<CertRole>,
         /// The role that the caller expected.
         expected: CertRole,
     },
-    /// The key usage of the leaf certificate does not allow signatures.
-    #[error("the key usage of the certificate of {subject} does not allow signatures")]
+    /// The key usage of the leaf certificate does not allow the signatures that its role makes.
+    #[error("the certificate of {subject} does not allow signatures; it needs {required}")]
     KeyUsage {
         /// The subject of the leaf certificate.
-        subject: X500Name,
+        subject: CertificateName,
+        /// The extension values that the role requires.
+        required: &'static str,
+    },
+    /// A CRL lists a certificate in the path.
+    #[error("the certificate of {subject} (serial {serial}) was revoked by {issuer}")]
+    Revoked {
+        /// The subject of the revoked certificate, which may be a CA above the leaf.
+        subject: CertificateName,
+        /// The CA that signed the CRL.
+        issuer: CertificateName,
+        /// The serial number of the revoked certificate.
+        serial: SerialNumber,
+    },
+    /// The trust store is strict, and a required CRL is missing or has expired.
+    #[error(
+        "cannot check the certificate of {subject}: the CRL of {issuer} is missing or has \
+         expired, and crlCheckSoftFail is false; obtain a current CRL from the network operator"
+    )]
+    CrlUnavailable {
+        /// The subject of the certificate whose status is unknown.
+        subject: CertificateName,
+        /// The CA whose CRL is required.
+        issuer: CertificateName,
     },
 }
 
 fn role_text(role: Option<CertRole>) -> String {
-    role.map_or_else(|| "root".to_owned(), |role| role.to_string())
+    role.map_or_else(|| "none".to_owned(), |role| role.to_string())
 }
 
-/// Validates that `path` leads to `trust_root` at time `now` and that its leaf has the role
-/// `expected`. Returns the leaf's legal name, which is then proven to own the leaf's key.
-///
-/// # Errors
-/// Returns an error that names the offending certificate and the violated rule.
-pub fn validate_path(
-    path: &CertificatePath,
-    trust_root: &Certificate,
-    now: UnixTime,
-    expected: CertRole,
-) -> Result<X500Name, PathError> {
-    let mut chain = path.certificates();
-    if let [rest @ .., last] = chain
-        && last == trust_root
-    {
-        chain = rest;
-    }
-    let Some(leaf) = chain.first() else {
-        return Err(PathError::Empty);
-    };
-    debug_assert!(
-        chain.len() <= MAX_PATH_CERTIFICATES,
-        "the path length is limited on construction"
-    );
-
-    // Run the cheap checks first, so that an invalid path from an unauthenticated client costs no
-    // signature verification.
-    check_leaf_and_root(leaf, chain, trust_root, expected)?;
-    let issuers = || chain[1..].iter().chain([trust_root]);
-    for certificate in chain.iter().chain([trust_root]) {
-        check_validity(certificate, now)?;
-    }
-    for (position, (certificate, issuer)) in chain.iter().zip(issuers()).enumerate() {
-        check_issuer(certificate, issuer)?;
-        check_ca_constraints(issuer, &chain[..=position])?;
-    }
-    for (certificate, issuer) in chain.iter().zip(issuers()) {
-        certificate
-            .verify_issued_by(issuer)
-            .map_err(|_| PathError::BadSignature {
-                subject: certificate.subject().clone(),
-                issuer: issuer.subject().clone(),
-            })?;
-    }
-    Ok(leaf.subject().clone())
+/// A certificate path, split into a trusted root and the certificates below it.
+pub(crate) struct Chain<'a> {
+    /// Leaf first. Empty if the path consists of the root.
+    below: &'a [Certificate],
+    root: &'a Certificate,
 }
 
-fn check_leaf_and_root(
-    leaf: &Certificate,
-    chain: &[Certificate],
-    trust_root: &Certificate,
-    expected: CertRole,
-) -> Result<(), PathError> {
-    let last = chain.last().expect("the chain contains at least the leaf");
-    // The trusted root was already removed from the path, so a last certificate without a role is a
-    // different root, even if it has the same name.
-    if last.issuer() != trust_root.subject() || last.role().is_none() {
-        return Err(PathError::UntrustedRoot {
-            subject: leaf.subject().clone(),
-            issuer: last.issuer().clone(),
-            root: trust_root.subject().clone(),
-        });
+/// Returns the one of `roots` to which `path` claims to lead.
+pub(crate) fn find_root<'a>(
+    path: &[Certificate],
+    roots: &'a [Certificate],
+) -> Option<&'a Certificate> {
+    let last = path.last()?;
+    let included = roots.iter().find(|root| *root == last);
+    // A self-issued certificate that is not trusted is a different root, even with the same name.
+    if included.is_some() || last.role().is_none() && last.issuer() == last.subject() {
+        return included;
     }
-    if leaf.role() != Some(expected) {
-        return Err(PathError::WrongRole {
-            subject: leaf.subject().clone(),
-            role: leaf.role(),
-            expected,
-        });
+    let mut named = roots.iter().filter(|root| root.subject() == last.issuer());
+    let first = named.next()?;
+    Some(named.find(|root| last.is_issued_by(root)).unwrap_or(first))
+}
+
+impl<'a> Chain<'a> {
+    /// Selects the root of `path`, and validates nothing else. Neither list may be empty.
+    pub(crate) fn new(
+        path: &'a [Certificate],
+        roots: &'a [Certificate],
+    ) -> Result<Self, PathError> {
+        let root = find_root(path, roots).ok_or_else(|| PathError::UntrustedRoot {
+            subject: path[0].subject().clone(),
+            issuer: path[path.len() - 1].issuer().clone(),
+            root: roots[0].subject().clone(),
+        })?;
+        let below = path
+            .strip_suffix(std::slice::from_ref(root))
+            .unwrap_or(path);
+        Ok(Self { below, root })
     }
-    if !leaf.extensions().signs_data {
-        return Err(PathError::KeyUsage {
-            subject: leaf.subject().clone(),
-        });
+
+    /// Returns each certificate below the root with its issuer, leaf first.
+    pub(crate) fn links(&self) -> impl DoubleEndedIterator<Item = (&Certificate, &Certificate)> {
+        let issuer = |index: usize| self.below.get(index + 1).unwrap_or(self.root);
+        (0..self.below.len()).map(move |index| (&self.below[index], issuer(index)))
     }
-    Ok(())
+
+    /// Checks that the leaf has the role `expected` and the extensions which that role needs.
+    pub(crate) fn check_leaf(&self, expected: CertRole) -> Result<(), PathError> {
+        let leaf = self.below.first().ok_or(PathError::Empty)?;
+        let (subject, role) = (leaf.subject().clone(), leaf.role());
+        if role != Some(expected) {
+            return Err(PathError::WrongRole {
+                subject,
+                role,
+                expected,
+            });
+        }
+        let usage = leaf.extensions();
+        let is_ca = usage.is_ca && usage.signs_certificates;
+        let (allowed, required) = match expected {
+            CertRole::DoormanCa => (
+                is_ca && usage.signs_crls,
+                "CA:TRUE and the key usages keyCertSign and cRLSign",
+            ),
+            CertRole::NodeCa => (is_ca, "CA:TRUE and the key usage keyCertSign"),
+            _ => (usage.signs_data, "the key usage digitalSignature"),
+        };
+        if !allowed {
+            return Err(PathError::KeyUsage { subject, required });
+        }
+        if expected == CertRole::DoormanCa {
+            // A doorman is useless unless every CA also allows the node CAs below it.
+            for (position, ca) in self.below.iter().chain([self.root]).enumerate() {
+                check_path_length(ca, position + 1)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the validity periods, names, roles, constraints and signatures.
+    pub(crate) fn validate(&self, now: UnixTime) -> Result<(), PathError> {
+        // Run the cheap checks first, so that an invalid path from an unauthenticated client costs
+        // no signature verification.
+        for certificate in self.below.iter().chain([self.root]) {
+            check_validity(certificate, now)?;
+        }
+        for (position, (certificate, issuer)) in self.links().enumerate() {
+            check_issuer(certificate, issuer)?;
+            check_ca_constraints(issuer, &self.below[..=position])?;
+        }
+        // Start at the root, so that a client cannot choose a key that is slow to verify with.
+        for (certificate, issuer) in self.links().rev() {
+            if !certificate.is_issued_by(issuer) {
+                return Err(PathError::BadSignature {
+                    subject: certificate.subject().clone(),
+                    issuer: issuer.subject().clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+}
+
+fn check_path_length(ca: &Certificate, found: usize) -> Result<(), PathError> {
+    match ca.extensions().max_intermediates {
+        Some(allowed) if found > allowed as usize => Err(PathError::TooLong {
+            issuer: ca.subject().clone(),
+            allowed,
+            found,
+        }),
+        _ => Ok(()),
+    }
 }
 
 fn check_validity(certificate: &Certificate, now: UnixTime) -> Result<(), PathError> {
@@ -244,9 +305,11 @@ fn check_issuer(certificate: &Certificate, issuer: &Certificate) -> Result<(), P
             next: issuer.subject().clone(),
         });
     }
-    let permitted = certificate
-        .role()
-        .is_some_and(|role| role.may_be_issued_by(issuer.role()));
+    let permitted = match certificate.role() {
+        Some(role) => role.may_be_issued_by(issuer.role()),
+        // Otherwise, a member could insert a CA without a role and certify its own doorman.
+        None => issuer.role().is_none(),
+    };
     if !permitted {
         return Err(PathError::RoleHierarchy {
             subject: certificate.subject().clone(),
@@ -271,23 +334,19 @@ fn check_ca_constraints(issuer: &Certificate, chain: &[Certificate]) -> Result<(
         });
     }
     // The leaf does not count towards the path length, even if it is a CA.
-    let intermediates = chain.len() - 1;
-    if let Some(allowed) = extensions.max_intermediates
-        && intermediates > allowed as usize
-    {
-        return Err(PathError::TooLong {
-            issuer: issuer.subject().clone(),
-            allowed,
-            found: intermediates,
-        });
-    }
+    check_path_length(issuer, chain.len() - 1)?;
     for certificate in chain {
         let name = certificate.subject();
-        let permitted = extensions
-            .permitted
-            .as_ref()
-            .is_none_or(|bases| bases.iter().any(|base| name.is_within(base)));
-        if !permitted || extensions.excluded.iter().any(|base| name.is_within(base)) {
+        let allowed = match name.legal_name() {
+            Some(name) => {
+                let is_within = |bases: &[X500Name]| bases.iter().any(|base| name.is_within(base));
+                extensions.permitted.as_deref().is_none_or(is_within)
+                    && !is_within(&extensions.excluded)
+            }
+            None => extensions.permitted.is_none() && extensions.excluded.is_empty(),
+        };
+        // A node CA's name constraint also covers longer names, which may belong to other members.
+        if !allowed || issuer.role() == Some(CertRole::NodeCa) && name != issuer.subject() {
             return Err(PathError::NameNotPermitted {
                 issuer: issuer.subject().clone(),
                 subject: name.clone(),

@@ -59,6 +59,15 @@ pub fn all(text: &[u8]) -> impl Iterator<Item = Block> {
     })
 }
 
+/// Returns the content of the first block whose label ends with `label`, or `input` itself if that
+/// starts like a DER sequence.
+pub(crate) fn to_der(input: &[u8], label: &str) -> Option<Vec<u8>> {
+    if input.first() == Some(&crate::der::SEQUENCE) {
+        return Some(input.to_vec());
+    }
+    Some(all(input).find(|block| block.label.ends_with(label))?.bytes)
+}
+
 /// Encodes bytes as a PEM block with the given label and lines of 64 characters.
 #[must_use]
 pub fn encode(label: &str, bytes: &[u8]) -> String {

@@ -1,7 +1,7 @@
 //! Mutual TLS between nodes, which verifies legal names instead of host names.
 //!
 //! Both sides present a certificate with the TLS role and validate the other's path with
-//! [`crate::path::validate_path`]. The client also checks that the server is one of the expected
+//! [`crate::validate_path`]. The client also checks that the server is one of the expected
 //! parties. It sends a hash of the expected name as SNI ([`server_name`]), so one address can serve
 //! several names. Certificates contain no host names, because addresses change and load balancers
 //! may sit in between.
@@ -28,12 +28,13 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime as TlsTime};
 
-use crate::certificate::{CertRole, Certificate, CertificateError, CertificatePath, UnixTime};
+use crate::certificate::{CertRole, CertificateError, CertificatePath, UnixTime};
 use crate::handshake::{impl_handshake_signature_checks, provider};
 use crate::identity::Identity;
 use crate::name::X500Name;
 use crate::node_keys::NodeKeys;
-use crate::path::{PathError, validate_path};
+use crate::path::PathError;
+use crate::trust::{TrustStore, validate_path};
 
 /// A function that returns the current time, for validating certificates during TLS handshakes.
 pub type Clock = Arc<dyn Fn() -> UnixTime + Send + Sync>;
@@ -85,7 +86,7 @@ pub fn server_name(name: &X500Name) -> ServerName<'static> {
         .expect("hexadecimal digits followed by a domain are a valid host name")
 }
 
-/// One endpoint of a mutual TLS connection: the identity that it presents and the root that it
+/// One endpoint of a mutual TLS connection: the identity that it presents and the roots that it
 /// trusts.
 ///
 /// A node builds its `TlsParty` from its keys. Other processes either have their own key and a root
@@ -94,30 +95,29 @@ pub fn server_name(name: &X500Name) -> ServerName<'static> {
 #[derive(Debug, Clone)]
 pub struct TlsParty {
     identity: Identity,
-    trust_root: Certificate,
+    trust: TrustStore,
     served_names: Vec<X500Name>,
     versions: &'static [&'static SupportedProtocolVersion],
 }
 
 impl TlsParty {
-    /// Creates a TLS endpoint that presents `identity` for any requested server name and trusts
-    /// `trust_root`.
+    /// Creates a TLS endpoint that presents `identity` for any requested server name and validates
+    /// peers with `trust`.
     #[must_use]
-    pub fn new(identity: Identity, trust_root: Certificate) -> Self {
+    pub fn new(identity: Identity, trust: TrustStore) -> Self {
         Self {
             identity,
-            trust_root,
+            trust,
             served_names: Vec::new(),
             versions: PROTOCOL_VERSIONS,
         }
     }
 
-    /// Creates a node's TLS endpoint from its TLS key, its network's root certificate and the legal
+    /// Creates a node's TLS endpoint from its TLS key, its trust store and the legal
     /// names under which peers may address it.
     #[must_use]
     pub fn from_node_keys(keys: &NodeKeys) -> Self {
-        Self::new(keys.tls().clone(), keys.trust_root().clone())
-            .with_served_names(keys.served_names())
+        Self::new(keys.tls().clone(), keys.trust().clone()).with_served_names(keys.served_names())
     }
 
     /// Makes the TLS server reject clients whose server name indication requests a name that is not
@@ -142,10 +142,10 @@ impl TlsParty {
         &self.identity
     }
 
-    /// Returns the root certificate that this endpoint trusts.
+    /// Returns the roots and CRLs with which this endpoint validates peers.
     #[must_use]
-    pub fn trust_root(&self) -> &Certificate {
-        &self.trust_root
+    pub fn trust(&self) -> &TrustStore {
+        &self.trust
     }
 
     /// Returns the legal names that clients may request by SNI. An empty list allows any name.
@@ -158,7 +158,7 @@ impl TlsParty {
     #[must_use]
     pub fn server_config(&self, clock: Clock) -> Arc<ServerConfig> {
         let verifier = Arc::new(PathVerifier {
-            trust_root: self.trust_root.clone(),
+            trust: self.trust.clone(),
             expected: None,
         });
         let resolver = Arc::new(SniResolver {
@@ -179,7 +179,7 @@ impl TlsParty {
     #[must_use]
     pub fn client_config(&self, expected: Option<&[X500Name]>, clock: Clock) -> Arc<ClientConfig> {
         let verifier = PathVerifier {
-            trust_root: self.trust_root.clone(),
+            trust: self.trust.clone(),
             expected: expected.map(<[X500Name]>::to_vec),
         };
         let certified = certified_key(&self.identity);
@@ -195,9 +195,9 @@ impl TlsParty {
 /// performed.
 ///
 /// # Errors
-/// Returns an error if the certificates are not a valid TLS path to `root` at `now`.
+/// Returns an error if the certificates are not a valid TLS path under `trust` at `now`.
 pub fn validate_peer_path(
-    root: &Certificate,
+    trust: &TrustStore,
     certificates: &[impl AsRef<[u8]>],
     now: UnixTime,
 ) -> Result<X500Name, PeerError> {
@@ -205,7 +205,7 @@ pub fn validate_peer_path(
         return Err(PeerError::NoCertificate);
     }
     let path = CertificatePath::from_ders(certificates).map_err(PeerError::Certificate)?;
-    validate_path(&path, root, now, CertRole::Tls).map_err(PeerError::Path)
+    validate_path(&path, trust, now, CertRole::Tls).map_err(PeerError::Path)
 }
 
 /// Builds the TLS configuration of a node's listener: TLS 1.3 and 1.2, with a client certificate
@@ -270,9 +270,9 @@ pub fn certificate_verify_side(message: &[u8]) -> Option<HandshakeSide> {
 /// handshake with this module's configurations.
 pub fn peer_name(certificates: &[CertificateDer<'_>]) -> Result<X500Name, PeerError> {
     let leaf = certificates.first().ok_or(PeerError::NoCertificate)?;
-    let leaf = Certificate::from_der(leaf).map_err(PeerError::Certificate)?;
-    let name = leaf.subject().clone();
-    if leaf.role() != Some(CertRole::Tls) {
+    let path = CertificatePath::from_ders(&[leaf]).map_err(PeerError::Certificate)?;
+    let name = path.name().clone();
+    if path.leaf().role() != Some(CertRole::Tls) {
         return Err(PeerError::NotTls { name });
     }
     Ok(name)
@@ -363,7 +363,7 @@ impl ResolvesServerCert for SniResolver {
 /// role to the trusted root. On the client side it also checks the server's legal name.
 #[derive(Debug)]
 struct PathVerifier {
-    trust_root: Certificate,
+    trust: TrustStore,
     /// The legal names that the TLS peer may have. `None` accepts every member of the network.
     expected: Option<Vec<X500Name>>,
 }
@@ -381,7 +381,7 @@ impl PathVerifier {
         };
         let ders: Vec<_> = std::iter::once(end_entity).chain(intermediates).collect();
         let now = UnixTime(i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
-        let found = validate_peer_path(&self.trust_root, &ders, now).map_err(reject)?;
+        let found = validate_peer_path(&self.trust, &ders, now).map_err(reject)?;
         if let Some(expected) = &self.expected
             && !expected.contains(&found)
         {

@@ -21,7 +21,8 @@ mod extensions;
 mod key;
 mod name;
 mod policies;
-mod reader;
+pub(crate) mod reader;
+mod signed;
 
 pub use certificate::{Certificate, SignatureAlgorithm};
 pub use chain::{
@@ -29,9 +30,11 @@ pub use chain::{
 };
 pub use crl::RevocationList;
 pub use extensions::KeyUsage;
+pub(crate) use extensions::read_extension;
 pub use key::{Curve, KeyKind, PublicKey, SigningKey};
+pub(crate) use signed::Signed;
 
-use crate::certificate::UnixTime;
+use crate::validity::UnixTime;
 
 /// The maximum size of a DER certificate or key, in bytes.
 pub const MAX_DER_BYTES: usize = 1 << 20;

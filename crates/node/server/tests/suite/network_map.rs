@@ -303,7 +303,7 @@ fn own_node_info_is_written_only_when_changed() {
     assert_eq!(first.path, file);
     let bytes = std::fs::read(&file).unwrap();
     let signed = SignedNodeInfo::decode(&bytes).unwrap();
-    assert_eq!(signed.verify(fixture.ca.root(), NOW).unwrap(), first.info);
+    assert_eq!(signed.verify(&fixture.ca.trust(), NOW).unwrap(), first.info);
 
     fixture.manual_clock.advance(Duration::from_secs(60));
     let again = fixture.load().unwrap().own().clone();
@@ -547,17 +547,15 @@ fn introduction_cannot_change_service_key() {
 }
 
 #[test]
-fn member_certified_nodes_cannot_be_introduced() {
+fn member_cannot_certify_another_name() {
     let fixture = Fixture::new();
     let mut map = fixture.load().unwrap();
     let unit = fixture.unit("PartyB", "Unit 1");
-    let introduced = map.import(&[unit.signed(1)]).remove(0);
-    assert_eq!(introduced.unwrap(), None);
-    assert_eq!(names(&map.snapshot()), ["PartyA"]);
-    // The operator can still add such a node with a file.
+    let error = map.import(&[unit.signed(1)]).remove(0).unwrap_err();
+    assert!(format!("{error:?}").contains("NameNotPermitted"));
     fixture.put_node(&unit, 1);
-    assert!(map.poll());
-    assert_eq!(names(&map.snapshot()), ["PartyA", "PartyB"]);
+    map.poll();
+    assert_eq!(names(&map.snapshot()), ["PartyA"]);
 }
 
 #[test]

@@ -67,9 +67,7 @@ fn development_keys_are_generated_once() {
     let party = name("PartyA");
     let created = load_or_create(&development_options(&certificates, &party), NOW).unwrap();
     assert_eq!(*created.name(), party);
-    assert!(CertificateAuthority::is_development_root(
-        created.trust_root()
-    ));
+    assert!(CertificateAuthority::is_development_root(created.root()));
     let again = load_or_create(&development_options(&certificates, &party), NOW).unwrap();
     assert_eq!(again.party(), created.party());
     assert!(created.notary_service().is_none());
@@ -158,7 +156,7 @@ fn production_mode_requires_existing_keys() {
     let error = load_error(&options, NOW);
     for word in [
         "nodekeystore.json",
-        "quorate network bootstrap",
+        "quorate node initial-registration",
         "devMode = true",
     ] {
         assert_contains(&error, word);

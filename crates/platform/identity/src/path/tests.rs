@@ -1,15 +1,17 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::ca::{CertificateAuthority, CertificateSpec, issue};
+use crate::ca::CertificateAuthority;
 use crate::certificate::CertRole::{
     DoormanCa, LegalIdentity, NetworkMap, NodeCa, ServiceIdentity, Tls,
 };
-use crate::certificate::{CertificateError, Validity};
+use crate::certificate::{CertificateError, CertificatePath, MAX_PATH_CERTIFICATES, Validity};
 use crate::identity::Identity;
+use crate::issuing::{CertificateSpec, issue};
 use crate::keys::SignatureScheme::{EcdsaP256, Ed25519};
 use crate::keys::{KeyPair, SIGNATURE_BYTES, SignatureScheme};
 use crate::node_keys::NodeKeys;
+use crate::trust::validate_path;
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
@@ -69,6 +71,7 @@ impl TestCert {
             },
             &issuer.name,
             &issuer.key.clone().into(),
+            None,
         )
         .expect("a certificate");
         match self.excluded {
@@ -127,7 +130,7 @@ fn validate_chain(certs: &[TestCert], expected: CertRole) -> Result<X500Name, Pa
         certificates.insert(0, pair[1].issued_by(&pair[0]));
     }
     let path = CertificatePath::new(certificates).expect("a path");
-    validate_path(&path, &root, NOW, expected)
+    validate_path(&path, &root.into(), NOW, expected)
 }
 
 fn rejection(certs: &[TestCert]) -> PathError {
@@ -149,14 +152,14 @@ fn generated_and_development_hierarchies_are_valid() {
             assert_eq!(keys.validate(NOW), Ok(()));
             assert_eq!(keys.served_names(), [party_a(), notary]);
             assert_eq!(
-                validate_path(ca.network_map().path(), ca.root(), NOW, NetworkMap),
+                validate_path(ca.network_map().path(), &ca.trust(), NOW, NetworkMap),
                 Ok(name(ca.network_map().name().as_str()))
             );
             // A path validates the same with and without the root at its end.
             let ders = keys.legal_identity().path().to_ders();
             let short = CertificatePath::from_ders(&ders[..3]).expect("a path");
             assert_eq!(
-                validate_path(&short, ca.root(), NOW, LegalIdentity),
+                validate_path(&short, &ca.trust(), NOW, LegalIdentity),
                 Ok(party_a())
             );
             let renewed = keys
@@ -178,6 +181,11 @@ fn development_root_is_deterministic() {
         root.fingerprint().to_string(),
         "D3819ACAD46A5601660C9ABB9CF1D08FEA96285DA69990ABA9555D7D10832930"
     );
+    let doorman = CertificateAuthority::development().doorman().clone();
+    assert_eq!(
+        doorman.path().leaf().fingerprint().to_string(),
+        "C7149A40CDECECD4E3DFB2F9408758CEFB4278D97D732999F8735F729E612971"
+    );
     assert_eq!(
         root.subject().to_string(),
         "CN=Root CA, O=Quorate Development INSECURE, L=London, C=GB"
@@ -188,7 +196,7 @@ fn development_root_is_deterministic() {
 fn wrong_role_is_rejected() {
     let ca = CertificateAuthority::development();
     let keys = NodeKeys::generate(&ca, &party_a(), Ed25519, NOW).expect("keys");
-    let root = keys.trust_root();
+    let trust = keys.trust();
     let cases = [
         (keys.tls(), LegalIdentity),
         (keys.tls(), ServiceIdentity),
@@ -198,9 +206,9 @@ fn wrong_role_is_rejected() {
     ];
     for (identity, expected) in cases {
         assert_eq!(
-            validate_path(identity.path(), root, NOW, expected),
+            validate_path(identity.path(), trust, NOW, expected),
             Err(PathError::WrongRole {
-                subject: party_a(),
+                subject: party_a().into(),
                 role: identity.path().leaf().role(),
                 expected
             })
@@ -253,7 +261,8 @@ fn path_to_untrusted_root_is_rejected() {
     // included and then without it.
     let root = trusted[0].issued_by(&trusted[0]);
     let rejection = |path: &CertificatePath, root: &Certificate| {
-        validate_path(path, root, NOW, LegalIdentity).expect_err("the path is rejected")
+        validate_path(path, &root.clone().into(), NOW, LegalIdentity)
+            .expect_err("the path is rejected")
     };
     let error = rejection(&untrusted, &root);
     assert!(matches!(error, PathError::UntrustedRoot { .. }));
@@ -290,12 +299,18 @@ fn ca_constraints_are_enforced() {
     assert_eq!(
         rejection(&certs),
         PathError::NameNotPermitted {
-            issuer: party_a(),
-            subject: name("O=PartyB, L=London, C=GB")
+            issuer: party_a().into(),
+            subject: name("O=PartyB, L=London, C=GB").into()
         }
     );
-    // A name within the constraint's subtree is accepted.
+    // A node CA certifies only its own name. Other CAs may certify their whole subtree.
     certs[3].name = name("OU=Unit, O=PartyA, L=London, C=GB");
+    assert!(matches!(
+        rejection(&certs),
+        PathError::NameNotPermitted { .. }
+    ));
+    certs[2].name = certs[3].name.clone();
+    certs[1].permitted = Some(party_a());
     assert!(validate_chain(&certs, LegalIdentity).is_ok());
 
     // A name constraint applies to all certificates below the CA, not only to the next one.
@@ -337,6 +352,7 @@ fn role_hierarchy_is_enforced() {
     ] {
         let mut certs = Vec::from(chain());
         certs.remove(2);
+        certs[1].name = party_a();
         certs[1].role = Some(issuer);
         certs[2].role = Some(role);
         let result = validate_chain(&certs, role);
@@ -362,6 +378,43 @@ fn role_hierarchy_is_enforced() {
 }
 
 #[test]
+fn ca_without_role_is_allowed_only_above_the_doorman() {
+    // Each CA in turn issues a CA without a role, which certifies a network map signer. No other
+    // constraint applies, so only the role hierarchy can reject the path.
+    for depth in 1..=3 {
+        let mut certs = Vec::from(chain());
+        certs.truncate(depth);
+        for ca in &mut certs {
+            (ca.path_length, ca.permitted) = (Some(9), None);
+        }
+        let issuer_role = certs[depth - 1].role;
+        certs.push(TestCert::new(party_a().as_str(), None, Some(9)));
+        certs.push(TestCert::new(party_a().as_str(), Some(NetworkMap), None));
+        let expected = match issuer_role {
+            None => Ok(party_a()),
+            Some(_) => Err(PathError::RoleHierarchy {
+                subject: party_a().into(),
+                role: None,
+                issuer_role,
+            }),
+        };
+        assert_eq!(validate_chain(&certs, NetworkMap), expected);
+    }
+}
+
+#[test]
+fn doorman_must_be_able_to_certify_node_cas() {
+    assert!(validate_chain(&chain()[..2], DoormanCa).is_ok());
+    assert_eq!(validate_chain(&chain()[..3], NodeCa), Ok(party_a()));
+    for (position, length) in [(0, 1), (1, 0)] {
+        let mut certs = chain();
+        certs[position].path_length = Some(length);
+        let result = validate_chain(&certs[..2], DoormanCa);
+        assert!(matches!(result, Err(PathError::TooLong { .. })));
+    }
+}
+
+#[test]
 fn signatures_and_order_are_checked() {
     let certs = chain();
     let root = certs[0].issued_by(&certs[0]);
@@ -375,17 +428,17 @@ fn signatures_and_order_are_checked() {
     ];
     let path = CertificatePath::new(certificates.clone()).expect("a path");
     assert_eq!(
-        validate_path(&path, &root, NOW, LegalIdentity),
+        validate_path(&path, &root.clone().into(), NOW, LegalIdentity),
         Err(PathError::BadSignature {
-            subject: party_a(),
-            issuer: party_a()
+            subject: party_a().into(),
+            issuer: party_a().into()
         })
     );
     // An intermediate certificate is missing.
     let path = CertificatePath::new(vec![certificates[0].clone(), certificates[2].clone()])
         .expect("a path");
     assert!(matches!(
-        validate_path(&path, &root, NOW, LegalIdentity),
+        validate_path(&path, &root.clone().into(), NOW, LegalIdentity),
         Err(PathError::BrokenChain { .. })
     ));
     assert!(matches!(
@@ -478,7 +531,7 @@ fn tampered_certificate_is_rejected() {
             tampered[0][position] ^= 1 << bit;
             if let Ok(path) = CertificatePath::from_ders(&tampered) {
                 assert!(
-                    validate_path(&path, ca.root(), NOW, NetworkMap).is_err(),
+                    validate_path(&path, &ca.trust(), NOW, NetworkMap).is_err(),
                     "bit {bit} of byte {position} changed"
                 );
             }

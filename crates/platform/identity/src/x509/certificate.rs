@@ -12,8 +12,8 @@ use super::extensions::{Extensions, GeneralName, KeyUsage};
 use super::key::PublicKey;
 use super::name::{name_text, read_name};
 use super::reader::{Element, OBJECT_IDENTIFIER, Reader, SEQUENCE, explicit, implicit};
-use crate::certificate::{UnixTime, Validity};
 use crate::hash::SecureHash;
+use crate::validity::{UnixTime, Validity};
 use crate::{der, pem};
 
 const UTC_TIME: u8 = 0x17;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::certificate::Certificate;
 use super::extensions::GeneralName;
 use super::{X509Error, policies};
-use crate::certificate::UnixTime;
+use crate::validity::UnixTime;
 
 /// The maximum number of signatures that one chain search verifies.
 const MAX_SIGNATURE_CHECKS: usize = 100;

@@ -1,6 +1,6 @@
 //! Parses certificate revocation lists (CRLs).
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::fmt;
 
 use super::X509Error;
@@ -8,12 +8,16 @@ use super::certificate::{Certificate, SignatureAlgorithm, read_time};
 use super::extensions::{read_authority_key_id, read_extension};
 use super::reader::{INTEGER, Reader, SEQUENCE, explicit, unsigned};
 use crate::pem;
+use crate::validity::UnixTime;
 
 /// The maximum size of a DER-encoded CRL, which is enough for 400,000 certificates.
 const MAX_CRL_BYTES: usize = 16 << 20;
 
 /// The object identifier of the authority key identifier extension, `2.5.29.35`.
 const OID_AUTHORITY_KEY_ID: &[u8] = &[0x55, 0x1d, 0x23];
+
+/// The object identifier of the CRL number extension, `2.5.29.20`.
+const OID_CRL_NUMBER: &[u8] = &[0x55, 0x1d, 0x14];
 
 /// The certificate revocation list (CRL) of one CA. Its dates are parsed but not checked, because
 /// Fabric ignores them.
@@ -22,7 +26,12 @@ pub struct RevocationList {
     signature: Vec<u8>,
     signature_algorithm: SignatureAlgorithm,
     authority_key_id: Option<Vec<u8>>,
-    serials: HashSet<Vec<u8>>,
+    /// The revocation time of each serial number.
+    pub(crate) serials: HashMap<Vec<u8>, UnixTime>,
+    pub(crate) this_update: UnixTime,
+    pub(crate) next_update: Option<UnixTime>,
+    pub(crate) number: Option<u64>,
+    pub(crate) has_critical_extension: bool,
 }
 
 impl RevocationList {
@@ -40,7 +49,7 @@ impl RevocationList {
         Self::from_der(bytes)
     }
 
-    fn from_der(der: &[u8]) -> Result<Self, X509Error> {
+    pub(crate) fn from_der(der: &[u8]) -> Result<Self, X509Error> {
         let malformed = X509Error::Malformed("crl");
         if der.len() > MAX_CRL_BYTES {
             return Err(malformed);
@@ -66,23 +75,28 @@ impl RevocationList {
             return None;
         }
         let _issuer = fields.expect(SEQUENCE)?;
-        read_time(&mut fields)?;
+        let this_update = read_time(&mut fields)?;
+        let mut next_update = None;
         if !fields.is_empty() && !fields.next_is(SEQUENCE) && !fields.next_is(explicit(0)) {
-            read_time(&mut fields)?;
+            next_update = Some(read_time(&mut fields)?);
         }
-        let mut serials = HashSet::new();
+        let mut serials = HashMap::new();
         let mut revoked = Reader::new(fields.optional(SEQUENCE)?.unwrap_or_default());
         while !revoked.is_empty() {
             let mut entry = Reader::new(revoked.expect(SEQUENCE)?);
             let serial = entry.integer()?;
-            read_time(&mut entry)?;
-            serials.extend(unsigned(serial).map(<[u8]>::to_vec));
+            let time = read_time(&mut entry)?;
+            serials.extend(unsigned(serial).map(|serial| (serial.to_vec(), time)));
         }
-        let mut authority_key_id = None;
+        let (mut authority_key_id, mut number, mut has_critical_extension) = (None, None, false);
         if let Some(content) = fields.optional(explicit(0))? {
             let mut list = Reader::new(Reader::new(content).expect(SEQUENCE)?);
             while !list.is_empty() {
-                let (oid, _, value) = read_extension(&mut list)?;
+                let (oid, critical, value) = read_extension(&mut list)?;
+                has_critical_extension |= critical;
+                if oid == OID_CRL_NUMBER {
+                    number = read_number(value);
+                }
                 if oid == OID_AUTHORITY_KEY_ID && authority_key_id.is_none() {
                     // An extension without a key identifier yields an empty identifier.
                     let id = read_authority_key_id(value)?.unwrap_or_default();
@@ -96,6 +110,10 @@ impl RevocationList {
             signature_algorithm: SignatureAlgorithm::read(algorithm.content)?,
             authority_key_id,
             serials,
+            this_update,
+            next_update,
+            number,
+            has_critical_extension,
         })
     }
 
@@ -109,7 +127,7 @@ impl RevocationList {
     /// the CRL and the certificate have the same issuer.
     #[must_use]
     pub fn contains(&self, certificate: &Certificate) -> bool {
-        unsigned(certificate.serial()).is_some_and(|serial| self.serials.contains(serial))
+        unsigned(certificate.serial()).is_some_and(|serial| self.serials.contains_key(serial))
     }
 
     /// Verifies the CRL's signature with the public key of `ca`.
@@ -123,6 +141,14 @@ impl RevocationList {
             &self.signature,
         )
     }
+}
+
+/// Parses a DER integer that fits in 64 bits.
+fn read_number(der: &[u8]) -> Option<u64> {
+    let append = |number: u64, digit: &u8| Some(number.checked_mul(256)? | u64::from(*digit));
+    unsigned(Reader::new(der).integer()?)?
+        .iter()
+        .try_fold(0, append)
 }
 
 impl fmt::Debug for RevocationList {

@@ -180,7 +180,7 @@ impl Extensions {
 }
 
 /// Reads one extension and returns its object identifier, its critical flag and its value.
-pub(super) fn read_extension<'a>(list: &mut Reader<'a>) -> Option<(&'a [u8], bool, &'a [u8])> {
+pub(crate) fn read_extension<'a>(list: &mut Reader<'a>) -> Option<(&'a [u8], bool, &'a [u8])> {
     let mut fields = Reader::new(list.expect(SEQUENCE)?);
     let oid = fields.expect(OBJECT_IDENTIFIER)?;
     let critical = fields.optional_boolean()?;

@@ -1,44 +1,44 @@
 //! A strict DER reader, which accepts only one encoding of each value and skips nothing.
 
-pub(super) use crate::der::{BIT_STRING, INTEGER, OBJECT_IDENTIFIER, SEQUENCE, SET};
+pub(crate) use crate::der::{BIT_STRING, INTEGER, OBJECT_IDENTIFIER, SEQUENCE, SET};
 
 const BOOLEAN: u8 = 0x01;
-pub(super) const OCTET_STRING: u8 = 0x04;
+pub(crate) const OCTET_STRING: u8 = 0x04;
 
 /// Returns the tag byte of the constructed context-specific tag `number`.
-pub(super) const fn explicit(number: u8) -> u8 {
+pub(crate) const fn explicit(number: u8) -> u8 {
     0xa0 | number
 }
 
 /// Returns the tag byte of the primitive context-specific tag `number`.
-pub(super) const fn implicit(number: u8) -> u8 {
+pub(crate) const fn implicit(number: u8) -> u8 {
     0x80 | number
 }
 
 /// One DER element: its tag, its content and its complete encoding.
 #[derive(Clone, Copy)]
-pub(super) struct Element<'a> {
-    pub(super) tag: u8,
-    pub(super) content: &'a [u8],
-    pub(super) raw: &'a [u8],
+pub(crate) struct Element<'a> {
+    pub(crate) tag: u8,
+    pub(crate) content: &'a [u8],
+    pub(crate) raw: &'a [u8],
 }
 
 /// Reads consecutive DER elements. Every parsing method returns `None` if the input is not valid
 /// DER.
 #[derive(Clone, Copy)]
-pub(super) struct Reader<'a>(&'a [u8]);
+pub(crate) struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
-    pub(super) const fn new(bytes: &'a [u8]) -> Self {
+    pub(crate) const fn new(bytes: &'a [u8]) -> Self {
         Self(bytes)
     }
 
-    pub(super) const fn is_empty(&self) -> bool {
+    pub(crate) const fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Reads the next element, regardless of its tag.
-    pub(super) fn element(&mut self) -> Option<Element<'a>> {
+    pub(crate) fn element(&mut self) -> Option<Element<'a>> {
         let (&tag, rest) = self.0.split_first()?;
         if tag & 0x1f == 0x1f {
             // Tag numbers above 30 do not occur in the supported structures.
@@ -75,22 +75,22 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads the next element, which must have the given tag, and returns its content.
-    pub(super) fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
+    pub(crate) fn expect(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.expect_element(tag).map(|element| element.content)
     }
 
-    pub(super) fn expect_element(&mut self, tag: u8) -> Option<Element<'a>> {
+    pub(crate) fn expect_element(&mut self, tag: u8) -> Option<Element<'a>> {
         self.element().filter(|element| element.tag == tag)
     }
 
     /// Returns whether the next element has the given tag.
-    pub(super) fn next_is(&self, tag: u8) -> bool {
+    pub(crate) fn next_is(&self, tag: u8) -> bool {
         self.0.first() == Some(&tag)
     }
 
     /// Reads the content of the next element if it has the given tag. Otherwise returns
     /// `Some(None)` and consumes nothing.
-    pub(super) fn optional(&mut self, tag: u8) -> Option<Option<&'a [u8]>> {
+    pub(crate) fn optional(&mut self, tag: u8) -> Option<Option<&'a [u8]>> {
         if self.next_is(tag) {
             self.expect(tag).map(Some)
         } else {
@@ -99,7 +99,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an integer, which must be minimally encoded, and returns its content bytes.
-    pub(super) fn integer(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn integer(&mut self) -> Option<&'a [u8]> {
         let content = self.expect(INTEGER)?;
         match content {
             [] => None,
@@ -110,7 +110,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads an optional boolean that defaults to `false`.
-    pub(super) fn optional_boolean(&mut self) -> Option<bool> {
+    pub(crate) fn optional_boolean(&mut self) -> Option<bool> {
         match self.optional(BOOLEAN)? {
             None | Some([0]) => Some(false),
             Some([0xff]) => Some(true),
@@ -119,7 +119,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a bit string that has no unused bits and returns its bytes.
-    pub(super) fn byte_aligned_bit_string(&mut self) -> Option<&'a [u8]> {
+    pub(crate) fn byte_aligned_bit_string(&mut self) -> Option<&'a [u8]> {
         match self.expect(BIT_STRING)?.split_first()? {
             (0, bytes) => Some(bytes),
             _ => None,
@@ -129,7 +129,7 @@ impl<'a> Reader<'a> {
 
 /// Strips the leading zeros from the content of a DER integer. Returns `None` if the integer is
 /// negative.
-pub(super) fn unsigned(content: &[u8]) -> Option<&[u8]> {
+pub(crate) fn unsigned(content: &[u8]) -> Option<&[u8]> {
     if content.first().is_some_and(|byte| *byte >= 0x80) {
         return None;
     }
@@ -139,7 +139,7 @@ pub(super) fn unsigned(content: &[u8]) -> Option<&[u8]> {
 
 /// Converts the content of a DER integer to a count, which saturates. Returns `None` if the integer
 /// is negative.
-pub(super) fn count(content: &[u8]) -> Option<u32> {
+pub(crate) fn count(content: &[u8]) -> Option<u32> {
     let append = |number: u32, digit: &u8| number.saturating_mul(256) | u32::from(*digit);
     Some(unsigned(content)?.iter().fold(0, append))
 }

@@ -3,6 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
+use quorate_identity::key_file::{KeyFileError, with_certificates};
+use quorate_identity::key_store::Entry;
 use quorate_identity::node_keys::{NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE};
 use quorate_identity::{
     CertificateAuthority, Identity, KeyStore, KeyStoreError, NodeKeys, SignatureScheme, UnixTime,
@@ -36,7 +38,7 @@ fn node_keys_round_trip() {
     let loaded = NodeKeys::load(&directory, "key secret", "trust secret").expect("loaded");
     assert_eq!(loaded.validate(NOW), Ok(()));
     assert_eq!(loaded.party(), keys.party());
-    assert_eq!(loaded.trust_root(), keys.trust_root());
+    assert_eq!(loaded.root(), keys.root());
     assert_eq!(loaded.served_names(), keys.served_names());
     for (one, other) in [
         (loaded.node_ca(), keys.node_ca()),
@@ -65,9 +67,43 @@ fn node_keys_round_trip() {
         let metadata = fs::metadata(directory.join(&file)).expect("a file");
         assert_eq!(metadata.permissions().mode() & 0o777, 0o600, "{file}");
     }
-    // Saving again replaces the files.
-    keys.save(&directory, "other", "another").expect("saved");
-    assert!(NodeKeys::load(&directory, "other", "another").is_ok());
+}
+
+#[test]
+fn saving_keeps_other_entries() {
+    let directory = tempfile::tempdir().unwrap();
+    let files = [NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE].map(|it| directory.path().join(it));
+    let mut store = KeyStore::new();
+    store.insert_key("extra", Zeroizing::new(b"secret".to_vec()), Vec::new());
+    for file in &files {
+        store.write(file, "p").unwrap();
+    }
+    let refused = node_keys().save(directory.path(), "other", "p");
+    assert!(matches!(refused, Err(KeyStoreError::WrongPassword { .. })));
+    node_keys().save(directory.path(), "p", "p").unwrap();
+    for file in &files {
+        let saved = KeyStore::read(file, "p").unwrap();
+        assert_eq!(saved.entry("extra"), store.entry("extra"));
+    }
+}
+
+#[test]
+fn import_selects_the_newest_certificate_of_the_same_key() {
+    let keys = node_keys();
+    let renewed = keys.clone().with_renewed_certificates(NOW.plus_days(5));
+    let new = renewed.unwrap().legal_identity().path().to_ders();
+    let old = keys.legal_identity().path().to_ders();
+    let in_file = keys.legal_identity().key().pair().map(|it| it.to_pkcs8());
+    for private_key in [in_file, None] {
+        let entry = Entry {
+            certificates: old.clone(),
+            private_key,
+        };
+        let replaced = with_certificates(&entry, [&old[..], &new].concat());
+        assert_eq!(replaced.unwrap().certificates, new);
+        let refused = with_certificates(&entry, keys.tls().path().to_ders());
+        assert!(matches!(refused, Err(KeyFileError::Mismatch)));
+    }
 }
 
 #[test]

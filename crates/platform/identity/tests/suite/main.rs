@@ -6,9 +6,12 @@
     reason = "tests and their helpers may panic"
 )]
 
+mod external_ca;
 mod key_stores;
 mod keys;
 mod mutual_tls;
 mod names;
+mod requests;
 mod tls;
+mod trust;
 mod x509;

@@ -17,25 +17,25 @@ use rustls_pki_types::{CertificateDer, ServerName};
 
 use crate::mutual_tls::deliver;
 
-const NOW: UnixTime = UnixTime(1_800_000_000);
+pub(crate) const NOW: UnixTime = UnixTime(1_800_000_000);
 
 fn clock(now: UnixTime) -> Clock {
     Arc::new(move || now)
 }
 
-fn name(text: &str) -> X500Name {
+pub(crate) fn name(text: &str) -> X500Name {
     text.parse().expect("a legal name")
 }
 
-fn party_a() -> X500Name {
+pub(crate) fn party_a() -> X500Name {
     name("O=PartyA, L=London, C=GB")
 }
 
-fn party_b() -> X500Name {
+pub(crate) fn party_b() -> X500Name {
     name("O=PartyB, L=Osaka, C=JP")
 }
 
-fn keys(ca: &CertificateAuthority, name: &X500Name) -> NodeKeys {
+pub(crate) fn keys(ca: &CertificateAuthority, name: &X500Name) -> NodeKeys {
     NodeKeys::generate(ca, name, SignatureScheme::Ed25519, NOW).expect("keys")
 }
 
@@ -45,7 +45,7 @@ fn development_keys() -> (NodeKeys, NodeKeys) {
     (keys(&ca, &party_a()), keys(&ca, &party_b()))
 }
 
-fn generate_ca(subject: &str, scheme: SignatureScheme) -> CertificateAuthority {
+pub(crate) fn generate_ca(subject: &str, scheme: SignatureScheme) -> CertificateAuthority {
     CertificateAuthority::generate(&name(subject), scheme, NOW).expect("a CA")
 }
 
@@ -376,4 +376,20 @@ impl ServerCertVerifier for AcceptAnyServer {
             .signature_verification_algorithms
             .supported_schemes()
     }
+}
+
+#[test]
+fn revocation_applies_to_existing_configurations() {
+    let ca = CertificateAuthority::development();
+    let (a, b) = development_keys();
+    let client = tls_client_config(&a, &[party_b()], clock(NOW));
+    let server = tls_server_config(&b, clock(NOW));
+    // The same configurations could resume the first session.
+    let connect = || handshake(client.clone(), server.clone(), server_name(&party_b()));
+    assert!(matches!(connect(), Outcome::Connected(_)));
+    let crl = crate::trust::crl(ca.doorman(), &[a.node_ca(), b.node_ca()], 1);
+    b.trust().add_crl(&crl, NOW).unwrap();
+    assert!(connect().server_rejection().to_string().contains("revoked"));
+    a.trust().add_crl(&crl, NOW).unwrap();
+    assert!(connect().client_rejection().to_string().contains("revoked"));
 }

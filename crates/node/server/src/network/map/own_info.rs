@@ -111,8 +111,7 @@ impl LocalNodeInfo<'_> {
             .chain(other_files)
             .filter_map(|file| {
                 // Treat an unreadable file as missing, so that it is replaced.
-                let (signed, info) =
-                    read_node_info(file, self.keys.trust_root(), now.into()).ok()?;
+                let (signed, info) = read_node_info(file, self.keys.trust(), now.into()).ok()?;
                 (info.identities[0].name() == name).then_some((info.serial, file, signed, info))
             })
             .max_by_key(|(serial, file, ..)| (*serial, **file == path));
