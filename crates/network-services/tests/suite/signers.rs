@@ -52,6 +52,7 @@ fn rotate(service: &SignerOptions, root: &Root) -> Signers {
 }
 
 #[test]
+#[ignore = "full tier: derives many key store keys"]
 fn former_doorman_is_kept_until_it_is_retired() {
     let (_dir, service, [old, new]) = fixture();
     let load = || Signers::load(&service, NOW).unwrap();
@@ -83,6 +84,7 @@ fn former_doorman_is_kept_until_it_is_retired() {
 }
 
 #[test]
+#[ignore = "full tier: derives many key store keys"]
 fn invalid_import_changes_nothing() {
     let (_dir, service, [old, new]) = fixture();
     let (valid, other) = (certify(&service, &old), certify(&service, &new));
@@ -166,6 +168,7 @@ fn root_certifies_and_revokes_only_signers() {
 }
 
 #[test]
+#[ignore = "full tier: derives many key store keys"]
 fn rotation_moves_the_signers_into_an_hsm() {
     softhsm::with_token("network", |_| {
         let (_dir, in_file, [root, _]) = fixture();

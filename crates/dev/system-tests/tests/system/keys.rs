@@ -37,7 +37,7 @@ fn keys(dir: &Path, line: &str) -> CommandOutput {
 }
 
 #[track_caller]
-fn shell(dir: &Path, script: &str) -> String {
+pub(crate) fn shell(dir: &Path, script: &str) -> String {
     let output = Command::new("sh")
         .args(["-ec", script])
         .current_dir(dir)
@@ -127,6 +127,12 @@ fn keys_and_files_are_not_overwritten_silently() {
     tls("import --from /dev/zero --replace").assert_failure(&["exceeds"]);
     tls("import --from chain --replace").assert_success(&[]);
     assert_eq!(read(dir, "sslkeystore.json", OLD), before);
+    let other = "export nodekeystore.json --password-file old --alias cordaclientca --format pem";
+    keys(dir, &format!("{other} --to other")).assert_success(&[]);
+    for backup in ["json.2.former", "json.3.former"] {
+        tls("import --from other --replace").assert_success(&[backup]);
+    }
+    assert_eq!(read(dir, "sslkeystore.json.2.former", OLD), before);
 }
 
 #[test]
