@@ -71,7 +71,7 @@ struct ImportArguments {
     /// Entry to import from a PKCS#12 file that has several
     #[arg(long)]
     source_alias: Option<String>,
-    /// Replace an existing entry. Its private key is kept only if the files contain none
+    /// Replace an existing entry, after a backup. Its key is kept only if the files contain none
     #[arg(long)]
     replace: bool,
 }
@@ -153,11 +153,7 @@ fn list(store: &KeyStore) {
 
 fn import(arguments: &ImportArguments) -> Result<()> {
     let ImportArguments { target, alias, .. } = arguments;
-    let source_password = arguments
-        .pkcs12_password_file
-        .as_deref()
-        .map(password_file::read);
-    let source_password = source_password.transpose()?.unwrap_or_default();
+    let source_password = password_file::read_or_empty(arguments.pkcs12_password_file.as_deref())?;
     let mut entry = key_file::read(
         &arguments.from,
         &source_password,
@@ -169,21 +165,20 @@ fn import(arguments: &ImportArguments) -> Result<()> {
     } else {
         password_file::read_new(&target.password_file)?
     };
-    let mut store = match KeyStore::read(&path, &password) {
-        Err(KeyStoreError::Missing { .. }) => KeyStore::new(),
-        other => other?,
-    };
+    let mut store = KeyStore::read_or_new(&path, &password)?;
     if let Some(existing) = store.entry(alias) {
         ensure!(
             arguments.replace,
-            "{} already has an entry \"{alias}\"; to overwrite it, back up the key store and pass \
-             --replace",
+            "{} already has an entry \"{alias}\"; to overwrite it, pass --replace",
             path.display()
         );
         if entry.private_key.is_none() {
-            entry = key_file::assemble(existing.private_key.clone(), entry.certificates)
+            entry = key_file::with_certificates(existing, entry.certificates)
                 .with_context(|| format!("cannot replace the certificates of \"{alias}\""))?;
         }
+        let backup = quorate_node::keys::back_up(&path)
+            .with_context(|| format!("cannot back up {}", path.display()))?;
+        show!("The previous key store is kept as {}.", backup.display());
     }
     store.insert_entry(alias, entry);
     store.write(&path, &password)?;
@@ -257,7 +252,7 @@ fn hash_password(file: &Path) -> Result<()> {
 
 /// Locks a key store's directory against other writers. Returns the store's path without symbolic
 /// links, because replacing a link would leave its target unchanged.
-fn lock(store: &Path) -> Result<(PathBuf, File)> {
+pub(crate) fn lock(store: &Path) -> Result<(PathBuf, File)> {
     let context = || format!("cannot lock the directory of {}", store.display());
     let path = store.canonicalize().or_else(|_| std::path::absolute(store));
     let path = path.with_context(context)?;

@@ -19,6 +19,11 @@ pub(crate) fn read(file: &Path) -> Result<Zeroizing<String>> {
     ))
 }
 
+/// Like [`read`], but returns an empty password if no file is given.
+pub(crate) fn read_or_empty(file: Option<&Path>) -> Result<Zeroizing<String>> {
+    Ok(file.map(read).transpose()?.unwrap_or_default())
+}
+
 /// Like [`read`], but rejects a password that is too short to protect a new key store.
 pub(crate) fn read_new(file: &Path) -> Result<Zeroizing<String>> {
     let password = read(file)?;

@@ -22,7 +22,23 @@ impl Progress {
 
     /// Creates a bar whose items are bytes. Its clock also runs between updates.
     pub(crate) fn bytes() -> Self {
-        let progress = Self::with_template("{msg} [{wide_bar}] {bytes}/{total_bytes} ({elapsed})");
+        Self::ticking("{msg} [{wide_bar}] {bytes}/{total_bytes} ({elapsed})")
+    }
+
+    /// Creates a display for a wait of unknown length.
+    pub(crate) fn spinner(stage: &str) -> Self {
+        let progress = Self::ticking("{spinner} {msg} ({elapsed})");
+        progress.update(stage, 0, 0);
+        progress
+    }
+
+    /// Prints a line to standard output, above the bar.
+    pub(crate) fn print(&self, line: &str) {
+        self.0.suspend(|| show!("{line}"));
+    }
+
+    fn ticking(template: &str) -> Self {
+        let progress = Self::with_template(template);
         if !progress.0.is_hidden() {
             progress.0.enable_steady_tick(Duration::from_secs(1));
         }

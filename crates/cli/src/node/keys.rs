@@ -26,6 +26,9 @@ pub(super) fn renew(configuration: &NodeConfiguration) -> Result<ExitCode> {
         "Copy the directory to the node's other instances, then restart every \
          instance. Certificates are read only at startup."
     );
+    if configuration.network_services.is_some() {
+        return Ok(ExitCode::SUCCESS);
+    }
     let info = node_info_file(&configuration.my_legal_name);
     let info = configuration.base_directory.join(info);
     show!(

@@ -13,6 +13,10 @@ use quorate_notary_cluster::generate::{
     ClusterAdmin, ClusterPlan, Machine, WorkerAddress, generate,
 };
 
+const DOORMAN_HINT: &str = "If the network has a doorman, do not run the bootstrapper or copy node \
+    infos. Add networkServices to each worker's node.conf, and run `quorate node \
+    initial-registration` on its machine. All workers but the first need --notary-key.";
+
 #[derive(Subcommand)]
 pub(super) enum Command {
     /// Generate a notary cluster, or add or remove one of its workers
@@ -179,6 +183,7 @@ fn generate_cluster(arguments: GenerateArguments, dev_mode: bool) -> Result<()> 
             directories.worker_directory.display()
         );
     }
+    show!("\n{DOORMAN_HINT}");
     let hosts = &arguments.hosts;
     if (1..hosts.len()).any(|index| hosts[..index].contains(&hosts[index])) {
         show!(
@@ -203,6 +208,7 @@ fn add_worker(cluster: &ClusterAdmin, address: &WorkerAddress) -> Result<()> {
         address.host,
         node_info_file(&name)
     );
+    show!("{DOORMAN_HINT}");
     Ok(())
 }
 
@@ -217,7 +223,7 @@ async fn remove_worker(cluster: &ClusterAdmin, number: u32, timeout: Duration) -
         "Next:\n\
          1. Stop the worker, and delete its directory on its machine and at {}.\n\
          2. Make additional-node-infos/{} an empty file on every node, also in the network \
-         directory.\n\
+         directory. If the network has a doorman, ask its operator to revoke {name} instead.\n\
          3. Rotate the record key with `quorate notary rotate-key`.\n\
          WARNING: every copy of the worker's directory still has the notary's signing key. If one \
          was stolen, replace the notary.",

@@ -70,7 +70,7 @@ pub(super) fn key_stores(configuration: &NodeConfiguration) -> Vec<(String, Path
         None => {}
     }
     let services = configuration.network_services.as_ref();
-    if let Some(file) = services.and_then(|services| services.tls_trust_file.clone()) {
+    if let Some(file) = services.and_then(|services| services.ca_certificates.clone()) {
         stores.push(("network-services-ca", file));
     }
     let bridge = configuration.external_bridge.as_ref();

@@ -4,12 +4,13 @@
 //! Keys that do not match the configuration must fail here, at startup, and not later when peers
 //! reject the node. Examples are a different legal name, an expired certificate, a wrong password,
 //! or the development root outside development mode. File formats and certificate rules belong to
-//! `quorate-identity`. Production nodes get their certificates from [`crate::bootstrap`] or from
-//! the network's CA.
+//! `quorate-identity`. Production nodes get their certificates by [`registration`], or from
+//! [`crate::bootstrap`].
 //!
 //! Start reading at [`load_or_create`].
 
 pub mod hsm;
+pub mod registration;
 pub(crate) mod stored;
 
 use std::fs::{self, File};
@@ -17,6 +18,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use quorate_atomic_file::SECRET_MODE;
 use quorate_hsm::HsmError;
 use quorate_identity::name::Attribute;
 use quorate_identity::node_keys::{
@@ -36,6 +38,9 @@ pub const EXPIRY_WARNING_DAYS: i64 = 30;
 
 /// The signature scheme of generated identity keys. Ed25519 is used because it is faster to verify.
 pub(crate) const IDENTITY_SCHEME: SignatureScheme = SignatureScheme::Ed25519;
+
+/// The key store with the keys of a first registration that has not finished.
+const PENDING_REGISTRATION: &str = "pending-registration.json";
 
 /// The name of the file that is locked while keys are generated in a directory.
 const LOCK_FILE: &str = ".lock";
@@ -68,8 +73,11 @@ pub(crate) fn describe_identity(identity: &Identity) -> String {
 
 /// Like [`describe_identity`], for the identity that owns a certificate.
 pub(crate) fn describe_subject(certificate: &Certificate) -> String {
-    let key = certificate.public_key().to_string_short();
-    format!("{} (key {key})", certificate.subject())
+    let subject = certificate.subject();
+    match certificate.public_key() {
+        Some(key) => format!("{subject} (key {})", key.to_string_short()),
+        None => subject.to_string(),
+    }
 }
 
 /// The reason why a node has no usable keys.
@@ -98,9 +106,9 @@ pub enum NodeKeysError {
     /// The node has no keys, and keys are generated automatically only in development mode.
     #[error(
         "there are no keys for {name} in {}: expected {NODE_KEY_STORE}, {SSL_KEY_STORE} and \
-         {TRUST_STORE}; copy this node's certificates directory from its other instance or a \
-         backup, or generate the keys with `quorate network bootstrap --dir DIR`. For \
-         development only, set devMode = true",
+         {TRUST_STORE}. For a new node, run `quorate node initial-registration`. For an existing \
+         node, copy the directory from its other instance or a backup. For development only, use \
+         `quorate network bootstrap --dir DIR` or set devMode = true",
         .directory.display()
     )]
     Missing {
@@ -109,6 +117,12 @@ pub enum NodeKeysError {
         /// The node's certificates directory.
         directory: PathBuf,
     },
+    /// The node has no keys yet, because its first registration has not finished.
+    #[error(
+        "the registration in {} is unfinished; run `quorate node initial-registration` again to \
+         resume it", .0.display()
+    )]
+    Unregistered(PathBuf),
     /// Only some of the key store files exist. The existing files are not overwritten.
     #[error(
         "the certificates directory {} is incomplete: {} is missing; restore it from a \
@@ -147,8 +161,8 @@ pub enum NodeKeysError {
     /// mode.
     #[error(
         "the keys in {} belong to the INSECURE development root, under which anyone can \
-         issue certificates; with devMode = false, a node needs keys from a private network, \
-         which `quorate network bootstrap --dir DIR` creates",
+         issue certificates; with devMode = false, run `quorate node initial-registration` in a \
+         new base directory",
         .directory.display()
     )]
     DevelopmentRoot {
@@ -158,8 +172,8 @@ pub enum NodeKeysError {
     /// The configuration names a notary service, but the key store has no key for it.
     #[error(
         "notary.serviceLegalName is {service}, but {} holds no key of that service; add it \
-         with `quorate network bootstrap --dir DIR`, or copy the directory of a node that has \
-         it",
+         with `quorate node initial-registration` (with --notary-key if another worker has it), \
+         or with `quorate network bootstrap --dir DIR`",
         .directory.display()
     )]
     ServiceMissing {
@@ -316,18 +330,30 @@ pub fn renew_certificates(
         .map_err(|source| dir.issue_error(source))?;
     dir.validate_certificates(&keys, now)?;
     for store in [SSL_KEY_STORE, NODE_KEY_STORE] {
-        let store = options.directory.join(store);
-        let mut backup = store.clone().into_os_string();
-        backup.push(BACKUP_SUFFIX);
-        fs::copy(&store, backup).map_err(|source| dir.directory_error(source))?;
+        back_up(&options.directory.join(store)).map_err(|source| dir.directory_error(source))?;
     }
     dir.save(&keys)?;
     drop(lock);
     Ok(keys.expires_at())
 }
 
-/// The file name suffix of the key store backups that certificate renewal creates.
+/// The file name suffix of the key store backups that [`back_up`] creates.
 pub const BACKUP_SUFFIX: &str = ".former";
+
+/// Durably copies a key store to `NAME.former`, or else to the first unused `NAME.2.former`,
+/// `NAME.3.former` and so on, because an older backup may hold the only copy of a key. Returns the
+/// path of the copy.
+pub fn back_up(store: &Path) -> io::Result<PathBuf> {
+    let (mut backup, mut number) = (store.as_os_str().to_owned(), 1);
+    backup.push(BACKUP_SUFFIX);
+    while fs::exists(&backup)? {
+        number += 1;
+        backup = store.as_os_str().to_owned();
+        backup.push(format!(".{number}{BACKUP_SUFFIX}"));
+    }
+    quorate_atomic_file::create_new(backup.as_ref(), &fs::read(store)?, SECRET_MODE)?;
+    Ok(backup.into())
+}
 
 /// A certificate path that expires soon.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -383,6 +409,7 @@ pub(crate) struct CertificatesDirectory<'a> {
 }
 
 /// The contents of a certificates directory.
+#[allow(clippy::large_enum_variant, reason = "there is one value per node")]
 pub(crate) enum DirectoryContents {
     /// None of the key store files exists.
     Empty,
@@ -398,7 +425,7 @@ impl DirectoryContents {
         match self {
             Self::Empty => None,
             Self::Partial(root) => Some(root),
-            Self::Keys(keys) => Some(keys.trust_root()),
+            Self::Keys(keys) => Some(keys.root()),
         }
     }
 
@@ -456,6 +483,9 @@ impl<'a> CertificatesDirectory<'a> {
             return NodeKeys::load_with(&self.key_provider, directory, key_store, trust_store)
                 .map(DirectoryContents::Keys)
                 .map_err(|source| self.key_store_error(source));
+        }
+        if self.options.directory.join(PENDING_REGISTRATION).exists() {
+            return Err(NodeKeysError::Unregistered(self.directory()));
         }
         if missing_files.len() == 3 {
             return Ok(DirectoryContents::Empty);
@@ -525,7 +555,8 @@ impl<'a> CertificatesDirectory<'a> {
                 found: keys.name().clone(),
             });
         }
-        if CertificateAuthority::is_development_root(keys.trust_root()) && !options.dev_mode {
+        let roots = keys.trust().roots();
+        if roots.iter().any(CertificateAuthority::is_development_root) && !options.dev_mode {
             return Err(NodeKeysError::DevelopmentRoot {
                 directory: self.directory(),
             });
@@ -567,7 +598,7 @@ impl<'a> CertificatesDirectory<'a> {
             // Either another process has just generated the keys, or they are production keys and
             // `validate` will report what is missing.
             DirectoryContents::Keys(keys)
-                if complete || !CertificateAuthority::is_development_root(keys.trust_root()) =>
+                if complete || !CertificateAuthority::is_development_root(keys.root()) =>
             {
                 return Ok(keys);
             }
@@ -697,7 +728,11 @@ impl<'a> CertificatesDirectory<'a> {
 /// A lock on the file is released when the file is closed or the process exits.
 pub fn open_lock(directory: &Path) -> io::Result<File> {
     let mut builder = fs::DirBuilder::new();
-    builder.recursive(true).mode(0o700).create(directory)?;
+    if !directory.is_dir() {
+        builder.recursive(true).mode(0o700).create(directory)?;
+        // Otherwise a power failure could lose the directory together with its synced files.
+        File::open(directory.join(".."))?.sync_all()?;
+    }
     File::options()
         .create(true)
         .truncate(false)
@@ -709,7 +744,7 @@ pub fn open_lock(directory: &Path) -> io::Result<File> {
 /// A [`PathError`] cannot show this, because it names only the first expired certificate.
 fn is_renewable(keys: &NodeKeys, now: UnixTime) -> bool {
     let is_unexpired = |identity: &Identity| now <= identity.path().expires_at();
-    now <= keys.trust_root().validity().not_after
+    now <= keys.root().validity().not_after
         && is_unexpired(keys.node_ca())
         && keys.notary_service().is_none_or(is_unexpired)
 }
@@ -721,7 +756,8 @@ fn remedy(error: &PathError, keys: &NodeKeys, now: UnixTime) -> &'static str {
         }
         PathError::Expired { .. } => {
             "a CA or notary service certificate has expired, and the node cannot renew it; \
-             request new certificates for the same keys from the network's CA"
+             request new certificates for the same keys from the network's CA with `quorate node \
+             initial-registration --renew`"
         }
         PathError::NotYetValid { .. } => "check this host's clock",
         PathError::UntrustedRoot { .. } | PathError::BadSignature { .. } => {

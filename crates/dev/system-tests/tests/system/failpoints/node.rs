@@ -117,6 +117,7 @@ fn every_failpoint_has_a_scenario() {
     ];
     let writes = [&running[..], &recovering, &others].concat().concat();
     let mut covered = BTreeSet::from_iter(failpoints(&writes));
+    covered.extend(crate::production::registration::FAILPOINTS.map(str::to_owned));
     // This one adds migrations and does not crash.
     covered.insert("later_releases".to_owned());
     assert_eq!(covered, super::declared("crates/node"));
