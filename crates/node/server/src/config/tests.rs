@@ -629,9 +629,9 @@ fn ineffective_keys_produce_warnings() {
     ] {
         assert_any_contains(&warnings, &format!("`{key}`: "));
     }
-    assert_eq!(warnings.len(), 4, "{warnings:#?}");
+    assert_eq!(warnings.len(), 3, "{warnings:#?}");
     let notes = to_strings(&config.findings.notes);
-    assert_eq!(notes.len(), 5, "{notes:#?}");
+    assert_eq!(notes.len(), 6, "{notes:#?}");
     assert_eq!(config.database.readers, Some(9));
     assert_eq!(
         config.flow_timeout,
