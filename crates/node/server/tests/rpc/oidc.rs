@@ -35,6 +35,7 @@ struct Published {
 
 struct Fixture {
     instance: Instance,
+    database: Arc<FakeDatabase>,
     issuer: String,
     key: EncodingKey,
     published: Arc<Mutex<Published>>,
@@ -102,9 +103,11 @@ impl Fixture {
         let (node_clock, clock) = Clock::manual(NOW * 1_000_000);
         let oidc = Oidc::start(settings, &node_clock, &tasks).unwrap();
         let listen = ListenOptions::new("127.0.0.1:0", None);
-        let instance = Instance::with_oidc(&FakeDatabase::new(), listen, Some(oidc), node_clock);
+        let database = FakeDatabase::new();
+        let instance = Instance::with_oidc(&database, listen, Some(oidc), node_clock);
         Self {
             instance,
+            database,
             issuer,
             key,
             published,
@@ -201,6 +204,30 @@ async fn forged_signatures_are_refused() {
 }
 
 #[tokio::test]
+async fn keys_for_other_purposes_are_refused() {
+    let fixture = Fixture::start(|_| ()).await;
+    assert_contains(&fixture.call(&fixture.token(json!({}))).await, ACCEPTED);
+    let refused = "no valid signature";
+    let cases = [
+        ("2", json!({ "key_ops": ["verify"] }), ACCEPTED),
+        ("3", json!({ "key_ops": ["deriveKey"] }), refused),
+        ("4", json!({ "use": "enc" }), refused),
+        ("5", json!({ "alg": "ES384" }), refused),
+    ];
+    let tokens = cases.map(|(id, purpose, expected)| {
+        let (key, public) = new_key(id);
+        let public = serde_json::from_value(patched(json!(public), purpose)).unwrap();
+        fixture.published.lock().unwrap().keys.push(public);
+        let token = fixture.sign(&key, json!({ "kid": id }), json!({}));
+        (token, expected)
+    });
+    fixture.clock.advance(Duration::from_secs(5));
+    for (token, expected) in tokens {
+        assert_contains(&fixture.call(&token).await, expected);
+    }
+}
+
+#[tokio::test]
 async fn id_tokens_are_refused_even_if_the_type_is_optional() {
     let fixture = Fixture::start(|settings| settings.require_access_token_type = false).await;
     let refused = "not an access token";
@@ -272,6 +299,18 @@ async fn stream_ends_when_its_token_expires() {
         .unwrap()
         .unwrap();
     assert_contains(&events, "the token has expired");
+}
+
+#[tokio::test]
+async fn long_poll_ends_when_its_token_expires() {
+    let fixture = Fixture::start(|_| ()).await;
+    let user = bearer(&fixture.token(json!({ "exp": NOW + 10 })));
+    let line = "GET /api/v1/vault/updates?waitMillis=10000";
+    let ((_, body), ()) = tokio::join!(request_json(&fixture.instance, line, &user, ""), async {
+        until("the request waits", async || fixture.database.has_waiter()).await;
+        fixture.clock.advance(Duration::from_secs(10));
+    });
+    assert_contains(&body.to_string(), "the token has expired");
 }
 
 #[tokio::test]

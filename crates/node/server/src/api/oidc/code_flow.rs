@@ -18,7 +18,7 @@ use oauth2::{
 };
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_runtime::Secret;
-use quorate_runtime::http_client::{HttpClient, HttpUrl, excerpt};
+use quorate_runtime::http_client::{HttpClient, HttpUrl};
 use quorate_runtime::tasks::error_chain;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
@@ -27,6 +27,8 @@ use super::provider::{MAX_RESPONSE_BYTES, Provider, unavailable};
 
 /// The maximum number of concurrent requests to the token endpoint, which any client can cause.
 const MAX_TOKEN_REQUESTS: usize = 32;
+/// The maximum length of an OAuth error code that is quoted.
+const MAX_ERROR_CODE_BYTES: usize = 40;
 
 /// The console's registration as a confidential client of the OIDC provider.
 #[derive(Debug, Clone)]
@@ -146,7 +148,7 @@ impl CodeFlow {
             );
         }
         let Some(code) = callback.code else {
-            return Err(refused(callback.error.as_deref().unwrap_or("no code")));
+            return Err(refused(callback.error.as_deref().unwrap_or_default()));
         };
         let _permit = self.token_requests.try_acquire().map_err(|_| {
             let message = format!("the limit of {MAX_TOKEN_REQUESTS} concurrent logins is reached");
@@ -215,11 +217,35 @@ fn required<'a>(endpoint: &'a Option<HttpUrl>, name: &str) -> RpcResult<&'a Http
     })
 }
 
+/// Quotes only codes such as `invalid_client`, because the message reaches the audit log and an
+/// anonymous client. That client can choose the text, and a provider could echo the client secret.
 fn refused(error_code: &str) -> RpcError {
-    let reason = excerpt(error_code.as_bytes());
+    let is_code = (1..=MAX_ERROR_CODE_BYTES).contains(&error_code.len())
+        && error_code.chars().all(|c| matches!(c, 'a'..='z' | '_'));
+    let reason = match is_code {
+        true => error_code,
+        false => "see the provider's log",
+    };
     RpcError::new(
         ErrorCode::Unauthenticated,
         format!("the OIDC provider refused the login: {reason}"),
     )
     .with_remedy("log in again, or compare oidc.console with the provider's settings")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusal_quotes_only_an_error_code() {
+        for (text, is_quoted) in [
+            ("invalid_client", true),
+            ("x, user=admin, outcome=ok", false),
+            ("bad header Basic YTpi", false),
+            (&"a".repeat(MAX_ERROR_CODE_BYTES + 1), false),
+        ] {
+            assert_eq!(refused(text).message.contains(text), is_quoted, "{text}");
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
+use jsonwebtoken::jwk::{Jwk, KeyOperations, PublicKeyUse};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Header, Validation};
 use quorate_ledger::Timestamp;
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
@@ -152,9 +152,11 @@ fn signed_claims(text: &str, header: &Header, keys: &[Jwk]) -> Option<Value> {
     signature_only.required_spec_claims.clear();
     signature_only.validate_exp = false;
     signature_only.validate_aud = false;
+    let is_for_signatures = |it: &_| matches!(it, KeyOperations::Sign | KeyOperations::Verify);
     let is_candidate = |Jwk { common, .. }: &&Jwk| {
         (header.kid.is_none() || header.kid == common.key_id)
             && matches!(common.public_key_use, None | Some(PublicKeyUse::Signature))
+            && (common.key_operations.as_ref()).is_none_or(|all| all.iter().any(is_for_signatures))
             && (common.key_algorithm.as_ref())
                 .is_none_or(|algorithm| *algorithm == header.alg.into())
     };
@@ -164,4 +166,36 @@ fn signed_claims(text: &str, header: &Header, keys: &[Jwk]) -> Option<Value> {
         .filter(|key| key.family() == header.alg.family())
         .find_map(|key| jsonwebtoken::decode(text, &key, &signature_only).ok())
         .map(|token| token.claims)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn tokens_for_the_console_and_the_api_are_not_interchangeable() {
+        let token = |kind: &str, claims| Token {
+            header: serde_json::from_value(json!({ "alg": "ES256", "typ": kind })).unwrap(),
+            claims,
+            expires_at: Timestamp::from_seconds(0),
+        };
+        let both = ["console", "node"];
+        for (kind, mut claims, is_id_token) in [
+            ("JWT", json!({ "aud": "console" }), true),
+            ("JWT", json!({ "aud": both, "azp": "console" }), true),
+            ("JWT", json!({ "aud": both, "azp": "other" }), false),
+            ("JWT", json!({ "aud": both }), false),
+            ("at+jwt", json!({ "aud": "console" }), false),
+        ] {
+            let as_bearer =
+                token(kind, claims.clone()).require_access_token(false, Some("console"));
+            assert_eq!(as_bearer.is_ok(), kind == "at+jwt", "{claims}");
+            claims["nonce"] = "n".into();
+            let token = token(kind, claims);
+            let accepted = ["n", "other"].map(|it| token.require_id_token("console", it).is_ok());
+            assert_eq!(accepted, [is_id_token, false], "{}", token.claims);
+        }
+    }
 }
