@@ -25,8 +25,12 @@ use crate::config::{Configuration, SIGNATURES_PER_VALIDITY};
 use crate::error::Error;
 use crate::signers::Signers;
 
-/// The shortest silence after which a node leaves the map. Nodes republish only twice a day.
+/// The shortest time without a publication after which a node leaves the map. Nodes republish only
+/// twice a day.
 const MIN_EVENT_HORIZON: Duration = Duration::from_hours(48);
+
+/// Limits the size of the map. One former member is enough to mark a recovery as incomplete.
+const MAX_FORMER_MEMBERS: usize = 1_000;
 
 /// A process's access to the network's database and signing keys.
 ///
@@ -64,7 +68,7 @@ impl Published {
         own.max_by_key(|crl| crl.next_update())
     }
 
-    /// Returns when the first CA's newest CRL expires. Retired doormen do not count.
+    /// Returns the earliest expiry among the newest CRLs of all CAs, except retired doormen.
     pub(crate) fn crl_expiry(&self) -> Option<UnixTime> {
         let issuers = self.state.crls.iter().map(Crl::issuer);
         let active = issuers.filter(|issuer| !is_retired(&self.state, issuer));
@@ -264,6 +268,16 @@ impl Registry {
             before,
         };
         if change.state.signers.adopt(&self.signers) {
+            // `signers import` has no database, so it cannot check the published CRLs.
+            let (trust, now) = (&change.before.trust, change.now.into());
+            for signer in [self.signers.doorman(), self.signers.network_map()] {
+                if let Err(error) = trust.check_revocation(signer.path(), now) {
+                    return Err(Error::Invalid(format!(
+                        "{error}; replace the signers, starting with `quorate network signers \
+                         request`"
+                    )));
+                }
+            }
             change.renew_signatures();
             if let Some(parameters) = change.state.parameters.take() {
                 let signed = self.sign(|signers| sign_again(parameters, signers));
@@ -414,7 +428,12 @@ impl Change<'_> {
         if is_unchanged && Some(now) < self.state.map_due {
             return Ok(false);
         }
+        let known = previous
+            .iter()
+            .flat_map(|map| map.node_infos.keys().chain(&map.former_members));
+        let former = known.filter(|name| !node_infos.contains_key(name));
         let content = NetworkMapContent {
+            former_members: former.take(MAX_FORMER_MEMBERS).cloned().collect(),
             serial: self.next_serial(previous.map(|map| map.serial)),
             expires_at: now + configuration.map_validity,
             poll_interval_millis: configuration.polling_interval.as_millis() as u32,

@@ -89,6 +89,9 @@ pub(super) async fn run(
     for member in &report.members {
         print_member(member, options.dry_run);
     }
+    for members in &report.unasked {
+        show!("NOT ASKED: {members}");
+    }
     if options.dry_run {
         print_notary_failures(&report.notaries);
         show!(
@@ -98,7 +101,7 @@ pub(super) async fn run(
         show!("This was a dry run, so nothing was written. The counts do not include backchains.");
         let all_responded = report.members.iter().all(|it| it.failure.is_none());
         return Ok(exit_code(
-            all_responded && report.notaries.failures.is_empty(),
+            all_responded && report.unasked.is_empty() && report.notaries.failures.is_empty(),
         ));
     }
     print_summary(&report);

@@ -7,21 +7,26 @@ use quorate_identity::{
 };
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::{SignedNodeInfo, SignedParametersAck};
+use quorate_network_services::doorman;
 use quorate_network_services::members::revoke;
 use quorate_network_services::parameters::{self, Changes, Notary};
 use quorate_network_services::signers::Signers;
 use rcgen::{CertificateParams, CustomExtension, DistinguishedName, DnType, Issuer};
 
-use crate::support::{DAY, Database, Network, assert_refused, key, name, new_ca, node_info};
+use crate::support::{
+    DAY, Database, Network, assert_refused, key, name, new_ca, node_info, signers_of,
+};
 
 on_both_engines!(
     newest_node_info_wins_and_changes_are_limited,
     member_cannot_claim_another_identity,
     revocation_covers_all_certificates_and_racing_publications,
     certificate_lost_in_a_restore_is_recorded_again,
+    renewal_lost_in_a_restore_is_revoked_when_published,
     silent_node_is_dropped_unless_the_service_was_down,
     proposal_takes_effect_on_the_flag_day,
     old_signers_never_sign_over_new_ones,
+    revoked_signers_do_not_replace_valid_ones,
     retired_doorman_keeps_its_crl_until_the_root_revokes_it,
 );
 
@@ -170,6 +175,10 @@ async fn revocation_covers_all_certificates_and_racing_publications(database: Da
         "already revoked",
     );
 
+    let id = b.submit("Alice", &key()).await.ok();
+    for review in doorman::list(&b.registry).await.unwrap() {
+        assert_eq!(review.reuses_revoked_name, review.request.id == id);
+    }
     network.join("Alice").await;
     b.publish(&alice, 10).await.expect(403, "revoked");
     assert_eq!(network.listed().await, ["Alice", "Bob"]);
@@ -187,6 +196,20 @@ async fn certificate_lost_in_a_restore_is_recorded_again(database: Database) {
         .await
         .unwrap();
     b.publish(&alice, 1).await.expect(403, "revoked");
+}
+
+async fn renewal_lost_in_a_restore_is_revoked_when_published(database: Database) {
+    let network = Network::start(database, "").await;
+    let (b, doorman, now) = (&network.b, network.ca.doorman(), network.now());
+    let (ca, _) = network.join("Alice").await;
+    let lost = doorman.certify(CertRole::NodeCa, ca.name(), ca.key().public(), now);
+    let lost = network.legal_identity(&Identity::new(ca.key().clone(), lost.unwrap()).unwrap());
+    revoke(&b.registry, ca.name(), false).await.unwrap();
+    network.join("Alice").await;
+    b.publish(&lost, 1).await.expect(403, "revoked");
+    let trust = network.ca.trust();
+    assert_eq!(network.poll(&trust).await.node_infos.len(), 1);
+    assert_refused(trust.check_revocation(lost.path(), now), "revoked");
 }
 
 async fn silent_node_is_dropped_unless_the_service_was_down(database: Database) {
@@ -208,8 +231,10 @@ async fn silent_node_is_dropped_unless_the_service_was_down(database: Database) 
     assert_eq!(wait(16).await, ["Alice"]);
     // No instance has signed for longer than the event horizon.
     assert_eq!(wait(100).await, ["Alice"]);
+    assert_eq!(network.map().await.former_members, [name("Bob")].into());
     b.publish(&bob, 1).await.ok();
     assert_eq!(wait(3).await, ["Bob"]);
+    assert_eq!(network.map().await.former_members, [name("Alice")].into());
 }
 
 async fn proposal_takes_effect_on_the_flag_day(database: Database) {
@@ -305,13 +330,13 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
         .await
         .unwrap();
     let before = network.map().await;
-    assert_refused(network.instance((&ca).into()).await, "another root");
+    assert_refused(network.instance(signers_of(&ca)).await, "another root");
 
     let former = vec![old_ca.doorman().clone()];
     let signers = Signers::new(ca.doorman().clone(), former, ca.network_map().clone());
     let new = network.instance(signers.unwrap()).await.unwrap();
     assert_refused(old.registry.refresh().await, "replaced");
-    assert_refused(network.instance(old_ca.into()).await, "replaced");
+    assert_refused(network.instance(signers_of(old_ca)).await, "replaced");
     old.publish(&alice, 2).await.expect(503, "replaced");
     assert!(old.monitoring.health.run().await["map"].is_err());
     assert!(new.monitoring.health.run().await["map"].is_ok());
@@ -326,7 +351,7 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
     new.publish(&network.legal_identity(&renewed), 2).await.ok();
 
     // One instance retires the old doorman while the other still holds it.
-    network.instance((&ca).into()).await.unwrap();
+    network.instance(signers_of(&ca)).await.unwrap();
     network.time.advance(DAY * 10);
     new.registry.refresh().await.unwrap();
     new.publish(&alice, 3).await.expect(403, "is not valid");
@@ -334,6 +359,28 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
     assert_eq!(after.parameters.hash(), before.parameters.hash());
     assert!(after.update.is_some() && after.serial > before.serial);
     assert!(after.node_infos.keys().eq([alice.name()]));
+}
+
+async fn revoked_signers_do_not_replace_valid_ones(database: Database) {
+    let network = Network::start(database, "").await;
+    let (root, time, registry) = (
+        network.ca.root_identity(),
+        network.now(),
+        &network.a.registry,
+    );
+    let revoked = certify(&network, root, CertRole::NetworkMap, "Second");
+    let serial = revoked.path().leaf().serial().clone();
+    let crl = Crl::issue(
+        root,
+        &[Revocation { serial, time }],
+        1,
+        time,
+        time.plus_days(1),
+    );
+    registry.import_crl(crl.unwrap().der()).await.unwrap();
+    let signers = Signers::new(network.ca.doorman().clone(), Vec::new(), revoked);
+    assert_refused(network.instance(signers.unwrap()).await, "was revoked");
+    registry.refresh().await.unwrap();
 }
 
 async fn retired_doorman_keeps_its_crl_until_the_root_revokes_it(database: Database) {

@@ -24,7 +24,8 @@ pub use self::report::{MemberReport, RecoveryReport};
 use self::report::{STARTED_SETTING, member_setting};
 use crate::error::NodeError;
 use crate::lifecycle::restore::{
-    check_marks, finish, finish_with, is_reset, reset_once, under_quarantine,
+    check_marks, finish, finish_with, former_members, is_reset, reset_once, unasked_members,
+    under_quarantine,
 };
 pub use crate::lifecycle::seal::SEAL_FILE;
 use crate::lifecycle::seal::check_not_migrated;
@@ -127,7 +128,8 @@ pub async fn initialise(options: NodeOptions, is_new_key: bool) -> Result<Vec<Me
             return Err(NotaryCommandError::AlreadyInitialised);
         }
         let collector = Collector::new(node, spent, None, &|_| {});
-        let asked = members(node, spent).into_iter().filter(|_| !is_new_key);
+        let asked = members(node, spent).into_iter().chain(former_members(node));
+        let asked = asked.filter(|_| !is_new_key);
         let asked = futures::stream::iter(asked).map(MemberReport::new);
         let searches = asked.map(|member| collector.search(member));
         let mut searches = std::pin::pin!(searches.buffer_unordered(MAX_CONCURRENT_MEMBERS));
@@ -177,12 +179,12 @@ pub async fn recover(
     }
     with_notary(options, async |node, spent| {
         node.peers().track(pending);
-        let names = members(node, spent);
+        let (unasked, names) = (unasked_members(node), members(node, spent));
         if dry_run {
             let members = names.into_iter().map(MemberReport::new).collect();
             let collector = Collector::new(node, spent, None, on_progress);
             let members = collector.collect(members).await?;
-            return Ok(RecoveryReport::new(spent.store, members).await?);
+            return Ok(RecoveryReport::new(spent.store, members, unasked).await?);
         }
         under_quarantine(node, QUARANTINE_REASON, async |own| {
             spent.store.quarantine(QUARANTINE_REASON).await?;
@@ -210,7 +212,7 @@ pub async fn recover(
                 complete.for_each(MemberReport::restart);
                 let collector = Collector::new(node, spent, Some(&writer), on_progress);
                 let members = collector.collect(members).await?;
-                Ok(RecoveryReport::new(spent.store, members).await?)
+                Ok(RecoveryReport::new(spent.store, members, unasked).await?)
             })
             .await
         })
@@ -236,13 +238,17 @@ pub async fn resume(options: NodeOptions, accepted: Acceptance) -> Result<Recove
         under_quarantine(node, QUARANTINE_REASON, async |own| {
             // The writer comes first. It stops a recovery that is running on another worker.
             with_spent_writer(node, spent, &own, async |writer, is_own| {
+                let unasked = unasked_members(node);
                 let members = MemberReport::load(spent.store, members(node, spent)).await?;
-                let report = RecoveryReport::new(spent.store, members).await?;
+                let report = RecoveryReport::new(spent.store, members, unasked).await?;
                 if !report.objections(&accepted).is_empty() {
                     return Err(NotaryCommandError::NotAccepted(Box::new(report), accepted));
                 }
                 // A missing member may hold an overridden transaction with its signature.
-                if report.overridden > 0 && report.members.iter().all(MemberReport::is_complete) {
+                if report.overridden > 0
+                    && report.unasked.is_empty()
+                    && report.members.iter().all(MemberReport::is_complete)
+                {
                     release_overridden(&writer).await?;
                 }
                 let mut end = forget_progress(spent.store).await?;

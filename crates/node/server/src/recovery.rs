@@ -71,6 +71,8 @@ pub struct RecoveryReport {
     pub ended_flows: u64,
     /// The result for each other member of the network.
     pub members: Vec<MemberReport>,
+    /// Descriptions of the members that were not asked, because they are not in the network map.
+    pub unasked: Vec<String>,
     /// What the notaries reported.
     pub notaries: NotaryReport,
 }
@@ -79,6 +81,7 @@ impl RecoveryReport {
     /// Returns whether every member and notary responded, and nothing is known to be missing.
     pub fn is_complete(&self) -> bool {
         self.members.iter().all(MemberReport::is_complete)
+            && self.unasked.is_empty()
             && self.notaries.failures.is_empty()
             && self.notaries.spent_elsewhere.count == 0
     }
@@ -219,6 +222,7 @@ async fn fetch(
     options: &RecoveryOptions,
     on_progress: OnProgress<'_>,
 ) -> Result<RecoveryReport, RecoveryError> {
+    let unasked = restore::unasked_members(node);
     let names = restore::other_members(node);
     let member_count = names.len() as u64;
     let contacts = names
@@ -247,6 +251,7 @@ async fn fetch(
     Ok(RecoveryReport {
         ended_flows: 0,
         members: members.collect(),
+        unasked,
         notaries: notaries::compare(node, writer, on_progress).await?,
     })
 }

@@ -1,6 +1,9 @@
 //! The signed network map, and a member's signed acknowledgement of network parameters.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{
@@ -44,6 +47,9 @@ pub struct NetworkMapContent {
     /// The CRLs with their issuers' paths. Each is encoded separately, so that a malformed one does
     /// not invalidate the map.
     pub crls: Vec<Vec<u8>>,
+    /// The members that an earlier map listed and this one does not. They may hold transactions
+    /// that a recovery needs, and a restored database may never have known them.
+    pub former_members: BTreeSet<X500Name>,
 }
 
 impl NetworkMapContent {
@@ -54,6 +60,7 @@ impl NetworkMapContent {
 
     fn validate_fields(&self) -> Result<(), FieldError> {
         check_limit(self.node_infos.len(), "node infos", MAX_MAP_NODES)?;
+        check_limit(self.former_members.len(), "former members", MAX_MAP_NODES)?;
         check_limit(self.crls.len(), "CRLs", MAX_MAP_CRLS)?;
         match self.poll_interval_millis {
             MIN_MAP_POLL_MILLIS..=MAX_MAP_POLL_MILLIS => Ok(()),

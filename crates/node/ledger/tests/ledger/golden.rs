@@ -187,6 +187,7 @@ fn network_parameters() {
         parameters: update.parameters,
         update: Some(signed),
         crls: vec![b"CRL".to_vec()],
+        former_members: [party("Alice").name].into(),
     };
     let map = SignedNetworkMap::sign(&map, &self::identity()).unwrap();
     insta::assert_snapshot!("signed_network_map", dump(&map.encode()));

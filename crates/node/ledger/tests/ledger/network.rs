@@ -275,6 +275,7 @@ fn map_verifies_only_from_the_map_signer_until_it_expires() {
         parameters: SignedNetworkParameters::sign(&parameters, signer).unwrap(),
         update: None,
         crls: vec![Vec::new(); MAX_MAP_CRLS],
+        former_members: [].into(),
     };
     let sign = |signer| SignedNetworkMap::sign(&content, signer).unwrap().encode();
     let verify = |bytes: &[u8], now| SignedNetworkMap::decode(bytes).unwrap().verify(&trust, now);

@@ -6,6 +6,7 @@
 //! messages until the latest copy is back. The exception is a worker of a notary cluster, whose
 //! database holds nothing that the channel and the clients cannot supply again (`cluster_worker`).
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{
@@ -22,6 +23,8 @@ use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use crate::error::NodeError;
 use crate::flows::dispatch::is_notarisation;
+use crate::network::map::revoked_certificates;
+use crate::network::map_service::MapService;
 
 /// The number of flows or inbox messages per query and per commit.
 const PAGE_SIZE: u32 = 1_000;
@@ -230,6 +233,33 @@ pub(crate) fn other_members(node: &OfflineNode) -> Vec<X500Name> {
     members_besides(&node.prepared)
 }
 
+/// Returns the members that are revoked, blocked or dropped, and therefore cannot be asked.
+pub(crate) fn former_members(node: &OfflineNode) -> BTreeSet<X500Name> {
+    let service = node.prepared.map_service.iter();
+    let mut names = BTreeSet::from_iter(service.flat_map(MapService::all_members));
+    let network = node.prepared.network.borrow();
+    names.extend(network.revoked().iter().cloned());
+    let members = network.member_names();
+    names.retain(|name| !members.contains(name));
+    names
+}
+
+/// Describes the members that may hold transactions, but are not in the network map. Call this just
+/// before the members are listed, because the map keeps changing.
+pub(crate) fn unasked_members(node: &OfflineNode) -> Vec<String> {
+    let unknown = match &node.prepared.map_service {
+        Some(service) => service.status().failure.map(|failure| {
+            format!("any new members, because the network map cannot be updated: {failure}")
+        }),
+        // A CRL has no names, and the node info of a revoked member may have been deleted.
+        None => (revoked_certificates(node.prepared.keys.trust()) > 0)
+            .then(|| "any members whose certificates are revoked".to_owned()),
+    };
+    let former = former_members(node).into_iter();
+    let former = former.map(|name| format!("{name}, which has left the network map"));
+    former.chain(unknown).collect()
+}
+
 fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {
     let own = &prepared.configuration.my_legal_name;
     let network = prepared.network.borrow();
@@ -338,7 +368,7 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         checkpoint: flow.header,
         progress: None,
         timeline: Vec::new(),
-        parties: std::collections::BTreeSet::new(),
+        parties: BTreeSet::new(),
         entries: Vec::new(),
         consumed: Vec::new(),
         outgoing: Vec::new(),

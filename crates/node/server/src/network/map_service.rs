@@ -5,8 +5,8 @@
 //! [`MapService::start_active`]: `cache` stores the follower's state under the lease, and
 //! `publisher` sends the node info and acknowledgements. Start reading at [`MapFollower::poll`].
 //!
-//! The connection to the service is not trusted. The database is, so a stored map stays usable after
-//! it has expired or its root has been removed.
+//! The connection to the service is not trusted. The database is trusted, so a stored map stays
+//! usable after it has expired or its root has been removed.
 
 mod cache;
 mod follower;
@@ -16,7 +16,7 @@ mod publisher;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_identity::{NodeKeys, SecureHash, TrustStore, UnixTime};
+use quorate_identity::{NodeKeys, SecureHash, TrustStore, UnixTime, X500Name};
 use quorate_ledger::network::{NetworkError, NetworkMapContent, SignedNetworkMap};
 use quorate_ledger::{DecodeError, Timestamp};
 use quorate_runtime::http_client::{HttpClient, HttpError, HttpUrl};
@@ -40,7 +40,7 @@ pub enum MapServiceError {
     /// The service is unreachable or has returned an error.
     #[error(transparent)]
     Http(#[from] HttpError),
-    /// The service did not respond while the node was starting.
+    /// The service did not respond to a poll within this time.
     #[error("the network map service did not respond within {0:?}")]
     Timeout(Duration),
     /// A response cannot be decoded.
@@ -109,7 +109,7 @@ impl MapContext {
         clock: &Clock,
     ) -> Result<Self, MapServiceError> {
         Ok(Self {
-            client: HttpClient::new(REQUEST_TIMEOUT, services.tls_trust_file.as_deref())?,
+            client: services.client(REQUEST_TIMEOUT)?,
             url: services.network_map_url.join("network-map"),
             keys: Arc::new(keys.clone()),
             store: store.clone(),
@@ -176,6 +176,16 @@ pub(crate) struct MapService {
 impl MapService {
     pub(crate) fn status(&self) -> MapStatus {
         self.state.borrow().status(&self.context.keys)
+    }
+
+    /// Returns the names of the current and the former members.
+    pub(crate) fn all_members(&self) -> Vec<X500Name> {
+        let map = &self.state.borrow().map.content;
+        map.node_infos
+            .keys()
+            .chain(&map.former_members)
+            .cloned()
+            .collect()
     }
 
     /// Spawns the tasks that store the map and publish the node's own node info in `network`. Every

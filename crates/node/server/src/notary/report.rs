@@ -105,6 +105,8 @@ impl fmt::Display for MemberReport {
 pub struct RecoveryReport {
     /// The members that may hold the notary's signatures, sorted by name.
     pub members: Vec<MemberReport>,
+    /// Descriptions of the members that were not asked, because they are not in the network map.
+    pub unasked: Vec<String>,
     /// The number of decisions that signed transactions overrode, in this or an earlier recovery.
     pub overridden: u64,
     /// The first 1,000 states of which the notary has signed two spends, as found by this or an
@@ -113,10 +115,15 @@ pub struct RecoveryReport {
 }
 
 impl RecoveryReport {
-    pub(super) async fn new(store: &Store, mut members: Vec<MemberReport>) -> Result<Self, Error> {
+    pub(super) async fn new(
+        store: &Store,
+        mut members: Vec<MemberReport>,
+        unasked: Vec<String>,
+    ) -> Result<Self, Error> {
         members.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(Self {
             members,
+            unasked,
             overridden: store.overridden_decisions().await?,
             double_spends: store.double_spends(MAX_DOUBLE_SPENDS).await?,
         })
@@ -133,6 +140,14 @@ impl RecoveryReport {
                  notary recover` again, or resume with --accept-missing-members)"
             ));
         }
+        if !self.unasked.is_empty() && !accepted.missing_members {
+            objections.push(
+                "members outside the network map were not asked (run `quorate notary recover` \
+                 again with a current map that lists them, or resume with \
+                 --accept-missing-members)"
+                    .to_owned(),
+            );
+        }
         if !self.double_spends.is_empty() && !accepted.double_spends {
             objections.push(
                 "the notary has signed two spends of a state (inform the parties, then resume \
@@ -148,6 +163,9 @@ impl fmt::Display for RecoveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for member in &self.members {
             writeln!(f, "{member}")?;
+        }
+        for members in &self.unasked {
+            writeln!(f, "NOT ASKED: {members}")?;
         }
         for spend in &self.double_spends {
             let (state, [first, second]) = (spend.state, spend.transactions);

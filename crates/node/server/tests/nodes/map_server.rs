@@ -117,6 +117,7 @@ impl MapServer {
                 parameters: SignedNetworkParameters::decode(&parameters).unwrap(),
                 update: None,
                 crls: Vec::new(),
+                former_members: [].into(),
             },
             signer: CertificateAuthority::development().network_map().clone(),
             infos: BTreeMap::new(),

@@ -13,6 +13,7 @@ use quorate_ledger::network::{
 use quorate_ledger::{Timestamp, canonical};
 use quorate_node::config::Mode;
 use quorate_node::keys::{load_or_create, renew_certificates};
+use quorate_node::recovery::{RecoveryOptions, recover_node};
 use quorate_node::{OfflineNode, RecoveryError, clear_network_cache};
 use quorate_rpc::Client;
 use quorate_runtime::tasks::error_chain;
@@ -23,6 +24,7 @@ use serde_json::json;
 use crate::instances::*;
 use crate::map_server::{Fault, MapServer, now};
 use crate::metrics::metric_value;
+use crate::notary_recovery::{command, recover, resume, resume_without_some_members};
 use crate::world::*;
 
 const SCHEME: SignatureScheme = SignatureScheme::Ed25519;
@@ -330,6 +332,89 @@ async fn serial_of_a_revoked_signer_does_not_block_later_maps() {
     server.fail("", Fault::Body(forged));
     wait_for_warning(&client, "revoked").await;
     a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: runs several commands"]
+async fn recovery_is_incomplete_with_a_stale_map_or_a_former_member() {
+    let (server, world) = MapServer::start(two_parties_and_notary()).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    for organisation in ["PartyA", "Notary", "PartyA"] {
+        wait_until_stored(&server, &world, organisation).await;
+    }
+    notary.stop().await;
+    recover(&world, "Notary", false).await;
+    resume(&world, "Notary").await.unwrap();
+
+    let assert_refused = async |reason| {
+        assert_contains(&recover(&world, "Notary", false).await.to_string(), reason);
+        assert_contains(&resume(&world, "Notary").await.unwrap_err(), "not asked");
+    };
+    server.fail("", Fault::Unavailable);
+    assert_refused("NOT ASKED: any new members").await;
+    server.state().faults.clear();
+    server.change(|it| it.map.former_members.insert(name("Dropped")));
+    assert_refused("NOT ASKED: O=Dropped").await;
+    resume_without_some_members(&world).await;
+
+    a.stop().await;
+    let notary = world.start("Notary").await;
+    let run = async |node| recover_node(node, &RecoveryOptions::default(), &|_, _, _| {}).await;
+    let report = command(&world, "PartyA", run).await.unwrap();
+    assert!(report.unasked.len() == 1 && !report.is_complete());
+    notary.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: waits for the clock"]
+async fn node_info_is_signed_again_after_a_conflict() {
+    let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
+    // The node cannot see the listed serial, which is ahead of its clock.
+    let keys = keys_in(&world.directory("PartyA"));
+    let info = NodeInfo {
+        addresses: vec!["127.0.0.1:1".parse().unwrap()],
+        identities: vec![keys.legal_identity().into()],
+        platform_version: 1,
+        serial: u64::try_from(now().0 + 2).unwrap() * 1_000,
+    };
+    let old = SignedNodeInfo::sign(&info, &[keys.legal_identity().key()]).unwrap();
+    server.fail(&format!("/node-info/{}", old.hash()), Fault::Unavailable);
+    server.state().publish(old).unwrap();
+    let a = world.start("PartyA").await;
+    until("it is replaced", async || server.state().infos.len() == 2).await;
+    a.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: two instances"]
+async fn revocation_overtakes_downloads_and_reaches_other_instances() {
+    let spec = node_spec("PartyA").in_mode(Mode::HotHot).on_postgres();
+    let (server, world) = MapServer::start(vec![spec, node_spec("PartyB")]).await;
+    let one = world.start_instance("PartyA", 0).await;
+    let (client, b) = (one.client().await, world.start("PartyB").await);
+    wait_until_known(&client, "PartyB", true).await;
+    wait_until_stored(&server, &world, "PartyA").await;
+    b.stop().await;
+    let (old, hash) = (server.state().signed(), SecureHash::sha256(b"slow"));
+    let path = format!("/node-info/{hash}");
+    server.fail(&path, Fault::Hang);
+    server.change(|it| it.map.node_infos.insert(name("Slow"), hash));
+    until("it hangs", async || server.requests(&path) > 0).await;
+    let ca = CertificateAuthority::development();
+    let revocation = crl(ca.doorman(), keys_in(&world.directory("PartyB")).node_ca());
+    server.change(|it| it.map.crls.push(revocation));
+    server.wait_for_polls(2).await;
+    assert!(!knows(&client, "PartyB").await);
+    assert_eq!(server.requests(&path), 1, "the download has not timed out");
+
+    server.change(|it| it.map.node_infos.remove(&name("Slow")));
+    wait_until_stored(&server, &world, "PartyA").await;
+    server.fail("", Fault::Body(old));
+    let two = world.start_instance("PartyA", 1).await;
+    let client = two.client().await;
+    wait_for_warning(&client, "is replayed").await;
+    assert!(!knows(&client, "PartyB").await);
+    stop_instances([one, two]).await;
 }
 
 /// Proposes parameters whose deadline has already passed.

@@ -48,12 +48,15 @@ pub(crate) async fn recover(world: &TestNetwork, worker: &str, dry_run: bool) ->
     command(world, worker, run).await.unwrap()
 }
 
-async fn resume(world: &TestNetwork, worker: &str) -> Result<RecoveryReport, NotaryCommandError> {
+pub(crate) async fn resume(
+    world: &TestNetwork,
+    worker: &str,
+) -> Result<RecoveryReport, NotaryCommandError> {
     let run = async |node| notary::resume(node, Acceptance::default()).await;
     command(world, worker, run).await
 }
 
-async fn resume_without_some_members(world: &TestNetwork) {
+pub(crate) async fn resume_without_some_members(world: &TestNetwork) {
     let accepted = Acceptance {
         missing_members: true,
         ..Acceptance::default()

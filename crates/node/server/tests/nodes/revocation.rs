@@ -7,6 +7,7 @@ use quorate_node::network::map::CRL_FILE;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
+use crate::notary_recovery::{recover, resume};
 use crate::world::*;
 
 async fn wait_for_response(node: &ActiveNode, path: &str, status: u16, text: &str) {
@@ -62,5 +63,10 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     let refused = pay(&a.client().await, "1", "PartyB").await;
     assert_contains(&refused.unwrap_err(), "revoked");
     wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
-    stop_all([a, b, c, notary]).await;
+    stop_all([b, notary]).await;
+
+    // PartyB may hold the only evidence of a spend.
+    recover(&world, "Notary", false).await;
+    assert_contains(&resume(&world, "Notary").await.unwrap_err(), "not asked");
+    stop_all([a, c]).await;
 }
