@@ -501,9 +501,9 @@ tests:
     input_series:
       - series: quorate_own_certificate_revoked{job="node",instance="a",quorate="node"}
         values: 0+0x30
-      - series: quorate_crl_expiry_timestamp_seconds{job="node",instance="a",quorate="node"}
+      - series: quorate_crl_expiration_timestamp{job="node",instance="a",quorate="node"}
         values: 0+0x19 700000+0x10
-      - series: quorate_network_map_last_success_timestamp_seconds{job="node",instance="a",quorate="node"}
+      - series: quorate_network_map_last_success_timestamp{job="node",instance="a",quorate="node"}
         values: 0+60x9 540+0x15 1560+60x4
       - series: quorate_network_map_poll_failures_total{job="node",instance="a",quorate="node",reason="refused"}
         values: 0+0x9 1+0x20
@@ -521,9 +521,9 @@ tests:
     input_series:
       - series: quorate_own_certificate_revoked{job="node",instance="a",quorate="node"}
         values: 0+0x9 1+0x20
-      - series: quorate_crl_expiry_timestamp_seconds{job="node",instance="a",quorate="node"}
+      - series: quorate_crl_expiration_timestamp{job="node",instance="a",quorate="node"}
         values: 600000+0x30
-      - series: quorate_network_map_last_success_timestamp_seconds{job="node",instance="a",quorate="node"}
+      - series: quorate_network_map_last_success_timestamp{job="node",instance="a",quorate="node"}
         values: 0+0x30
       - series: quorate_network_map_poll_failures_total{job="node",instance="a",quorate="node",reason="refused"}
         values: 0+1x30

@@ -1,5 +1,6 @@
 //! `quorate network`: the network operator's commands.
 
+mod bootstrap;
 mod members;
 mod parameters;
 mod requests;
@@ -24,7 +25,6 @@ use quorate_storage::network::NetworkStore;
 use serde_json::Value;
 
 use crate::node::configuration::load_options;
-use crate::node::network as bootstrap;
 
 #[derive(Args)]
 pub(crate) struct Arguments {
@@ -36,7 +36,7 @@ pub(crate) struct Arguments {
 enum Command {
     /// Create a ready-to-run network from a directory of `*_node.conf` files. Run it again to add
     /// nodes
-    Bootstrap(bootstrap::BootstrapArguments),
+    Bootstrap(bootstrap::Arguments),
     /// Create and use the root CA, on an offline machine
     #[command(subcommand)]
     Root(root::Command),
@@ -60,7 +60,7 @@ enum Command {
 
 /// Options that locate the configuration of the network services.
 #[derive(Args)]
-pub(crate) struct ServiceLocation {
+struct ServiceLocation {
     /// Base directory of the network services
     #[arg(short, long, default_value = ".", global = true)]
     base_directory: PathBuf,

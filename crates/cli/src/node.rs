@@ -1,7 +1,7 @@
 //! `quorate node`: runs a node until it is stopped. Start reading at [`run`].
 //!
 //! The submodules implement the other commands for a node's operator: the subcommands of
-//! `quorate node`, and `quorate database`, `quorate network` and `quorate explain`.
+//! `quorate node`, and `quorate database`, `quorate notary` and `quorate explain`.
 
 mod apps;
 mod archive;
@@ -13,14 +13,13 @@ pub(crate) mod explain;
 pub(crate) mod health;
 mod heartbeat;
 mod keys;
-pub(crate) mod network;
 pub(crate) mod notary;
 mod obfuscate;
 mod ping;
 mod recover;
 mod registration;
 mod rpc_ssl;
-mod trust;
+pub(crate) mod trust;
 
 use std::io::{self, Write as _};
 use std::path::Path;

@@ -12,7 +12,7 @@ use quorate_storage::network::{Filter, Node, Request, Status};
 
 use crate::doorman::{classify, new_id};
 use crate::error::Error;
-use crate::registry::{Change, Registry};
+use crate::registry::{Change, Published, Registry};
 
 /// Publishing an unchanged node info is recorded at most this often. Node infos are public, so any
 /// client can repeat one.
@@ -34,7 +34,7 @@ pub struct Member {
 pub struct Revoked {
     /// The number of certificates that were revoked.
     pub certificates: usize,
-    /// How many of those nodes still accept, because their doorman is retired but not revoked.
+    /// How many of them are on no CRL, because their doorman is retired but not revoked.
     pub without_crl: usize,
 }
 
@@ -44,6 +44,7 @@ pub async fn list(registry: &Registry) -> Result<Vec<Member>, Error> {
     let mut session = registry.read().await?;
     let mut requests = session.requests(Filter::All).await?;
     requests.retain(|it| matches!(it.status, Status::Approved(_) | Status::Revoked(_)));
+    // The last request of a name wins, and an approved one takes precedence over a revoked one.
     requests.sort_by_key(|it| matches!(it.status, Status::Approved(_)));
     let newest = BTreeMap::from_iter(requests.into_iter().map(|it| (it.name.clone(), it)));
     let mut members = Vec::new();
@@ -75,6 +76,9 @@ pub(crate) async fn publish(
     let info = signed
         .verify(&published.trust, now.into())
         .map_err(Error::forbidden)?;
+    for identity in &info.identities {
+        revoke_if_missed(registry, &published, issued_path(identity.path())?).await?;
+    }
     let name = &issued_path(info.identities[0].path())?.name().clone();
     let stored = registry.read().await?.node(name).await?;
     check_newer(&info, stored.as_ref())?;
@@ -107,6 +111,35 @@ pub(crate) async fn publish(
     Ok(())
 }
 
+/// Revokes and refuses a valid certificate whose key is revoked. [`revoke`] misses a renewal that a
+/// restored backup lacks, and nodes accept that certificate until a CRL lists it.
+async fn revoke_if_missed(
+    registry: &Registry,
+    published: &Published,
+    path: CertificatePath,
+) -> Result<(), Error> {
+    let same_key = Filter::Key(path.public_key());
+    let mut requests = registry.read().await?.requests(same_key).await?;
+    requests.retain(|it| matches!(it.status, Status::Revoked(_)));
+    let is_recorded = requests.iter().any(|it| {
+        matches!(&it.status, Status::Revoked(known) if known.leaf().serial() == path.leaf().serial())
+    });
+    let is_missed = !is_recorded && published.can_revoke(&path);
+    let Some(mut request) = requests.pop().filter(|_| is_missed) else {
+        return Ok(());
+    };
+    let name = path.name().clone();
+    (request.id, request.status) = (new_id(), Status::Revoked(path));
+    let mut change = registry.change().await?;
+    change.session.put_request(&request).await?;
+    change.renew_signatures();
+    change.commit().await?;
+    tracing::warn!("revoked an unrecorded certificate of {name}, because its key is revoked");
+    Err(Error::Forbidden(format!(
+        "the certificate of {name} is revoked"
+    )))
+}
+
 fn check_newer(info: &NodeInfo, stored: Option<&(Node, SignedNodeInfo)>) -> Result<(), Error> {
     let Some((Node { name, .. }, stored)) = stored else {
         return Ok(());
@@ -126,7 +159,7 @@ fn check_newer(info: &NodeInfo, stored: Option<&(Node, SignedNodeInfo)>) -> Resu
 fn issued_path(path: &CertificatePath) -> Result<CertificatePath, Error> {
     let start = usize::from(path.leaf().role() == Some(CertRole::LegalIdentity));
     let issued = CertificatePath::new(path.certificates()[start..].to_vec());
-    // The name constraints of a node CA also permit longer names, which may be another member's.
+    // Path validation also accepts a legal identity directly below a doorman, which we never issue.
     let issued = issued.ok().filter(|issued| issued.name() == path.name());
     issued.ok_or_else(|| not_certified(path.name()))
 }

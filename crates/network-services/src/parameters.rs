@@ -38,7 +38,7 @@ pub struct Changes {
     pub max_message_size: Option<u64>,
     /// The maximum transaction size in bytes.
     pub max_transaction_size: Option<u64>,
-    /// The days of silence after which a node leaves the map.
+    /// The days after which a node that has stopped publishing its node info leaves the map.
     pub event_horizon_days: Option<u32>,
 }
 

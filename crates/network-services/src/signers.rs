@@ -12,8 +12,8 @@ use std::path::PathBuf;
 
 use quorate_identity::certificate::{CertificateError, MAX_PATH_CERTIFICATES};
 use quorate_identity::{
-    CertRole, Certificate, CertificateAuthority, CertificatePath, Crl, CrlError, Csr, Identity,
-    IssueError, NameError, PathError, TrustError, TrustStore, UnixTime, X500Name, validate_path,
+    CertRole, Certificate, CertificatePath, Crl, CrlError, Csr, Identity, IssueError, NameError,
+    PathError, TrustError, TrustStore, UnixTime, X500Name, validate_path,
 };
 
 use crate::ca_keys::{CaKeys, lock};
@@ -224,12 +224,6 @@ impl Signers {
         &self.doorman
     }
 
-    /// Returns the replaced doormen whose members may not have renewed yet.
-    #[must_use]
-    pub fn former_doormen(&self) -> &[Identity] {
-        &self.former_doormen
-    }
-
     /// Returns the current doorman, followed by the former ones. Each signs its own CRL.
     pub fn doormen(&self) -> impl Iterator<Item = &Identity> {
         std::iter::once(&self.doorman).chain(&self.former_doormen)
@@ -269,17 +263,6 @@ impl Signers {
             }
         }
         Ok(crl)
-    }
-}
-
-impl From<&CertificateAuthority> for Signers {
-    fn from(ca: &CertificateAuthority) -> Self {
-        Self {
-            doorman: ca.doorman().clone(),
-            former_doormen: Vec::new(),
-            network_map: ca.network_map().clone(),
-            trust: ca.trust(),
-        }
     }
 }
 

@@ -12,7 +12,7 @@ groups:
           runbook_url: https://book.example/how-to/alerts.html#quoratenoderevoked
 
       - alert: QuorateNodeCrlExpiresSoon
-        expr: (quorate_crl_expiry_timestamp_seconds > 0) - time() < 7 * 86400
+        expr: (quorate_crl_expiration_timestamp > 0) - time() < 7 * 86400
         for: 15m
         labels:
           severity: warning
@@ -21,7 +21,7 @@ groups:
           runbook_url: https://book.example/how-to/alerts.html#quoratenodecrlexpiressoon
 
       - alert: QuorateNodeMapStale
-        expr: time() - quorate_network_map_last_success_timestamp_seconds > 900
+        expr: time() - quorate_network_map_last_success_timestamp > 900
         for: 10m
         labels:
           severity: warning

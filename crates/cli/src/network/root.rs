@@ -13,6 +13,7 @@ use quorate_runtime::Secret;
 
 use super::read_document;
 use crate::node::configuration::load_options;
+use crate::node::trust::describe;
 use crate::password_file;
 
 #[derive(Subcommand)]
@@ -138,14 +139,6 @@ fn sign(root: &Root, file: &Path, now: UnixTime) -> Result<()> {
 pub(super) fn read_certificates(file: &Path) -> Result<Vec<Certificate>> {
     Certificate::from_pem(&read_document(file)?)
         .with_context(|| format!("cannot read {}", file.display()))
-}
-
-pub(super) fn describe(certificate: &Certificate) -> String {
-    format!(
-        "{} (SHA-256 {})",
-        certificate.subject(),
-        certificate.fingerprint()
-    )
 }
 
 /// Includes the key's whole hash, so that the operator can detect a substituted CSR.

@@ -10,7 +10,8 @@ use quorate_network_services::root::write_public;
 use quorate_network_services::signers::{self, KEY_STORE, SignerInfo, State};
 
 use super::ServiceLocation;
-use super::root::{describe, describe_request, read_certificates};
+use super::root::{describe_request, read_certificates};
+use crate::node::trust::describe;
 use crate::now;
 
 #[derive(Args)]

@@ -162,7 +162,7 @@ async fn recover(node: quorate_node::NodeOptions, dry_run: bool) -> Result<ExitC
 
 /// Initialises the database of each notary whose key the bootstrapper has just generated. Prints
 /// the command for every other new notary, and if the database cannot be used yet.
-pub(super) async fn initialise_new(report: &BootstrapReport, apps: &[Arc<dyn App>]) -> Result<()> {
+pub(crate) async fn initialise_new(report: &BootstrapReport, apps: &[Arc<dyn App>]) -> Result<()> {
     let mut handled = Vec::new();
     for node in report.nodes.iter().filter(|node| node.is_new_notary) {
         let Some(notary) = node.notary.as_ref().map(|notary| &notary.identity.name) else {

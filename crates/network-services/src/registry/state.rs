@@ -30,7 +30,8 @@ pub(super) struct State {
     /// these times, so that instances with different settings agree on them.
     pub(super) map_due: Option<Timestamp>,
     pub(super) crls_due: Option<Timestamp>,
-    /// Until this time, no node is dropped for silence, because the service itself was down.
+    /// Until this time, the event horizon drops no node, because nodes could not publish while the
+    /// service was down.
     pub(super) grace_until: Option<Timestamp>,
 }
 

@@ -15,13 +15,14 @@ use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::network::{SignedNodeInfo, SignedParametersAck};
 use quorate_node::network::services::{SUBMISSION_TOKEN_HEADER, zip_chain};
 use quorate_runtime::Metrics;
+use quorate_runtime::listener::client;
 use quorate_runtime::metrics::families::IntCounterVec;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::network::Status;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-use super::limits::{RateLimit, client, origin};
+use super::limits::{RateLimit, origin};
 use crate::error::Error;
 use crate::registry::Registry;
 use crate::{doorman, members, parameters};
@@ -37,7 +38,8 @@ const READS_PER_MINUTE: u64 = 30_000;
 const POSTS_PER_MINUTE: u64 = 600;
 /// A member's new node infos per minute. Each costs a signed map, and a download by every node.
 const CHANGES_PER_MINUTE: u64 = 20;
-/// The certificate requests in progress on one instance, so that members' requests wait behind few.
+/// Limits the certificate requests in progress on one instance, so that a flood of them does not
+/// delay the members' writes.
 const MAX_CONCURRENT_SUBMISSIONS: usize = 8;
 /// The longest interval at which an applicant polls for the decision.
 const MAX_DECISION_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -193,7 +195,7 @@ async fn limit(api: &Api, peer: &Peer, request: Request, next: Next) -> Result {
     response.map_err(|_| Error::Unavailable("the request timed out; try again later".into()))
 }
 
-/// Tells the client when to poll again. `private` stops proxies from delaying a revocation.
+/// Returns the header with the polling interval. `private` stops proxies from delaying a revocation.
 fn poll_after(interval: Duration) -> [(header::HeaderName, String); 1] {
     let value = format!("private, max-age={}", interval.as_secs());
     [(header::CACHE_CONTROL, value)]

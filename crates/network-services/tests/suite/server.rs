@@ -9,7 +9,9 @@ use quorate_storage::{Store, migrate};
 use quorate_testkit::assert_contains;
 use tokio::io::AsyncWriteExt as _;
 
-use crate::support::{DAY, Database, Instance, Network, Reply, assert_refused, csr, key, new_ca};
+use crate::support::{
+    DAY, Database, Instance, Network, Reply, assert_refused, csr, key, new_ca, signers_of,
+};
 
 on_both_engines!(database_is_never_shared_with_a_node);
 
@@ -20,7 +22,7 @@ async fn database_is_never_shared_with_a_node(database: Database) {
     };
     let start = async |settings| {
         let configuration = database.configure(settings).unwrap();
-        Instance::start(&configuration, (&new_ca()).into(), &Clock::system()).await
+        Instance::start(&configuration, signers_of(&new_ca()), &Clock::system()).await
     };
     let migrate_node = async |settings| {
         let options = database
@@ -50,7 +52,7 @@ async fn every_key_and_metric_is_documented() {
             &setting.key,
         );
     }
-    let instance = network.instance((&network.ca).into()).await.unwrap();
+    let instance = network.instance(signers_of(&network.ca)).await.unwrap();
     instance.get("/network-map").await.ok();
     while !instance.monitoring.readiness.report().ready {
         tokio::task::yield_now().await;
@@ -120,7 +122,7 @@ async fn https_uses_the_configured_certificate() {
     let configuration = database.configure("ssl { certificatePath = tls.pem, keyPath = tls.key }");
     let instance = Instance::start(
         &configuration.unwrap(),
-        (&new_ca()).into(),
+        signers_of(&new_ca()),
         &Clock::system(),
     )
     .await
@@ -154,6 +156,14 @@ async fn slow_clients_block_no_member() {
         Reply::read(stream).await.expect(408, "did not arrive");
     }
     network.b.send(2, "GET /network-map", "", &[]).await.ok();
+
+    // A few clients that exceed the listener's limit evict only their own connections.
+    let mut member = network.b.connect(1).await;
+    let _flood = join_all((3..8).cycle().take(300).map(&stall)).await;
+    network.map().await;
+    let request = b"GET /network-map HTTP/1.1\r\nconnection: close\r\n\r\n";
+    member.write_all(request).await.unwrap();
+    Reply::read(member).await.ok();
 
     // Together, many clients exceed the listener's limit.
     let _slow = join_all((10..160).chain(10..160).map(&stall)).await;

@@ -66,7 +66,10 @@ fn former_doorman_is_kept_until_it_is_retired() {
     }
     let second = load();
     assert_eq!(second.doorman().path().leaf(), &certificates[0]);
-    assert_eq!(second.former_doormen()[0].path(), first.doorman().path());
+    assert_eq!(
+        second.doormen().nth(1).unwrap().path(),
+        first.doorman().path()
+    );
     let roots = [new.certificate().clone(), old.certificate().clone()];
     assert_eq!(second.trust().roots(), roots);
 

@@ -44,6 +44,10 @@ pub(crate) fn new_ca() -> CertificateAuthority {
     CertificateAuthority::generate(&name("Operator"), SignatureScheme::Ed25519, now).unwrap()
 }
 
+pub(crate) fn signers_of(ca: &CertificateAuthority) -> Signers {
+    Signers::new(ca.doorman().clone(), Vec::new(), ca.network_map().clone()).unwrap()
+}
+
 pub(crate) fn node_info(identities: &[&Identity], serial: u64) -> SignedNodeInfo {
     let info = NodeInfo {
         addresses: vec!["localhost:10002".parse().unwrap()],
@@ -236,7 +240,7 @@ impl Network {
         let (configuration, ca) = (database.configure(settings).unwrap(), new_ca());
         let (clock, time) = Clock::manual(Clock::system().now_micros());
         let start = async || {
-            Instance::start(&configuration, (&ca).into(), &clock)
+            Instance::start(&configuration, signers_of(&ca), &clock)
                 .await
                 .unwrap()
         };

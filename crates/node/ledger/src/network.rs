@@ -491,7 +491,7 @@ pub struct NetworkParameters {
     pub epoch: u32,
     /// The number of days, in addition to their configured period, for which nodes still detect
     /// duplicate messages from a peer that has reset its queues. A network map service also drops
-    /// nodes that are silent for this long.
+    /// nodes that have not published their node info for this long.
     pub event_horizon_days: u32,
     /// Parties that used to be notaries. Their past signatures remain valid, but new transactions
     /// cannot use them.

@@ -63,12 +63,12 @@ impl MapMetrics {
         );
         Self {
             last_success: metrics.gauge(
-                "quorate_network_map_last_success_timestamp_seconds",
-                "Time of the last poll that returned a valid network map, or 0.",
+                "quorate_network_map_last_success_timestamp",
+                "Unix time of the last poll that returned a valid network map, or 0.",
             ),
             expiry: metrics.gauge(
-                "quorate_network_map_expiry_timestamp_seconds",
-                "Time at which the network map in use expires.",
+                "quorate_network_map_expiration_timestamp",
+                "Unix time at which the network map in use expires.",
             ),
             listed: metrics.gauge(
                 "quorate_network_map_listed",

@@ -143,12 +143,6 @@ impl TrustStore {
         self
     }
 
-    /// Returns the setting of [`TrustStore::with_strict`].
-    #[must_use]
-    pub fn is_strict(&self) -> bool {
-        self.strict
-    }
-
     /// Applies a CRL, even an expired one. A later CRL cannot undo its revocations. Returns whether
     /// it has a new serial number or expires later than the other CRLs of its CA.
     ///

@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::frame::{ControlFrame, MAX_SERVICES, Service, read_frame, write_frame};
+use super::frame::{ControlFrame, MAX_ANNOUNCEMENTS, Service, read_frame, write_frame};
 use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 use crate::transport::{Stream, sanitise};
 
@@ -112,12 +112,12 @@ impl Control {
     /// Sends the remote bridge or float the list of node TLS identities that this process serves.
     pub(crate) async fn announce(&self, services: Vec<Service>) {
         let mut services: Vec<_> = services.iter().flat_map(Service::announcements).collect();
-        if services.len() > MAX_SERVICES {
+        if services.len() > MAX_ANNOUNCEMENTS {
             tracing::error!(
-                "only {MAX_SERVICES} of {} pairs of identity and root can be announced",
+                "only {MAX_ANNOUNCEMENTS} of {} pairs of identity and root can be announced",
                 services.len()
             );
-            services.truncate(MAX_SERVICES);
+            services.truncate(MAX_ANNOUNCEMENTS);
         }
         // The send fails only if the connection has closed.
         let _ = self.frames.send(ControlFrame::Announce(services)).await;

@@ -20,7 +20,7 @@ const MAGIC: [u8; 4] = *b"QRTN";
 /// Maximum size of a firewall tunnel frame in bytes. It fits the certificates of many nodes.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
 /// Maximum number of announcements from one bridge or node.
-pub(crate) const MAX_SERVICES: usize = 256;
+pub(crate) const MAX_ANNOUNCEMENTS: usize = 256;
 /// The reason with which a node rejects a revoked peer that the firewall has forwarded.
 pub(crate) const PEER_REVOKED: &str = "the peer's certificate is revoked";
 

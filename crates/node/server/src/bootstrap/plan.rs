@@ -13,8 +13,9 @@ use super::{BootstrapError, BootstrapOptions};
 use crate::config::{FILE_NAME, NodeConfiguration};
 use crate::network::map::NODE_INFO_PREFIX;
 
-/// The directory with the files that the operator sends to members, and the root's file in it.
+/// The directory with the files that the operator sends to members.
 const PUBLIC_DIRECTORY: &str = "public";
+/// The root certificate in that directory.
 pub(super) const ROOT_FILE: &str = "network-root.pem";
 
 /// The file name suffix of a node configuration that the bootstrapper has not yet moved into a node

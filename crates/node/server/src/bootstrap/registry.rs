@@ -146,12 +146,20 @@ impl<'a> Registry<'a> {
         if !is_member_role(role) {
             return Err(refuse("its role is neither node CA nor service identity"));
         }
+        let (ca, root) = (self.ca, self.ca.root().subject());
+        if root == name || [ca.doorman().name(), ca.network_map().name()].contains(&name) {
+            return Err(refuse("the name is taken by the network's CA"));
+        }
         for known in self.issued.values() {
             let has_key = known.public_key() == Some(key);
             match self.is_revoked(known) {
                 true if has_key => return Err(refuse("its key is revoked")),
                 false if known.subject() == name && !(has_key && known.role() == Some(role)) => {
                     return Err(refuse("the name is taken"));
+                }
+                // Otherwise, revoking one of the names would leave the key in the network.
+                false if has_key && known.subject() != name => {
+                    return Err(refuse("its key is certified under another name"));
                 }
                 _ => {}
             }

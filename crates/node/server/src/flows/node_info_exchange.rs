@@ -22,9 +22,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::flows::host::commit_error;
-use crate::network::map::{
-    NODE_INFO_PREFIX, NetworkSnapshot, NodeInfoImporter, look_up, node_info_file,
-};
+use crate::network::map::{MapHandle, NODE_INFO_PREFIX, NetworkSnapshot, look_up, node_info_file};
 
 /// How long to wait for flows to see a network map change. Flows see it immediately unless the node
 /// is stopping.
@@ -33,7 +31,7 @@ const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// The side effect through which flows read node infos and import those of peers. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct NodeInfoExchange {
-    pub(crate) map: NodeInfoImporter,
+    pub(crate) map: MapHandle,
     /// The network map snapshot that flows currently see.
     pub(crate) flow_snapshot: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) writer: Writer,
@@ -48,11 +46,7 @@ pub(crate) struct StoredNodeInfos {
 
 impl StoredNodeInfos {
     /// Imports the node infos that are new since the last call.
-    pub(crate) async fn load(
-        &mut self,
-        store: &Store,
-        map: &NodeInfoImporter,
-    ) -> Result<(), StoreError> {
+    pub(crate) async fn load(&mut self, store: &Store, map: &MapHandle) -> Result<(), StoreError> {
         let (mut infos, mut hashes) = (Vec::<SignedNodeInfo>::new(), BTreeSet::new());
         for stored in store.settings(NODE_INFO_PREFIX).await? {
             let hash = SecureHash::sha256(stored.as_bytes());

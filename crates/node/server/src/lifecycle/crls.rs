@@ -68,8 +68,8 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
         "1 if a certificate of this node is revoked.",
     );
     let expiry = prepared.metrics.gauge(
-        "quorate_crl_expiry_timestamp_seconds",
-        "When the first CRL of this node's CAs expires, or 0 if none is held.",
+        "quorate_crl_expiration_timestamp",
+        "Unix time at which the first CRL of this node's CAs expires, or 0 if none is held.",
     );
     let (keys, clock) = (prepared.p2p_keys(), prepared.clock.clone());
     let interval = prepared.configuration.node_info_poll_interval;

@@ -218,16 +218,16 @@ impl Node {
             follow_promotions(&shared.store, &tasks);
         }
         let broker = broker.map(|broker| Broker::start(broker, options.entropy.clone(), &tasks));
-        let introducer = map.importer();
+        let map_handle = map.handle();
         map.with_poll_interval(configuration.node_info_poll_interval)
             .spawn_watcher(&tasks);
-        introducer.add_crls(crls).await;
+        map_handle.add_crls(crls).await;
         agreement.apply(&accepted).await;
         let follow = agreement.clone().follow(tasks.shutdown().clone());
         tasks.spawn("accepted network parameters", follow);
 
         let map_service = match follower {
-            Some(follower) => Some(follower.start(introducer.clone(), &tasks).await),
+            Some(follower) => Some(follower.start(map_handle.clone(), &tasks).await),
             None => None,
         };
 
@@ -254,7 +254,7 @@ impl Node {
                 notary_cluster: None,
                 network,
                 agreement,
-                introducer,
+                map_handle,
                 map_service,
                 clock,
                 entropy: options.entropy,

@@ -53,7 +53,7 @@ impl OfflineNode {
         let (mut prepared, holder) = (node.prepared, node.holder);
         prepared.open_marks(true).await?;
         let mut node_infos = StoredNodeInfos::default();
-        (node_infos.load(&prepared.store, &prepared.introducer)).await?;
+        (node_infos.load(&prepared.store, &prepared.map_handle)).await?;
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
         notary_availability::serve(&mut router, || false);

@@ -22,7 +22,7 @@ use crate::error::NodeError;
 use crate::flows::applications::Applications;
 use crate::keys::describe_identity;
 use crate::network::agreement::AgreementFollower;
-use crate::network::map::{NetworkSnapshot, NodeInfoImporter};
+use crate::network::map::{MapHandle, NetworkSnapshot};
 use crate::network::map_service::MapService;
 
 /// The name under which the database stores the leases of a node's instances.
@@ -50,8 +50,8 @@ pub(crate) struct PreparedNode {
     pub(super) notary_cluster: Option<NotaryCluster>,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) agreement: AgreementFollower,
-    /// Submits node infos received from peers to the network map.
-    pub(crate) introducer: NodeInfoImporter,
+    /// Submits node infos and revocations to the network map.
+    pub(crate) map_handle: MapHandle,
     pub(super) map_service: Option<MapService>,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,

@@ -21,7 +21,7 @@ use super::prepared::PreparedNode;
 use crate::error::NodeError;
 use crate::flows::node_info_exchange::StoredNodeInfos;
 use crate::network::agreement::AgreementFollower;
-use crate::network::map::NodeInfoImporter;
+use crate::network::map::MapHandle;
 
 /// The prefix of the settings that record revocations. The name of the node info file follows it.
 const REVOCATION_PREFIX: &str = "revoked/";
@@ -39,7 +39,7 @@ struct Revocation {
 pub(super) struct SharedSettings {
     store: Store,
     writer: Writer,
-    map: NodeInfoImporter,
+    map: MapHandle,
     agreement: AgreementFollower,
     trust: TrustStore,
     instance: String,
@@ -65,7 +65,7 @@ impl SharedSettings {
         let settings = Arc::new(Self {
             store: prepared.store.clone(),
             writer: writer.clone(),
-            map: prepared.introducer.clone(),
+            map: prepared.map_handle.clone(),
             agreement: prepared.agreement.clone(),
             instance: prepared.instance_info.instance.clone(),
             trust: prepared.keys.trust().clone(),

@@ -213,7 +213,7 @@ impl<'a> Startup<'a> {
         };
         let router = MessageRouter::new(router_context, core);
         let node_infos = NodeInfoExchange {
-            map: prepared.introducer.clone(),
+            map: prepared.map_handle.clone(),
             flow_snapshot,
             writer: writer.clone(),
         };

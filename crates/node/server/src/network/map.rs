@@ -117,54 +117,45 @@ enum MapRequest {
 
 /// A handle for importing node infos and revocations into a running network map. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct NodeInfoImporter {
+pub(crate) struct MapHandle {
     requests: mpsc::Sender<MapRequest>,
     empty_files: watch::Sender<BTreeSet<String>>,
 }
 
-impl NodeInfoImporter {
+impl MapHandle {
     /// Replaces what the network map service provides, and returns once the change is published.
     pub(crate) async fn set_listing(&self, listing: MapListing) {
-        let (reply, done) = oneshot::channel();
-        // Both fail only if the node is stopping.
-        let _ = self
-            .requests
-            .send(MapRequest::SetListing(listing, reply))
+        self.request(|reply| MapRequest::SetListing(listing, reply))
             .await;
-        let _ = done.await;
     }
 
     /// Runs [`NetworkMap::import`] on the map's task. Returns `None` if the node is stopping.
     pub(crate) async fn import(&self, infos: Vec<SignedNodeInfo>) -> Option<Vec<ImportResult>> {
-        let (reply, results) = oneshot::channel();
-        let request = MapRequest::Import(infos, reply);
-        self.requests.send(request).await.ok()?;
-        results.await.ok()
+        self.request(|reply| MapRequest::Import(infos, reply)).await
     }
 
     /// Runs [`NetworkMap::add_crls`] on the map's task, and returns once it has finished.
     pub(crate) async fn add_crls(&self, crls: Vec<Crl>) {
-        let (reply, done) = oneshot::channel();
-        // Both fail only if the node is stopping.
-        let _ = self.requests.send(MapRequest::AddCrls(crls, reply)).await;
-        let _ = done.await;
+        self.request(|reply| MapRequest::AddCrls(crls, reply)).await;
     }
 
     /// Excludes the nodes whose node info files have these names, whatever this map's own files
     /// contain. Replaces the earlier set, and returns once the change is published.
     pub(crate) async fn set_revoked(&self, files: BTreeSet<String>) {
-        let (reply, done) = oneshot::channel();
-        // Both fail only if the node is stopping.
-        let _ = self
-            .requests
-            .send(MapRequest::SetRevoked(files, reply))
+        self.request(|reply| MapRequest::SetRevoked(files, reply))
             .await;
-        let _ = done.await;
     }
 
     /// Subscribes to the names of the empty files in the node info directory.
     pub(crate) fn empty_files(&self) -> watch::Receiver<BTreeSet<String>> {
         self.empty_files.subscribe()
+    }
+
+    /// Sends a request to the map's task, and returns its reply, or `None` if the node is stopping.
+    async fn request<T>(&self, build: impl FnOnce(oneshot::Sender<T>) -> MapRequest) -> Option<T> {
+        let (reply, result) = oneshot::channel();
+        self.requests.send(build(reply)).await.ok()?;
+        result.await.ok()
     }
 }
 
@@ -178,11 +169,11 @@ pub struct NetworkMap {
     /// The node infos received from peers, by the legal name of the node they describe.
     from_peers: BTreeMap<X500Name, Arc<VerifiedNodeInfo>>,
     /// The names of the node info files that some instance of this node has found empty.
-    revoked: BTreeSet<String>,
+    revoked_files: BTreeSet<String>,
     revocations: Revocations,
     import_requests: mpsc::Receiver<MapRequest>,
     /// Cloned to create handles for importing node infos. It also keeps the import channel open.
-    importer: NodeInfoImporter,
+    handle: MapHandle,
     known_keys: KnownKeys,
     /// The network map warnings that still apply, kept so that each is logged only once.
     notices: BTreeSet<String>,
@@ -256,7 +247,7 @@ impl NetworkMap {
             &mut notices,
         );
         let (requests, import_requests) = mpsc::channel(IMPORT_QUEUE_CAPACITY);
-        let importer = NodeInfoImporter {
+        let handle = MapHandle {
             requests,
             empty_files: watch::Sender::new(directory.empty_files()),
         };
@@ -267,9 +258,9 @@ impl NetworkMap {
             agreed,
             own: published,
             from_peers: BTreeMap::new(),
-            revoked: BTreeSet::new(),
+            revoked_files: BTreeSet::new(),
             import_requests,
-            importer,
+            handle,
             known_keys,
             notices,
             clock,
@@ -310,8 +301,8 @@ impl NetworkMap {
 
     /// Returns a handle for importing node infos. Imports are processed once the watcher task is
     /// running.
-    pub(crate) fn importer(&self) -> NodeInfoImporter {
-        self.importer.clone()
+    pub(crate) fn handle(&self) -> MapHandle {
+        self.handle.clone()
     }
 
     /// Returns this node's own node info and the path of its file.
@@ -327,8 +318,8 @@ impl NetworkMap {
         let crls_changed = self.add_crls(&[]);
         let infos_changed = self.directory.poll(now, true);
         let empty_files = self.directory.empty_files();
-        if *self.importer.empty_files.borrow() != empty_files {
-            self.importer.empty_files.send_replace(empty_files);
+        if *self.handle.empty_files.borrow() != empty_files {
+            self.handle.empty_files.send_replace(empty_files);
         }
         let parameters_changed = self.parameters.poll(now.wall);
         if !infos_changed && !parameters_changed {
@@ -338,9 +329,9 @@ impl NetworkMap {
         true
     }
 
-    /// Adds CRLs to the node's trust store, and removes the members that they revoke. CRLs of
-    /// untrusted CAs are skipped. Returns whether a new snapshot was published. Blocks.
-    pub fn add_crls(&mut self, crls: &[Crl]) -> bool {
+    /// Adds `crls` and the CRL file to the node's trust store, and removes the members that they
+    /// revoke. Skips CRLs of untrusted CAs. Returns whether a new snapshot was published. Blocks.
+    fn add_crls(&mut self, crls: &[Crl]) -> bool {
         let (network, now) = (self.snapshot(), poll_time(&self.clock).wall);
         let changed = self.revocations.update(crls, &network, now);
         if changed {
@@ -410,7 +401,7 @@ impl NetworkMap {
         let snapshot = Arc::new(build_snapshot(
             &self.directory,
             self.from_peers.values().chain(candidates),
-            (&self.revoked, &self.revocations),
+            (&self.revoked_files, &self.revocations),
             &self.parameters,
             &self.own,
             &mut self.known_keys,
@@ -451,8 +442,8 @@ impl NetworkMap {
                         let _ = reply.send(());
                     }
                     Some(MapRequest::SetRevoked(files, reply)) => {
-                        if files != self.revoked {
-                            self.revoked = files;
+                        if files != self.revoked_files {
+                            self.revoked_files = files;
                             self.publish(&[]);
                         }
                         let _ = reply.send(());

@@ -1,7 +1,6 @@
 //! The names and the serial number in a certificate.
 
 use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 
 use x509_parser::prelude::{FromDer as _, X509Name};
@@ -91,13 +90,5 @@ impl SerialNumber {
 impl fmt::Display for SerialNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&hex::encode_upper(&self.0))
-    }
-}
-
-impl FromStr for SerialNumber {
-    type Err = hex::FromHexError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        hex::decode(text).map(|bytes| Self::from_bytes(&bytes))
     }
 }

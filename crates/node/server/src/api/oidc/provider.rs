@@ -27,7 +27,7 @@ const MAX_KEYS: usize = 100;
 
 /// The result of a successful discovery.
 pub(super) struct Metadata {
-    /// Absent if the provider has no users who log in, like the other endpoints.
+    /// This and the next two endpoints are optional, because only console logins need them.
     pub(super) authorization_endpoint: Option<HttpUrl>,
     pub(super) token_endpoint: Option<HttpUrl>,
     pub(super) end_session_endpoint: Option<HttpUrl>,

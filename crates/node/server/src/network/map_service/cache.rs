@@ -84,6 +84,7 @@ async fn read_node_infos(
 /// number of node infos. The parameters in effect stay, because only the operator may change them.
 pub(crate) async fn clearing_unit(store: &Store) -> Result<(UnitOfWork, usize), StoreError> {
     let mut unit = UnitOfWork::new();
+    // The node infos from peers are stored without a prefix.
     for prefix in [NODE_PREFIX, ""] {
         let infos = read_node_infos(store, prefix).await?;
         unit.settings.extend(

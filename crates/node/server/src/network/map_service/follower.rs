@@ -21,7 +21,7 @@ use super::members::Members;
 use super::{HeldMap, MapContext, MapService, MapServiceError, MapState, REQUEST_TIMEOUT, report};
 use crate::metrics::MapMetrics;
 use crate::network::agreement::accepted_hash;
-use crate::network::map::{MapListing, NodeInfoImporter, ParametersProposal, VerifiedParameters};
+use crate::network::map::{MapHandle, MapListing, ParametersProposal, VerifiedParameters};
 
 /// The part of the polling interval that lies between two polls. The rest is left for the request,
 /// so that a change takes effect within one interval.
@@ -112,7 +112,7 @@ impl MapFollower {
 
     /// Polls once, so that the process starts with the current members if the service is
     /// available, and then spawns the task that keeps polling.
-    pub(crate) async fn start(mut self, map: NodeInfoImporter, tasks: &Tasks) -> MapService {
+    pub(crate) async fn start(mut self, map: MapHandle, tasks: &Tasks) -> MapService {
         let started = Instant::now();
         self.add_crls(&Arc::clone(&self.state.map), &map).await;
         self.poll(&map, STARTUP_TIMEOUT).await;
@@ -129,7 +129,7 @@ impl MapFollower {
         service
     }
 
-    async fn run(mut self, map: NodeInfoImporter, mut last_poll: Instant) {
+    async fn run(mut self, map: MapHandle, mut last_poll: Instant) {
         let requests = Arc::clone(&self.state.listing.poll_requests);
         loop {
             let mut period = self
@@ -161,7 +161,7 @@ impl MapFollower {
     }
 
     /// Adopts the latest of the held, the stored and the service's map. CRLs take effect first.
-    async fn poll(&mut self, map: &NodeInfoImporter, limit: Duration) {
+    async fn poll(&mut self, map: &MapHandle, limit: Duration) {
         let received = timeout(limit, download(&self.context)).await;
         let received = received.unwrap_or(Err(MapServiceError::Timeout(limit)));
         if let Ok(received) = &received {
@@ -214,7 +214,7 @@ impl MapFollower {
         Ok(())
     }
 
-    async fn add_crls(&mut self, from: &HeldMap, map: &NodeInfoImporter) {
+    async fn add_crls(&mut self, from: &HeldMap, map: &MapHandle) {
         let decode = |bytes: &Vec<u8>| {
             let crl = canonical::decode::<Crl>("CRL", bytes, MAX_NETWORK_MAP_BYTES);
             if let Err(error) = &crl
@@ -261,7 +261,7 @@ impl MapFollower {
     }
 
     /// Passes the state to the network map, the metrics and the tasks of an active instance.
-    async fn apply(&mut self, map: &NodeInfoImporter) {
+    async fn apply(&mut self, map: &MapHandle) {
         let parameters = self.parameters_in_effect();
         let listing = MapListing {
             nodes: Arc::new(self.members.nodes()),

@@ -14,7 +14,7 @@ use super::{MapContext, MapServiceError};
 use crate::network::map::VerifiedNodeInfo;
 use crate::network::map::files::is_revocation;
 
-const MAX_DOWNLOADS: usize = 8;
+const MAX_CONCURRENT_DOWNLOADS: usize = 8;
 
 type Download = (
     X500Name,
@@ -139,7 +139,7 @@ impl Members {
     /// Runs the queued downloads. Cancellation-safe: the next call continues them.
     pub(super) async fn download(&mut self) {
         loop {
-            while self.downloads.len() < MAX_DOWNLOADS
+            while self.downloads.len() < MAX_CONCURRENT_DOWNLOADS
                 && let Some((name, hash)) = self.queue.pop()
             {
                 self.downloading.insert(hash);

@@ -13,7 +13,8 @@ use quorate_runtime::tasks::blocking;
 
 use super::{MapContext, MapService, MapServiceError, MapState, report};
 
-/// How often an unchanged node info is published again: twice in the shortest event horizon.
+/// How often an unchanged node info is published again. The service drops a node that has not
+/// published for the event horizon, which is at least two days.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(12 * 60 * 60);
 
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;

@@ -87,6 +87,14 @@ fn requests_cannot_take_a_name_or_reuse_a_revoked_key() {
         request(taken, CertRole::NodeCa, &second);
         fixture.assert_rejected(&["the name is taken"]);
     }
+    request("PartyB", CertRole::NodeCa, &first);
+    fixture.assert_rejected(&["certified under another name"]);
+    let ca = quorate_identity::CertificateAuthority::development();
+    for own in [ca.root_identity(), ca.doorman(), ca.network_map()] {
+        let csr = Csr::create(own.name(), None, CertRole::NodeCa, &second.clone().into());
+        fs::write(&file, csr.unwrap().to_pem()).unwrap();
+        fixture.assert_rejected(&["taken by the network's CA"]);
+    }
     assert_certified(&fixture, &first);
     fixture.add_node("PartyA", 10010, DEVELOPMENT);
     fixture.assert_rejected(&["already has keys"]);

@@ -13,7 +13,7 @@ use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_runtime::{Clock, Entropy};
 
 #[derive(Args)]
-pub(crate) struct BootstrapArguments {
+pub(super) struct Arguments {
     /// Directory that contains the `*_node.conf` files, and the `*.csr` and `nodeInfo-*` files of
     /// members that keep their own keys
     #[arg(long, default_value = ".")]
@@ -57,10 +57,7 @@ pub(crate) struct BootstrapArguments {
     description: String,
 }
 
-pub(crate) async fn run(
-    arguments: BootstrapArguments,
-    apps: Vec<Arc<dyn App>>,
-) -> Result<ExitCode> {
+pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     let notaries = arguments.notary.into_iter().map(|name| (name, false));
     let validating = arguments
         .validating_notary
@@ -82,10 +79,10 @@ pub(crate) async fn run(
                 description: arguments.description,
                 update_deadline,
             }),
-        load: super::configuration::load_options(),
+        load: crate::node::configuration::load_options(),
     };
     let report = bootstrap(&options, &Clock::system(), &Entropy::system())?;
     println!("{report}");
-    super::notary::initialise_new(&report, &apps).await?;
+    crate::node::notary::initialise_new(&report, &apps).await?;
     Ok(ExitCode::SUCCESS)
 }
