@@ -38,6 +38,8 @@ pub struct Review {
     pub kind: Option<Result<Kind, Error>>,
     /// For a new name, the certified names whose organisation is the same or looks the same.
     pub similar_names: Vec<X500Name>,
+    /// Whether approval would give the name of a revoked member to a new key.
+    pub reuses_revoked_name: bool,
 }
 
 /// Selects pending requests.
@@ -196,8 +198,18 @@ fn skeleton(text: &str) -> String {
     let text = String::from_iter(letters.flat_map(char::to_lowercase));
     let text = text
         .replace(['1', 'i', 'ı', 'ł'], "l")
-        .replace(['0', 'ø'], "o");
+        .replace(['0', 'ø'], "o")
+        .replace(['đ', 'ð'], "d")
+        .replace('ħ', "h")
+        .replace('ĸ', "k")
+        .replace('ŋ', "n")
+        .replace('ŧ', "t");
     text.replace("rn", "m").replace("vv", "w")
+}
+
+/// Returns the skeletons of `text` with `|` and `!` read as punctuation, and as letters.
+fn skeletons(text: &str) -> BTreeSet<String> {
+    [skeleton(text), skeleton(&text.replace(['|', '!'], "l"))].into()
 }
 
 /// The names that are or were certified, by the skeleton of their organisation.
@@ -210,20 +222,18 @@ impl KnownNames {
         let issued = requests.iter().filter(is_issued).map(|it| it.name.clone());
         let mut names = BTreeMap::<_, BTreeSet<_>>::new();
         for name in issued.chain(own_names(registry)) {
-            names
-                .entry(skeleton(name.organisation()))
-                .or_default()
-                .insert(name);
+            for skeleton in skeletons(name.organisation()) {
+                names.entry(skeleton).or_default().insert(name.clone());
+            }
         }
         Self(names)
     }
 
     fn similar_to(&self, name: &X500Name) -> Vec<X500Name> {
-        let similar = self
-            .0
-            .get(&skeleton(name.organisation()))
+        let similar = skeletons(name.organisation())
             .into_iter()
-            .flatten();
+            .filter_map(|it| self.0.get(&it));
+        let similar = BTreeSet::from_iter(similar.flatten()).into_iter();
         similar.filter(|other| *other != name).cloned().collect()
     }
 
@@ -232,7 +242,7 @@ impl KnownNames {
     fn look_alike(&self, name: &X500Name) -> Option<X500Name> {
         self.similar_to(name).into_iter().find(|other| {
             other.organisation() != name.organisation()
-                || skeleton(other.as_str()) == skeleton(name.as_str())
+                || !skeletons(other.as_str()).is_disjoint(&skeletons(name.as_str()))
         })
     }
 }
@@ -242,6 +252,10 @@ pub async fn list(registry: &Registry) -> Result<Vec<Review>, Error> {
     let mut session = registry.read().await?;
     let requests = session.requests(Filter::All).await?;
     let (known, mut reviews) = (KnownNames::new(registry, &requests), Vec::new());
+    let revoked = requests
+        .iter()
+        .filter(|it| matches!(it.status, Status::Revoked(_)));
+    let revoked = BTreeSet::from_iter(revoked.map(|it| it.name.clone()));
     for request in requests {
         let kind = match request.status {
             Status::Pending => Some(classify(registry, &mut session, &request).await),
@@ -253,6 +267,8 @@ pub async fn list(registry: &Registry) -> Result<Vec<Review>, Error> {
             _ => Vec::new(),
         };
         reviews.push(Review {
+            reuses_revoked_name: matches!(kind, Some(Ok(Kind::New)))
+                && revoked.contains(&request.name),
             request,
             kind,
             similar_names,

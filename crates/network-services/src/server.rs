@@ -12,7 +12,7 @@ use std::time::Duration;
 use axum::{Extension, Router};
 use quorate_identity::UnixTime;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
-use quorate_runtime::listener::Listener;
+use quorate_runtime::listener::{Listener, client};
 use quorate_runtime::operations::{FAILURE_KEY, Health, Readiness, ReadinessReport};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Metrics, Tasks, http, in_use};
@@ -22,7 +22,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 
 use self::api::Peer;
-use self::limits::{Connections, client};
+use self::limits::Connections;
 use crate::error::Error;
 use crate::registry::Registry;
 

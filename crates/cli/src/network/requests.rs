@@ -131,6 +131,7 @@ async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
         request,
         kind,
         similar_names,
+        reuses_revoked_name,
     } in doorman::list(registry).await?
     {
         let kind = match kind {
@@ -143,6 +144,12 @@ async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
                 Some("conflict")
             }
         };
+        if reuses_revoked_name {
+            notes.push(format!(
+                "{} belongs to a revoked member; approve {} only if that member confirms the id",
+                request.name, request.id
+            ));
+        }
         for other in &similar_names {
             notes.push(format!(
                 "{} is similar to the certified name {other}",
@@ -160,6 +167,7 @@ async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
             "client": request.client,
             "email": request.email,
             "similarNames": similar_names,
+            "reusesRevokedName": reuses_revoked_name,
         }));
     }
     if json {

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fmt::Display;
 use std::hash::Hash;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex, Weak};
 
 use axum::http::HeaderMap;
@@ -27,14 +27,6 @@ pub(super) fn origin(peer: IpAddr, headers: &HeaderMap, trusted_proxies: usize) 
         with_port.or_else(|_| entry.parse()).ok()
     });
     forwarded.unwrap_or(peer).to_canonical()
-}
-
-/// Returns the client to which limits apply. One IPv6 host can use a whole /64 network.
-pub(super) fn client(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
-    }
 }
 
 /// A fixed-window rate limit.
@@ -101,6 +93,8 @@ impl Connections {
 
 #[cfg(test)]
 mod tests {
+    use quorate_runtime::listener::client;
+
     use super::*;
 
     #[test]

@@ -100,6 +100,10 @@ async fn hostile_requests_are_refused(database: Database) {
         .expect(404, "no certificate request");
     assert_eq!(doorman::list(&b.registry).await.unwrap().len(), 1);
 
+    for organisation in ["Modern Oi|", "Modern O!l", "Modern Oil!", "Mođern Oil"] {
+        let id = b.submit(organisation, &key()).await.ok();
+        assert_refused(approve(&b.registry, &id, false).await, "looks like");
+    }
     let id = b.submit("Módem-0IL", &key()).await.ok();
     let reviews = doorman::list(&b.registry).await.unwrap();
     let review = reviews.iter().find(|it| it.request.id == id).unwrap();

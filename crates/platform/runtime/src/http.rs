@@ -6,6 +6,7 @@
 //! Use [`serve`] for plain TCP, and [`serve_with`] to add a handshake such as TLS.
 
 use std::future::ready;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use tokio::time::timeout;
 use crate::listener::{Listener, Slots};
 use crate::{Shutdown, Tasks};
 
-/// The maximum number of open connections per endpoint. At the limit, a new connection evicts the
-/// oldest one, so that clients that never read their responses cannot block health checks.
+/// The maximum number of open connections per endpoint. At the limit, a new connection evicts an
+/// older one, so that clients that never read their responses cannot block health checks.
 const MAX_CONNECTIONS: usize = 256;
 
 /// The time allowed for a client to send the headers of each request on a connection.
@@ -50,10 +51,11 @@ pub fn serve_with<S, F>(
 {
     let tasks = tasks.child(listener.endpoint());
     let (owner, slots) = (tasks.clone(), Slots::new(MAX_CONNECTIONS));
-    let admit = move |tcp, peer| {
+    let admit = move |tcp, peer: SocketAddr| {
+        let slot = slots.acquire_for(peer.ip())?;
         // Each connection keeps the task group alive. Otherwise its task would be aborted as soon
         // as the accept loop exits.
-        let (owner, slot, handshake) = (owner.clone(), slots.acquire(), handshake(tcp));
+        let (owner, handshake) = (owner.clone(), handshake(tcp));
         Some(async move {
             let connection = Box::pin(serve_connection(handshake, owner.shutdown()));
             match slot.run(connection).await {

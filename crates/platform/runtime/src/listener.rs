@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::fmt::Display;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -252,6 +252,27 @@ impl Slots {
     pub fn acquire(&self) -> Slot {
         let slot = self.try_acquire((), |()| true);
         slot.expect("there is at least one slot, and every connection may be evicted")
+    }
+}
+
+/// Returns the client to which limits apply. One IPv6 host can use a whole /64 network.
+pub fn client(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address => address,
+    }
+}
+
+impl Slots<IpAddr> {
+    /// Admits a connection from `peer`. At the limit, evicts the oldest connection of the
+    /// [`client`] that has the most, so that a flood from a few addresses evicts only its own.
+    pub(crate) fn acquire_for(&self, peer: IpAddr) -> Option<Slot<IpAddr>> {
+        let mut counts = BTreeMap::<IpAddr, usize>::new();
+        for (holder, _) in lock(&self.occupied).by_id.values() {
+            *counts.entry(*holder).or_default() += 1;
+        }
+        let most = counts.values().max();
+        self.try_acquire(client(peer), |holder| counts.get(holder) == most)
     }
 }
 
