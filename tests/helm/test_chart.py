@@ -138,6 +138,15 @@ def restart(pod):
     until(lambda: pods[pod.name] is not pod)
 
 
+def stop(release, server):
+    """Stops a server for maintenance, and returns its new pod."""
+    name = f"{release}-{server}"
+    create("configmaps", f"{release}-stopped", {name: b"yes"})
+    restart(pods[name])
+    until(lambda: pods[name].container)
+    return pods[name]
+
+
 def scrape(workload):
     """Applies a ServiceMonitor. Returns each target's `job`, `quorate` label and metrics."""
     path = "/apis/monitoring.coreos.com/v1/namespaces/default/servicemonitors"
@@ -239,10 +248,6 @@ class Chart(unittest.TestCase):
     def test_hot_cold(self):
         self.check_node("hot-cold")
         self.check_evictions("hot-cold-proxy", 2)
-        pods["hot-cold-node-1"].exec("""
-            quorate node backup --to /tmp/backup
-            find /tmp/backup -type f -name nodekeystore.json | grep .
-        """)
 
     def test_hot_warm(self):
         self.check_node("hot-warm")
@@ -260,6 +265,17 @@ class Chart(unittest.TestCase):
         helm("hot-hot", {"image": {"tag": "next"}}, "--wait", "--wait-for-jobs")
         helm("hot-hot", {"service": {"type": "LoadBalancer"}, "node": {"replicas": 3}})
         await_healthy("hot-hot-node", 3)
+
+    def test_backup_and_restore(self):
+        values = node_values("restored", "hot-hot", "network/hot-hot")
+        values["node"] |= {"legalName": legal_name("hot-hot"), "replicas": 1}
+        values["database"]["secret"] = "owner"
+        helm("restored", values, "--wait")
+        pods["restored-node-1"].exec("quorate node backup --to backup")
+        stop("restored", "node-1").exec("""
+            find backup -type f -name nodekeystore.json | grep .
+            quorate node restore --from backup --overwrite
+        """)
 
     def test_notary_cluster(self):
         create("secrets", "notary", files("*.tgz"))
@@ -283,10 +299,8 @@ class Chart(unittest.TestCase):
 
         # An orderer loses its data, and is restored while it is stopped.
         pods["notary-orderer-1"].exec("quorate orderer backup --to backup")
-        create("configmaps", "notary-stopped", {"notary-orderer-3": b"yes"})
-        restart(pods["notary-orderer-3"])
-        stopped = pods["notary-orderer-3"]
-        until(lambda: stopped.container and stopped.exec("ls /generated/orderer.yaml"))
+        stopped = stop("notary", "orderer-3")
+        until(lambda: stopped.exec("ls /generated/orderer.yaml"))
         run("cd volumes/data-notary-orderer-3 && rm -r ./* && mv ../data-notary-orderer-1/backup .")
         stopped.exec("quorate orderer restore --from backup")
         self.assertEqual(stopped.container["name"], "prepare")
