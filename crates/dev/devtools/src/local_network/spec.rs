@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node::config::Mode;
+use quorate_runtime::hocon::quote;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, ReplicationMode};
 
@@ -196,10 +197,10 @@ impl NodeSpec {
         let mut addresses = (advertised.iter()).map(|(host, port)| format!("\"{host}:{port}\""));
         let first = addresses.next().unwrap_or_default();
         let additional = addresses.collect::<Vec<_>>().join(", ");
-        let (name, ports) = (self.legal_name(), &ports[index]);
+        let (name, ports) = (quote(&self.legal_name()), &ports[index]);
         let host = ports.host;
         let mut text = format!(
-            r#"myLegalName = "{name}"
+            r#"myLegalName = {name}
 devMode = true
 p2pAddress = {first}
 additionalP2PAddresses = [ {additional} ]
@@ -235,7 +236,7 @@ database {{ runMigration = true }}
 
     /// Returns the section of `node.conf` that selects the mode of instance `index`.
     fn availability(&self, index: usize) -> String {
-        let mut settings = format!("  machineName = \"{}\"\n", self.label(index));
+        let mut settings = format!("  machineName = {}\n", quote(&self.label(index)));
         if !self.default_intervals {
             settings += &format!(
                 "  updateInterval = {}\n  waitInterval = {}\n",
@@ -309,7 +310,10 @@ impl DatabaseLocation {
         let (class, settings) = match self {
             Self::Sqlite(path) => (
                 "org.sqlite.SQLiteDataSource",
-                format!("url = \"jdbc:sqlite:{}\"", path.display()),
+                format!(
+                    "url = {}",
+                    quote(&format!("jdbc:sqlite:{}", path.display()))
+                ),
             ),
             Self::Postgres { server, database } => (
                 "org.postgresql.ds.PGSimpleDataSource",
