@@ -73,7 +73,9 @@ fn sqlite_replaces_h2_only_for_a_development_node() {
         let config = parse_valid(&minimal_with(&section));
         let path = Path::new(BASE).join(DEFAULT_DATABASE_FILE);
         assert_eq!(config.database.url, DatabaseUrl::Sqlite { path });
-        assert_any_contains(&to_strings(&config.findings.warnings), "SQLite");
+        let warnings = to_strings(&config.findings.warnings);
+        assert_any_contains(&warnings, "SQLite");
+        assert_eq!(warnings.concat().contains("H2"), settings.contains("h2"));
         for prefix in [
             format!("{PRODUCTION}\n").as_str(),
             "notary.validating = false, notary.jpa.",
