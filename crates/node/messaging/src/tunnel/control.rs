@@ -88,7 +88,6 @@ pub(crate) struct Control {
 #[derive(Default)]
 struct PendingSignatures {
     last_id: u64,
-    closed: bool,
     responders: BTreeMap<u64, oneshot::Sender<Result<Vec<u8>, SignError>>>,
 }
 
@@ -133,7 +132,7 @@ impl Control {
         let (responder, response) = oneshot::channel();
         let id = {
             let mut pending = lock(&self.pending);
-            if pending.closed {
+            if self.frames.is_closed() {
                 return Err(SignError::LinkDown);
             }
             if pending.responders.len() >= MAX_PENDING_SIGNATURES {
@@ -154,7 +153,13 @@ impl Control {
             let frame = ControlFrame::Sign { id, key, message };
             let sent = self.frames.send(frame).await;
             sent.map_err(|_| SignError::LinkDown)?;
-            response.await.map_err(|_| SignError::LinkBroke)?
+            // The queue also closes when `run` is cancelled. The timeout cannot cover that case,
+            // because timers stop at shutdown while a `RemoteKey` still blocks its thread.
+            tokio::select! {
+                biased;
+                response = response => response.map_err(|_| SignError::LinkBroke)?,
+                () = self.frames.closed() => Err(SignError::LinkBroke),
+            }
         };
         timeout(SIGN_TIMEOUT, request).await.unwrap_or_else(|_| {
             lock(&self.pending).responders.remove(&id);
@@ -237,15 +242,11 @@ impl Control {
                 }
             }
         };
-        let reason = tokio::select! {
+        tokio::select! {
             reason = read => reason,
             reason = write => reason,
             reason = dispatch => reason,
-        };
-        let mut pending = lock(&self.pending);
-        pending.closed = true;
-        pending.responders.clear();
-        reason
+        }
     }
 }
 
@@ -297,5 +298,18 @@ impl fmt::Debug for RemoteKey {
         f.debug_struct("RemoteKey")
             .field("key", &self.key)
             .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn signing_fails_at_once_when_the_connection_is_cancelled() {
+        let (control, mut queue) = Control::new();
+        let request = Control::sign(&control, SecureHash::sha256(b"key"), Vec::new());
+        let (outcome, _) = tokio::join!(request, async move { queue.recv().await });
+        assert!(matches!(outcome, Err(SignError::LinkBroke)), "{outcome:?}");
     }
 }
