@@ -317,6 +317,10 @@ async fn serve(
         };
         console.serve_operations(server, &tasks, operations.router());
     }
+    if let Some(services) = &configuration.network_services {
+        let url = &services.network_map_url;
+        show!("Network map                       : {url} (the first start waits for it)");
+    }
     let organisation = configuration.my_legal_name.organisation().to_owned();
     let mut starting = Some(started);
     let mut on_event = |event| report_event(event, &organisation, &mut starting);
