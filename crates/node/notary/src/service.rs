@@ -94,6 +94,7 @@ pub struct Service {
     options: Options,
     provider: Arc<dyn UniquenessProvider>,
     directory: Directory,
+    is_listed_as_validating: Box<dyn Fn() -> bool + Send + Sync>,
     clock: Clock,
     metrics: NotaryMetrics,
     conflicts: RecentConflicts,
@@ -168,6 +169,7 @@ impl Service {
             options,
             provider,
             directory,
+            is_listed_as_validating: Box::new(|| false),
             clock,
             metrics,
             conflicts: RecentConflicts::default(),
@@ -175,6 +177,18 @@ impl Service {
             carried_over: None,
         };
         (service, handle)
+    }
+
+    /// Sets a callback that returns whether the current network parameters list this notary as
+    /// validating. Members rely on that listing, so the service then refuses unverified requests
+    /// regardless of [`Options::validating`].
+    #[must_use]
+    pub fn with_validating_listing(
+        mut self,
+        is_listed: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.is_listed_as_validating = Box::new(is_listed);
+        self
     }
 
     /// Returns the list to which the service adds its conflicts.
@@ -303,6 +317,14 @@ impl Service {
         };
         if self.options.validating {
             return Err(full_transaction_required());
+        }
+        if (self.is_listed_as_validating)() {
+            // The refusal is not final: the request may have been signed under earlier parameters.
+            return Err(NotaryError::General(
+                "the network parameters list this notary as validating, so it needs the whole \
+                 transaction; accept the current network parameters"
+                    .to_owned(),
+            ));
         }
         let requester = (self.directory)(sender).ok_or_else(|| {
             NotaryError::General(format!(

@@ -247,3 +247,18 @@ async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
     assert!(matches!(error, RequestSignatureInvalid(_)), "{error}");
     service.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn notary_listed_as_validating_refuses_unverified_requests() {
+    let db = database(Sqlite).await;
+    let service = TestNotary::open(&db, Options::default()).await;
+    let wire = spend(&["1"]).build();
+
+    service.listed_as_validating.send_replace(true);
+    for message in [request(&wire, "PartyA"), full_request(&wire)] {
+        let error = rejection(service.exchange("PartyA", Some(message.encode())).await);
+        assert_reason(&error, General, "validating");
+    }
+    service.listed_as_validating.send_replace(false);
+    assert_signs(service.notarise(&wire).await, &wire);
+}

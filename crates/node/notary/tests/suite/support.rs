@@ -286,6 +286,7 @@ pub(crate) struct TestNotary {
     writer_task: tokio::task::JoinHandle<()>,
     pub(crate) handle: NotaryHandle,
     pub(crate) gate: Arc<Gate>,
+    pub(crate) listed_as_validating: watch::Sender<bool>,
     pub(crate) time: ManualClock,
     pub(crate) metrics: Metrics,
     tasks: Tasks,
@@ -353,8 +354,11 @@ impl TestNotary {
                 sent.send_modify(|sent| sent.extend(sessions));
             })
         };
+        let (listed_as_validating, listing) = watch::channel(false);
+        let service = service.with_validating_listing(move || *listing.borrow());
         service.start(&tasks, sink);
         Self {
+            listed_as_validating,
             store,
             writer,
             writer_task,

@@ -289,6 +289,14 @@ impl<'a> Startup<'a> {
             clock,
             metrics.clone(),
         );
+        let service = service.with_validating_listing({
+            let (network, name) = (prepared.network.clone(), notary.clone());
+            move || {
+                let network = network.borrow();
+                let listed = network.parameters().notary(&name);
+                listed.is_some_and(|listed| listed.validating)
+            }
+        });
         let _ = self.notary_reports.set(ReportServer {
             notary,
             network: prepared.network.clone(),
