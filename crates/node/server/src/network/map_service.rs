@@ -1,9 +1,9 @@
 //! The node's side of the network map service.
 //!
-//! Every process runs a [`MapFollower`], which polls the service and passes the result to the
+//! Every process runs a `MapFollower`, which polls the service and passes the result to the
 //! [network map](super::map). It only reads the database. An active instance also runs
-//! [`MapService::start_active`]: `cache` stores the follower's state under the lease, and
-//! `publisher` sends the node info and acknowledgements. Start reading at [`MapFollower::poll`].
+//! `MapService::start_active`: `cache` stores the follower's state under the lease, and
+//! `publisher` sends the node info and acknowledgements. Start reading at `MapFollower::poll`.
 //!
 //! The connection to the service is not trusted. The database is trusted, so a stored map stays
 //! usable after it has expired or its root has been removed.
