@@ -1,0 +1,1 @@
+//! Application packages and their WebAssembly sandbox.

@@ -1,0 +1,1 @@
+//! The functions that a WebAssembly application imports from the node.
