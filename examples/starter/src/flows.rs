@@ -1,0 +1,153 @@
+//! The flows that clients start, and the responders that run on the other party's node.
+//!
+//! After a crash, a flow runs again from the start and receives the stored result of each `await`.
+//! It must therefore get time, randomness and all other input from its `Context` and sessions.
+
+use std::time::Duration;
+
+use quorate_flow::standard::{
+    collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction_if,
+};
+use quorate_flow::{Context, Flow, FlowError, Responder, Session, StatesToRecord};
+use quorate_identity::X500Name;
+use quorate_ledger::{
+    Command, ContractState, SignedTransaction, TimeWindow, TransactionBuilder, TransactionState,
+    TxId, UniqueId,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::contract::{KEEP, MAKE, Promise};
+
+const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// Makes a promise that is due in a week.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Make {
+    /// The party that receives the promise.
+    pub receiver: X500Name,
+    /// What you will do.
+    pub text: String,
+}
+
+/// The result of [`Make`].
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Made {
+    /// The ID to pass to [`Keep`].
+    pub id: UniqueId,
+    /// The notarised transaction.
+    pub tx: TxId,
+    /// A confirmation for the user.
+    pub message: String,
+}
+
+impl Flow for Make {
+    const NAME: &'static str = "starter.Make";
+    type Output = Made;
+
+    async fn call(self, ctx: Context) -> Result<Made, FlowError> {
+        let promise = Promise {
+            id: ctx.unique_id().await?,
+            maker: ctx.me(),
+            receiver: ctx.party(&self.receiver).await?,
+            text: self.text,
+            due: ctx.now().await? + WEEK,
+        };
+        let Some(notary) = ctx.notaries().await?.into_iter().next() else {
+            return Err(FlowError::failed("this network has no notary"));
+        };
+        let code = ctx.contract(Promise::CONTRACT).await?.code;
+        let builder = TransactionBuilder::new(notary.identity.clone())
+            .add_output(TransactionState::new(&promise, code, notary.identity))
+            .add_command(Command::new(MAKE, promise.participants()))
+            .time_window(TimeWindow::until_time(promise.due));
+        let signed = sign(&ctx, builder).await?;
+
+        let sessions = [ctx.session(&self.receiver).await?];
+        let signed = collect_signatures(&ctx, &signed, &sessions).await?;
+        let notarised = finalise(&ctx, &signed, &sessions).await?;
+        Ok(Made {
+            id: promise.id,
+            tx: notarised.id(),
+            message: "Promise recorded".to_owned(),
+        })
+    }
+}
+
+/// The receiver's side of [`Make`].
+pub struct MakeResponder;
+
+impl Responder for MakeResponder {
+    const INITIATED_BY: &'static str = Make::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let ctx = &ctx;
+        let maker = ctx.party(session.counterparty()).await?;
+        // The contract has accepted the transaction. This check decides whether this party signs it.
+        let check = |tx: SignedTransaction| async move {
+            match tx.wire().outputs_of::<Promise>().as_deref() {
+                Ok([promise]) if promise.maker == maker && promise.receiver == ctx.me() => {}
+                _ => return Err(FlowError::failed("expected a promise to this party")),
+            }
+            ctx.check_linear_ids::<Promise>(&tx).await
+        };
+        let id = sign_transaction_if(ctx, &session, check).await?.id();
+        receive_finality(ctx, &session, Some(id), StatesToRecord::OnlyRelevant).await?;
+        Ok(())
+    }
+}
+
+/// Confirms that a promise to this party was kept.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Keep {
+    /// The ID of the promise.
+    pub id: UniqueId,
+}
+
+impl Flow for Keep {
+    const NAME: &'static str = "starter.Keep";
+    type Output = TxId;
+
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let (input, promise) = ctx.linear_state::<Promise>(self.id).await?;
+        if promise.receiver != ctx.me() {
+            return Err(FlowError::failed("only the receiver can confirm a promise"));
+        }
+        let builder = TransactionBuilder::new(input.state.notary.clone())
+            .add_input(&input)
+            .add_command(Command::new(KEEP, [promise.receiver.owning_key]));
+        let signed = sign(&ctx, builder).await?;
+        let sessions = [ctx.session(&promise.maker.name).await?];
+        Ok(finalise(&ctx, &signed, &sessions).await?.id())
+    }
+}
+
+/// The maker's side of [`Keep`].
+pub struct KeepResponder;
+
+impl Responder for KeepResponder {
+    const INITIATED_BY: &'static str = Keep::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        // Without this check, a peer could use the session to add states to this party's vault.
+        let check = |tx: SignedTransaction| async move {
+            match tx.wire().outputs() {
+                [] => Ok(()),
+                _ => Err(FlowError::failed("expected a transaction without outputs")),
+            }
+        };
+        receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
+        Ok(())
+    }
+}
+
+/// Builds a transaction and signs it with this party's key.
+async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
+    let wire = builder
+        .build(ctx.entropy().await?)
+        .map_err(|error| FlowError::failed(error.to_string()))?;
+    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    SignedTransaction::new(wire, signatures).map_err(|error| FlowError::failed(error.to_string()))
+}
