@@ -4,8 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_app_test::{MockNetwork, key, party};
 use quorate_cash::{CashContract, IssuanceReference, IssueAndPay, Payment, Token, cash};
-use quorate_flow::{App, BackchainLimits, Context, Flow, FlowError, FlowRegistry};
+use quorate_flow::{
+    App, Context, Flow, FlowError, FlowRegistry, FlowStatus, StatesToRecord, StepCommit,
+};
 use quorate_identity::SecureHash;
 use quorate_ledger::{
     Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId,
@@ -14,8 +17,7 @@ use quorate_testkit::{assert_contains, tier};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::network::{TestNetwork, VaultEntry, key, party};
-use crate::{balance, cash_and, failure, issue, name, net, pay, payment};
+use crate::{balance, crashing_net, failure, issue, name, net, parse, pay, payment};
 
 /// The value of each coin in a history, in pence.
 const COIN: i64 = 100;
@@ -67,19 +69,23 @@ fn history(width: u32, length: usize) -> Vec<SignedTransaction> {
     all
 }
 
-fn store(net: &mut TestNetwork, node: &str, transactions: &[SignedTransaction]) {
-    let by_id = transactions.iter().map(|it| (it.id(), it.clone()));
-    net.node(node).store.transactions.extend(by_id);
+fn store(net: &mut MockNetwork, node: &str, transactions: &[SignedTransaction]) {
+    for transaction in transactions {
+        net.import(node, transaction.clone(), StatesToRecord::None);
+    }
 }
 
 /// Gives Alice a history, and the outputs of its last transaction.
-fn give(net: &mut TestNetwork, history: &[SignedTransaction]) {
+fn give(net: &mut MockNetwork, history: &[SignedTransaction]) {
     store(net, "Alice", history);
-    for coin in history.last().unwrap().wire().outputs_with_refs() {
-        let (state, consumed) = (coin.state, false);
-        let vault = &mut net.node("Alice").store.vault;
-        vault.insert(coin.reference, VaultEntry { state, consumed });
-    }
+    let last = history.last().unwrap().clone();
+    net.import("Alice", last, StatesToRecord::OnlyRelevant);
+}
+
+/// Returns the number and the total size of the messages since the previous call.
+fn traffic(net: &mut MockNetwork) -> (usize, usize) {
+    let sent = net.take_messages();
+    (sent.len(), sent.iter().map(|it| it.encode().len()).sum())
 }
 
 fn size(transactions: &[SignedTransaction]) -> usize {
@@ -92,14 +98,13 @@ fn size(transactions: &[SignedTransaction]) -> usize {
 #[test]
 fn ordinary_payments_need_no_request_for_history() {
     let mut net = net();
-    net.run::<IssueAndPay>("Alice", payment("5", "Bob"))
+    net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob")))
         .unwrap();
-    assert_eq!(net.traffic.0, 4);
+    assert_eq!(traffic(&mut net).0, 4);
     issue(&mut net, "Alice", "100");
     for recipient in ["Carol", "Carol", "Carol", "Bob"] {
-        net.traffic = (0, 0);
         pay(&mut net, "Alice", "1", recipient);
-        assert_eq!(net.traffic.0, 4);
+        assert_eq!(traffic(&mut net).0, 4);
     }
 }
 
@@ -107,17 +112,17 @@ fn ordinary_payments_need_no_request_for_history() {
 fn long_backchain_is_staged_and_resumes_after_every_commit() {
     for width in [1, 20] {
         let history = history(width, tier::scale(600, 5_000));
-        let mut net = net().crashing();
+        let mut net = crashing_net();
         give(&mut net, &history);
         pay(&mut net, "Alice", "1", "Bob");
-        assert_eq!(balance(&mut net, "Bob"), "1.00 GBP");
-        assert_eq!(net.node("Bob").store.transactions.len(), history.len() + 1);
-        assert_eq!(net.node("Bob").store.staging.started, 1);
-        let (messages, bytes) = net.traffic;
+        assert_eq!(balance(&net, "Bob"), "1.00 GBP");
+        assert_eq!(net.node("Bob").transactions().len(), history.len() + 1);
+        assert_eq!(net.node("Bob").statistics().staged_transfers, 1);
+        let (messages, bytes) = traffic(&mut net);
         assert!(messages < history.len() / 10, "{messages}");
         assert!(bytes < 3 * size(&history), "{bytes}");
         for node in ["Alice", "Bob"] {
-            let journal = net.node(node).store.largest_journal;
+            let journal = net.node(node).statistics().largest_journal_bytes;
             assert!(journal < 250_000, "{node}: {journal}");
         }
     }
@@ -131,10 +136,11 @@ fn history_that_the_receiver_has_is_not_sent_again() {
     give(&mut net, &history);
     store(&mut net, "Bob", known);
     pay(&mut net, "Alice", "1", "Bob");
-    assert!(net.traffic.1 < 3 * size(new), "{:?}", net.traffic);
+    let (_, bytes) = traffic(&mut net);
+    assert!(bytes < 3 * size(new), "{bytes}");
     // A short transfer needs no commits of its own: one per message suffices.
-    let bob = &net.node("Bob").store;
-    assert_eq!((bob.staging.started, bob.steps), (0, 3));
+    let bob = net.node("Bob").statistics();
+    assert_eq!((bob.staged_transfers, bob.commits), (0, 3));
 }
 
 #[test]
@@ -147,36 +153,32 @@ fn nothing_is_recorded_if_an_ancestor_is_invalid() {
     }
     let mut net = net();
     give(&mut net, &history);
-    let error = failure(net.run::<Payment>("Alice", payment("1", "Bob")));
+    let error = failure(net.run("Alice", parse::<Payment>(payment("1", "Bob"))));
     let invalid = history[history.len() - 2].id();
     assert_contains(&error, &format!("transaction {invalid} is not valid"));
-    assert!(net.node("Bob").store.transactions.is_empty());
+    assert!(net.node("Bob").transactions().is_empty());
 }
 
 #[test]
 fn peer_cannot_stage_more_than_its_limit() {
     let mut net = net();
-    let limits = BackchainLimits {
-        max_staged_bytes_per_peer: 100_000,
-        ..BackchainLimits::default()
-    };
-    net.limit_backchains("Bob", limits);
+    net.edit_network_view("Bob", |view| {
+        view.backchain_limits.max_staged_bytes_per_peer = 100_000;
+    });
     give(&mut net, &history(1, 300));
-    let error = failure(net.run::<Payment>("Alice", payment("1", "Bob")));
+    let error = failure(net.run("Alice", parse::<Payment>(payment("1", "Bob"))));
     assert_contains(&error, "backchain.maxStagedBytesPerPeer");
-    assert_eq!(net.node("Bob").store.staging.started, 0);
+    assert_eq!(net.node("Bob").statistics().staged_transfers, 0);
 }
 
 #[test]
 fn payment_error_names_the_backchain_limit() {
     let mut net = net();
-    let limits = BackchainLimits {
-        max_transactions: 100,
-        ..BackchainLimits::default()
-    };
-    net.limit_backchains("Bob", limits);
+    net.edit_network_view("Bob", |view| {
+        view.backchain_limits.max_transactions = 100;
+    });
     give(&mut net, &history(1, 150));
-    let error = failure(net.run::<Payment>("Alice", payment("1", "Bob")));
+    let error = failure(net.run("Alice", parse::<Payment>(payment("1", "Bob"))));
     assert_contains(&error, "backchain.maxTransactions");
     assert_contains(&error, "Without those outputs: not enough cash");
 }
@@ -188,17 +190,35 @@ fn third_long_transfer_from_a_peer_waits_for_the_others() {
     history.push(transaction(&[input], &[30, 30, 40]));
     let mut net = net();
     give(&mut net, &history);
-    let flows = [(); 3].map(|()| net.start::<Payment>("Alice", payment("0.30", "Bob")));
-    net.settle_until(|_| false);
-    assert_eq!(balance(&mut net, "Bob"), "0.60 GBP");
-    net.traffic = (0, 0);
-    net.advance("Bob", Duration::from_secs(1));
+    let flows = [(); 3].map(|()| net.start("Alice", parse::<Payment>(payment("0.30", "Bob"))));
+    net.run_until_idle();
+    assert_eq!(balance(&net, "Bob"), "0.60 GBP");
+    net.take_messages();
+    net.advance(Duration::from_secs(1));
     net.settle();
     for flow in flows {
-        net.outcome::<Payment>("Alice", flow).unwrap();
+        net.result(&flow).unwrap();
     }
     // The others have delivered the rest, so only the acceptance and what follows it are left.
-    assert_eq!(net.traffic.0, 3);
+    assert_eq!(traffic(&mut net).0, 3);
+}
+
+/// Makes a flow look as if a release with API version 1 had started it and done nothing else yet.
+fn as_version_1(step: &mut StepCommit) {
+    let mut header: serde_json::Value = serde_json::from_slice(&step.checkpoint).unwrap();
+    let fields = header.as_object_mut().unwrap();
+    fields.remove("api_version").unwrap();
+    fields.remove("transactions");
+    (header["next_session"], header["deadline"]) = (0.into(), serde_json::Value::Null);
+    let sessions = header["sessions"].as_object_mut().unwrap();
+    sessions.retain(|_, session| session["initiator"] == false);
+    for session in sessions.values_mut() {
+        (session["sent"], session["received"]) = (0.into(), 0.into());
+        session["opened"] = false.into();
+    }
+    step.checkpoint = header.to_string().into_bytes();
+    step.status = FlowStatus::Runnable;
+    (step.entries, step.consumed, step.outgoing, step.recordings) = Default::default();
 }
 
 /// A flow of API version 1 sends no ancestors with its offer, and requests one level at a time.
@@ -207,14 +227,14 @@ fn flows_of_both_api_versions_understand_each_other() {
     let history = history(1, 28);
     let mut counts = Vec::new();
     for old in [&["Alice"][..], &["Bob"], &["Alice", "Bob"]] {
-        let mut net = net().crashing();
+        let mut net = crashing_net();
         give(&mut net, &history);
         for node in old {
-            net.node(node).store.starts_version_1 = true;
+            net.rewrite_first_commits(node, as_version_1);
         }
         pay(&mut net, "Alice", "1", "Bob");
-        assert_eq!(balance(&mut net, "Bob"), "1.00 GBP");
-        counts.push(net.traffic.0);
+        assert_eq!(balance(&net, "Bob"), "1.00 GBP");
+        counts.push(traffic(&mut net).0);
     }
     // Three pages, one page, or a level at a time. A restored responder also confirms its session.
     assert_eq!(counts, [4 + 6, 5 + 2, 5 + 2 * history.len()]);
@@ -261,7 +281,10 @@ impl Flow for RawOffer {
         session.send_bytes(offer.unwrap()).await?;
         for page in self.pages {
             session.receive_bytes().await?;
-            let page = borsh::to_vec(&(deliver, ctx.transactions(page).await?));
+            // The node loads a repeated transaction only once.
+            let distinct = ctx.transactions(page.clone()).await?;
+            let find = |id: &TxId| distinct.iter().find(|it| it.id() == *id).unwrap();
+            let page = borsh::to_vec(&(deliver, Vec::from_iter(page.iter().map(find))));
             session.send_bytes(page.unwrap()).await?;
         }
         session.receive_bytes().await.map(drop)
@@ -291,19 +314,17 @@ fn hostile_sender_gets_nothing_recorded() {
         // The backchain is valid, but the application rejects a payment that does not pay Bob.
         (vec![], pages(500), 1_000, "O=Bob"),
     ] {
-        let nodes = [("Alice", cash_and(HostileApp)), ("Bob", crate::cash())];
-        let mut net = TestNetwork::new(&nodes, &["Notary"]);
-        let limits = BackchainLimits {
-            max_transactions,
-            ..BackchainLimits::default()
-        };
-        net.limit_backchains("Bob", limits);
+        let mut net = net();
+        net.install("Alice", Arc::new(HostileApp));
+        net.edit_network_view("Bob", |view| {
+            view.backchain_limits.max_transactions = max_transactions;
+        });
         store(&mut net, "Alice", &history);
         store(&mut net, "Alice", std::slice::from_ref(&unrelated));
         let offer = json!({ "transaction": offered, "ancestors": ancestors, "pages": pages });
-        let error = failure(net.run::<RawOffer>("Alice", offer));
+        let error = failure(net.run("Alice", parse::<RawOffer>(offer)));
         assert_contains(&error, &format!("{} reported an error", name("Bob")));
         assert_contains(&error, reason);
-        assert!(net.node("Bob").store.transactions.is_empty(), "{reason}");
+        assert!(net.node("Bob").transactions().is_empty(), "{reason}");
     }
 }

@@ -1,5 +1,5 @@
-//! The complete example application of `docs/tutorials/write-an-app.md`. The guide quotes this
-//! file, and a test at the end checks that the quotations match.
+//! The complete example application of `docs/tutorials/app-parts.md`. The guide quotes this
+//! file, and a repository test checks that the quotations match.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use quorate_flow::standard::{
 use quorate_flow::{
     App, Context, Flow, FlowError, FlowRegistry, LockTarget, Responder, Session, StatesToRecord,
 };
-use quorate_identity::{Party, PublicKey, SecureHash, X500Name};
-use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
+use quorate_identity::{Party, PublicKey, X500Name};
+use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria};
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
@@ -20,9 +20,8 @@ use quorate_ledger::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::json;
 
-use crate::network::{TestNetwork, party};
+use quorate_app_test::{MockNetwork, party};
 
 /// A promise that one party, the maker, has made to another, the receiver.
 #[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
@@ -53,10 +52,6 @@ pub(crate) struct PromiseContract;
 impl Contract for PromiseContract {
     fn name(&self) -> &str {
         Promise::CONTRACT
-    }
-
-    fn code(&self) -> SecureHash {
-        SecureHash::sha256(b"contract promise.Promise version 1")
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
@@ -99,7 +94,7 @@ pub(crate) fn schema() -> MappedSchema {
             columns: vec![text("linear_id"), text("maker"), text("receiver")],
         }],
         state_types: vec![Promise::TYPE],
-        map: columns,
+        map: Mapper::new(columns),
     }
 }
 
@@ -133,10 +128,8 @@ impl Flow for Make {
     async fn call(self, ctx: Context) -> Result<Made, FlowError> {
         let maker = ctx.me();
         let receiver = ctx.party(&self.receiver).await?;
-        let mut id = [0; 16];
-        id.copy_from_slice(&ctx.entropy().await?[..16]);
         let promise = Promise {
-            id: UniqueId::from_bytes(id),
+            id: ctx.unique_id().await?,
             maker: maker.clone(),
             receiver,
             text: self.text,
@@ -240,6 +233,8 @@ impl Responder for Learn {
     }
 }
 
+quorate_flow::export_app!(PromiseApp);
+
 pub(crate) struct PromiseApp;
 
 impl App for PromiseApp {
@@ -274,52 +269,14 @@ impl App for PromiseApp {
 
 #[test]
 fn promise_is_made_and_kept() {
-    let apps = || -> Vec<Arc<dyn App>> { vec![Arc::new(PromiseApp)] };
-    let mut net = TestNetwork::new(&[("Alice", apps()), ("Bob", apps())], &["Notary"]);
-    let arguments = json!({ "receiver": party("Bob").name, "text": "dinner on Friday" });
-    let made = net.run::<Make>("Alice", arguments).unwrap();
-    for name in ["Alice", "Bob"] {
-        let states = net.node(name).unconsumed();
-        let promise: Promise = states[0].read().unwrap();
-        assert_eq!((promise.id, promise.maker), (made.id, party("Alice")));
-    }
-    // Only the receiver can confirm a promise, so Alice's attempt fails.
-    net.run::<Keep>("Alice", json!({ "id": made.id }))
-        .unwrap_err();
-    net.run::<Keep>("Bob", json!({ "id": made.id })).unwrap();
-    for name in ["Alice", "Bob"] {
-        assert!(net.node(name).unconsumed().is_empty());
-    }
-}
+    let mut net = MockNetwork::new(Arc::new(PromiseApp), &["Alice", "Bob"]);
+    net.crash_at_every_commit();
+    let (receiver, text) = (party("Bob").name, "dinner on Friday".to_owned());
+    let id = net.run("Alice", Make { receiver, text }).unwrap().id;
+    assert_eq!(net.node("Bob").states::<Promise>()[0].id, id);
 
-/// The guide tells readers to copy the mock network into a crate without the cash application.
-#[test]
-fn mock_network_needs_only_what_the_guide_names() {
-    let source = include_str!("network.rs").replace("use crate::transfers::", "");
-    assert!(!source.contains("quorate_cash") && !source.contains("crate::"));
-}
-
-/// Every Rust code block in the guide must appear verbatim in this file.
-#[test]
-fn guide_matches_this_application() {
-    let guide = include_str!("../../../../docs/tutorials/write-an-app.md");
-    let source = include_str!("guide.rs").replace("pub(crate) ", "pub ");
-    let blocks: Vec<&str> = guide
-        .split("```rust\n")
-        .skip(1)
-        .filter_map(|rest| rest.split("```").next())
-        .collect();
-    assert!(
-        blocks.len() > 8,
-        "the guide has only {} code blocks",
-        blocks.len()
-    );
-    for block in blocks {
-        for piece in block.split("// …\n") {
-            assert!(
-                source.contains(piece.trim_end()),
-                "not in guide.rs:\n{piece}"
-            );
-        }
-    }
+    let error = net.run("Alice", Keep { id }).unwrap_err();
+    assert!(error.to_string().contains("the receiver must sign"));
+    net.run("Bob", Keep { id }).unwrap();
+    assert_eq!(net.node("Alice").states::<Promise>(), []);
 }

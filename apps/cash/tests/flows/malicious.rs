@@ -4,14 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_app_test::{MockNetwork, party};
 use quorate_cash::cash::{self, Cash};
 use quorate_cash::iou::{self, Iou};
 use quorate_cash::{
     Amount, IssuanceReference, IssueAndPay, IssueIou, Payment, SettleIou, Swap, Token,
 };
 use quorate_flow::standard::{
-    ChangeNotary, StandardApp, collect_signatures, finalise, notarise, receive_transaction,
-    send_transaction,
+    ChangeNotary, collect_signatures, finalise, notarise, receive_transaction, send_transaction,
 };
 use quorate_flow::{
     App, Context, Finality, Flow, FlowError, FlowRegistry, Session, SignaturePolicy, StatesToRecord,
@@ -25,8 +25,7 @@ use quorate_testkit::assert_contains;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::network::{TestNetwork, party};
-use crate::{balance, cash as honest, cash_and, ious, issue, name, pay};
+use crate::{balance, cash_and, in_flight, ious, issue, name, net, parse, pay};
 
 struct MaliciousApp;
 
@@ -187,16 +186,19 @@ fn malicious_payments_are_rejected() {
     ] {
         let mut net = network_with_mallory();
         let arguments = json!({ "victim": name("Bob"), "oddity": oddity });
-        let result = net.run::<MaliciousPayment>("Mallory", arguments);
+        let result = net.run("Mallory", parse::<MaliciousPayment>(arguments));
         if reason.is_empty() {
             result.unwrap();
-            assert_eq!(balance(&mut net, "Bob"), "0.10 GBP");
+            assert_eq!(balance(&net, "Bob"), "0.10 GBP");
             continue;
         }
         let message = rejection(result);
         assert!(message.contains(reason), "{oddity}: {message}");
-        let bob = &net.node("Bob").store;
-        assert!(bob.vault.is_empty() && bob.in_flight.is_empty(), "{oddity}");
+        let bob = net.node("Bob");
+        assert!(
+            bob.unconsumed().is_empty() && bob.in_flight().is_empty(),
+            "{oddity}"
+        );
     }
 }
 
@@ -204,22 +206,18 @@ fn malicious_payments_are_rejected() {
 fn finality_requires_session_with_each_participant() {
     let mut net = network_with_mallory();
     let arguments = json!({ "victim": name("Bob"), "oddity": "forgotten" });
-    let result = net.run::<MaliciousPayment>("Mallory", arguments);
+    let result = net.run("Mallory", parse::<MaliciousPayment>(arguments));
     let Err(FlowError::Internal(reason)) = result else {
         panic!("{result:?}");
     };
     assert_contains(&reason, "O=Bob, ");
-    assert!(net.node("Mallory").store.in_flight.is_empty());
+    assert!(net.node("Mallory").in_flight().is_empty());
 }
 
-fn network_with_mallory() -> TestNetwork {
-    let nodes = [
-        ("Alice", honest()),
-        ("Bob", honest()),
-        ("Carol", honest()),
-        ("Mallory", cash_and(MaliciousApp)),
-    ];
-    TestNetwork::new(&nodes, &["Notary"])
+fn network_with_mallory() -> MockNetwork {
+    let mut net = net();
+    net.add_node("Mallory", cash_and(MaliciousApp));
+    net
 }
 
 /// Proposes a swap as [`Swap`] does, and then asks the seller to sign something else.
@@ -334,30 +332,30 @@ fn malicious_swaps_are_not_signed() {
         let arguments = json!({
             "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Carol"),
         });
-        let iou = net.run::<IssueIou>("Alice", arguments).unwrap().iou;
+        let iou = net.run("Alice", parse::<IssueIou>(arguments)).unwrap().iou;
         issue(&mut net, "Carol", "50");
         pay(&mut net, "Carol", "50", "Mallory");
         let coin = net.node("Mallory").unconsumed()[0].reference;
         let arguments = json!({
             "amount": 7, "currency": "GBP", "recipient": name("Bob"), "notary": name("Notary"),
         });
-        let paid = net.run::<IssueAndPay>("Mallory", arguments).unwrap();
+        let paid = net.run("Mallory", parse::<IssueAndPay>(arguments)).unwrap();
         let sellers_coin = StateRef::new(paid.paid.tx, 0);
         let arguments = json!({
             "seller": name("Bob"), "iou": iou, "coin": coin, "sellers_coin": sellers_coin,
             "oddity": oddity,
         });
-        let result = net.run::<MaliciousSwap>("Mallory", arguments);
+        let result = net.run("Mallory", parse::<MaliciousSwap>(arguments));
         if reason.is_empty() {
             result.unwrap();
-            assert_eq!(balance(&mut net, "Bob"), "57.00 GBP", "{oddity}");
+            assert_eq!(balance(&net, "Bob"), "57.00 GBP", "{oddity}");
             continue;
         }
         let message = rejection(result);
         assert!(message.contains(reason), "{oddity}: {message}");
-        assert_eq!(balance(&mut net, "Bob"), "7.00 GBP", "{oddity}");
+        assert_eq!(balance(&net, "Bob"), "7.00 GBP", "{oddity}");
         assert_eq!(ious(net.node("Bob")).len(), 1, "{oddity}");
-        assert!(net.node("Bob").store.in_flight.is_empty(), "{oddity}");
+        assert!(net.node("Bob").in_flight().is_empty(), "{oddity}");
     }
 }
 
@@ -367,7 +365,7 @@ fn lender_refuses_an_iou_payable_in_the_borrowers_own_cash() {
     let arguments = json!({
         "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Mallory"),
     });
-    let rejection = rejection(net.run::<IssueIou>("Mallory", arguments).map(drop));
+    let rejection = rejection(net.run("Mallory", parse::<IssueIou>(arguments)).map(drop));
     assert_contains(&rejection, "the borrower cannot be the issuer");
     assert!(ious(net.node("Bob")).is_empty());
 }
@@ -394,13 +392,13 @@ impl Flow for SilentBuyer {
 fn silent_buyer_does_not_keep_an_iou_locked() {
     let mut net = network_with_mallory();
     let iou = crate::set_up_iou(&mut net);
-    let silent = net.start::<SilentBuyer>("Mallory", json!({ "iou": iou }));
-    net.settle_until(|_| false);
-    net.advance("Bob", Duration::from_secs(301));
-    let swap = net.start::<Swap>("Carol", crate::swap(iou, "50", "Bob"));
-    net.settle_until(|_| false);
-    net.outcome::<Swap>("Carol", swap).unwrap();
-    net.kill("Mallory", silent);
+    let silent = net.start("Mallory", parse::<SilentBuyer>(json!({ "iou": iou })));
+    net.run_until_idle();
+    net.advance(Duration::from_secs(301));
+    let swap = net.start("Carol", parse::<Swap>(crate::swap(iou, "50", "Bob")));
+    net.run_until_idle();
+    net.result(&swap).unwrap();
+    net.kill(&silent);
     net.settle();
 }
 
@@ -481,19 +479,19 @@ fn forged_cash_in_iou_transaction_is_rejected() {
         let mut net = network_with_mallory();
         let lender = if borrower == "Bob" { "Mallory" } else { "Bob" };
         let arguments = json!({ "amount": 50, "currency": "GBP", "lender": name(lender) });
-        net.run::<IssueIou>(borrower, arguments).unwrap();
+        net.run(borrower, parse::<IssueIou>(arguments)).unwrap();
         let iou = net.node("Mallory").unconsumed()[0].reference;
         // Payable in the lender's own cash.
         let coin = (borrower == "Mallory").then(|| {
             let arguments =
                 json!({ "amount": 50, "currency": "GBP", "recipient": name("Mallory") });
-            let paid = net.run::<IssueAndPay>("Bob", arguments).unwrap();
+            let paid = net.run("Bob", parse::<IssueAndPay>(arguments)).unwrap();
             StateRef::new(paid.paid.tx, 0)
         });
         let arguments = json!({ "victim": name("Bob"), "iou": iou, "coin": coin });
-        let rejection = rejection(net.run::<ForgedCashGift>("Mallory", arguments));
+        let rejection = rejection(net.run("Mallory", parse::<ForgedCashGift>(arguments)));
         assert_contains(&rejection, "does not match the key of O=Alice");
-        assert_eq!(balance(&mut net, "Bob"), "");
+        assert_eq!(balance(&net, "Bob"), "");
         assert_eq!(ious(net.node("Bob")).len(), 1);
     }
 }
@@ -543,11 +541,11 @@ impl Flow for MisdirectedIou {
 fn fully_signed_transaction_is_final_despite_rejection() {
     let mut net = network_with_mallory();
     let arguments = json!({ "lender": name("Bob"), "bystander": name("Carol") });
-    let rejection = rejection(net.run::<MisdirectedIou>("Mallory", arguments));
+    let rejection = rejection(net.run("Mallory", parse::<MisdirectedIou>(arguments)));
     assert_contains(&rejection, "also produces a state");
     for (organisation, known) in [("Mallory", 1), ("Bob", 1), ("Carol", 0)] {
         assert_eq!(ious(net.node(organisation)).len(), known, "{organisation}");
-        assert_eq!(net.in_flight(organisation), 0, "{organisation}");
+        assert_eq!(in_flight(&net, organisation), 0, "{organisation}");
     }
 }
 
@@ -576,15 +574,11 @@ impl Flow for MaliciousNotaryChange {
 
 #[test]
 fn only_participants_can_change_notary() {
-    let nodes = [
-        ("Bob", cash_and(StandardApp)),
-        ("Mallory", cash_and(MaliciousApp)),
-    ];
-    let mut net = TestNetwork::new(&nodes, &["Notary", "OtherNotary"]);
+    let mut net = network_with_mallory();
     issue(&mut net, "Mallory", "10");
     pay(&mut net, "Mallory", "10", "Bob");
     let state = net.node("Bob").unconsumed()[0].reference;
     let arguments = json!({ "owner": name("Bob"), "state": state });
-    let rejection = rejection(net.run::<MaliciousNotaryChange>("Mallory", arguments));
+    let rejection = rejection(net.run("Mallory", parse::<MaliciousNotaryChange>(arguments)));
     assert_contains(&rejection, "only a participant");
 }

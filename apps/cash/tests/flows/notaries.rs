@@ -3,7 +3,7 @@
 use super::*;
 
 /// Returns a network in which Alice has 10 under the first notary and 15 under the second.
-fn split_net() -> TestNetwork {
+fn split_net() -> MockNetwork {
     let mut net = net();
     issue_under(&mut net, "Alice", "10", "Notary");
     issue_under(&mut net, "Alice", "15", "OtherNotary");
@@ -11,7 +11,7 @@ fn split_net() -> TestNetwork {
 }
 
 /// Returns the organisation of the notary of each unconsumed state, sorted.
-fn notaries(net: &mut TestNetwork, organisation: &str) -> Vec<String> {
+fn notaries(net: &MockNetwork, organisation: &str) -> Vec<String> {
     let states = net.node(organisation).unconsumed();
     let names = states.iter().map(|it| it.state.notary.name.organisation());
     let mut names = Vec::from_iter(names.map(str::to_owned));
@@ -23,16 +23,16 @@ fn notaries(net: &mut TestNetwork, organisation: &str) -> Vec<String> {
 fn payment_moves_no_cash_if_one_notary_has_enough() {
     let mut net = split_net();
     pay(&mut net, "Alice", "12", "Bob");
-    assert_eq!(notaries(&mut net, "Alice"), ["Notary", "OtherNotary"]);
-    assert_eq!(net.spent(), 1);
+    assert_eq!(notaries(&net, "Alice"), ["Notary", "OtherNotary"]);
+    assert_eq!(net.spent().len(), 1);
 }
 
 #[test]
 fn payment_moves_cash_to_the_notary_with_the_most_despite_crashes() {
-    let mut net = TestNetwork::new(
-        &[("Alice", cash()), ("Bob", cash())],
-        &["NotaryA", "NotaryB", "NotaryC"],
-    );
+    let mut net = net();
+    for notary in ["NotaryA", "NotaryB", "NotaryC"] {
+        net.add_notary(notary);
+    }
     for (amount, notary) in [
         ("4", "NotaryA"),
         ("5", "NotaryA"),
@@ -41,12 +41,12 @@ fn payment_moves_cash_to_the_notary_with_the_most_despite_crashes() {
     ] {
         issue_under(&mut net, "Alice", amount, notary);
     }
-    let mut net = net.crashing();
+    net.crash_at_every_commit();
     pay(&mut net, "Alice", "29", "Bob");
-    assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
-    assert_eq!(balance(&mut net, "Bob"), "29.00 GBP");
-    assert_eq!(notaries(&mut net, "Bob"), ["NotaryB"]);
-    assert_eq!(net.in_flight("Alice"), 0);
+    assert_eq!(balance(&net, "Alice"), "1.00 GBP");
+    assert_eq!(balance(&net, "Bob"), "29.00 GBP");
+    assert_eq!(notaries(&net, "Bob"), ["NotaryB"]);
+    assert_eq!(in_flight(&net, "Alice"), 0);
 }
 
 #[test]
@@ -55,38 +55,41 @@ fn errors_give_the_amount_under_each_notary() {
     let (first, second) = (name("Notary"), name("OtherNotary"));
     let split = format!("the vault has 10.00 GBP under '{first}' and 15.00 GBP under '{second}'");
     assert_eq!(
-        failure(net.run::<Payment>("Alice", payment("26", "Bob"))),
+        failure(net.run("Alice", parse::<Payment>(payment("26", "Bob")))),
         format!("not enough cash in the vault: 26.00 GBP requested, 25.00 GBP available; {split}")
     );
     let mut pinned = payment("12", "Bob");
     pinned["notary"] = first.clone().into();
     assert_eq!(
-        failure(net.run::<Payment>("Alice", pinned)),
+        failure(net.run("Alice", parse::<Payment>(pinned))),
         format!(
             "not enough cash under notary {first} in the vault: 12.00 GBP requested, 10.00 GBP \
              available; {split}; omit `notary`, or first move the cash with the flow \
              quorate.ChangeNotary"
         )
     );
-    assert_eq!(net.spent(), 0);
+    assert_eq!(net.spent().len(), 0);
 }
 
 #[test]
 fn one_of_two_competing_payments_gets_the_split_cash() {
     let mut net = split_net();
-    let flows = ["Bob", "Carol"].map(|to| net.start::<Payment>("Alice", payment("20", to)));
+    let flows = ["Bob", "Carol"].map(|to| net.start("Alice", parse::<Payment>(payment("20", to))));
     net.settle();
-    let paid = flows.map(|flow| net.outcome::<Payment>("Alice", flow).is_ok());
+    let paid = flows.map(|flow| net.result(&flow).is_ok());
     assert_eq!(paid, [true, false]);
-    assert_eq!(balance(&mut net, "Alice"), "5.00 GBP");
+    assert_eq!(balance(&net, "Alice"), "5.00 GBP");
 }
 
 #[test]
 fn exit_gathers_cash() {
     let mut net = split_net();
-    net.run::<Exit>("Alice", json!({ "amount": 24, "currency": "GBP" }))
-        .unwrap();
-    assert_eq!(balance(&mut net, "Alice"), "1.00 GBP");
+    net.run(
+        "Alice",
+        parse::<Exit>(json!({ "amount": 24, "currency": "GBP" })),
+    )
+    .unwrap();
+    assert_eq!(balance(&net, "Alice"), "1.00 GBP");
 }
 
 #[test]
@@ -97,10 +100,11 @@ fn swap_and_settlement_move_cash_to_the_notary_of_the_iou() {
     let debt = json!({
         "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Carol"),
     });
-    let iou = net.run::<IssueIou>("Alice", debt).unwrap().iou;
-    net.run::<Swap>("Carol", swap(iou, "50", "Bob")).unwrap();
-    net.run::<SettleIou>("Alice", json!({ "iou": iou }))
+    let iou = net.run("Alice", parse::<IssueIou>(debt)).unwrap().iou;
+    net.run("Carol", parse::<Swap>(swap(iou, "50", "Bob")))
         .unwrap();
-    assert_eq!(balance(&mut net, "Carol"), "100.00 GBP");
-    assert_eq!(notaries(&mut net, "Alice"), ["Notary"]);
+    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou })))
+        .unwrap();
+    assert_eq!(balance(&net, "Carol"), "100.00 GBP");
+    assert_eq!(notaries(&net, "Alice"), ["Notary"]);
 }

@@ -15,6 +15,7 @@ mod app;
 mod host;
 mod oracle;
 mod store;
+#[path = "../../../app-test/src/staging.rs"]
 mod transfers;
 mod world;
 

@@ -1,0 +1,246 @@
+//! Answers the requests of flows, as `flows/host` in `quorate-node` does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::sync::Arc;
+
+use quorate_flow::standard::{CONTRACT_UPGRADE, NODE_INFOS, NodeInfoRequest, UpgradeRequest};
+use quorate_flow::{
+    App, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, NetworkView, Reply,
+    Selection, SignaturePolicy,
+};
+use quorate_identity::{KeyPair, Party};
+use quorate_ledger::{
+    Attachment, LedgerTransaction, SignedTransaction, StateRef, Timestamp, TxId, sign_transaction,
+};
+use serde_json::{Value, json};
+
+use crate::contracts::{Contracts, error_chain};
+use crate::staging::ancestors;
+use crate::store::Store;
+use crate::vault::Demand;
+
+/// Replacements for side effects, by name. Each receives the idempotency key and the arguments.
+pub(crate) type Stubs = BTreeMap<String, Box<dyn FnMut(&str, Value) -> Result<Value, HostError>>>;
+
+/// The parts of a node that serve one request.
+pub(crate) struct Host<'a> {
+    /// The requesting flow and the number of its operation.
+    pub(crate) operation: (FlowId, u32),
+    pub(crate) now: Timestamp,
+    pub(crate) key: &'a KeyPair,
+    pub(crate) view: &'a NetworkView,
+    pub(crate) apps: &'a [Arc<dyn App>],
+    pub(crate) contracts: &'a Contracts,
+    pub(crate) store: &'a mut Store,
+    pub(crate) avoided: &'a mut BTreeSet<StateRef>,
+    pub(crate) stubs: &'a mut Stubs,
+}
+
+impl Host<'_> {
+    pub(crate) fn perform(self, request: HostRequest) -> Result<Reply, HostError> {
+        let store = &mut *self.store;
+        Ok(match request {
+            HostRequest::Sign { id, by } => {
+                if let Some(key) = by.iter().find(|key| *key != self.key.public()) {
+                    return Err(internal(format!(
+                        "this node does not hold the private key of {key}"
+                    )));
+                }
+                Reply::Signatures(vec![sign_transaction(self.key, &id); by.len()])
+            }
+            HostRequest::SignNotarisation { request } => {
+                Reply::RequestSignature(request.sign(self.key))
+            }
+            HostRequest::Notarise { .. } => return Err(internal("this node is not a notary")),
+            HostRequest::Verify {
+                transaction,
+                dependencies,
+                attachments,
+                recorded,
+                signatures,
+                ..
+            } => {
+                let mut verified = BTreeMap::from_iter(recorded.iter().map(|it| (it.id(), it)));
+                let backchain = dependencies.iter().map(|it| (it, &SignaturePolicy::All));
+                for (transaction, policy) in backchain.chain([(&transaction, &signatures)]) {
+                    let tx = transaction.id();
+                    if let Err(error) = self.verify(transaction, policy, &verified, &attachments) {
+                        let reason = error_chain(&*error);
+                        return Err(FlowError::Verification { tx, reason }.into());
+                    }
+                    verified.insert(tx, transaction);
+                }
+                Reply::Done
+            }
+            HostRequest::MissingTransactions { mut ids } => {
+                ids.retain(|id| !store.transactions.contains_key(id));
+                Reply::TxIds(ids)
+            }
+            HostRequest::Transactions { ids, max_bytes } => {
+                Reply::Transactions(self.transactions(&ids, max_bytes))
+            }
+            HostRequest::Ancestors(query) => {
+                ancestors(&query, |id| store.transactions.get(id).cloned())
+            }
+            HostRequest::Staged { transfer, keys } => store.staging.read(transfer, &keys),
+            HostRequest::StagingUsage { peer, transfer } => store.staging.usage(&peer, transfer),
+            HostRequest::InFlight { id, before } => {
+                // The clock stands still between steps, so an equal time counts as earlier.
+                let all = store.in_flight.values();
+                let found = all.filter(|(it, at)| id.map_or(*at <= before, |id| id == it.id()));
+                Reply::Transactions(found.map(|(it, _)| it.clone()).collect())
+            }
+            HostRequest::MarkConsumed { states } => {
+                for (state, by) in states {
+                    store.vault.consume(&state, by, self.now);
+                }
+                Reply::Done
+            }
+            HostRequest::States { refs } => {
+                let load = |state: &StateRef| {
+                    let producer = store.transactions.get(&state.tx);
+                    let output = producer.and_then(|it| it.wire().output(state.index));
+                    output.ok_or_else(|| FlowError::unknown(format_args!("state {state}")))
+                };
+                Reply::States(refs.iter().map(load).collect::<Result<_, _>>()?)
+            }
+            HostRequest::Query(query) => Reply::Page(store.vault.query(&query).map_err(internal)?),
+            HostRequest::Aggregate(query) => {
+                Reply::Groups(store.vault.aggregate(&query).map_err(internal)?)
+            }
+            HostRequest::Lock(query) => self.lock(query)?,
+            HostRequest::Select(request) => {
+                let demand = Demand {
+                    operation: self.operation,
+                    alternatives: &request.alternatives,
+                    target: LockTarget::Sum {
+                        schema: request.schema,
+                        column: request.column,
+                        at_least: request.at_least,
+                    },
+                    max_states: request.max_states,
+                    avoided: self.avoided,
+                };
+                Reply::Selection(store.vault.select(&demand).map_err(internal)?)
+            }
+            HostRequest::AvoidStates { refs } => {
+                self.avoided.extend(refs);
+                Reply::Done
+            }
+            HostRequest::MissingAttachments { mut ids } => {
+                ids.retain(|id| !store.attachments.contains_key(id));
+                Reply::Attachments(ids)
+            }
+            HostRequest::Attachment { id } => match store.attachments.get(&id) {
+                Some(attachment) => Reply::Payload(attachment.content().to_vec()),
+                None => return Err(FlowError::unknown(format_args!("attachment {id}")).into()),
+            },
+            HostRequest::StoreAttachment { data } => {
+                let attachment = Attachment::new(data).map_err(internal)?;
+                store.attachments.insert(attachment.id(), attachment);
+                Reply::Done
+            }
+            HostRequest::SideEffect { name, arguments } => {
+                let arguments = serde_json::from_str(&arguments).map_err(internal)?;
+                Reply::Json(self.side_effect(&name, arguments)?.to_string())
+            }
+        })
+    }
+
+    fn transactions(&self, ids: &[TxId], max_bytes: usize) -> Vec<SignedTransaction> {
+        let (mut seen, mut found, mut bytes) = (BTreeSet::new(), Vec::new(), 0);
+        let distinct = ids.iter().filter(|id| seen.insert(**id));
+        for transaction in distinct.filter_map(|id| self.store.transactions.get(id)) {
+            bytes += transaction.encoded_len();
+            if bytes > max_bytes && !found.is_empty() {
+                break;
+            }
+            found.push(transaction.clone());
+        }
+        found
+    }
+
+    fn lock(self, query: LockQuery) -> Result<Reply, HostError> {
+        let demand = Demand {
+            operation: self.operation,
+            alternatives: &[query.criteria],
+            target: query.target,
+            max_states: query.max_states,
+            avoided: self.avoided,
+        };
+        match self.store.vault.select(&demand).map_err(internal)? {
+            Selection::Locked(selected) => Ok(Reply::States(selected.states)),
+            Selection::Insufficient(shortages) => {
+                let (wanted, available) = (demand.amount(), shortages[0].available);
+                Err(FlowError::Insufficient { wanted, available }.into())
+            }
+        }
+    }
+
+    /// Verifies one transaction. `verified` and `attachments` supplement the store.
+    fn verify(
+        &self,
+        transaction: &SignedTransaction,
+        policy: &SignaturePolicy,
+        verified: &BTreeMap<TxId, &SignedTransaction>,
+        attachments: &[Attachment],
+    ) -> Result<(), Box<dyn Error>> {
+        let (wire, store) = (transaction.wire(), &self.store);
+        let is_notary = |party: &Party| self.view.notaries.iter().any(|it| it.identity == *party);
+        let named = wire.outputs().iter().map(|state| &state.notary);
+        if let Some(party) = named.chain(wire.notary()).find(|it| !is_notary(it)) {
+            return Err(format!("{party} is not a notary of the network").into());
+        }
+        let notary = wire.notary().filter(|_| wire.needs_notary());
+        let notary = notary.map(|notary| notary.owning_key.clone());
+        let exempt = match policy {
+            SignaturePolicy::All => Vec::new(),
+            SignaturePolicy::AllButNotary => notary.into_iter().collect(),
+            SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary).collect(),
+        };
+        transaction.verify_signatures_except(&exempt)?;
+        let resolved = LedgerTransaction::resolve(
+            Arc::clone(wire),
+            |StateRef { tx, index }| {
+                let producer = verified.get(tx).copied().or(store.transactions.get(tx))?;
+                Some(producer.wire().output(*index)?.state)
+            },
+            |id| {
+                let received = attachments.iter().find(|it| it.id() == *id);
+                received.or(store.attachments.get(id)).cloned()
+            },
+        )?;
+        self.contracts.verify(&resolved)
+    }
+
+    fn side_effect(self, name: &str, arguments: Value) -> Result<Value, HostError> {
+        let key = format!("{}/{}", self.operation.0, self.operation.1);
+        if let Some(stub) = self.stubs.get_mut(name) {
+            return stub(&key, arguments);
+        }
+        if name == CONTRACT_UPGRADE {
+            let request: UpgradeRequest = serde_json::from_value(arguments).map_err(internal)?;
+            return Ok(request.perform(&self.contracts.registry)?);
+        }
+        if name == NODE_INFOS {
+            // Mock nodes have no node infos to offer, and already know each other.
+            return match serde_json::from_value(arguments).map_err(internal)? {
+                NodeInfoRequest::Of(_) => Ok(json!({})),
+                _ => Ok(json!([])),
+            };
+        }
+        let mut effects = self.apps.iter().rev().flat_map(|app| app.side_effects());
+        match effects.find(|(known, _)| *known == name) {
+            Some((_, effect)) => futures::executor::block_on(effect.perform(key, arguments)),
+            None => Err(FlowError::unknown(format_args!(
+                "side effect '{name}' (call stub_http or stub_side_effect to provide it)"
+            ))
+            .into()),
+        }
+    }
+}
+
+pub(crate) fn internal(error: impl ToString) -> HostError {
+    FlowError::internal(error.to_string()).into()
+}

@@ -1,0 +1,549 @@
+//! One node: its configuration, its store, and the process that performs the flow machine's
+//! actions. Start with [`MockNode::drain`].
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_flow::{
+    Action, App, BackchainLimits, Envelope, Event, FlowId, FlowRegistry, FlowStart, FlowStatus,
+    FlowTimeout, FlowView, HostError, HostRequest, InboxId, Limits, Machine, NetworkView, Origin,
+    Owner, Reply, RetryPolicy, Selection, Shortage, StepCommit,
+};
+use quorate_identity::{KeyPair, SecureHash};
+use quorate_ledger::scheduled::Schedule;
+use quorate_ledger::vault::{AggregateQuery, Group, Page, QueryError, VaultQuery};
+use quorate_ledger::{
+    Attachment, AttachmentId, ContractState, MAX_MESSAGE_BYTES, SignedTransaction, StateAndRef,
+    StateRef, Timestamp, TxId,
+};
+use serde_json::Value;
+
+use crate::contracts::{Contracts, error_chain};
+use crate::host::{Host, Stubs};
+use crate::parties::{key, party};
+use crate::store::{FinishedFlow, NodeStatistics, Store};
+
+/// The number of steps without a pause after which flows count as looping for ever.
+pub(crate) const MAX_STEPS: usize = 200_000;
+
+/// The default of `softLockTimeout` in `node.conf`.
+const SOFT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The time at which every network starts: 2027-01-15 08:00 UTC.
+const START: Timestamp = Timestamp::from_seconds(1_800_000_000);
+
+/// The state that all nodes share.
+#[derive(Default)]
+pub(crate) struct Environment {
+    pub(crate) elapsed: Duration,
+    pub(crate) in_transit: VecDeque<Envelope>,
+    pub(crate) sent: Vec<Envelope>,
+    pub(crate) stubs: Stubs,
+    pub(crate) crash_before_commits: bool,
+    pub(crate) crash_after_commits: bool,
+    counter: u64,
+}
+
+impl Environment {
+    pub(crate) fn now(&self) -> Timestamp {
+        START + self.elapsed
+    }
+
+    fn next_number(&mut self) -> u64 {
+        self.counter += 1;
+        self.counter
+    }
+
+    fn seed(&mut self) -> [u8; 32] {
+        *SecureHash::sha256(&self.next_number().to_le_bytes()).as_bytes()
+    }
+
+    fn send(&mut self, messages: impl IntoIterator<Item = Envelope>) {
+        for message in messages {
+            let received = Envelope::decode(&message.encode()).expect("the message is valid");
+            self.in_transit.push_back(received);
+            self.sent.push(message);
+        }
+    }
+
+    fn delivery(&mut self, inbox: InboxId, envelope: Envelope) -> Event {
+        Event::Deliver {
+            inbox,
+            partitions: envelope.partitions(),
+            envelope: Box::new(envelope),
+            seed: self.seed(),
+        }
+    }
+}
+
+/// A node of a [`MockNetwork`](crate::MockNetwork). Its methods read what the node has committed.
+pub struct MockNode {
+    key: KeyPair,
+    /// All versions, in order of installation.
+    apps: Vec<Arc<dyn App>>,
+    contracts: Contracts,
+    registry: Arc<FlowRegistry>,
+    view: Arc<NetworkView>,
+    pub(crate) store: Store,
+    /// Absent while the node is stopped.
+    process: Option<Process>,
+    /// The flows whose current step an injected crash has already discarded once.
+    interrupted: BTreeSet<FlowId>,
+    pub(crate) rewrite_first_commit: Option<fn(&mut StepCommit)>,
+}
+
+/// The state that a crash loses.
+struct Process {
+    machine: Machine,
+    events: VecDeque<Event>,
+    actions: VecDeque<Action>,
+    /// The selections that wait for other flows' soft locks, in order of arrival.
+    waiting: Vec<Request>,
+    avoided: BTreeSet<StateRef>,
+    /// The states whose flows have started. A packaged flow can yield before its first checkpoint.
+    triggered: BTreeSet<StateRef>,
+}
+
+struct Request {
+    flow: FlowId,
+    sequence: u32,
+    body: HostRequest,
+    deadline: Timestamp,
+}
+
+impl MockNode {
+    /// Returns the unconsumed vault states of type `S`, oldest first.
+    pub fn states<S: ContractState>(&self) -> Vec<S> {
+        let states = self
+            .unconsumed()
+            .into_iter()
+            .filter(|it| it.state.is::<S>());
+        let values: Result<_, _> = states.map(|state| state.read()).collect();
+        values.unwrap_or_else(|error| panic!("{}", error_chain(&error)))
+    }
+
+    /// Returns all unconsumed vault states, oldest first.
+    pub fn unconsumed(&self) -> Vec<StateAndRef> {
+        self.store.vault.unconsumed()
+    }
+
+    /// Queries the vault. Fails if the query is invalid or names an unknown column.
+    pub fn query(&self, query: &VaultQuery) -> Result<Page, QueryError> {
+        self.store.vault.query(query)
+    }
+
+    /// Summarises vault states. Fails if the query is invalid or names an unknown column.
+    pub fn aggregate(&self, query: &AggregateQuery) -> Result<Vec<Group>, QueryError> {
+        self.store.vault.aggregate(query)
+    }
+
+    /// Returns a transaction if the node has recorded it as final.
+    pub fn transaction(&self, id: TxId) -> Option<&SignedTransaction> {
+        self.store.transactions.get(&id)
+    }
+
+    /// Returns the IDs of all final transactions, including backchains.
+    pub fn transactions(&self) -> Vec<TxId> {
+        self.store.transactions.keys().copied().collect()
+    }
+
+    /// Returns the IDs of the transactions that are recorded but not known to be notarised.
+    pub fn in_flight(&self) -> Vec<TxId> {
+        self.store.in_flight.keys().copied().collect()
+    }
+
+    /// Returns the content of a stored attachment.
+    pub fn attachment(&self, id: AttachmentId) -> Option<&[u8]> {
+        self.store.attachments.get(&id).map(Attachment::content)
+    }
+
+    /// Returns the finished flows, including responders and scheduled flows, in order of finishing.
+    pub fn finished_flows(&self) -> &[FinishedFlow] {
+        &self.store.finished
+    }
+
+    /// Returns the waiting and hospitalised flows. A stopped node reports none.
+    pub fn unfinished_flows(&self) -> Vec<FlowView> {
+        Vec::from_iter(self.process.iter().flat_map(|it| it.machine.views()))
+    }
+
+    /// Returns counters of the node's work.
+    pub fn statistics(&self) -> NodeStatistics {
+        self.store.statistics
+    }
+
+    /// Creates a stopped node without applications.
+    pub(crate) fn new(organisation: &str) -> Self {
+        Self {
+            key: key(organisation),
+            apps: Vec::new(),
+            contracts: Contracts::default(),
+            registry: Arc::default(),
+            view: Arc::new(NetworkView {
+                me: party(organisation),
+                services: Vec::new(),
+                parties: BTreeMap::new(),
+                revoked: Vec::new(),
+                providers: BTreeMap::new(),
+                flow_timeout: FlowTimeout::default(),
+                backchain_limits: BackchainLimits::default(),
+                notaries: Vec::new(),
+                parameters: Some(SecureHash::sha256(b"parameters")),
+                max_message_size: MAX_MESSAGE_BYTES,
+                contracts: BTreeMap::new(),
+                app_settings: BTreeMap::new(),
+            }),
+            store: Store::default(),
+            process: None,
+            interrupted: BTreeSet::new(),
+            rewrite_first_commit: None,
+        }
+    }
+
+    /// Adds an application or a later version of one, which takes effect at the next restart.
+    #[track_caller]
+    pub(crate) fn install(&mut self, app: Arc<dyn App>) {
+        if let Some(installed) = self.app(app.name()) {
+            let (name, version) = (app.name(), installed.version());
+            assert!(
+                app.version() > version,
+                "version {version} of {name} is already installed; use a higher version"
+            );
+        }
+        self.contracts.install(app.as_ref());
+        self.store.vault.install(app.schemas());
+        self.apps.push(app);
+        let (mut registry, mut names) = (FlowRegistry::new(), BTreeSet::new());
+        // Only one native version can run, because flows pin packages.
+        let mut origins = BTreeSet::new();
+        let newest_first = self.apps.iter().rev();
+        for app in newest_first.filter(|app| origins.insert((app.name(), app.package()))) {
+            let installed = match names.insert(app.name()) {
+                true => registry.install(app.as_ref()),
+                false => registry.install_superseded(app.as_ref()),
+            };
+            installed.unwrap_or_else(|error| panic!("{error}"));
+        }
+        self.registry = Arc::new(registry);
+        Arc::make_mut(&mut self.view).contracts = self.contracts.latest.clone();
+    }
+
+    fn app(&self, name: &str) -> Option<&Arc<dyn App>> {
+        self.apps.iter().rfind(|app| app.name() == name)
+    }
+
+    #[track_caller]
+    pub(crate) fn configure(&mut self, name: &str, settings: Value) {
+        let Some(app) = self.app(name) else {
+            panic!(
+                "the application {name} is not installed on {}",
+                self.view.me
+            );
+        };
+        if let Err(error) = app.check_settings(&settings) {
+            panic!("the application {name} rejects its settings: {error}");
+        }
+        self.edit_view(|view| drop(view.app_settings.insert(name.to_owned(), settings)));
+    }
+
+    pub(crate) fn edit_view(&mut self, edit: impl FnOnce(&mut NetworkView)) {
+        edit(Arc::make_mut(&mut self.view));
+        if let Some(process) = &mut self.process {
+            process.machine.set_network_view(Arc::clone(&self.view));
+        }
+    }
+
+    pub(crate) fn stop(&mut self) {
+        self.process = None;
+    }
+
+    pub(crate) fn restart(&mut self, env: &mut Environment) {
+        self.replace_process(env);
+        self.drain(env);
+    }
+
+    fn replace_process(&mut self, env: &mut Environment) {
+        let owner = Owner {
+            instance: self.view.me.name.to_string(),
+            generation: 1,
+        };
+        let (registry, view) = (Arc::clone(&self.registry), Arc::clone(&self.view));
+        let (limits, retries) = (Limits::default(), RetryPolicy::default());
+        let flows = self.store.flows.keys();
+        let mut events = VecDeque::from_iter(flows.map(|flow| self.load(*flow, env)));
+        for (inbox, envelope) in self.store.inbox.clone() {
+            events.push_back(env.delivery(inbox, envelope));
+        }
+        self.process = Some(Process {
+            machine: Machine::new(registry, view, owner, limits, retries),
+            events,
+            actions: VecDeque::new(),
+            waiting: Vec::new(),
+            avoided: BTreeSet::new(),
+            triggered: BTreeSet::new(),
+        });
+    }
+
+    #[track_caller]
+    fn process(&mut self) -> &mut Process {
+        match &mut self.process {
+            Some(process) => process,
+            None => panic!("{} is stopped; restart it first", self.view.me),
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn start(&mut self, start: FlowStart, env: &mut Environment) -> FlowId {
+        let (machine, class) = (&self.process().machine, &start.class);
+        let checked = match start.origin {
+            Origin::Scheduled { .. } => machine.check_scheduled_start(class, &start.arguments),
+            _ => machine.check_start(class, &start.arguments),
+        };
+        if let Err(error) = checked {
+            panic!("{} cannot start {class}: {error}", self.view.me);
+        }
+        let flow = FlowId::from_bytes(u128::from(env.next_number()).to_be_bytes());
+        let (trace, seed) = (None, env.seed());
+        self.handle(
+            Event::Start {
+                flow,
+                start,
+                trace,
+                seed,
+            },
+            env,
+        );
+        flow
+    }
+
+    pub(crate) fn receive(&mut self, envelope: Envelope, env: &mut Environment) {
+        let (peer, sequence) = (envelope.sender.clone(), env.next_number());
+        let inbox = InboxId { peer, sequence };
+        self.store.inbox.insert(inbox.clone(), envelope.clone());
+        self.handle(env.delivery(inbox, envelope), env);
+    }
+
+    /// Returns the earliest time at which [`Self::wake`] has work.
+    pub(crate) fn next_wakeup(&self) -> Option<Timestamp> {
+        let process = self.process.as_ref()?;
+        let schedule = self.next_schedule();
+        let timeouts = process.waiting.iter().map(|request| request.deadline);
+        let timers = timeouts.chain(process.machine.next_wakeup());
+        timers.chain(schedule.map(|(_, it)| it.due_at)).min()
+    }
+
+    fn next_schedule(&self) -> Option<(StateRef, Schedule)> {
+        let triggered = &self.process.as_ref()?.triggered;
+        self.store
+            .schedules(self.key.public())
+            .filter(|(state, _)| !triggered.contains(state))
+            .min_by_key(|(_, schedule)| schedule.due_at)
+            .map(|(state, schedule)| (state, schedule.clone()))
+    }
+
+    /// Fires the timers that are due, and starts one scheduled flow that is due.
+    pub(crate) fn wake(&mut self, env: &mut Environment) {
+        self.handle(Event::Tick, env);
+        if let Some((state, schedule)) = self.next_schedule()
+            && schedule.due_at <= env.now()
+        {
+            self.process().triggered.insert(state);
+            self.start(FlowStart::scheduled(state, &schedule.flow, env.now()), env);
+        }
+    }
+
+    #[track_caller]
+    pub(crate) fn handle(&mut self, event: Event, env: &mut Environment) {
+        self.process().events.push_back(event);
+        self.drain(env);
+    }
+
+    /// Runs flows until all of them wait for a message, a timer or a soft lock.
+    fn drain(&mut self, env: &mut Environment) {
+        for _ in 0..MAX_STEPS {
+            let process = self.process();
+            let event = match process.actions.pop_front() {
+                Some(action) => self.perform(action, env),
+                None => match process
+                    .events
+                    .pop_front()
+                    .or_else(|| self.serve_waiting(env))
+                {
+                    None => return,
+                    event => event,
+                },
+            };
+            if let Some(event) = event {
+                let Process {
+                    machine, actions, ..
+                } = self.process();
+                actions.extend(machine.handle(env.now(), event));
+            }
+        }
+        panic!("flows loop without waiting:{}", self.describe());
+    }
+
+    /// Returns the event that reports the action's result, if it has one yet.
+    fn perform(&mut self, action: Action, env: &mut Environment) -> Option<Event> {
+        match action {
+            Action::Commit(step) => self.commit(*step, env),
+            Action::Discard { inbox, reply } => {
+                self.store.inbox.remove(&inbox);
+                env.send(reply.map(|reply| *reply));
+                None
+            }
+            Action::EndSessions {
+                inbox, messages, ..
+            } => {
+                self.store.inbox.remove(&inbox);
+                env.send(messages);
+                None
+            }
+            Action::Execute {
+                flow,
+                sequence,
+                request: body,
+            } => {
+                let deadline = env.now() + SOFT_LOCK_TIMEOUT;
+                self.execute(
+                    Request {
+                        flow,
+                        sequence,
+                        body,
+                        deadline,
+                    },
+                    env,
+                )
+            }
+            Action::Load { flow } => Some(self.load(flow, env)),
+            Action::Fetch { flow, inbox } => {
+                let message = self.store.inbox.get(&inbox).cloned().map(Box::new);
+                let result = message.ok_or_else(|| "the message is not in the inbox".into());
+                Some(Event::Fetched {
+                    flow,
+                    inbox,
+                    result,
+                })
+            }
+        }
+    }
+
+    fn load(&self, flow: FlowId, env: &mut Environment) -> Event {
+        match self.store.flows.get(&flow) {
+            Some(checkpoint) => Event::Restore {
+                checkpoint: Box::new(checkpoint.clone()),
+                seed: env.seed(),
+            },
+            None => Event::NotRestored {
+                flow,
+                reason: "the flow has finished".to_owned(),
+            },
+        }
+    }
+
+    fn commit(&mut self, mut step: StepCommit, env: &mut Environment) -> Option<Event> {
+        let flow = step.flow;
+        // A restart retries a hospitalised flow, so crashes at its admission would never end.
+        let may_crash = step.status != FlowStatus::Hospitalised;
+        // Only a client could repeat a lost start or kill.
+        let is_requested = step.status == FlowStatus::Killed
+            || (step.start.as_ref()).is_some_and(|it| !matches!(it.origin, Origin::Peer { .. }));
+        if env.crash_before_commits && may_crash && !is_requested && self.interrupted.insert(flow) {
+            self.crash(env);
+            return None;
+        }
+        self.interrupted.remove(&flow);
+        let rewrite = self.rewrite_first_commit.filter(|_| step.start.is_some());
+        if let Some(rewrite) = rewrite {
+            rewrite(&mut step);
+        }
+        if step.outcome.is_some() {
+            self.process().waiting.retain(|it| it.flow != flow);
+        }
+        env.send(self.store.commit(step, self.key.public(), env.now()));
+        if (env.crash_after_commits && may_crash) || rewrite.is_some() {
+            self.crash(env);
+            return None;
+        }
+        Some(Event::Committed { flow })
+    }
+
+    fn crash(&mut self, env: &mut Environment) {
+        self.store.statistics.crashes += 1;
+        self.replace_process(env);
+    }
+
+    /// Answers a request, or queues it if it waits for soft locks.
+    fn execute(&mut self, request: Request, env: &mut Environment) -> Option<Event> {
+        let (process, flow, sequence) = (self.process.as_mut()?, request.flow, request.sequence);
+        let host = Host {
+            operation: (flow, sequence),
+            now: env.now(),
+            key: &self.key,
+            view: &self.view,
+            apps: &self.apps,
+            contracts: &self.contracts,
+            store: &mut self.store,
+            avoided: &mut process.avoided,
+            stubs: &mut env.stubs,
+        };
+        let result = host.perform(request.body.clone());
+        if env.now() < request.deadline && awaits_locks(&request.body, &result) {
+            process.waiting.push(request);
+            return None;
+        }
+        Some(Event::HostResult {
+            flow,
+            sequence,
+            result,
+        })
+    }
+
+    /// Answers the first waiting selection that can now be decided.
+    fn serve_waiting(&mut self, env: &mut Environment) -> Option<Event> {
+        let mut waiting = std::mem::take(&mut self.process().waiting).into_iter();
+        let answer = waiting.find_map(|request| self.execute(request, env));
+        self.process().waiting.extend(waiting);
+        answer
+    }
+
+    /// Returns one line for each unfinished flow.
+    pub(crate) fn describe(&self) -> String {
+        let mut text = String::new();
+        for flow in self.unfinished_flows() {
+            let role = match flow.origin {
+                Origin::Peer { .. } => "the responder of ",
+                _ => "",
+            };
+            let state = match (
+                &flow.hospital_reason,
+                &flow.transient_failure,
+                &flow.waiting_for,
+            ) {
+                (Some(reason), ..) => format!("is in the flow hospital: {reason}"),
+                (_, Some(failure), _) => format!("will retry after an error: {}", failure.reason),
+                (.., Some(event)) => format!("is waiting for {event}"),
+                _ => "is running".to_owned(),
+            };
+            let node = self.view.me.name.organisation();
+            text += &format!("\n- {node}: {role}{} {state}", flow.class);
+            if let Some(progress) = &flow.progress {
+                text += &format!(" (last progress step: {progress})");
+            }
+        }
+        text
+    }
+}
+
+/// Returns true if a selection may wait, and the states that other flows have locked would suffice.
+fn awaits_locks(request: &HostRequest, result: &Result<Reply, HostError>) -> bool {
+    let (HostRequest::Select(request), Ok(Reply::Selection(Selection::Insufficient(shortages)))) =
+        (request, result)
+    else {
+        return false;
+    };
+    let would_suffice =
+        |it: &Shortage| it.locked > 0 && it.available.saturating_add(it.locked) >= request.at_least;
+    request.wait && shortages.iter().any(would_suffice)
+}

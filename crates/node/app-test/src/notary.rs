@@ -1,0 +1,103 @@
+//! A non-validating notary.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_flow::standard::NOTARISE;
+use quorate_flow::{Envelope, SessionMessage};
+use quorate_identity::Party;
+use quorate_ledger::{
+    ConsumingTx, NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest,
+    SignedRefusal, StateRef, Timestamp, TxId, sign_transaction,
+};
+
+use crate::parties::{key, party};
+
+pub(crate) struct Notary {
+    pub(crate) identity: Party,
+    spent: BTreeMap<StateRef, TxId>,
+    signed: BTreeSet<TxId>,
+}
+
+impl Notary {
+    pub(crate) fn new(organisation: &str) -> Self {
+        Self {
+            identity: party(organisation),
+            spent: BTreeMap::new(),
+            signed: BTreeSet::new(),
+        }
+    }
+
+    pub(crate) fn spent(&self) -> impl Iterator<Item = StateRef> {
+        self.spent.keys().copied()
+    }
+
+    /// Answers the first message of a session, and ignores the others.
+    pub(crate) fn respond(&mut self, request: Envelope, now: Timestamp) -> Option<Envelope> {
+        let SessionMessage::Initiate { flow, first, .. } = &request.body else {
+            return None;
+        };
+        let bytes = first.as_deref().unwrap_or_default();
+        let body = match NotarisationMessage::decode(bytes) {
+            Ok(message) if flow == NOTARISE => {
+                let key = key(self.identity.name.organisation());
+                let requester = party(request.sender.organisation());
+                let response = match self.commit(&requester, &message, now) {
+                    Ok(tx) => NotarisationResponse::Signed(vec![sign_transaction(&key, &tx)]),
+                    Err(error) => {
+                        let refusals = vec![(RequestDigest::new(&request.sender, bytes), error)];
+                        let mut signed = SignedRefusal::sign_batch(&key.into(), refusals)
+                            .expect("a key in memory can always sign");
+                        NotarisationResponse::SignedRefusal(signed.remove(0))
+                    }
+                };
+                let (payload, last) = (response.encode(), true);
+                SessionMessage::Data { payload, last }
+            }
+            _ => SessionMessage::Error {
+                message: "a mock notary accepts only notarisation requests".to_owned(),
+            },
+        };
+        let (from, to, session) = (request.recipient, request.sender, (request.session, false));
+        Some(Envelope::new(from, to, session, 0, request.owner, body))
+    }
+
+    fn commit(
+        &mut self,
+        requester: &Party,
+        message: &NotarisationMessage,
+        now: Timestamp,
+    ) -> Result<TxId, NotaryError> {
+        let (payload, signature) = (&message.payload, &message.request_signature);
+        let (tx, request) = (payload.id(), payload.request());
+        let complete = payload.check_complete();
+        complete.map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
+        if payload.notary() != Some(&self.identity) {
+            let (wanted, asked) = (payload.notary().cloned(), self.identity.clone());
+            return Err(NotaryError::WrongNotary { wanted, asked });
+        }
+        if signature.by != requester.owning_key || request.verify(signature).is_err() {
+            let reason = format!("it is not a signature of {}", requester.name);
+            return Err(NotaryError::RequestSignatureInvalid(reason));
+        }
+        if self.signed.contains(&tx) {
+            return Ok(tx);
+        }
+        let conflict = |state: &StateRef| {
+            let as_reference = request.references().contains(state);
+            let by = ConsumingTx::new(*self.spent.get(state)?, as_reference);
+            Some((*state, by))
+        };
+        let states = request.inputs().iter().chain(request.references());
+        let consumed = BTreeMap::from_iter(states.filter_map(conflict));
+        if !consumed.is_empty() {
+            return Err(NotaryError::Conflict { tx, consumed });
+        }
+        if let Some(window) = payload.time_window().filter(|it| !it.contains(now)) {
+            return Err(NotaryError::TimeWindowInvalid { window, now });
+        }
+        let inputs = request.inputs().iter();
+        self.spent.extend(inputs.map(|input| (*input, tx)));
+        self.signed.insert(tx);
+        Ok(tx)
+    }
+}

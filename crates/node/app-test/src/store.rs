@@ -1,0 +1,187 @@
+//! The data of a node that survives a crash.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_flow::standard::dependencies_of;
+use quorate_flow::{
+    Checkpoint, Envelope, Finality, FlowError, FlowId, FlowOutcome, InboxId, Origin, Recording,
+    StatesToRecord, StepCommit,
+};
+use quorate_identity::PublicKey;
+use quorate_ledger::scheduled::Schedule;
+use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
+use serde_json::Value;
+
+use crate::staging::StagingArea;
+use crate::vault::Vault;
+
+/// A flow that has completed, failed or been killed.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct FinishedFlow {
+    /// The ID of the flow.
+    pub id: FlowId,
+    /// The name of the flow. A responder has the name of the initiating flow.
+    pub name: String,
+    /// The client, peer or scheduled state that started the flow.
+    pub origin: Origin,
+    /// The flow's result as JSON, or its error. A killed flow has a [`FlowError::Internal`].
+    pub result: Result<Value, FlowError>,
+}
+
+/// Measures the work of one node since it was added.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NodeStatistics {
+    /// The number of checkpoints. On a real node, each waits for a database commit.
+    pub commits: usize,
+    /// The number of injected crashes.
+    pub crashes: usize,
+    /// The size of the largest journal that a flow has had.
+    pub largest_journal_bytes: usize,
+    /// The number of backchain transfers that were too long to keep in memory.
+    pub staged_transfers: u64,
+}
+
+#[derive(Default)]
+pub(crate) struct Store {
+    pub(crate) vault: Vault,
+    pub(crate) transactions: BTreeMap<TxId, SignedTransaction>,
+    pub(crate) in_flight: BTreeMap<TxId, (SignedTransaction, Timestamp)>,
+    pub(crate) attachments: BTreeMap<AttachmentId, Attachment>,
+    pub(crate) staging: StagingArea,
+    pub(crate) flows: BTreeMap<FlowId, Checkpoint>,
+    pub(crate) finished: Vec<FinishedFlow>,
+    pub(crate) inbox: BTreeMap<InboxId, Envelope>,
+    pub(crate) statistics: NodeStatistics,
+    /// The inputs of all final transactions, because a state can enter the vault after its consumer.
+    spends: BTreeMap<StateRef, TxId>,
+    /// The states whose scheduled flow has started.
+    triggered: BTreeSet<StateRef>,
+}
+
+impl Store {
+    /// Applies a step of the node with the key `me`, and returns the messages to send.
+    pub(crate) fn commit(
+        &mut self,
+        step: StepCommit,
+        me: &PublicKey,
+        now: Timestamp,
+    ) -> Vec<Envelope> {
+        self.staging.apply(&step);
+        let flow = self.flows.entry(step.flow).or_insert_with(|| Checkpoint {
+            flow: step.flow,
+            start: step.start.expect("a flow's first commit has its start"),
+            status: step.status,
+            header: Vec::new(),
+            progress: None,
+            entries: Vec::new(),
+            damage: None,
+        });
+        (flow.status, flow.header) = (step.status, step.checkpoint);
+        flow.progress = step.progress.or(flow.progress.take());
+        flow.entries.extend(step.entries);
+        if let Origin::Scheduled { state } = flow.start.origin {
+            self.triggered.insert(state);
+        }
+        let journal = flow.entries.iter().map(|(_, entry)| entry.len()).sum();
+        let statistics = &mut self.statistics;
+        statistics.commits += 1;
+        statistics.largest_journal_bytes = statistics.largest_journal_bytes.max(journal);
+        statistics.staged_transfers = self.staging.started;
+
+        self.inbox.retain(|id, _| !step.consumed.contains(id));
+        for attachment in step.attachments {
+            self.attachments.insert(attachment.id(), attachment);
+        }
+        for recording in step.recordings {
+            self.record(recording, me, now);
+        }
+        for (state, sequence) in step.locked {
+            self.vault.lock(&state, (step.flow, sequence));
+        }
+        if let Some(outcome) = step.outcome {
+            self.finish(step.flow, outcome);
+        }
+        step.outgoing
+    }
+
+    fn finish(&mut self, id: FlowId, outcome: FlowOutcome) {
+        const IS_JSON: &str = "the flow machine encodes outcomes as JSON";
+        let start = self.flows.remove(&id).expect("the flow is stored").start;
+        self.vault.unlock(id);
+        self.finished.push(FinishedFlow {
+            id,
+            name: start.class,
+            origin: start.origin,
+            result: match outcome {
+                FlowOutcome::Completed { result } => {
+                    Ok(serde_json::from_str(&result).expect(IS_JSON))
+                }
+                FlowOutcome::Failed { error } => Err(serde_json::from_str(&error).expect(IS_JSON)),
+                FlowOutcome::Unknown(unknown) => Err(FlowError::internal(unknown.to_string())),
+                FlowOutcome::Killed => Err(FlowError::internal("the flow was killed")),
+            },
+        });
+    }
+
+    fn record(&mut self, recording: Recording, me: &PublicKey, now: Timestamp) {
+        let (id, transaction) = (recording.transaction.id(), recording.transaction);
+        match recording.finality {
+            Finality::InFlight if self.transactions.contains_key(&id) => {}
+            Finality::InFlight => {
+                let since = self.in_flight.get(&id).map_or(now, |(_, since)| *since);
+                self.in_flight.insert(id, (transaction, since));
+            }
+            Finality::Void => drop(self.in_flight.remove(&id)),
+            Finality::Final => {
+                // A real node trusts its flows here, and would store states that cannot be spent.
+                if let Err(error) = transaction.verify_required_signatures() {
+                    panic!("a flow recorded transaction {id} as final, but {error}");
+                }
+                for parent in dependencies_of(&transaction) {
+                    assert!(
+                        self.transactions.contains_key(&parent),
+                        "a flow recorded transaction {id} without its parent {parent}"
+                    );
+                }
+                self.add_final(transaction, recording.states, me, now);
+            }
+        }
+    }
+
+    pub(crate) fn add_final(
+        &mut self,
+        transaction: SignedTransaction,
+        states: StatesToRecord,
+        me: &PublicKey,
+        now: Timestamp,
+    ) {
+        let (id, wire) = (transaction.id(), transaction.wire());
+        let mut outputs = wire.outputs_with_refs();
+        outputs.retain(|output| match states {
+            StatesToRecord::None => false,
+            StatesToRecord::OnlyRelevant => output.state.participants.contains(me),
+            StatesToRecord::AllVisible => true,
+        });
+        let added = Vec::from_iter(outputs.iter().map(|output| output.reference));
+        self.vault.add(outputs, now);
+        self.spends.extend(wire.inputs().iter().map(|it| (*it, id)));
+        for state in wire.inputs().iter().chain(&added) {
+            if let Some(by) = self.spends.get(state) {
+                self.vault.consume(state, *by, now);
+            }
+        }
+        self.in_flight.remove(&id);
+        self.transactions.insert(id, transaction);
+    }
+
+    /// Returns the schedules whose flows have no checkpoint yet, among the states of `me`.
+    pub(crate) fn schedules(&self, me: &PublicKey) -> impl Iterator<Item = (StateRef, &Schedule)> {
+        self.vault
+            .schedules()
+            .filter(|(state, _)| state.state.participants.contains(me))
+            .map(|(state, schedule)| (state.reference, schedule))
+            .filter(|(state, _)| !self.triggered.contains(state))
+    }
+}

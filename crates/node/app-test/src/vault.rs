@@ -1,0 +1,222 @@
+//! A node's vault, in memory. This file stores the states and evaluates criteria.
+//!
+//! The results must equal those of the SQL in `quorate-storage`.
+
+mod locks;
+mod queries;
+
+use std::collections::BTreeMap;
+
+use quorate_flow::FlowId;
+use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN};
+use quorate_ledger::scheduled::Schedule;
+use quorate_ledger::schema::{ColumnKind, ColumnValue, MappedSchema, TableDescription};
+use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
+use quorate_ledger::{StateAndRef, StateRef, Timestamp, TxId, UniqueId};
+
+pub(crate) use self::locks::Demand;
+
+type Tables = BTreeMap<&'static str, (MappedSchema, TableDescription)>;
+
+#[derive(Clone, Default)]
+pub(crate) struct Vault {
+    tables: Tables,
+    entries: BTreeMap<StateRef, Entry>,
+}
+
+#[derive(Clone)]
+struct Entry {
+    state: StateAndRef,
+    /// Orders the transactions by their recording.
+    position: i64,
+    recorded_at: Timestamp,
+    consumed: Option<(TxId, Timestamp)>,
+    /// The holder of the soft lock, and the number of the operation that took it.
+    lock: Option<(FlowId, u32)>,
+    /// The column values by schema and column name.
+    rows: BTreeMap<&'static str, BTreeMap<&'static str, ColumnValue>>,
+    schedule: Option<Schedule>,
+}
+
+impl Vault {
+    /// Adds or replaces schemas, and maps the existing states to them.
+    pub(crate) fn install(&mut self, schemas: Vec<MappedSchema>) {
+        for schema in schemas {
+            let table = schema.describe().unwrap_or_else(|error| panic!("{error}"));
+            self.tables.insert(schema.name, (schema, table));
+        }
+        for entry in self.entries.values_mut() {
+            entry.map(&self.tables);
+        }
+    }
+
+    /// Adds outputs of one transaction, except those that the vault already has.
+    pub(crate) fn add(&mut self, states: Vec<StateAndRef>, now: Timestamp) {
+        let position = self.entries.len() as i64;
+        for state in states {
+            let mut entry = Entry {
+                state,
+                position,
+                recorded_at: now,
+                consumed: None,
+                lock: None,
+                rows: BTreeMap::new(),
+                schedule: None,
+            };
+            entry.map(&self.tables);
+            self.entries.entry(entry.state.reference).or_insert(entry);
+        }
+    }
+
+    pub(crate) fn consume(&mut self, state: &StateRef, by: TxId, now: Timestamp) {
+        if let Some(entry) = self.entries.get_mut(state) {
+            entry.consumed.get_or_insert((by, now));
+        }
+    }
+
+    /// Returns the unconsumed states, oldest first.
+    pub(crate) fn unconsumed(&self) -> Vec<StateAndRef> {
+        let entries = self.filter(|entry| entry.consumed.is_none());
+        entries.iter().map(|entry| entry.state.clone()).collect()
+    }
+
+    /// Returns the unconsumed states that schedule a flow.
+    pub(crate) fn schedules(&self) -> impl Iterator<Item = (&StateAndRef, &Schedule)> {
+        let entries = self.entries.values().filter(|it| it.consumed.is_none());
+        entries.filter_map(|entry| Some((&entry.state, entry.schedule.as_ref()?)))
+    }
+
+    /// Returns the entries that `keep` accepts, oldest first.
+    fn filter(&self, keep: impl Fn(&Entry) -> bool) -> Vec<&Entry> {
+        let mut entries = Vec::from_iter(self.entries.values().filter(|entry| keep(entry)));
+        entries.sort_by_key(|entry| entry.position);
+        entries
+    }
+
+    fn matching(&self, criteria: &Criteria) -> Result<Vec<&Entry>, QueryError> {
+        self.check_columns(criteria)?;
+        Ok(self.filter(|entry| entry.matches(criteria)))
+    }
+
+    fn check_columns(&self, criteria: &Criteria) -> Result<(), QueryError> {
+        match criteria {
+            Criteria::And(parts) | Criteria::Or(parts) => {
+                parts.iter().try_for_each(|part| self.check_columns(part))
+            }
+            Criteria::Not(part) => self.check_columns(part),
+            Criteria::Column {
+                schema,
+                column,
+                op,
+                value,
+            } => {
+                let declared = self.kind(schema, column)?;
+                if value.kind().is_some_and(|kind| kind != declared) {
+                    let (column, op) = (column.clone(), *op);
+                    return Err(QueryError::Comparison { column, op });
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn kind(&self, schema: &str, column: &str) -> Result<ColumnKind, QueryError> {
+        let table = self.tables.get(schema);
+        let kind = table.and_then(|(_, table)| Some(table.column(column)?.kind));
+        kind.ok_or_else(|| QueryError::UnknownColumn {
+            schema: schema.to_owned(),
+            column: column.to_owned(),
+        })
+    }
+}
+
+impl Entry {
+    fn map(&mut self, tables: &Tables) {
+        let state = &self.state.state;
+        for (schema, table) in tables.values() {
+            let row = schema.row(table, state);
+            let Some(row) = row.unwrap_or_else(|error| panic!("{error}")) else {
+                continue;
+            };
+            self.schedule = Schedule::from_row(table, &row, state).or(self.schedule.take());
+            let names = table.columns.iter().map(|column| column.name);
+            self.rows.insert(schema.name, names.zip(row).collect());
+        }
+    }
+
+    /// Returns `None` if the state has no row in the schema.
+    fn column(&self, schema: &str, column: &str) -> Option<&ColumnValue> {
+        self.rows.get(schema)?.get(column)
+    }
+
+    fn status(&self) -> StateStatus {
+        match self.consumed {
+            Some(_) => StateStatus::Consumed,
+            None => StateStatus::Unconsumed,
+        }
+    }
+
+    fn locked_by(&self) -> Option<UniqueId> {
+        let (flow, _) = self.lock.filter(|_| self.consumed.is_none())?;
+        Some(UniqueId::from_bytes(*flow.as_bytes()))
+    }
+
+    fn matches(&self, criteria: &Criteria) -> bool {
+        let state = &self.state.state;
+        let has = |column: &str, text: String| {
+            let value = ColumnValue::Text(text);
+            self.rows.values().any(|it| it.get(column) == Some(&value))
+        };
+        match criteria {
+            Criteria::All | Criteria::Status(StateStatus::All) => true,
+            Criteria::Status(status) => self.status() == *status,
+            Criteria::StateTypes(types) => types.contains(&state.state_type),
+            Criteria::Refs(refs) => refs.contains(&self.state.reference),
+            Criteria::Contracts(names) => names.contains(&state.contract.name),
+            Criteria::ContractCodes(codes) => codes.contains(&state.contract.code),
+            Criteria::Notaries(names) => names.contains(&state.notary.name),
+            Criteria::Participants(keys) => keys.iter().any(|it| state.participants.contains(it)),
+            Criteria::LinearIds(ids) => ids.iter().any(|id| has(LINEAR_ID_COLUMN, id.to_string())),
+            Criteria::ExternalIds(ids) => ids.iter().any(|id| has(EXTERNAL_ID_COLUMN, id.clone())),
+            Criteria::RecordedBetween { from, until } => {
+                from.is_none_or(|from| self.recorded_at >= from)
+                    && until.is_none_or(|until| self.recorded_at < until)
+            }
+            Criteria::SoftLocked(filter) => match *filter {
+                SoftLockFilter::Unlocked => self.locked_by().is_none(),
+                SoftLockFilter::Locked => self.locked_by().is_some(),
+                SoftLockFilter::LockedBy(id) => self.locked_by() == Some(id),
+                SoftLockFilter::UnlockedOr(id) => self.locked_by().is_none_or(|it| it == id),
+            },
+            Criteria::Column {
+                schema,
+                column,
+                op,
+                value,
+            } => {
+                let stored = self.column(schema, column);
+                stored.is_some_and(|stored| compare(stored, *op, value))
+            }
+            Criteria::And(parts) => parts.iter().all(|part| self.matches(part)),
+            Criteria::Or(parts) => parts.iter().any(|part| self.matches(part)),
+            Criteria::Not(part) => !self.matches(part),
+        }
+    }
+}
+
+fn compare(stored: &ColumnValue, op: Cmp, value: &ColumnValue) -> bool {
+    use ColumnValue::{Null, Text};
+    match op {
+        Cmp::Equal => stored == value,
+        _ if *stored == Null => false,
+        Cmp::NotEqual => stored != value,
+        Cmp::Less => stored < value,
+        Cmp::LessOrEqual => stored <= value,
+        Cmp::Greater => stored > value,
+        Cmp::GreaterOrEqual => stored >= value,
+        Cmp::StartsWith => {
+            matches!((stored, value), (Text(text), Text(prefix)) if text.starts_with(prefix))
+        }
+    }
+}

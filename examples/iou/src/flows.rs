@@ -1,0 +1,215 @@
+//! The flows. The borrower issues an IOU, and the lender makes all later changes.
+
+use std::collections::BTreeSet;
+use std::marker::PhantomData;
+
+use quorate_flow::standard::{
+    collect_signatures, finalise, receive_finality, receive_finality_if, sign_transaction_if,
+};
+use quorate_flow::{Context, Flow, FlowError, Responder, Session, StatesToRecord};
+use quorate_identity::X500Name;
+use quorate_ledger::{
+    Command, ContractState, SchedulableState, SignedTransaction, StateAndRef, StateRef, TimeWindow,
+    Timestamp, TransactionBuilder, TransactionState, TxId, UniqueId,
+};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::contract::{ISSUE, Iou, MARK_OVERDUE, SETTLE, TRANSFER};
+
+/// Records a debt of this node, and returns the ID of the new IOU.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Issue {
+    /// The party to which this node owes the amount.
+    pub lender: X500Name,
+    /// The debt, in pence.
+    pub amount: u64,
+    /// The time by which this node must pay.
+    pub due: Timestamp,
+}
+
+impl Flow for Issue {
+    const NAME: &'static str = "iou.Issue";
+    type Output = UniqueId;
+
+    async fn call(self, ctx: Context) -> Result<UniqueId, FlowError> {
+        let iou = Iou {
+            id: ctx.unique_id().await?,
+            borrower: ctx.me(),
+            lender: ctx.party(&self.lender).await?,
+            amount: self.amount,
+            due: self.due,
+            overdue: false,
+        };
+        let Some(notary) = ctx.notaries().await?.into_iter().next() else {
+            return Err(failed("this network has no notary"));
+        };
+        let code = ctx.contract(Iou::CONTRACT).await?.code;
+        let builder = TransactionBuilder::new(notary.identity.clone())
+            .add_output(TransactionState::new(&iou, code, notary.identity))
+            .add_command(Command::new(ISSUE, iou.participants()));
+        let proposal = sign(&ctx, builder).await?;
+        let sessions = [ctx.session(&self.lender).await?];
+        let signed = collect_signatures(&ctx, &proposal, &sessions).await?;
+        finalise(&ctx, &signed, &sessions).await?;
+        Ok(iou.id)
+    }
+}
+
+/// The lender's side of [`Issue`].
+pub(crate) struct AcceptIssue;
+
+impl Responder for AcceptIssue {
+    const INITIATED_BY: &'static str = Issue::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let signed = sign_transaction_if(&ctx, &session, |tx| check_issue(&ctx, tx)).await?;
+        let agreed = Some(signed.id());
+        receive_finality(&ctx, &session, agreed, StatesToRecord::OnlyRelevant).await?;
+        Ok(())
+    }
+}
+
+/// A valid transaction could also make this node a borrower, or settle a debt to it.
+async fn check_issue(ctx: &Context, tx: SignedTransaction) -> Result<(), FlowError> {
+    let ious = tx.wire().outputs_of::<Iou>().map_err(failed)?;
+    match (tx.wire().inputs(), &ious[..]) {
+        ([], [iou]) if iou.lender == ctx.me() => check_outputs(ctx, tx).await,
+        _ => Err(failed("expected a new IOU with this node as the lender")),
+    }
+}
+
+/// Passes a debt that is owed to this node on to another lender.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Transfer {
+    /// The ID of the IOU.
+    pub id: UniqueId,
+    /// The new lender.
+    pub lender: X500Name,
+}
+
+impl Flow for Transfer {
+    const NAME: &'static str = "iou.Transfer";
+    type Output = TxId;
+
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let (input, mut iou) = ctx.linear_state::<Iou>(self.id).await?;
+        iou.lender = ctx.party(&self.lender).await?;
+        let builder = replace(&ctx, &input, &iou, TRANSFER);
+        publish(&ctx, builder, &iou).await
+    }
+}
+
+/// Confirms that this node, the lender, has received a payment outside the ledger.
+#[derive(Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Settle {
+    /// The ID of the IOU.
+    pub id: UniqueId,
+    /// The payment, in pence. The IOU ends when nothing is outstanding.
+    pub amount: u64,
+}
+
+impl Flow for Settle {
+    const NAME: &'static str = "iou.Settle";
+    type Output = TxId;
+
+    async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let (input, mut iou) = ctx.linear_state::<Iou>(self.id).await?;
+        if self.amount > iou.amount {
+            return Err(failed(format!("only {} pence are outstanding", iou.amount)));
+        }
+        iou.amount -= self.amount;
+        let builder = match iou.amount {
+            0 => consume(&ctx, &input, SETTLE),
+            _ => replace(&ctx, &input, &iou, SETTLE),
+        };
+        publish(&ctx, builder, &iou).await
+    }
+}
+
+/// Marks an IOU as overdue. The nodes of both participants start it after the due date.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct MarkOverdue {
+    state: StateRef,
+}
+
+impl Flow for MarkOverdue {
+    const NAME: &'static str = Iou::FLOW;
+    const STARTABLE_BY_RPC: bool = false;
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let input = ctx.states(vec![self.state]).await?.remove(0);
+        let mut iou: Iou = input.read().map_err(failed)?;
+        if iou.lender == ctx.me() {
+            iou.overdue = true;
+            let window = TimeWindow::from_time(iou.due);
+            let builder = replace(&ctx, &input, &iou, MARK_OVERDUE).time_window(window);
+            publish(&ctx, builder, &iou).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Records the transaction of the lender's flow `F`, without signing it.
+pub(crate) struct RecordUpdate<F>(PhantomData<F>);
+
+impl<F: Flow> Responder for RecordUpdate<F> {
+    const INITIATED_BY: &'static str = F::NAME;
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let check = |tx| check_outputs(&ctx, tx);
+        receive_finality_if(&ctx, &session, StatesToRecord::OnlyRelevant, check).await?;
+        Ok(())
+    }
+}
+
+/// Checks what a contract cannot, because it sees neither the network map nor the vault.
+async fn check_outputs(ctx: &Context, tx: SignedTransaction) -> Result<(), FlowError> {
+    for output in tx.wire().outputs() {
+        let iou: Iou = output.read().map_err(failed)?;
+        for party in [iou.borrower, iou.lender] {
+            if ctx.party(&party.name).await? != party {
+                return Err(failed(format!("the IOU has a false key for {party}")));
+            }
+        }
+    }
+    ctx.check_linear_ids::<Iou>(&tx).await
+}
+
+fn consume(ctx: &Context, input: &StateAndRef, command: &str) -> TransactionBuilder {
+    TransactionBuilder::new(input.state.notary.clone())
+        .add_input(input)
+        .add_command(Command::new(command, [ctx.me().owning_key]))
+}
+
+fn replace(ctx: &Context, input: &StateAndRef, iou: &Iou, command: &str) -> TransactionBuilder {
+    // A successor keeps the contract code of its input, even if a later version is installed.
+    let output = TransactionState::new(iou, input.state.contract.code, input.state.notary.clone());
+    consume(ctx, input, command).add_output(output)
+}
+
+/// Signs a transaction, has it notarised, and sends it to the other parties of `iou`.
+async fn publish(ctx: &Context, builder: TransactionBuilder, iou: &Iou) -> Result<TxId, FlowError> {
+    let signed = sign(ctx, builder).await?;
+    let mut sessions = Vec::new();
+    for name in BTreeSet::from([&iou.borrower.name, &iou.lender.name]) {
+        if *name != ctx.me().name {
+            sessions.push(ctx.session(name).await?);
+        }
+    }
+    Ok(finalise(ctx, &signed, &sessions).await?.id())
+}
+
+async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
+    let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
+    let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
+    SignedTransaction::new(wire, signatures).map_err(failed)
+}
+
+fn failed(reason: impl ToString) -> FlowError {
+    FlowError::failed(reason.to_string())
+}

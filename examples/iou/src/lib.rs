@@ -1,0 +1,57 @@
+//! An example application: debts that can be issued, transferred and settled, and that become
+//! overdue by themselves. `docs/tutorials/iou.md` explains it.
+
+mod contract;
+mod flows;
+
+use std::sync::Arc;
+
+use quorate_flow::{App, FlowRegistry};
+use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::{Contract, TransactionState};
+
+pub use contract::{CLOCK_TOLERANCE, ISSUE, Iou, IouContract, MARK_OVERDUE, SETTLE, TRANSFER};
+use flows::{AcceptIssue, MarkOverdue, RecordUpdate};
+pub use flows::{Issue, Settle, Transfer};
+
+quorate_flow::export_app!(IouApp);
+
+/// The application `iou`.
+pub struct IouApp;
+
+impl App for IouApp {
+    fn name(&self) -> &str {
+        "iou"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        vec![Arc::new(IouContract)]
+    }
+
+    fn schemas(&self) -> Vec<MappedSchema> {
+        vec![
+            MappedSchema::linear::<Iou>("iou_linear"),
+            MappedSchema::scheduled::<Iou>("iou_scheduled"),
+        ]
+    }
+
+    fn register_flows(&self, registry: &mut FlowRegistry) {
+        registry
+            .flow_with_schema::<Issue>()
+            .responder::<AcceptIssue>()
+            .flow_with_schema::<Transfer>()
+            .responder::<RecordUpdate<Transfer>>()
+            .flow_with_schema::<Settle>()
+            .responder::<RecordUpdate<Settle>>()
+            .flow::<MarkOverdue>()
+            .responder::<RecordUpdate<MarkOverdue>>();
+    }
+
+    fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
+        serde_json::to_value(state.read::<Iou>().ok()?).ok()
+    }
+}
