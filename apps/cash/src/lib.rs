@@ -42,6 +42,8 @@ const APP_NAME: &str = "cash";
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CashApp;
 
+quorate_flow::export_app!(CashApp);
+
 impl App for CashApp {
     fn name(&self) -> &str {
         APP_NAME

@@ -11,6 +11,7 @@ use crate::doubt::UnknownOutcome;
 use crate::ids::{ClientId, ClientTag, FlowId};
 use crate::message::Envelope;
 use crate::transfer::StagedWrites;
+pub(crate) use crate::values::{Finality, StatesToRecord};
 
 /// The lifecycle status of a flow. The names are shown to operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -83,6 +84,12 @@ pub enum Origin {
     },
     /// The node itself or an application service started the flow.
     Service,
+    /// A vault state was due. The store accepts the flow's first commit only if the state is still
+    /// unconsumed and has not started a flow yet.
+    Scheduled {
+        /// The state that scheduled the flow.
+        state: StateRef,
+    },
 }
 
 /// The parameters with which a flow was started. They are stored with its first commit.
@@ -100,42 +107,18 @@ pub struct FlowStart {
     pub started_at: Timestamp,
 }
 
-/// Selects which output states of a recorded transaction are added to the vault.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Serialize,
-    Deserialize,
-    BorshSerialize,
-    BorshDeserialize,
-)]
-pub enum StatesToRecord {
-    /// Adds no outputs to the vault. The transaction is stored only as part of a backchain.
-    None,
-    /// Adds to the vault only the outputs that have one of this node's keys as a participant.
-    OnlyRelevant,
-    /// Adds all outputs to the vault, even those of other parties, as on an observer node.
-    AllVisible,
-}
-
-/// The finality status with which a transaction is recorded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum Finality {
-    /// The transaction is stored before notarisation, so that it cannot be notarised without every
-    /// participant having a copy. The vault is not updated.
-    InFlight,
-    /// The transaction is notarised or does not need a notary.
-    Final,
-    /// The transaction will never be notarised, so its in-flight record is deleted. Its backchain
-    /// and attachments are kept, because other transactions may depend on them. A transaction that
-    /// is already final is not affected.
-    Void,
+impl FlowStart {
+    /// Describes the start of the flow named `class` for a
+    /// [`SchedulableState`](quorate_ledger::SchedulableState) that is due.
+    pub fn scheduled(state: StateRef, class: &str, now: Timestamp) -> Self {
+        Self {
+            class: class.to_owned(),
+            arguments: serde_json::json!({ "state": state }).to_string(),
+            client_id: None,
+            origin: Origin::Scheduled { state },
+            started_at: now,
+        }
+    }
 }
 
 /// A request to record a transaction in the store.

@@ -1,5 +1,4 @@
-//! The API for writing flows: the [`Flow`] and [`Responder`] traits, the operations that a flow
-//! awaits, and sessions with other parties.
+//! The operations that a native flow awaits, and its sessions with other parties.
 //!
 //! This module only builds requests and decodes their replies. The flow's [`SharedState`] performs
 //! or replays each request.
@@ -14,8 +13,6 @@ use quorate_ledger::{
     NotarisationResponse, RequestSignature, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionSignature, TxId,
 };
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 
 use crate::availability::Backoff;
 use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord, TimelineKind};
@@ -38,34 +35,8 @@ macro_rules! expect_reply {
     };
 }
 
+pub(crate) mod supervisor;
 mod transfers;
-
-/// A flow that a client or another flow can start. The fields of the implementing type are the
-/// flow's arguments.
-///
-/// The body may await only the operations of its [`Context`] and [`Session`]s, one at a time. It
-/// must otherwise be deterministic, with no direct use of clocks, randomness or I/O, because it is
-/// replayed from the start with the recorded results after a crash.
-pub trait Flow: Serialize + DeserializeOwned + Send + 'static {
-    /// The name under which the flow is registered and started, such as `cash.Payment`.
-    const NAME: &'static str;
-    /// Whether clients may start the flow by RPC. If false, only other flows can run it.
-    const STARTABLE_BY_RPC: bool = true;
-    /// The type of the flow's result.
-    type Output: Serialize + DeserializeOwned + Send;
-
-    /// Runs the flow's logic and returns its result.
-    fn call(self, ctx: Context) -> impl Future<Output = Result<Self::Output, FlowError>> + Send;
-}
-
-/// A flow that the node starts when another party's flow opens a session with it.
-pub trait Responder: 'static {
-    /// The [`Flow::NAME`] of the initiating flow that this responder handles.
-    const INITIATED_BY: &'static str;
-
-    /// Runs the responder flow's logic. `session` is connected to the initiating flow.
-    fn call(ctx: Context, session: Session) -> impl Future<Output = Result<(), FlowError>> + Send;
-}
 
 /// A flow's handle to the node. All non-deterministic work, such as messaging, storage, signing and
 /// reading the clock, goes through it.
@@ -96,8 +67,13 @@ struct ServiceFailover {
 }
 
 impl Context {
-    pub(crate) fn new(state: &SharedState, flow: &'static str) -> Self {
-        let state = state.clone();
+    pub(crate) fn new(state: SharedState) -> Self {
+        Self { state, flow: "" }
+    }
+
+    /// Returns a context whose sessions start the responder of `flow`.
+    pub(crate) fn for_flow(&self, flow: &'static str) -> Self {
+        let state = self.state.clone();
         Self { state, flow }
     }
 
@@ -165,11 +141,8 @@ impl Context {
         self.state.lock().set_progress(step);
     }
 
-    /// Runs another flow as a sub-flow of this flow. Peers handle the sub-flow's sessions with the
-    /// responder registered for the sub-flow.
-    pub async fn sub_flow<F: Flow>(&self, flow: F) -> Result<F::Output, FlowError> {
-        self.perform(Request::EnterSubFlow(F::NAME)).await?;
-        flow.call(Self::new(&self.state, F::NAME)).await
+    pub(crate) async fn enter_sub_flow(&self, flow: &'static str) -> Result<(), FlowError> {
+        self.perform(Request::EnterSubFlow(flow)).await
     }
 
     /// Looks up a party in the network map by its legal name.
@@ -182,6 +155,13 @@ impl Context {
     pub async fn party_of_key(&self, key: &PublicKey) -> Result<Party, FlowError> {
         let reply = self.operation(Request::PartyOfKey(key.clone())).await?;
         expect_reply!(reply, Reply::Party, "a party")
+    }
+
+    /// Returns the parties in the network map, including this node, sorted by legal name. Notaries
+    /// and their workers are left out.
+    pub async fn members(&self) -> Result<Vec<Party>, FlowError> {
+        let reply = self.operation(Request::Members).await?;
+        expect_reply!(reply, Reply::Parties, "parties")
     }
 
     /// Returns the notaries of the network, oldest first. The first is the default for new states,
@@ -210,20 +190,16 @@ impl Context {
         expect_reply!(reply, Reply::Hash, "a hash")
     }
 
-    /// Returns the name and code hash of the installed contract called `name`.
+    /// Returns the name and code hash of the installed contract called `name`. Use it for
+    /// issuance: the outputs of a transaction with inputs of the contract keep the inputs' code.
     pub async fn contract(&self, name: &str) -> Result<ContractRef, FlowError> {
         let reply = self.operation(Request::Contract(name.to_owned())).await?;
         expect_reply!(reply, Reply::Contract, "a contract")
     }
 
-    /// Returns the section `apps.<app>` of the node's configuration, or an empty object if there is
-    /// none, decoded as `T`. The flow's journal stores the section, so a replay returns the same
-    /// settings even if the configuration has changed.
-    pub async fn settings<T: DeserializeOwned>(&self, app: &str) -> Result<T, FlowError> {
+    pub(crate) async fn settings_json(&self, app: &str) -> Result<String, FlowError> {
         let reply = self.operation(Request::Settings(app.to_owned())).await?;
-        let json = expect_reply!(reply, Reply::Json, "settings")?;
-        serde_json::from_str(&json)
-            .map_err(|e| FlowError::internal(format!("apps.{app} in node.conf is invalid: {e}")))
+        expect_reply!(reply, Reply::Json, "settings")
     }
 
     /// Records transactions, along with the attachments that were received for them. They are
@@ -339,15 +315,6 @@ impl Context {
         expect_reply!(reply, Reply::NotaryAnswer, "a notarisation response")
     }
 
-    /// Verifies a transaction's signatures, backchain and contracts.
-    pub async fn verify(
-        &self,
-        transaction: &SignedTransaction,
-        signatures: SignaturePolicy,
-    ) -> Result<(), FlowError> {
-        self.verify_with(transaction, Vec::new(), signatures).await
-    }
-
     /// Verifies a transaction together with `dependencies`, the part of its backchain that is not
     /// in the store. The dependencies must be in topological order.
     pub async fn verify_with(
@@ -356,13 +323,15 @@ impl Context {
         dependencies: Vec<SignedTransaction>,
         signatures: SignaturePolicy,
     ) -> Result<(), FlowError> {
-        self.verify_with_staged(Vec::new(), transaction, dependencies, signatures)
+        self.verify_with_staged(None, Vec::new(), transaction, dependencies, signatures)
             .await
     }
 
     /// Like [`Self::verify_with`], with `staged` parents that are verified but not recorded yet.
+    /// `sender` is the session in which the transactions arrived.
     pub(crate) async fn verify_with_staged(
         &self,
+        sender: Option<&Session>,
         staged: Vec<SignedTransaction>,
         transaction: &SignedTransaction,
         dependencies: Vec<SignedTransaction>,
@@ -375,6 +344,7 @@ impl Context {
             attachments,
             recorded: staged,
             signatures,
+            sender: sender.map(|session| session.counterparty().clone()),
         };
         self.perform(Request::Host(request)).await
     }
@@ -518,28 +488,15 @@ impl Context {
             .await
     }
 
-    /// Runs the application's external action `name`, and records its result for the flow's replay.
-    pub async fn side_effect<A: Serialize, R: DeserializeOwned>(
+    pub(crate) async fn side_effect_json(
         &self,
         name: &str,
-        arguments: &A,
-    ) -> Result<R, FlowError> {
-        let arguments = serde_json::to_string(arguments).map_err(|e| {
-            FlowError::internal(format!(
-                "cannot serialise the arguments of side effect {name}: {e}"
-            ))
-        })?;
-        let request = HostRequest::SideEffect {
-            name: name.to_owned(),
-            arguments,
-        };
+        arguments: String,
+    ) -> Result<String, FlowError> {
+        let name = name.to_owned();
+        let request = HostRequest::SideEffect { name, arguments };
         let reply = self.host_request(request).await?;
-        let json = expect_reply!(reply, Reply::Json, "the result of a side effect")?;
-        serde_json::from_str(&json).map_err(|e| {
-            FlowError::internal(format!(
-                "cannot deserialise the result of side effect {name}: {e}"
-            ))
-        })
+        expect_reply!(reply, Reply::Json, "the result of a side effect")
     }
 
     /// Creates a [`Session`] handle for an existing session of this flow.
@@ -691,57 +648,9 @@ impl Session {
         expect_reply!(reply, Reply::Payload, "a payload")
     }
 
-    /// Sends a value to the peer, encoded as JSON.
-    pub async fn send<T: Serialize>(&self, value: &T) -> Result<(), FlowError> {
-        let payload = serde_json::to_vec(value).map_err(|e| {
-            FlowError::internal(format!("cannot serialise a message to {}: {e}", self.peer))
-        })?;
-        self.send_bytes(payload).await
-    }
-
-    /// Waits for the next message from the peer and decodes it from JSON.
-    pub async fn receive<T: DeserializeOwned>(&self) -> Result<T, FlowError> {
-        let payload = self.receive_bytes().await?;
-        self.decode_json(&payload)
-    }
-
-    /// Waits for the next message from the peer and decodes it from JSON. Fails with
-    /// [`FlowError::TimedOut`] if `timeout` expires first.
-    pub async fn receive_within<T: DeserializeOwned>(
-        &self,
-        timeout: Duration,
-    ) -> Result<T, FlowError> {
-        let payload = self.receive_bytes_within(Some(timeout)).await?;
-        self.decode_json(&payload)
-    }
-
-    /// Sends a value to the peer and waits for the response. Both are encoded as JSON.
-    pub async fn send_and_receive<T: Serialize, R: DeserializeOwned>(
-        &self,
-        value: &T,
-    ) -> Result<R, FlowError> {
-        self.send(value).await?;
-        self.receive().await
-    }
-
     /// Ends the session now. Otherwise it stays open until this flow finishes.
     pub async fn close(&self) -> Result<(), FlowError> {
         self.ctx.perform(Request::Close(self.id)).await
-    }
-
-    /// Builds the error for an invalid message from this session's peer. `expected` describes what
-    /// the peer should have sent.
-    pub fn malformed(&self, expected: &str, reason: impl std::fmt::Display) -> FlowError {
-        FlowError::Malformed {
-            peer: self.peer.clone(),
-            expected: expected.to_owned(),
-            reason: reason.to_string(),
-        }
-    }
-
-    fn decode_json<T: DeserializeOwned>(&self, payload: &[u8]) -> Result<T, FlowError> {
-        serde_json::from_slice(payload)
-            .map_err(|error| self.malformed(std::any::type_name::<T>(), error))
     }
 }
 

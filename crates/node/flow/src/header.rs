@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_identity::{Party, X500Name};
+use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
@@ -50,6 +50,15 @@ pub(crate) struct FlowHeader {
     /// The [`API_VERSION`] of the release that started the flow.
     #[serde(default = "first_api_version")]
     pub(crate) api_version: u32,
+    /// The hash of the package whose code runs the flow, or `None` for a built-in application.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) package: Option<SecureHash>,
+}
+
+/// Returns the hash of the package that runs a flow, given the header of its checkpoint. Returns
+/// `None` if the flow belongs to a built-in application or the header is unreadable.
+pub fn pinned_package(header: &[u8]) -> Option<SecureHash> {
+    FlowHeader::decode(header).ok()?.package
 }
 
 impl FlowHeader {
@@ -66,6 +75,7 @@ impl FlowHeader {
             client_tag: None,
             partitioned: true,
             api_version: API_VERSION,
+            package: None,
         }
     }
 

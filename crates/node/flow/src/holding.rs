@@ -1,10 +1,11 @@
 //! How an application describes a fungible state, so that the node can report balances.
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::PublicKey;
 
 /// The quantity of an asset that one state represents. See
 /// [`App::read_holding`](crate::App::read_holding).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Holding {
     /// The quantity in minor units, such as cents.
     pub quantity: i64,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::{HmacKey, SecureHash, X500Name};
+use quorate_identity::{SecureHash, X500Name};
 use serde::{Deserialize, Serialize};
 
 mod partition;
@@ -110,9 +110,10 @@ sixteen_byte_id! {
     ClientTag
 }
 
+#[cfg(not(target_family = "wasm"))]
 impl ClientTag {
     /// Derives the tag of `client_id` with the node's secret `key`.
-    pub fn new(key: &HmacKey, client_id: &ClientId) -> Self {
+    pub fn new(key: &quorate_identity::HmacKey, client_id: &ClientId) -> Self {
         Self::from_hash(&key.hash(client_id.as_str().as_bytes()))
     }
 }

@@ -4,8 +4,6 @@
 //! replay, and the complete reply, to return it again. Entries are versioned JSON, so operators can
 //! read them in the shell.
 
-mod selection;
-
 use std::collections::{BTreeMap, VecDeque};
 use std::num::ParseIntError;
 use std::time::Duration;
@@ -22,26 +20,16 @@ use quorate_ledger::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-pub use self::selection::{Selected, Selection, SelectionRequest, Shortage};
 use crate::availability::Backoff;
 use crate::commit::{Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::SessionId;
 use crate::transfer::{AncestorQuery, StagingUsage, TransferId};
+use crate::values::borsh_base64;
+pub(crate) use crate::values::{LockTarget, Selection, SelectionRequest, SignaturePolicy};
 
 /// The format version that is written into a flow's checkpoint header and each journal entry.
 pub const ENTRY_VERSION: u32 = 1;
-
-/// Specifies which of a transaction's required signatures must be present for verification to pass.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum SignaturePolicy {
-    /// All signatures must be present, including the notary's.
-    All,
-    /// All signatures except the notary's must be present. Used before notarisation.
-    AllButNotary,
-    /// All signatures must be present, except the notary's and those of the listed keys.
-    AllBut(Vec<PublicKey>),
-}
 
 /// The arguments of [`HostRequest::Lock`].
 #[derive(Debug, Clone, PartialEq)]
@@ -52,24 +40,6 @@ pub struct LockQuery {
     pub target: LockTarget,
     /// The maximum number of states to lock.
     pub max_states: u32,
-}
-
-/// Specifies which vault states a flow soft-locks.
-#[derive(Debug, Clone, PartialEq)]
-pub enum LockTarget {
-    /// Locks states until the sum of a column in an application schema reaches an amount.
-    Sum {
-        /// The name of the application schema whose table has the column to sum.
-        schema: String,
-        /// The name of the `BigInt` column to sum.
-        column: String,
-        /// The minimum sum of the column over the soft-locked states.
-        at_least: i64,
-    },
-    /// Locks exactly the listed states.
-    References(Vec<StateRef>),
-    /// Locks the given number of vault states that match the request's criteria.
-    Count(u32),
 }
 
 /// A request from a flow for work that the node performs, such as signing or reading the store. A
@@ -116,6 +86,9 @@ pub enum HostRequest {
         recorded: Vec<SignedTransaction>,
         /// The signatures that must be present on the transaction.
         signatures: SignaturePolicy,
+        /// The peer that sent the transactions. The node fetches missing contract modules from it.
+        /// It is not part of the fingerprint.
+        sender: Option<X500Name>,
     },
     /// Finds which of the given transactions are not stored as final. The reply is
     /// [`Reply::TxIds`].
@@ -313,6 +286,8 @@ pub enum Reply {
     Selection(Selection),
     /// The result of an aggregate vault query.
     Groups(Vec<Group>),
+    /// The members of the network.
+    Parties(Vec<Party>),
 }
 
 impl Reply {
@@ -325,6 +300,7 @@ impl Reply {
             Self::Time(_) => "a time",
             Self::Entropy(_) => "entropy",
             Self::Party(_) => "a party",
+            Self::Parties(_) => "parties",
             Self::Notaries(_) => "notaries",
             Self::Names(_) => "names",
             Self::Hash(_) => "a hash",
@@ -389,6 +365,7 @@ pub(crate) enum Request {
     },
     Party(X500Name),
     PartyOfKey(PublicKey),
+    Members,
     Notaries,
     /// Looks up the nodes that act for a party.
     NodesOf(X500Name),
@@ -417,6 +394,7 @@ impl Request {
             Self::Record { .. } => "record",
             Self::Party(_) => "party",
             Self::PartyOfKey(_) => "party-of-key",
+            Self::Members => "members",
             Self::Notaries => "notaries",
             Self::NodesOf(_) => "answering",
             Self::Services => "services",
@@ -449,6 +427,7 @@ impl Request {
             Self::Backoff(backoff) => fingerprint.text(backoff.requested().as_micros()),
             Self::Now
             | Self::Entropy
+            | Self::Members
             | Self::Notaries
             | Self::Services
             | Self::Parameters
@@ -687,26 +666,5 @@ pub fn describe_entry(bytes: &[u8]) -> BTreeMap<&'static str, String> {
             ])
         }
         Err(error) => BTreeMap::from([("unreadable", error.to_string())]),
-    }
-}
-
-/// A serde adapter that encodes a value as the base64 string of its Borsh encoding.
-mod borsh_base64 {
-    use borsh::{BorshDeserialize, BorshSerialize};
-    use serde::{Deserializer, Serializer};
-
-    pub(crate) fn serialize<T: BorshSerialize, S: Serializer>(
-        value: &T,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        let bytes = borsh::to_vec(value).map_err(serde::ser::Error::custom)?;
-        super::base64_bytes::serialize(&bytes, serializer)
-    }
-
-    pub(crate) fn deserialize<'de, T: BorshDeserialize, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<T, D::Error> {
-        let bytes = super::base64_bytes::deserialize(deserializer)?;
-        borsh::from_slice(&bytes).map_err(serde::de::Error::custom)
     }
 }

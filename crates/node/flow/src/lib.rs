@@ -13,53 +13,115 @@
 //!
 //! To write an application, start with [`Flow`], [`Responder`], [`Context`] and [`App`], and
 //! compose the flows in [`standard`]. To understand how flows are executed, start with [`Machine`].
+//!
+//! The API for applications also compiles to WebAssembly. There, each operation is a call to the
+//! node through the [`abi`]. See [`export_app!`].
 
+// The shared modules contain helpers that only the flow machine uses.
+#![cfg_attr(target_family = "wasm", allow(dead_code))]
+
+pub mod abi;
+mod api;
 mod arguments;
-mod availability;
-mod commit;
-mod context;
-mod doubt;
 mod error;
-mod header;
 mod holding;
 mod ids;
-mod journal;
-mod machine;
-mod mailbox;
-mod message;
-mod network;
-mod quota;
 mod registry;
-mod session;
+mod values;
+
+#[cfg_attr(target_family = "wasm", path = "guest/context.rs")]
+mod context;
+#[cfg(target_family = "wasm")]
+#[doc(hidden)]
+pub mod guest;
+#[cfg_attr(target_family = "wasm", path = "guest/standard.rs")]
 pub mod standard;
+
+#[cfg(not(target_family = "wasm"))]
+mod availability;
+#[cfg(not(target_family = "wasm"))]
+mod commit;
+#[cfg(not(target_family = "wasm"))]
+mod doubt;
+#[cfg(not(target_family = "wasm"))]
+mod header;
+#[cfg(not(target_family = "wasm"))]
+mod journal;
+#[cfg(not(target_family = "wasm"))]
+mod machine;
+#[cfg(not(target_family = "wasm"))]
+mod mailbox;
+#[cfg(not(target_family = "wasm"))]
+mod message;
+#[cfg(not(target_family = "wasm"))]
+mod network;
+#[cfg(not(target_family = "wasm"))]
+mod quota;
+#[cfg(not(target_family = "wasm"))]
+mod session;
+#[cfg(not(target_family = "wasm"))]
 mod state;
+#[cfg(not(target_family = "wasm"))]
 mod trace;
+#[cfg(not(target_family = "wasm"))]
 mod transfer;
 
-pub use commit::{
-    Checkpoint, Direction, Distribution, Finality, FlowOutcome, FlowStart, FlowStatus, InboxId,
-    Origin, Recording, StatesToRecord, StepCommit, TimelineEvent, TimelineKind,
-};
-pub use context::{Context, Flow, Responder, Session};
-pub use doubt::{Commitments, UnknownOutcome};
+pub use api::http::{HTTP_EFFECT_SUFFIX, HttpMethod, HttpRequest, HttpResponse};
+pub use api::{Flow, Responder};
+pub use context::{Context, Session};
 pub use error::{FlowError, HostError};
-pub use header::API_VERSION;
 pub use holding::Holding;
 pub use ids::{
     ClientId, ClientTag, FlowId, IdError, MAX_CLIENT_ID_BYTES, Partition, PartitionSet, SessionId,
 };
-pub use journal::{
-    ENTRY_VERSION, HostRequest, LockQuery, LockTarget, Reply, Selected, Selection,
-    SelectionRequest, Shortage, SignaturePolicy, describe_entry,
+pub use registry::{
+    App, FlowFuture, FlowInput, FlowPackage, FlowRegistry, RegistryError, SideEffect,
 };
-pub use machine::{
-    Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,
-    StoredHeader, TransientFailure,
+pub use values::{
+    Finality, LockTarget, Selected, Selection, SelectionRequest, Shortage, SignaturePolicy,
+    StatesToRecord,
 };
-pub use message::{Envelope, MessageError, Owner, SessionMessage};
-pub use network::{FlowTimeout, NetworkView};
-pub use registry::{App, FlowRegistry, RegistryError, SideEffect};
-pub use trace::{FlowTrace, TraceContext, TraceContextError};
-pub use transfer::{
-    AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId, TransferStatus,
+
+#[cfg(not(target_family = "wasm"))]
+pub use {
+    commit::{
+        Checkpoint, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin,
+        Recording, StepCommit, TimelineEvent, TimelineKind,
+    },
+    context::supervisor::Supervisor,
+    doubt::{Commitments, UnknownOutcome},
+    header::{API_VERSION, pinned_package},
+    journal::{ENTRY_VERSION, HostRequest, LockQuery, Reply, describe_entry},
+    machine::{
+        Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,
+        StoredHeader, TransientFailure,
+    },
+    message::{Envelope, MessageError, Owner, SessionMessage},
+    network::{FlowTimeout, NetworkView},
+    trace::{FlowTrace, TraceContext, TraceContextError},
+    transfer::{
+        AncestorQuery, BackchainLimits, StagedWrites, StagingUsage, TransferId, TransferStatus,
+    },
 };
+
+/// Makes an [`App`] the entry point of the package that `quorate app build` builds from this crate.
+///
+/// Write `quorate_flow::export_app!(MyApp);` once, at the top level of the crate. The argument is
+/// an expression that creates the application. The macro has no effect in a native build, or when
+/// the crate is a dependency of another application.
+#[macro_export]
+macro_rules! export_app {
+    ($app:expr) => {
+        const _: fn() -> u32 = || $crate::App::version(&$app);
+
+        // The build sets `quorate_module` only for the crate that it packages.
+        #[cfg(target_family = "wasm")]
+        #[allow(unexpected_cfgs)]
+        const _: () = {
+            #[cfg(quorate_module = "contract")]
+            $crate::guest::export!(|input: &[u8]| $crate::guest::run_contracts(&$app, input));
+            #[cfg(quorate_module = "flow")]
+            $crate::guest::export!(|input: &[u8]| $crate::guest::run_flows(&$app, input));
+        };
+    };
+}

@@ -66,6 +66,27 @@ impl NetworkView {
         }
     }
 
+    /// Returns all parties in order of their names, except notaries and their workers.
+    pub(crate) fn members(&self) -> Vec<Party> {
+        let mut members = self.parties.clone();
+        members.insert(self.me.name.clone(), self.me.clone());
+        for notary in &self.notaries {
+            members.remove(&notary.identity.name);
+            for worker in self.nodes_of(&notary.identity.name) {
+                members.remove(&worker);
+            }
+        }
+        members.into_values().collect()
+    }
+
+    /// Returns true for the key of a notary, or of a local service that may become one.
+    pub(crate) fn is_notary_key(&self, key: &PublicKey) -> bool {
+        let notaries = self.notaries.iter().map(|notary| &notary.identity);
+        notaries
+            .chain(&self.services)
+            .any(|party| party.owning_key == *key)
+    }
+
     pub(crate) fn party_of_key(&self, key: &PublicKey) -> Option<&Party> {
         std::iter::once(&self.me)
             .chain(&self.services)

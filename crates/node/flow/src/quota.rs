@@ -80,6 +80,12 @@ impl Quota {
     }
 }
 
+impl Permit {
+    pub(crate) fn size(&self) -> usize {
+        self.size
+    }
+}
+
 impl Drop for Permit {
     fn drop(&mut self) {
         let mut usage = lock(&self.used);

@@ -3,20 +3,19 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::panic::catch_unwind;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use quorate_identity::X500Name;
+use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, TransactionState};
 use schemars::JsonSchema;
 
 use crate::arguments::{declared_schema, inferred_schema, legal_name_fields};
-use crate::context::{Context, Flow, Responder, Session};
 use crate::error::{FlowError, HostError};
 use crate::holding::Holding;
-use crate::state::SharedState;
+use crate::{Context, Flow, Responder, Session};
 
 /// An action outside the ledger that a flow can trigger. Its result is recorded in the flow's
 /// journal.
@@ -42,6 +41,11 @@ pub trait App: Send + Sync {
     fn name(&self) -> &str;
     /// Returns the version of the application, which must increase with each release.
     fn version(&self) -> u32;
+    /// Returns the hash of the package from which the node loaded the application, or `None` if it
+    /// is built in. Applications do not implement this method.
+    fn package(&self) -> Option<SecureHash> {
+        None
+    }
     /// Returns the contracts that govern the application's states.
     fn contracts(&self) -> Vec<Arc<dyn Contract>>;
     /// Returns the schemas of the vault tables to which the application's states are mapped.
@@ -98,6 +102,11 @@ pub(crate) enum BodyError {
          flow"
     )]
     NotInstalled(String),
+    #[error(
+        "the package {0} that started this flow is not installed; install it and retry, or kill \
+         the flow"
+    )]
+    NoPackage(SecureHash),
     #[error("the responder flow's checkpoint does not contain its initiating session")]
     NoInitiatingSession,
     #[error("cannot deserialise the flow's arguments: {0}")]
@@ -111,28 +120,84 @@ pub(crate) enum ArgumentError {
     Json(#[from] serde_json::Error),
     #[error("deserialisation panicked: {0}")]
     Panicked(String),
+    #[error(transparent)]
+    Package(Box<FlowError>),
 }
 
-pub(crate) type Body = Pin<Box<dyn Future<Output = Result<String, FlowError>> + Send>>;
-type FlowFactory = fn(Context, &str) -> Result<Body, ArgumentError>;
-type ResponderFactory = fn(Context, Session) -> Body;
+/// A running flow. Its result is JSON.
+pub type FlowFuture = Pin<Box<dyn Future<Output = Result<String, FlowError>> + Send>>;
+type ParsedFlow = Box<dyn FnOnce(Context) -> FlowFuture>;
+type FlowFactory = fn(&str) -> Result<ParsedFlow, ArgumentError>;
+type ResponderFactory = fn(Context, Session) -> FlowFuture;
 
-struct RegisteredFlow {
-    app_version: u32,
-    startable: bool,
+/// What a flow starts with.
+pub enum FlowInput {
+    /// The JSON arguments of a [`Flow`].
+    Arguments(String),
+    /// The session of a [`Responder`].
+    Session(Session),
+}
+
+/// The flows of one version of an application that is loaded at run time.
+pub trait FlowPackage: Send + Sync {
+    /// Returns the hash that pins a running flow to this version.
+    fn hash(&self) -> SecureHash;
+    /// Returns the name of each flow, and whether clients may start it.
+    fn flows(&self) -> Vec<(String, bool)>;
+    /// Returns the names of the flows for which the package has a responder.
+    fn responders(&self) -> Vec<String>;
+    /// See [`FlowRegistry::legal_names`].
+    fn legal_names(&self, flow: &str) -> Vec<String>;
+    /// See [`FlowRegistry::arguments_schema`].
+    fn arguments_schema(&self, flow: &str) -> Option<serde_json::Value>;
+    /// Checks that the JSON text `arguments` deserialises to the arguments of `flow`.
+    fn check_arguments(&self, flow: &str, arguments: &str) -> Result<(), FlowError>;
+    /// Creates the future of `flow`, or of its responder if `input` is a session.
+    fn run(self: Arc<Self>, ctx: Context, flow: String, input: FlowInput) -> FlowFuture;
+}
+
+struct BuiltInFlow {
     factory: FlowFactory,
     legal_names: fn() -> Vec<&'static str>,
     schema: fn() -> serde_json::Value,
 }
 
+impl BuiltInFlow {
+    fn parse(&self, arguments: &str) -> Result<ParsedFlow, ArgumentError> {
+        // Application code deserialises untrusted client input here, and may panic.
+        catch_unwind(|| (self.factory)(arguments))
+            .map_err(|panic| ArgumentError::Panicked(panic_text(&*panic).to_owned()))?
+    }
+}
+
+/// The version of a flow that new executions use.
+struct CurrentFlow {
+    app_version: u32,
+    startable: bool,
+    package: Option<SecureHash>,
+}
+
+/// The application whose flows are being registered.
+#[derive(Default)]
+struct Installation {
+    app: String,
+    version: u32,
+    is_superseded: bool,
+    conflict: Option<RegistryError>,
+}
+
 /// The flows and responders of all installed applications.
+///
+/// A new flow uses the current version of its application, and stays on that version until it ends.
 #[derive(Default)]
 pub struct FlowRegistry {
-    flows: BTreeMap<&'static str, RegisteredFlow>,
-    responders: BTreeMap<&'static str, ResponderFactory>,
-    /// The name and version of the application whose flows are being registered.
-    installing: (String, u32),
-    conflict: Option<RegistryError>,
+    flows: BTreeMap<String, CurrentFlow>,
+    /// The package of each current responder, or `None` if it is built in.
+    responders: BTreeMap<String, Option<SecureHash>>,
+    built_in_flows: BTreeMap<&'static str, BuiltInFlow>,
+    built_in_responders: BTreeMap<&'static str, ResponderFactory>,
+    packages: BTreeMap<SecureHash, Arc<dyn FlowPackage>>,
+    installing: Installation,
 }
 
 impl FlowRegistry {
@@ -141,11 +206,46 @@ impl FlowRegistry {
         Self::default()
     }
 
-    /// Registers all flows and responders of an application.
+    /// Registers the flows and responders of the current version of an application.
     pub fn install(&mut self, app: &dyn App) -> Result<(), RegistryError> {
-        self.installing = (app.name().to_owned(), app.version());
+        self.install_version(app, false)
+    }
+
+    /// Registers an older or retired package, or a built-in application that a package replaces. It
+    /// runs only the flows that it has already started.
+    pub fn install_superseded(&mut self, app: &dyn App) -> Result<(), RegistryError> {
+        self.install_version(app, true)
+    }
+
+    pub(crate) fn install_version(
+        &mut self,
+        app: &(impl App + ?Sized),
+        is_superseded: bool,
+    ) -> Result<(), RegistryError> {
+        self.installing = Installation {
+            app: app.name().to_owned(),
+            version: app.version(),
+            is_superseded,
+            conflict: None,
+        };
         app.register_flows(self);
-        self.conflict.take().map_or(Ok(()), Err)
+        let finished = std::mem::take(&mut self.installing);
+        finished.conflict.map_or(Ok(()), Err)
+    }
+
+    /// Registers all flows of a loaded package. Call it in `App::register_flows`.
+    pub fn package(&mut self, package: Arc<dyn FlowPackage>) {
+        let hash = package.hash();
+        // Listing the flows may compile the package, which a superseded one rarely needs.
+        if !self.installing.is_superseded {
+            for (name, startable) in package.flows() {
+                self.set_current_flow(&name, startable, Some(hash));
+            }
+            for name in package.responders() {
+                self.set_current_responder(&name, Some(hash));
+            }
+        }
+        self.packages.insert(hash, package);
     }
 
     /// Registers the flow `F`, so that it can be started by name. Call it in `App::register_flows`.
@@ -163,25 +263,24 @@ impl FlowRegistry {
     }
 
     fn register<F: Flow>(&mut self, schema: fn() -> serde_json::Value) -> &mut Self {
-        let factory: FlowFactory = |ctx, arguments| {
+        let factory: FlowFactory = |arguments| {
             let flow: F = serde_json::from_str(arguments)?;
-            Ok(Box::pin(async move {
-                let output = flow.call(ctx).await?;
-                serde_json::to_string(&output).map_err(|error| {
-                    FlowError::internal(format!("cannot serialise the flow's result: {error}"))
+            Ok(Box::new(|ctx| {
+                Box::pin(async move {
+                    let output = flow.call(ctx).await?;
+                    serde_json::to_string(&output).map_err(|error| {
+                        FlowError::internal(format!("cannot serialise the flow's result: {error}"))
+                    })
                 })
             }))
         };
-        let entry = RegisteredFlow {
-            app_version: self.installing.1,
-            startable: F::STARTABLE_BY_RPC,
+        let entry = BuiltInFlow {
             factory,
             legal_names: legal_name_fields::<F>,
             schema,
         };
-        if self.flows.insert(F::NAME, entry).is_some() {
-            self.record_conflict("flow", F::NAME);
-        }
+        self.built_in_flows.insert(F::NAME, entry);
+        self.set_current_flow(F::NAME, F::STARTABLE_BY_RPC, None);
         self
     }
 
@@ -193,32 +292,76 @@ impl FlowRegistry {
                 Ok("null".to_owned())
             })
         };
-        if self.responders.insert(R::INITIATED_BY, factory).is_some() {
-            self.record_conflict("the responder of", R::INITIATED_BY);
-        }
+        self.built_in_responders.insert(R::INITIATED_BY, factory);
+        self.set_current_responder(R::INITIATED_BY, None);
         self
     }
 
+    fn set_current_flow(&mut self, name: &str, startable: bool, package: Option<SecureHash>) {
+        let flow = CurrentFlow {
+            app_version: self.installing.version,
+            startable,
+            package,
+        };
+        if !self.installing.is_superseded && self.flows.insert(name.to_owned(), flow).is_some() {
+            self.record_conflict("flow", name);
+        }
+    }
+
+    fn set_current_responder(&mut self, name: &str, package: Option<SecureHash>) {
+        if !self.installing.is_superseded
+            && self.responders.insert(name.to_owned(), package).is_some()
+        {
+            self.record_conflict("the responder of", name);
+        }
+    }
+
+    /// Returns the name of each current flow, and whether clients may start it.
+    pub fn flows(&self) -> impl Iterator<Item = (&str, bool)> {
+        let flows = self.flows.iter();
+        flows.map(|(name, flow)| (name.as_str(), flow.startable))
+    }
+
+    /// Returns the names of the flows that have a current responder.
+    pub fn responders(&self) -> impl Iterator<Item = &str> {
+        self.responders.keys().map(String::as_str)
+    }
+
     /// Returns the names of the flows that clients may start.
-    pub fn startable(&self) -> impl Iterator<Item = &'static str> + '_ {
-        let startable = self.flows.iter().filter(|(_, flow)| flow.startable);
-        startable.map(|(name, _)| *name)
+    pub fn startable(&self) -> impl Iterator<Item = &str> {
+        self.flows()
+            .filter_map(|(name, startable)| startable.then_some(name))
     }
 
     /// Returns the names of the arguments of `flow` that hold a legal name or a list of legal
     /// names.
-    pub fn legal_names(&self, flow: &str) -> Vec<&'static str> {
-        let detector = self.flows.get(flow).map(|flow| flow.legal_names);
+    pub fn legal_names(&self, flow: &str) -> Vec<String> {
+        if let Some(package) = self.current_package(flow) {
+            return package.legal_names(flow);
+        }
         // Detection runs the application's deserialisation code, which may panic.
-        detector
-            .and_then(|names| catch_unwind(names).ok())
-            .unwrap_or_default()
+        let flow = self.built_in_flows.get(flow);
+        let names = flow.and_then(|flow| catch_unwind(flow.legal_names).ok());
+        names.into_iter().flatten().map(str::to_owned).collect()
     }
 
     /// Returns the JSON Schema of the arguments of `flow`, or `None` if it is not registered or the
     /// application's code panics.
     pub fn arguments_schema(&self, flow: &str) -> Option<serde_json::Value> {
-        catch_unwind(self.flows.get(flow)?.schema).ok()
+        match self.current_package(flow) {
+            Some(package) => package.arguments_schema(flow),
+            None => catch_unwind(self.built_in_flows.get(flow)?.schema).ok(),
+        }
+    }
+
+    /// Returns the package on which `flow` now starts, or `None` if the flow is built in.
+    pub(crate) fn current_package(&self, flow: &str) -> Option<&Arc<dyn FlowPackage>> {
+        self.packages.get(&self.flows.get(flow)?.package?)
+    }
+
+    /// Returns the hash of the package on which the responder of `initiating` now starts.
+    pub(crate) fn responder_package(&self, initiating: &str) -> Option<SecureHash> {
+        *self.responders.get(initiating)?
     }
 
     /// Returns true if a responder is registered for the initiating flow with this name.
@@ -226,52 +369,68 @@ impl FlowRegistry {
         self.responders.contains_key(initiating)
     }
 
+    /// Returns true if new flows with this name can run, whether or not clients may start them.
+    pub(crate) fn has_flow(&self, name: &str) -> bool {
+        self.flows.contains_key(name)
+    }
+
     pub(crate) fn is_startable(&self, name: &str) -> bool {
         self.flows.get(name).is_some_and(|flow| flow.startable)
     }
 
     /// Returns, for each flow name, the version of the application that contains the flow.
-    pub(crate) fn app_versions(&self) -> BTreeMap<&'static str, u32> {
+    pub(crate) fn app_versions(&self) -> BTreeMap<String, u32> {
         self.flows
             .iter()
-            .map(|(name, flow)| (*name, flow.app_version))
+            .map(|(name, flow)| (name.clone(), flow.app_version))
             .collect()
     }
 
-    /// Creates the body (the future) of the flow named `class` from its JSON arguments.
-    pub(crate) fn start(
+    /// Checks the JSON arguments of a new flow without running it.
+    pub(crate) fn check_arguments(
         &self,
         class: &str,
         arguments: &str,
-        state: &SharedState,
-    ) -> Result<Body, BodyError> {
-        let entry = self.flows.get_key_value(class);
-        let (name, flow) = entry.ok_or_else(|| BodyError::NotInstalled(class.to_owned()))?;
-        let ctx = Context::new(state, name);
-        // Application code deserialises untrusted client input here, and may panic.
-        let result = catch_unwind(AssertUnwindSafe(|| (flow.factory)(ctx, arguments)));
-        Ok(result.map_err(|panic| ArgumentError::Panicked(panic_text(&*panic).to_owned()))??)
+    ) -> Result<(), ArgumentError> {
+        if let Some(package) = self.current_package(class) {
+            let checked = package.check_arguments(class, arguments);
+            return checked.map_err(|error| ArgumentError::Package(Box::new(error)));
+        }
+        let flow = self.built_in_flows.get(class);
+        flow.map_or(Ok(()), |flow| flow.parse(arguments).map(drop))
     }
 
-    /// Creates the responder flow's future for a session that `peer` opened from the flow `class`.
-    pub(crate) fn respond(
+    /// Creates the future of the flow named `class`, or of its responder, from the code of
+    /// `package`. `None` selects the built-in code, even if a package has replaced it.
+    pub(crate) fn create(
         &self,
+        package: Option<SecureHash>,
         class: &str,
-        peer: &X500Name,
-        state: &SharedState,
-    ) -> Result<Body, BodyError> {
-        let id = state.lock().sessions().header().accepted();
-        let id = id.ok_or(BodyError::NoInitiatingSession)?;
-        let entry = self.responders.get_key_value(class);
-        let (name, factory) = entry.ok_or_else(|| BodyError::NotInstalled(class.to_owned()))?;
-        let ctx = Context::new(state, name);
-        let session = ctx.attach_session(id, peer.clone());
-        Ok(factory(ctx, session))
+        input: FlowInput,
+        ctx: &Context,
+    ) -> Result<FlowFuture, BodyError> {
+        if let Some(hash) = package {
+            let package = self.packages.get(&hash).ok_or(BodyError::NoPackage(hash))?;
+            return Ok(Arc::clone(package).run(ctx.clone(), class.to_owned(), input));
+        }
+        let not_installed = || BodyError::NotInstalled(class.to_owned());
+        match input {
+            FlowInput::Arguments(arguments) => {
+                let entry = self.built_in_flows.get_key_value(class);
+                let (name, flow) = entry.ok_or_else(not_installed)?;
+                Ok(flow.parse(&arguments)?(ctx.for_flow(name)))
+            }
+            FlowInput::Session(session) => {
+                let entry = self.built_in_responders.get_key_value(class);
+                let (name, factory) = entry.ok_or_else(not_installed)?;
+                Ok(factory(ctx.for_flow(name), session))
+            }
+        }
     }
 
     fn record_conflict(&mut self, kind: &'static str, name: &str) {
-        self.conflict.get_or_insert(RegistryError {
-            app: self.installing.0.clone(),
+        self.installing.conflict.get_or_insert(RegistryError {
+            app: self.installing.app.clone(),
             kind,
             name: name.to_owned(),
         });

@@ -20,7 +20,7 @@ use crate::message::{Envelope, Owner, SessionMessage, truncate_reason};
 pub(crate) struct SenderInfo {
     pub(crate) owner: Owner,
     /// For each installed flow's name, the version of the application that contains the flow.
-    pub(crate) app_versions: BTreeMap<&'static str, u32>,
+    pub(crate) app_versions: BTreeMap<String, u32>,
 }
 
 /// The sessions of a flow, with their incoming messages and the current step's outgoing messages.

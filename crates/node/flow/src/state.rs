@@ -76,6 +76,7 @@ impl SharedState {
             misuse: None,
             yield_requested: false,
             in_round: false,
+            guest: GuestStatus::default(),
             output: StepOutput::default(),
         })))
     }
@@ -135,6 +136,8 @@ pub(crate) enum Suspension {
     Misuse(String),
     /// The flow has reached the limit on uncommitted operations and must checkpoint to continue.
     StepFull,
+    /// The flow has used up its time slice, and continues after other events without a commit.
+    Preempted,
     /// The flow waits for the node to perform a request, such as signing or a vault query.
     Host { commit_first: bool },
     /// The flow waits for a message or a timer.
@@ -169,6 +172,17 @@ struct StepOutput {
     locked: BTreeMap<StateRef, u32>,
 }
 
+/// The resource use and status of a flow that runs as WebAssembly.
+#[derive(Default)]
+pub(crate) struct GuestStatus {
+    pub(crate) memory_bytes: usize,
+    /// The fuel that the current poll has used.
+    pub(crate) fuel: u64,
+    pub(crate) is_preempted: bool,
+    /// True if the sandbox ended the flow, whose code therefore could not handle the error.
+    pub(crate) is_aborted: bool,
+}
+
 /// The mutable state on which a flow's operations act.
 pub(crate) struct FlowState {
     flow: FlowId,
@@ -196,12 +210,22 @@ pub(crate) struct FlowState {
     /// True during a round, whose operations share one sequence number and have no journal entries.
     /// See [`Context::begin_round`](crate::Context::begin_round).
     in_round: bool,
+    guest: GuestStatus,
     output: StepOutput,
 }
 
 impl FlowState {
     pub(crate) fn flow(&self) -> FlowId {
         self.flow
+    }
+
+    pub(crate) fn guest(&mut self) -> &mut GuestStatus {
+        &mut self.guest
+    }
+
+    /// Returns the number of operations that the flow has performed or replayed.
+    pub(crate) fn operations(&self) -> u32 {
+        self.next_sequence
     }
 
     pub(crate) fn sessions(&mut self) -> &mut SessionTable {
@@ -287,6 +311,7 @@ impl FlowState {
         self.availability = Arc::clone(availability);
         self.now = self.now.max(now);
         self.yield_requested = false;
+        (self.guest.fuel, self.guest.is_preempted) = (0, false);
     }
 
     /// Returns the number of recorded operations that the flow has not replayed yet.
@@ -304,6 +329,7 @@ impl FlowState {
         let has_output = has_recordings || !self.output.entries.is_empty();
         let needs_commit = !is_stored || has_output || self.sessions.is_dirty();
         match self.pending.as_ref().map(|pending| &pending.condition) {
+            None if self.guest.is_preempted => Suspension::Preempted,
             None if self.yield_requested => Suspension::StepFull,
             None => Suspension::Misuse(
                 "the flow awaited something that is not a flow operation; move that work into a \
@@ -659,6 +685,7 @@ impl FlowState {
                 Some(party) => Reply::Party(party.clone()),
                 None => unknown(format!("the party with key {key}")),
             },
+            Request::Members => Reply::Parties(self.network.members()),
             Request::Notaries => Reply::Notaries(self.network.notaries.clone()),
             Request::NodesOf(party) => Reply::Names(self.network.nodes_of(&party)),
             Request::Services => {
@@ -675,6 +702,14 @@ impl FlowState {
             Request::Settings(app) => {
                 let settings = self.network.app_settings.get(&app);
                 Reply::Json(settings.map_or_else(|| "{}".to_owned(), ToString::to_string))
+            }
+            // Such a signature would count as notarisation without a double-spend check.
+            Request::Host(HostRequest::Sign { by, .. })
+                if self.sessions.header().package.is_some()
+                    && by.iter().any(|key| self.network.is_notary_key(key)) =>
+            {
+                let reason = "a loaded application may not sign with a notary's key";
+                Reply::Failed(FlowError::internal(reason))
             }
             Request::Host(mut request) => {
                 let me = &self.sessions.header().me.owning_key;

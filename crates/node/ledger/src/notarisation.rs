@@ -7,10 +7,7 @@
 
 mod statement;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::collections::BTreeSet;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{
@@ -21,6 +18,7 @@ use serde::{Deserialize, Serialize};
 pub use self::statement::{
     NotaryStatus, NotaryStatusRequest, RequestDigest, SignedNotaryStatus, SignedRefusal,
 };
+pub use crate::notary_error::{ConsumingTx, NotaryError};
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
     component::{Component, ComponentGroup},
@@ -28,11 +26,11 @@ use crate::{
         MAX_INPUTS, MAX_NOTARISATION_DEPENDENCIES, MAX_REASON_BYTES, MAX_REFERENCES,
         MAX_SIGNATURES, MAX_VALUE_BYTES, PLATFORM_VERSION,
     },
-    reference::{HashedTxId, StateRef, TxId},
+    reference::{StateRef, TxId},
     signature::{SignaturePurpose, TransactionSignature},
     signed_transaction::SignedTransaction,
     tear_off::{FilteredTransaction, TearOffError},
-    time::{TimeWindow, Timestamp},
+    time::TimeWindow,
     transaction::WireTransaction,
 };
 
@@ -274,30 +272,6 @@ impl NotarisationMessage {
 
 serde_as_base64!(NotarisationMessage);
 
-/// The cause of a notarisation conflict on one state: the transaction that already consumed it.
-#[derive(
-    Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize,
-)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ConsumingTx {
-    /// The hashed ID of the transaction that consumed the state. The ID itself would let the
-    /// requester follow the state's successors.
-    #[serde(alias = "tx")]
-    pub tx_hash: HashedTxId,
-    /// True if the rejected transaction used the state as a reference state and not as an input.
-    pub as_reference: bool,
-}
-
-impl ConsumingTx {
-    /// Describes a conflict with transaction `tx`.
-    pub fn new(tx: TxId, as_reference: bool) -> Self {
-        Self {
-            tx_hash: HashedTxId::of(&tx),
-            as_reference,
-        }
-    }
-}
-
 /// A notary's response to a notarisation request.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -356,131 +330,5 @@ impl NotarisationResponse {
             _ => return Ok(response),
         };
         Err(DecodeError::invalid(WHAT, reason))
-    }
-}
-
-/// The reason why a notary did not sign a transaction.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    thiserror::Error,
-)]
-#[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
-#[non_exhaustive]
-pub enum NotaryError {
-    /// Other transactions have already consumed some of the states. This error is permanent.
-    #[error(
-        "transaction {tx} uses states that are already consumed: {}",
-        ConflictSummary(consumed)
-    )]
-    Conflict {
-        /// The ID of the rejected transaction.
-        tx: TxId,
-        /// The conflicting states, each with the transaction that consumed it.
-        consumed: BTreeMap<StateRef, ConsumingTx>,
-    },
-    /// The notary's current time is outside the transaction's time window. A retry can help only if
-    /// the window has not started yet.
-    #[error("the notary's time {now} is outside the transaction's time window {window}")]
-    TimeWindowInvalid {
-        /// The time window of the transaction.
-        window: TimeWindow,
-        /// The notary's time when it checked the request.
-        now: Timestamp,
-    },
-    /// The transaction or tear-off sent to the notary is invalid. This error is permanent.
-    #[error("the notary found the transaction invalid: {0}")]
-    TransactionInvalid(String),
-    /// The request does not carry a valid signature from the requester. This error is permanent.
-    #[error("the notary rejected the signature of the request: {0}")]
-    RequestSignatureInvalid(String),
-    /// The transaction specifies a different notary. This error is permanent.
-    #[error(
-        "the request was sent to notary {asked}, but the transaction's notary is {}",
-        wanted.as_ref().map_or("none".to_owned(), Party::to_string)
-    )]
-    WrongNotary {
-        /// The notary that the transaction specifies, if any.
-        wanted: Option<Party>,
-        /// The notary that received the request.
-        asked: Party,
-    },
-    /// The notary is overloaded. The requester should retry after a delay.
-    #[error("the notary is overloaded; retry in {retry_after_millis} ms")]
-    Overloaded {
-        /// The suggested delay before a retry, in milliseconds.
-        retry_after_millis: u64,
-    },
-    /// A notary failure that no other variant covers. Retrying the request may succeed.
-    #[error("the notary cannot process the request: {0}")]
-    General(String),
-}
-
-impl NotaryError {
-    /// Cuts the error's text to [`MAX_REASON_BYTES`].
-    pub(crate) fn truncate(&mut self) {
-        if let Self::TransactionInvalid(reason)
-        | Self::RequestSignatureInvalid(reason)
-        | Self::General(reason) = self
-        {
-            reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-        }
-    }
-
-    /// Returns true if the error proves that no node of the notary can ever notarise the
-    /// transaction.
-    pub fn is_final(&self) -> bool {
-        match self {
-            Self::Conflict { .. }
-            | Self::TransactionInvalid(_)
-            | Self::RequestSignatureInvalid(_)
-            | Self::WrongNotary { .. } => true,
-            // Another notary node may have accepted the request within the time window.
-            Self::TimeWindowInvalid { .. } | Self::Overloaded { .. } | Self::General(_) => false,
-        }
-    }
-
-    /// Returns true if retrying the same request later may succeed.
-    pub fn is_transient(&self) -> bool {
-        match self {
-            Self::Overloaded { .. } | Self::General(_) => true,
-            Self::TimeWindowInvalid { window, now } => {
-                window.from().is_some_and(|from| *now < from)
-            }
-            _ => false,
-        }
-    }
-}
-
-/// Formats the first few conflicting states of a rejected transaction, followed by a count of the
-/// rest.
-struct ConflictSummary<'a>(&'a BTreeMap<StateRef, ConsumingTx>);
-
-impl fmt::Display for ConflictSummary<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const MAX_LISTED: usize = 3;
-        for (index, (state, by)) in self.0.iter().take(MAX_LISTED).enumerate() {
-            let separator = if index == 0 { "" } else { ", " };
-            let reference = if by.as_reference {
-                " (used as a reference state)"
-            } else {
-                ""
-            };
-            let hash = by.tx_hash;
-            write!(
-                f,
-                "{separator}{state} by the transaction with the hashed id {hash}{reference}"
-            )?;
-        }
-        match self.0.len().checked_sub(MAX_LISTED) {
-            Some(more) if more > 0 => write!(f, ", and {more} more"),
-            _ => Ok(()),
-        }
     }
 }

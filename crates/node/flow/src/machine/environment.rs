@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_ledger::Timestamp;
 
+use super::guest_memory::GuestMemory;
 use super::interface::{Action, Limits, RetryPolicy};
 use crate::availability::Availability;
 use crate::commit::InboxId;
@@ -24,6 +25,7 @@ pub(super) struct Environment {
     pub(super) retries: RetryPolicy,
     /// The memory used by pending messages and suspended flows, in bytes.
     pub(super) memory_budget: Quota,
+    pub(super) guest_memory: GuestMemory,
     /// The bytes stored on behalf of each peer's flows. There is a quota per peer but no overall
     /// limit.
     pub(super) storage_usage: Quota,

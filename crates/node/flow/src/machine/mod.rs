@@ -46,6 +46,7 @@
 //! the flows in a [`FlowTable`]. Each flow's own state transitions are in [`FlowInstance`].
 
 mod environment;
+mod guest_memory;
 mod held;
 mod instance;
 mod interface;
@@ -53,7 +54,7 @@ mod routing;
 mod table;
 mod takeover;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_identity::{HmacKey, X500Name};
@@ -67,13 +68,13 @@ use crate::mailbox::Mailboxes;
 use crate::message::{Owner, SessionMessage};
 use crate::network::NetworkView;
 use crate::quota::Quota;
-use crate::registry::{BodyError, FlowRegistry};
-use crate::session::{SenderInfo, SessionTable};
+use crate::registry::FlowRegistry;
+use crate::session::SenderInfo;
 use crate::standard;
-use crate::state::SharedState;
 use crate::trace::FlowTrace;
 
 use environment::Environment;
+use guest_memory::GuestMemory;
 use held::HeldSessions;
 use instance::{Command, FlowInstance, Lifecycle};
 pub use interface::{
@@ -114,6 +115,7 @@ impl Machine {
             message_budget: Quota::new(limits.waiting_messages),
             env: Environment {
                 memory_budget: Quota::new(limits.waiting_bytes),
+                guest_memory: GuestMemory::new(limits.waiting_bytes),
                 storage_usage: Quota::new(usize::MAX),
                 sender: Arc::new(SenderInfo {
                     owner,
@@ -236,6 +238,24 @@ impl Machine {
 
     /// Checks that a client may now start the flow named `class` with these JSON arguments.
     pub fn check_start(&self, class: &str, arguments: &str) -> Result<(), FlowStartError> {
+        self.check_new_flow(class, arguments, self.env.registry.is_startable(class))
+    }
+
+    /// Like [`Self::check_start`], but also accepts a flow that clients may not start.
+    pub fn check_scheduled_start(
+        &self,
+        class: &str,
+        arguments: &str,
+    ) -> Result<(), FlowStartError> {
+        self.check_new_flow(class, arguments, self.env.registry.has_flow(class))
+    }
+
+    fn check_new_flow(
+        &self,
+        class: &str,
+        arguments: &str,
+        is_allowed: bool,
+    ) -> Result<(), FlowStartError> {
         if self.draining {
             return Err(FlowStartError::Draining);
         }
@@ -246,26 +266,20 @@ impl Machine {
         if self.flows.in_category(category) >= limit {
             return Err(FlowStartError::Busy { limit });
         }
-        if !self.env.registry.is_startable(class) {
+        if !is_allowed {
             let known: Vec<_> = self.env.registry.startable().collect();
             return Err(FlowStartError::UnknownFlow {
                 class: class.to_owned(),
                 known: known.join(", "),
             });
         }
-        // Check the arguments by creating a body that is never polled.
-        let env = &self.env;
-        let header = FlowHeader::new(env.network.me.clone(), None);
-        let sessions = SessionTable::new(Arc::clone(&env.sender), header, Mailboxes::default());
-        let (flow, network) = (FlowId::from_bytes([0; 16]), Arc::clone(&env.network));
-        let state = SharedState::new(flow, env.now, [0; 32], network, sessions, VecDeque::new());
-        match env.registry.start(class, arguments, &state) {
-            Err(BodyError::Arguments(error)) => Err(FlowStartError::InvalidArguments {
+        self.env
+            .registry
+            .check_arguments(class, arguments)
+            .map_err(|error| FlowStartError::InvalidArguments {
                 class: class.to_owned(),
                 reason: error.to_string(),
-            }),
-            _ => Ok(()),
-        }
+            })
     }
 
     /// Returns the time at which the next [`Event::Tick`] is due.
@@ -390,6 +404,10 @@ impl Machine {
             } => {
                 if flows.get(flow).is_none() {
                     let mut header = FlowHeader::new(env.network.me.clone(), trace);
+                    header.package = env
+                        .registry
+                        .current_package(&start.class)
+                        .map(|it| it.hash());
                     let keyed = self.client_tag_key.as_ref().zip(start.client_id.as_ref());
                     header.client_tag = keyed.map(|(key, id)| ClientTag::new(key, id));
                     let mailboxes = Mailboxes::default();
@@ -467,6 +485,10 @@ impl Machine {
                 Some((at, flow)) if at <= self.env.now => {
                     self.flows
                         .update(flow, |instance| instance.on_timer(&mut self.env));
+                    // The flow has used a whole time slice, so other events go first.
+                    if self.flows.get(flow).is_some_and(FlowInstance::is_preempted) {
+                        break;
+                    }
                 }
                 _ => break,
             }

@@ -193,6 +193,7 @@ impl Machine {
             .trace
             .map(|parent| FlowTrace::new(flow, Some(parent)));
         let mut header = FlowHeader::new(me, trace);
+        header.package = self.env.registry.responder_package(&class);
         let mut session = SessionState::new(peer.clone(), class.clone(), false);
         session.peer_client_tag = delivery.client_tag;
         // A confirmation only detects that the peer has lost the session. The peer's session reset

@@ -26,7 +26,7 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId, canonical};
 use crate::context::Session;
 use crate::error::FlowError;
 
-pub use receive::{ReceivedTransaction, receive_transaction};
+pub use receive::receive_transaction;
 pub(super) use receive::{accept, accept_keeping, receive_and_verify, resolve_backchain};
 pub use send::send_transaction;
 pub(super) use send::{ServedBackchain, offer};

@@ -9,7 +9,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_identity::{PublicKey, X500Name};
-use quorate_ledger::SignedTransaction;
 use quorate_ledger::network::SignedNodeInfo;
 use serde::{Deserialize, Serialize};
 
@@ -41,17 +40,6 @@ pub enum NodeInfoRequest {
     /// ones. Returns a `Result<BTreeSet<X500Name>, String>` with the names of the imported nodes or
     /// the reason why a node info is untrusted.
     Learn(Vec<SignedNodeInfo>),
-}
-
-/// Returns the keys of all parties to a transaction: its output participants, its signers and its
-/// notary.
-pub fn parties_of(transaction: &SignedTransaction) -> BTreeSet<PublicKey> {
-    let wire = transaction.wire();
-    let participants = wire.outputs().iter().flat_map(|state| &state.participants);
-    let notary = wire.notary().map(|notary| &notary.owning_key);
-    let mut keys: BTreeSet<PublicKey> = participants.chain(notary).cloned().collect();
-    keys.extend(transaction.required_signers());
-    keys
 }
 
 /// Offers the peer the node infos of the owners of `keys`, skipping keys that this node does not

@@ -12,15 +12,17 @@
 //! | [`notarise`] | the notary service |
 //! | [`send_identities`] | [`receive_identities`] |
 //!
-//! [`StandardApp`] is installed on every node. It provides notary changes, the system flows and the
-//! responder of a validating notary.
+//! [`StandardApp`] is installed on every node. It provides notary changes, contract upgrades, the
+//! system flows and the responder of a validating notary.
 
 mod backchain;
+mod contract_upgrade;
 mod finality;
 mod identities;
 mod notarise;
 mod notary_change;
 mod notary_check;
+mod portable;
 mod recovery;
 mod self_check;
 mod signatures;
@@ -29,20 +31,21 @@ use std::sync::Arc;
 
 use quorate_ledger::Contract;
 
-use crate::context::Flow;
+use crate::api::Flow;
 use crate::registry::{App, FlowRegistry};
 
 pub use backchain::{
-    AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, ReceivedTransaction, dependencies_of,
-    receive_transaction, send_transaction, topological_sort,
+    AncestorWalk, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, dependencies_of, receive_transaction,
+    send_transaction, topological_sort,
 };
+pub use contract_upgrade::{CONTRACT_UPGRADE, UpgradeRequest};
 pub use finality::{finalise, receive_finality, receive_finality_if};
 pub use identities::{
-    MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, parties_of, receive_identities, send_identities,
+    MAX_INTRODUCED, NODE_INFOS, NodeInfoRequest, receive_identities, send_identities,
 };
 pub use notarise::{NOTARISE, VALIDATING_NOTARISE, notarise};
-pub use notary_change::ChangeNotary;
 pub use notary_check::{CheckNotary, NotaryCheckResult};
+pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};
 pub use recovery::{EXPIRY_GRACE_PERIOD, FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
@@ -72,11 +75,13 @@ impl App for StandardApp {
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry
             .flow_with_schema::<ChangeNotary>()
+            .flow_with_schema::<UpgradeContract>()
             .flow_with_schema::<SelfCheck>()
             .flow_with_schema::<RecoverFinality>()
             .flow_with_schema::<CheckNotary>()
             .responder::<self_check::Echo>()
             .responder::<notary_change::ChangeNotaryResponder>()
+            .responder::<contract_upgrade::UpgradeContractResponder>()
             .responder::<notarise::ValidatingNotarise>();
     }
 }

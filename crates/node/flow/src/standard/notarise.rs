@@ -9,9 +9,10 @@ use quorate_ledger::{
     NotaryError, RequestDigest, RequestSignature, SignedTransaction, TransactionSignature,
 };
 
+use crate::api::Responder;
 use crate::availability::Backoff;
 use crate::commit::{Finality, StatesToRecord};
-use crate::context::{Context, Responder, Session};
+use crate::context::{Context, Session};
 use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
@@ -288,7 +289,9 @@ impl Responder for ValidatingNotarise {
             return Err(session.malformed("a notarisation request", detail));
         }
         let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
-        let verification = resolved.verify(&ctx, SignaturePolicy::AllButNotary).await;
+        let verification = resolved
+            .verify(&ctx, &session, SignaturePolicy::AllButNotary)
+            .await;
         accept(&session).await?;
         let invalid = match verification {
             Ok(()) => {

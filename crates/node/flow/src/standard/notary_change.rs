@@ -2,32 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use quorate_identity::{PublicKey, X500Name};
+use quorate_identity::PublicKey;
 use quorate_ledger::vault::Criteria;
-use quorate_ledger::{SignedTransaction, StateRef, TransactionState, TxId, notary_change};
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use quorate_ledger::{SignedTransaction, TransactionState, TxId, notary_change};
 
+use crate::api::{Flow, Responder};
 use crate::commit::StatesToRecord;
-use crate::context::{Context, Flow, Responder, Session};
+use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::LockTarget;
+use crate::standard::ChangeNotary;
 use crate::standard::finality::{finalise, receive_finality};
 use crate::standard::signatures::{add_signatures, collect_signatures, sign_transaction};
 
 /// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
-
-/// A flow that moves states to another notary. Every participant's node is asked to sign, and
-/// agrees if the initiator is also a participant and the new notary belongs to the network.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct ChangeNotary {
-    /// The states to move. They must all have the same current notary.
-    pub states: Vec<StateRef>,
-    /// The legal name of the new notary.
-    pub notary: X500Name,
-}
 
 impl Flow for ChangeNotary {
     const NAME: &'static str = "quorate.ChangeNotary";

@@ -7,7 +7,8 @@ use quorate_ledger::{NotarisationRequest, TimeWindow, TransactionBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::context::{Context, Flow};
+use crate::api::Flow;
+use crate::context::Context;
 use crate::error::FlowError;
 use crate::standard::notarise::{is_validating, send_request, verify_response};
 use crate::standard::recovery::build_probe;

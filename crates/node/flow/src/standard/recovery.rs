@@ -18,8 +18,9 @@ use quorate_ledger::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use crate::api::Flow;
 use crate::commit::{Finality, StatesToRecord};
-use crate::context::{Context, Flow};
+use crate::context::Context;
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
 use crate::standard::notarise::notarise_within;

@@ -4,7 +4,8 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::context::{Context, Flow, Responder, Session};
+use crate::api::{Flow, Responder};
+use crate::context::{Context, Session};
 use crate::error::FlowError;
 
 /// A flow that sends a message to its own node and waits for the echo.

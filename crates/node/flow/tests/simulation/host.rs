@@ -101,6 +101,7 @@ pub(crate) fn handle_request(
             attachments,
             recorded,
             signatures,
+            ..
         } => {
             verify(
                 store,

@@ -15,9 +15,10 @@ use crate::header::FlowHeader;
 use crate::ids::FlowId;
 use crate::journal::Entry;
 use crate::machine::environment::Environment;
+use crate::machine::guest_memory::Demand;
 use crate::mailbox::Mailboxes;
 use crate::quota::{Permit, Quota};
-use crate::registry::{Body, BodyError, panic_text};
+use crate::registry::{BodyError, FlowFuture, FlowInput, panic_text};
 use crate::session::SessionTable;
 use crate::state::{FlowState, SharedState};
 
@@ -37,9 +38,11 @@ pub(super) struct FlowBody(Residency);
 enum Residency {
     Loaded {
         state: SharedState,
-        future: Body,
+        future: FlowFuture,
         /// The share of the memory budget that the suspended flow holds while it stays in memory.
         permit: Option<Permit>,
+        /// Counts the flow's WebAssembly memory towards the limit of its package.
+        guest_permit: Option<Permit>,
     },
     Unloaded {
         mailboxes: Mailboxes,
@@ -106,18 +109,25 @@ impl FlowBody {
         replay: VecDeque<Entry>,
         env: &Environment,
     ) -> Result<(), BodyError> {
+        let (package, accepted) = (header.package, header.accepted());
         let sessions = SessionTable::new(Arc::clone(&env.sender), header, Mailboxes::default());
         let network = Arc::clone(&env.network);
         let state = SharedState::new(flow, env.now, seed, network, sessions, replay);
-        let future = match &start.origin {
-            Origin::Peer { name } => env.registry.respond(&start.class, name, &state)?,
-            _ => env.registry.start(&start.class, &start.arguments, &state)?,
+        let ctx = crate::Context::new(state.clone());
+        let input = match &start.origin {
+            Origin::Peer { name } => {
+                let id = accepted.ok_or(BodyError::NoInitiatingSession)?;
+                FlowInput::Session(ctx.attach_session(id, name.clone()))
+            }
+            _ => FlowInput::Arguments(start.arguments.clone()),
         };
+        let future = env.registry.create(package, &start.class, input, &ctx)?;
         *state.lock().sessions().mailboxes() = self.with_mailboxes(mem::take);
         self.0 = Residency::Loaded {
             state,
             future,
             permit: None,
+            guest_permit: None,
         };
         Ok(())
     }
@@ -156,6 +166,28 @@ impl FlowBody {
         })
     }
 
+    /// Charges the flow's WebAssembly memory to its package. Returns false if the memory has grown
+    /// and the package is over its limit.
+    pub(super) fn charge_guest_memory(&mut self, env: &mut Environment) -> bool {
+        let Residency::Loaded {
+            state,
+            guest_permit,
+            ..
+        } = &mut self.0
+        else {
+            return true;
+        };
+        let mut state = state.lock();
+        let size = state.guest().memory_bytes;
+        let has_grown = size > guest_permit.as_ref().map_or(0, Permit::size);
+        let Some(package) = state.sessions().header().package.filter(|_| has_grown) else {
+            return true;
+        };
+        let usage = env.guest_memory.usage(package);
+        usage.resize(guest_permit, &env.network.me.name, size);
+        env.guest_memory.allows(package, Demand::Grow)
+    }
+
     /// Charges a suspended flow's memory to the budget share of `party`, or drops the flow from
     /// memory if it does not fit.
     pub(super) fn reserve_memory_or_evict(
@@ -164,10 +196,11 @@ impl FlowBody {
         party: &X500Name,
         journal_bytes: usize,
     ) {
-        let Residency::Loaded { permit, .. } = &mut self.0 else {
+        let Residency::Loaded { permit, state, .. } = &mut self.0 else {
             return;
         };
-        budget.resize(permit, party, BODY_OVERHEAD_BYTES + journal_bytes);
+        let size = BODY_OVERHEAD_BYTES + journal_bytes + state.lock().guest().memory_bytes;
+        budget.resize(permit, party, size);
         if permit.is_none() {
             let description = self.waiting_for().unwrap_or_default();
             self.unload();

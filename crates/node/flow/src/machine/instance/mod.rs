@@ -20,6 +20,7 @@ use quorate_identity::X500Name;
 use quorate_ledger::{Timestamp, TxId};
 
 use super::environment::Environment;
+use super::guest_memory::{Demand, MEMORY_RETRY_INTERVAL};
 use super::held::{self, Delivery, DeliveryQueue};
 use super::interface::{Action, FlowView, TransientFailure};
 use super::takeover::StoredHeader;
@@ -27,7 +28,7 @@ use crate::commit::{
     Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit, TimelineEvent,
     TimelineKind,
 };
-use crate::doubt::{Stage, UnknownOutcome};
+use crate::doubt::{Commitments, Stage, UnknownOutcome};
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
 use crate::ids::{FlowId, SessionId};
@@ -73,6 +74,8 @@ pub(super) struct FlowInstance {
     progress: Option<String>,
     hospital_record: Option<HospitalRecord>,
     timer: Option<Timestamp>,
+    /// True while the flow is unloaded because its package is over its memory limit.
+    awaits_memory: bool,
     body: FlowBody,
     commits: Commits,
     loads: Loads,
@@ -194,6 +197,7 @@ impl FlowInstance {
             progress: None,
             hospital_record: None,
             timer: None,
+            awaits_memory: false,
             body: FlowBody::unloaded(Mailboxes::default()),
             commits,
             loads: Loads::default(),
@@ -252,6 +256,10 @@ impl FlowInstance {
         let Some(header) = self.commits.header().cloned() else {
             return;
         };
+        if !self.has_memory(env) {
+            return self.wait_for_memory(env);
+        }
+        self.awaits_memory = false;
         let (id, seed) = (self.id, self.seed);
         match self.body.load(id, &self.start, header, seed, replay, env) {
             Ok(()) => self.resume(env),
@@ -265,6 +273,25 @@ impl FlowInstance {
         self.host.abandon();
         self.loads.cancel();
         self.timer = None;
+        self.awaits_memory = false;
+    }
+
+    /// Returns false if the flow's package uses too much memory to load this flow now.
+    fn has_memory(&self, env: &Environment) -> bool {
+        let demand = match self.commits.is_stored() || self.is_responder() {
+            true => Demand::Resume,
+            false => Demand::Start,
+        };
+        let package = self.commits.header().and_then(|header| header.package);
+        package.is_none_or(|package| env.guest_memory.allows(package, demand))
+    }
+
+    /// Discards the flow's uncommitted changes, as a crash would, and schedules its replay.
+    fn wait_for_memory(&mut self, env: &Environment) {
+        self.unload();
+        self.status = FlowStatus::Runnable;
+        self.awaits_memory = true;
+        self.timer = Some(env.now + MEMORY_RETRY_INTERVAL);
     }
 
     fn charge_storage(&mut self, env: &Environment) {
@@ -283,7 +310,8 @@ impl FlowInstance {
         self.timer = None;
         match self.body.poll(env) {
             None => {}
-            Some(Polled::Suspended) => self.suspend(env),
+            Some(Polled::Suspended) if self.body.charge_guest_memory(env) => self.suspend(env),
+            Some(Polled::Suspended) => self.wait_for_memory(env),
             Some(Polled::Finished(result)) => self.finish(result, env),
             Some(Polled::NeedsOperator(reason)) => self.hospitalise(&reason, env),
         }
@@ -306,6 +334,10 @@ impl FlowInstance {
         };
         let (status, after) = match suspension {
             Suspension::Misuse(reason) => return self.hospitalise(&reason, env),
+            Suspension::Preempted => {
+                self.timer = Some(env.now);
+                return;
+            }
             Suspension::StepFull => (FlowStatus::Runnable, AfterCommit::Continue),
             Suspension::Host { commit_first: true } => (FlowStatus::Runnable, AfterCommit::Execute),
             Suspension::Host { .. } => return self.dispatch_host_request(env),
@@ -323,7 +355,11 @@ impl FlowInstance {
     }
 
     fn finish(&mut self, result: Result<String, FlowError>, env: &mut Environment) {
+        let mut commitments = Commitments::default();
         if let Some(mut state) = self.body.state() {
+            if state.guest().is_aborted {
+                commitments = state.sessions().header().commitments();
+            }
             state.sessions().close_all(|peer| match &result {
                 Ok(_) => SessionMessage::End,
                 Err(error) => SessionMessage::Error {
@@ -335,6 +371,14 @@ impl FlowInstance {
         // succeed, and the outcome must not depend on step boundaries.
         let (status, outcome) = match result {
             Ok(result) => (FlowStatus::Completed, FlowOutcome::Completed { result }),
+            // As after a kill, a client that took the flow for failed could pay twice.
+            Err(error) if !commitments.is_empty() => {
+                let unknown = UnknownOutcome {
+                    reason: error.to_string(),
+                    transactions: commitments,
+                };
+                (FlowStatus::Killed, FlowOutcome::Unknown(unknown))
+            }
             Err(error) => {
                 let error =
                     serde_json::to_string(&error).expect("a flow error always serialises to JSON");
@@ -493,8 +537,17 @@ impl FlowInstance {
         self.timer = None;
         match self.pending_host_request() {
             Some(_) => self.dispatch_host_request(env),
-            None => self.resume_if_due(env),
+            None if self.is_preempted() => self.advance(env),
+            None if !self.awaits_memory => self.resume_if_due(env),
+            None if self.has_memory(env) => self.on_command(Command::Retry, env),
+            None => self.wait_for_memory(env),
         }
+    }
+
+    /// Returns true if the flow has used up a time slice and continues at the next tick.
+    pub(super) fn is_preempted(&self) -> bool {
+        let state = self.body.state();
+        state.is_some_and(|mut state| state.guest().is_preempted)
     }
 
     /// Returns true if the flow may be waiting for a notary worker that matches `predicate`. A flow
@@ -841,7 +894,10 @@ impl FlowInstance {
             status: self.status,
             is_committing: self.commits.in_progress(),
             progress: self.progress.clone(),
-            waiting_for: self.body.waiting_for(),
+            waiting_for: match self.awaits_memory {
+                true => Some("other flows of its application to release memory".to_owned()),
+                false => self.body.waiting_for(),
+            },
             started_at: self.start.started_at,
             since: self.since,
             hospital_reason: record.map(|record| record.reason.clone()),

@@ -452,7 +452,13 @@ impl Download {
         }
         let verified = self.transactions(staged.into_keys().collect()).await?;
         self.ctx
-            .verify_with_staged(verified, transaction, dependencies, policy)
+            .verify_with_staged(
+                Some(&self.session),
+                verified,
+                transaction,
+                dependencies,
+                policy,
+            )
             .await
     }
 

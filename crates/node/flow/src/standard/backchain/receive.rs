@@ -13,13 +13,7 @@ use crate::commit::{Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::journal::SignaturePolicy;
-
-/// A received and verified transaction whose backchain is recorded.
-#[derive(Debug, Clone)]
-pub struct ReceivedTransaction {
-    /// The transaction that the peer sent.
-    pub transaction: SignedTransaction,
-}
+use crate::standard::ReceivedTransaction;
 
 /// An offered transaction with the part of its backchain that was missing from the store.
 pub(in crate::standard) struct ResolvedOffer {
@@ -66,7 +60,7 @@ pub(in crate::standard) async fn receive_and_verify(
     };
     let mut received = resolve_backchain(ctx, session, transaction, ancestors).await?;
     let policy = signatures(&received.transaction);
-    received.verify(ctx, policy).await?;
+    received.verify(ctx, session, policy).await?;
     Ok(received)
 }
 
@@ -114,11 +108,13 @@ impl ResolvedOffer {
     pub(in crate::standard) async fn verify(
         &mut self,
         ctx: &Context,
+        session: &Session,
         policy: SignaturePolicy,
     ) -> Result<(), FlowError> {
         match &mut self.backchain {
             Backchain::Held(held) => {
-                ctx.verify_with(&self.transaction, held.clone(), policy)
+                let (sender, held) = (Some(session), held.clone());
+                ctx.verify_with_staged(sender, Vec::new(), &self.transaction, held, policy)
                     .await
             }
             Backchain::Staged(download) => Box::pin(download.verify(policy)).await,

@@ -1,5 +1,6 @@
 //! The request and the result of [`Context::select_states`](crate::Context::select_states).
 
+use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_ledger::vault::Criteria;
 use quorate_ledger::{StateAndRef, StateRef};
 use serde::{Deserialize, Serialize};
@@ -8,7 +9,7 @@ use super::borsh_base64;
 use crate::ids::FlowId;
 
 /// A request to soft-lock fungible states, such as coins, that together cover an amount.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SelectionRequest {
     /// The criteria, in order of preference. All selected states match the same one of them.
     pub alternatives: Vec<Criteria>,
@@ -29,7 +30,7 @@ pub struct SelectionRequest {
 }
 
 /// The result of a [`SelectionRequest`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, BorshSerialize, BorshDeserialize)]
 pub enum Selection {
     /// The amount is covered.
     Locked(Selected),
@@ -39,7 +40,9 @@ pub enum Selection {
 }
 
 /// The states that a selection has soft-locked, with advice on splitting and merging states.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Default, PartialEq, Serialize, Deserialize, BorshSerialize, BorshDeserialize,
+)]
 pub struct Selected {
     /// The locked states, oldest first.
     #[serde(with = "borsh_base64")]
@@ -54,7 +57,9 @@ pub struct Selected {
 
 /// The unconsumed states that matched one alternative of a failed selection. Amounts are in the
 /// unit of the summed column, and saturate at `i64::MAX`.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, BorshSerialize, BorshDeserialize,
+)]
 pub struct Shortage {
     /// The sum of all unlocked states.
     pub available: i64,
@@ -67,12 +72,16 @@ pub struct Shortage {
     pub holders: Vec<FlowId>,
     /// The number of flows that hold those locks, including any that `holders` omits.
     pub holder_count: usize,
+    /// Whether further states match but have a retired contract. They are never selected, and the
+    /// sums omit them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_retired: bool,
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{HostRequest, Reply, Request};
     use super::*;
+    use crate::journal::{HostRequest, Reply, Request};
 
     #[test]
     fn fingerprint_and_replies_are_stable() {

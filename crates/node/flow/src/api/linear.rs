@@ -1,0 +1,87 @@
+//! Creates and looks up the IDs of linear states.
+
+use std::collections::BTreeSet;
+
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
+use quorate_ledger::{LinearState, SignedTransaction, StateAndRef, UniqueId};
+
+use super::Context;
+use crate::error::FlowError;
+
+/// Maximum number of linear IDs in one vault query.
+const IDS_PER_QUERY: usize = 100;
+
+impl Context {
+    /// Returns an unpredictable ID for a new [`LinearState`]. A replay returns the same ID.
+    pub async fn unique_id(&self) -> Result<UniqueId, FlowError> {
+        let mut bytes = [0; 16];
+        bytes.copy_from_slice(&self.entropy().await?[..16]);
+        Ok(UniqueId::from_bytes(bytes))
+    }
+
+    /// Returns the unconsumed vault state of type `S` with this linear ID, and its decoded value.
+    /// The application must declare
+    /// [`MappedSchema::linear`](quorate_ledger::schema::MappedSchema::linear) for `S`.
+    ///
+    /// # Errors
+    /// Returns [`FlowError::Unknown`] if there is no such state. Also fails if there are several,
+    /// because one may be a forgery. See [`Self::check_linear_ids`].
+    pub async fn linear_state<S: LinearState>(
+        &self,
+        id: UniqueId,
+    ) -> Result<(StateAndRef, S), FlowError> {
+        let state_type = S::TYPE;
+        match &self.linear_states(state_type, &[id]).await?[..] {
+            [] => Err(FlowError::unknown(format_args!(
+                "an unconsumed {state_type} with linear id {id}"
+            ))),
+            [state] => match state.read() {
+                Ok(value) => Ok((state.clone(), value)),
+                Err(error) => Err(FlowError::internal(error.to_string())),
+            },
+            [first, second, ..] => Err(FlowError::internal(format!(
+                "the linear id {id} is ambiguous: the unconsumed states {} and {} both have it; \
+                 select the {state_type} by its reference",
+                first.reference, second.reference
+            ))),
+        }
+    }
+
+    /// Refuses a transaction if an output of type `S` has the linear ID of an unconsumed vault
+    /// state that the transaction does not consume. Call it before accepting a peer's transaction.
+    ///
+    /// Two concurrent flows can both pass the check, so it protects only recorded states.
+    pub async fn check_linear_ids<S: LinearState>(
+        &self,
+        transaction: &SignedTransaction,
+    ) -> Result<(), FlowError> {
+        let (tx, wire) = (transaction.id(), transaction.wire());
+        let invalid = |reason| FlowError::Verification { tx, reason };
+        let ids: Vec<UniqueId> = match wire.outputs_of::<S>() {
+            Ok(outputs) => outputs.iter().map(S::linear_id).collect(),
+            Err(error) => return Err(invalid(error.to_string())),
+        };
+        let inputs: BTreeSet<_> = wire.inputs().iter().collect();
+        let is_other = |it: &StateAndRef| it.reference.tx != tx && !inputs.contains(&it.reference);
+        for ids in ids.chunks(IDS_PER_QUERY) {
+            if self.linear_states(S::TYPE, ids).await?.iter().any(is_other) {
+                let reason = format!("an output reuses the linear id of another {}", S::TYPE);
+                return Err(invalid(reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns unconsumed states with these IDs: one more than there are IDs, at most.
+    async fn linear_states(
+        &self,
+        state_type: &str,
+        ids: &[UniqueId],
+    ) -> Result<Vec<StateAndRef>, FlowError> {
+        let criteria = Criteria::of_type(state_type).and(Criteria::LinearIds(ids.to_vec()));
+        let mut query = VaultQuery::new(criteria);
+        query.page = PageRequest::first(ids.len() as u32 + 1);
+        let states = self.query(query).await?.states;
+        Ok(states.into_iter().map(|found| found.state).collect())
+    }
+}

@@ -1,0 +1,158 @@
+//! Installed packages depend on these encodings. Only append to the golden file.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+
+use borsh::BorshSerialize;
+use quorate_app_test::party;
+use quorate_flow::abi::{Call, Input, Json, Resume, Start};
+use quorate_flow::{
+    App, Finality, FlowError, FlowId, LockTarget, Selected, Selection, SelectionRequest, Shortage,
+    SignaturePolicy, StatesToRecord,
+};
+use quorate_identity::SecureHash;
+use quorate_ledger::canonical::encode;
+use quorate_ledger::schema::ColumnValue;
+use quorate_ledger::vault::{Criteria, VaultQuery};
+use quorate_ledger::{Attachment, StateRef};
+use serde_json::json;
+
+use super::{FIRST, FLOW, SLEEP, finish, issue, open, script};
+
+/// Returns one call of each kind.
+pub(super) fn calls() -> Vec<Call> {
+    let (transaction, alice) = (issue("Alice"), || party("Alice"));
+    let (tx, id, keys) = (
+        || transaction.clone(),
+        transaction.id(),
+        || vec![alice().owning_key],
+    );
+    let (refs, states) = (|| vec![StateRef::new(id, 0)], StatesToRecord::OnlyRelevant);
+    let attachment = Attachment::new(vec![1]).unwrap().id();
+    let selection = SelectionRequest {
+        alternatives: vec![Criteria::All],
+        schema: "evil".into(),
+        column: "amount".into(),
+        at_least: 1,
+        max_states: 2,
+        wait: true,
+    };
+    vec![
+        finish("1"),
+        Call::Checked(Err(Json(FlowError::failed("no")))),
+        open(FLOW),
+        Call::Send(FIRST, vec![1]),
+        Call::Receive(FIRST),
+        Call::Close(FIRST),
+        Call::Now,
+        SLEEP,
+        Call::Entropy,
+        Call::Party(alice().name),
+        Call::PartyOfKey(alice().owning_key),
+        Call::Members,
+        Call::Notaries,
+        Call::NodesOf(alice().name),
+        Call::NetworkParameters,
+        Call::Contract("cash.Cash".into()),
+        Call::Settings("evil".into()),
+        Call::SideEffect("other.effect".into(), "1".into()),
+        Call::Record(vec![tx()], states, Finality::Final),
+        Call::Sign(id, keys()),
+        Call::Verify(tx(), Vec::new(), SignaturePolicy::AllBut(keys())),
+        Call::MissingTransactions(vec![id]),
+        Call::Transactions(vec![id]),
+        Call::States(refs()),
+        Call::Query(Json(VaultQuery::new(Criteria::unconsumed()))),
+        Call::Aggregate(Json(Default::default())),
+        Call::LockStates(Json(Criteria::All), LockTarget::References(refs()), 1),
+        Call::SelectStates(Json(selection)),
+        Call::AvoidStates(refs()),
+        Call::MissingAttachments(vec![attachment]),
+        Call::Attachment(attachment),
+        Call::StoreAttachment(vec![1]),
+        Call::SendTransaction(FIRST, tx()),
+        Call::ReceiveTransaction(FIRST, SignaturePolicy::All),
+        Call::CollectSignatures(tx(), vec![FIRST]),
+        Call::SignTransaction(FIRST),
+        Call::Finalise(tx(), vec![FIRST]),
+        Call::ReceiveFinalityIf(FIRST, states),
+        Call::Notarise(tx()),
+        Call::ReceiveFinality(FIRST, Some(id), states),
+        Call::SendIdentities(FIRST, keys()),
+        Call::ReceiveIdentities(FIRST),
+        Call::StandardFlow("quorate.ChangeNotary".into(), Json(json!({}))),
+    ]
+}
+
+fn line(value: &(impl BorshSerialize + Debug)) -> String {
+    let name = String::from_iter(
+        format!("{value:?}")
+            .chars()
+            .take_while(char::is_ascii_alphabetic),
+    );
+    format!("{} {name}\n", SecureHash::sha256(&encode(value)))
+}
+
+#[test]
+fn encodings_are_stable() {
+    let (tx, error) = (issue("Alice"), FlowError::unknown("it"));
+    let state = || tx.wire().outputs()[0].clone();
+    let start = Start {
+        flow: FLOW.into(),
+        id: FlowId::from_bytes([1; 16]),
+        me: party("Alice"),
+        api_version: 3,
+        arguments: "{}".into(),
+        initiator: Some(party("Bob").name),
+    };
+    let inputs = [
+        Input::Describe,
+        Input::Start(start),
+        Input::Resume(Resume::Value(vec![1])),
+        Input::Resume(Resume::Failed(Json(error))),
+        Input::Resume(Resume::Check(tx.clone())),
+        Input::CheckArguments(FLOW.into(), "{}".into()),
+        Input::CheckSettings(Json(json!({}))),
+        Input::ArgumentsSchema(FLOW.into()),
+        Input::LegalNames(FLOW.into()),
+        Input::ReadState(state()),
+        Input::ReadHolding(state()),
+        Input::MapState(1, state()),
+    ];
+    let selected = Selected {
+        states: tx.wire().outputs_with_refs(),
+        ..Selected::default()
+    };
+    let row = vec![1.into(), "a".into(), vec![1].into(), ColumnValue::Null];
+    let outputs = [
+        line(&script([]).description),
+        line(&Selection::Locked(selected)),
+        line(&Selection::Insufficient(vec![Shortage::default()])),
+        line(&quorate_cash::CashApp.read_holding(&state()).unwrap()),
+        line(&Some(row)),
+    ];
+    let actual = String::from_iter(
+        inputs
+            .iter()
+            .map(line)
+            .chain(outputs)
+            .chain(calls().iter().map(line)),
+    );
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/flow-abi-v1.txt");
+    assert!(
+        std::fs::read_to_string(path).unwrap() == actual,
+        "the ABI is now:\n{actual}"
+    );
+}
+
+#[test]
+fn guests_have_every_native_operation() {
+    let methods = |source: &'static str| {
+        let public = source.lines().filter(|line| line.starts_with("    pub "));
+        BTreeSet::from_iter(public.filter_map(|line| line.split(['(', '<']).next()))
+    };
+    assert_eq!(
+        methods(include_str!("../../../../flow/src/context.rs")),
+        methods(include_str!("../../../../flow/src/guest/context.rs"))
+    );
+}
