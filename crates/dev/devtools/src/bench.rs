@@ -2,6 +2,7 @@
 //!
 //! * `node` starts flows on PartyA over RPC and then verifies the cash balances. The notary,
 //!   PartyB, their databases and the load generator all run locally.
+//! * `app` compares the cash application as a WebAssembly package with the built-in one.
 //! * `growth` makes many payments among four parties, and samples the network as the ledger grows.
 //! * `notary` measures a notary in isolation.
 //! * `orderer` measures an orderer cluster and relates the result to the measured hardware limits.
@@ -10,6 +11,7 @@
 //! The results are meant for comparing releases and settings on one machine. Each report also
 //! describes the hardware, to allow comparisons between machines.
 
+mod app;
 mod chart;
 mod console;
 mod growth;
@@ -66,6 +68,8 @@ pub struct Arguments {
 enum Command {
     /// Measure flows per second between two parties and a notary, run as three local processes
     Node(NodeArguments),
+    /// Compare the throughput and startup time of the cash application as a package and built in
+    App(app::Arguments),
     /// Measure throughput, memory and database size as four parties keep paying each other
     Growth(growth::Arguments),
     /// Measure notarisations per second, excluding networking and flows
@@ -136,6 +140,7 @@ impl Scenario {
 pub async fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Command::Node(arguments) => run_until_signal(bench_node(arguments)).await,
+        Command::App(arguments) => run_until_signal(app::run(arguments)).await,
         Command::Growth(arguments) => run_until_signal(growth::run(arguments)).await,
         Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
         Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,

@@ -1,6 +1,7 @@
-//! The `quorate demo` and `quorate bench` subcommands. Start with [`demo::run`] and [`bench::run`].
+//! The `quorate demo`, `quorate bench` and `quorate network dev` subcommands. Start with
+//! [`demo::run`], [`bench::run`] and [`dev_network::run`].
 //!
-//! Both start nodes or orderers as child processes of the running binary, which must therefore
+//! They start nodes or orderers as child processes of the running binary, which must therefore
 //! provide the `node`, `network` and `orderer` subcommands. `local_network`, `local_orderers` and
 //! `local_notary_cluster` launch those processes, for the system tests too. No server depends on
 //! this crate.
@@ -10,6 +11,7 @@
 pub mod bench;
 pub mod console_client;
 pub mod demo;
+pub mod dev_network;
 mod holdings;
 pub mod http;
 pub mod local_network;

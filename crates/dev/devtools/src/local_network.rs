@@ -31,8 +31,8 @@ use crate::network_dir::NetworkDir;
 pub use balancer::Balancer;
 pub use node::LocalNode;
 pub use quorate_node::config::Mode;
-pub(crate) use spec::NOTARY_SERVICE;
 pub use spec::{DatabaseLocation, Engine, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role};
+pub(crate) use spec::{NOTARY_SERVICE, REPLACE_CASH};
 
 /// Timeout for the instances of a hot-hot node to divide its partitions among themselves.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,5 +1,5 @@
 //! Starts, signals and stops the child processes of demos and benchmarks. No process outlives its
-//! [`Process`].
+//! [`Process`], unless it is detached.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
@@ -51,6 +51,11 @@ impl Process {
             self.child = Some(command.stderr(output).spawn()?);
         }
         Ok(())
+    }
+
+    /// Leaves the process running after this one exits.
+    pub(crate) fn detach(mut self) {
+        self.child = None;
     }
 
     /// Returns the process id, if the process is running.

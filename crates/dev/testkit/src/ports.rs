@@ -48,6 +48,16 @@ impl Reserved {
 /// Panics if all 10,000 ports are reserved or in use.
 #[must_use]
 pub fn free_port() -> u16 {
+    free_ports(1)
+}
+
+/// Like [`free_port`], but reserves `count` consecutive ports and returns the first.
+///
+/// # Panics
+/// Also panics unless `count` is between 1 and 20.
+#[must_use]
+pub fn free_ports(count: u16) -> u16 {
+    assert!((1..=BLOCK_SIZE).contains(&count));
     static RESERVED: Mutex<Reserved> = Mutex::new(Reserved {
         locks: Vec::new(),
         unused: 0..0,
@@ -55,7 +65,12 @@ pub fn free_port() -> u16 {
     let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         match reserved.unused.next() {
-            Some(port) if is_unused(port) => return port,
+            Some(port)
+                if port + count <= reserved.unused.end && (port..port + count).all(is_unused) =>
+            {
+                reserved.unused.start = port + count;
+                return port;
+            }
             Some(_) => {}
             None => reserved.reserve_block(),
         }

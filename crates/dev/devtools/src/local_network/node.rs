@@ -6,7 +6,7 @@ use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use quorate_identity::X500Name;
 use quorate_rpc::Client;
 use quorate_testkit::poll;
@@ -113,6 +113,33 @@ impl LocalNode {
     /// Writes the `node.conf` that this node instance uses from its next start.
     pub fn configure(&self, text: &str) -> Result<()> {
         write_file(&self.directory.join("node.conf"), text)
+    }
+
+    /// Copies an application package into the `cordapps` directory of this stopped instance.
+    pub(crate) fn copy_package(&self, package: &Path) -> Result<()> {
+        let directory = self.directory.join(quorate_node::CORDAPPS_DIRECTORY);
+        fs::create_dir_all(&directory)?;
+        // The temporary name keeps the file intact if the source is also the target.
+        let temporary = directory.join(".incoming");
+        fs::copy(package, &temporary)
+            .with_context(|| format!("cannot copy {}", package.display()))?;
+        let name = package.file_name().unwrap_or_default();
+        Ok(fs::rename(temporary, directory.join(name))?)
+    }
+
+    /// Fails if this running instance has rejected its copy of one of the package files.
+    pub(crate) async fn check_packages_accepted(&self, packages: &[PathBuf]) -> Result<()> {
+        for rejected in self.client().await?.installed_apps().await?.rejected {
+            if packages.iter().any(|path| path.ends_with(&rejected.file)) {
+                bail!(
+                    "{} rejected {}: {}",
+                    self.label,
+                    rejected.file,
+                    rejected.reason
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Returns the command `quorate node` for this instance, followed by `arguments`.
@@ -228,7 +255,7 @@ impl LocalNode {
     }
 
     /// Waits until the process exits. Returns at once if it is not running.
-    pub(super) async fn reap(&mut self) -> Result<()> {
+    pub(crate) async fn reap(&mut self) -> Result<()> {
         if self.is_running()? {
             self.process.exit_status = self.process.child.wait_or_kill(TIMEOUT).await?;
             ensure!(

@@ -18,6 +18,9 @@ pub const RPC_USER: &str = "demo";
 /// The legal name of the notary service when several worker nodes provide it.
 pub(crate) const NOTARY_SERVICE: &str = "O=Notary Service, L=Zurich, C=CH";
 
+/// The setting that lets a package replace the built-in cash application.
+pub(crate) const REPLACE_CASH: &str = "cordapps.replaceBuiltIn = [ cash ]";
+
 /// A function that returns a command to run the given subcommand of `quorate`.
 pub type Program = fn(&str) -> Command;
 
@@ -165,7 +168,7 @@ impl NodeSpec {
         self.instances.len() > 1
     }
 
-    pub(super) fn legal_name(&self) -> String {
+    pub(crate) fn legal_name(&self) -> String {
         let location = match self.organisation {
             "Notary" => "L=Zurich, C=CH",
             "PartyA" => "L=London, C=GB",
@@ -183,7 +186,7 @@ impl NodeSpec {
     }
 
     /// Returns the `node.conf` of instance `index`. `ports` has one entry per instance.
-    pub(super) fn configuration(
+    pub(crate) fn configuration(
         &self,
         index: usize,
         ports: &[Ports],

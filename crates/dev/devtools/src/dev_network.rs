@@ -1,0 +1,325 @@
+//! `quorate network dev`: a local network for developing applications.
+//!
+//! One process supervises the nodes and holds a lock on the network's directory. `--detach` starts
+//! that process in the background, and `--stop` signals it. The nodes are ordinary base directories
+//! that keep their ledgers between runs.
+
+use std::fs::{self, File, TryLockError};
+use std::io::Write as _;
+use std::net::{Ipv4Addr, TcpStream};
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::Args;
+use quorate_testkit::poll;
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+
+use crate::local_network::{
+    DatabaseLocation, LocalNode, NodeSpec, Ports, REPLACE_CASH, RPC_USER, bootstrap,
+};
+use crate::process::{self, Process, stop_signal};
+
+const PARTIES: [&str; 4] = ["PartyA", "PartyB", "PartyC", "PartyD"];
+const NOTARY: &str = "Notary";
+const PORTS_PER_NODE: u16 = 4;
+/// With this base, PartyA's RPC port is the default of `quorate shell`.
+const DEFAULT_BASE_PORT: u16 = 10_002;
+
+/// Holds the [`Layout`]. It is written last, so a network without it is incomplete.
+const LAYOUT_FILE: &str = "dev-network.json";
+/// Holds the process id of the supervisor, which locks it.
+const LOCK_FILE: &str = "dev-network.lock";
+/// Receives the output of a detached supervisor.
+const LOG_FILE: &str = "dev-network.log";
+const READY: &str = "The network is ready.";
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Run a local network with your applications and the web console
+#[derive(Args)]
+pub struct Arguments {
+    /// Application packages to install on every node
+    #[arg(value_name = "PACKAGE")]
+    packages: Vec<PathBuf>,
+    /// Directory of the network. The ledger is kept between runs
+    #[arg(long, default_value = "dev-network")]
+    dir: PathBuf,
+    /// Number of parties in a new network, besides the notary [default: 2]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=PARTIES.len() as i64))]
+    parties: Option<u8>,
+    /// First port of a new network. Each node uses four [default: 10002]
+    #[arg(long, env = "QUORATE_DEV_BASE_PORT",
+        value_parser = clap::value_parser!(u16).range(1024..=65_000))]
+    base_port: Option<u16>,
+    /// Delete the nodes with their ledgers, keys and applications, and create new ones
+    #[arg(long)]
+    reset: bool,
+    /// Return when the network is ready, and leave it running
+    #[arg(long)]
+    detach: bool,
+    /// Stop the running network
+    #[arg(long, conflicts_with_all = ["packages", "parties", "reset", "detach"])]
+    stop: bool,
+}
+
+/// The options that are fixed when a development network is created.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Layout {
+    parties: u8,
+    base_port: u16,
+}
+
+impl Layout {
+    const DEFAULT: Self = Self {
+        parties: 2,
+        base_port: DEFAULT_BASE_PORT,
+    };
+
+    fn overridden_by(self, arguments: &Arguments) -> Self {
+        Self {
+            parties: arguments.parties.unwrap_or(self.parties),
+            base_port: arguments.base_port.unwrap_or(self.base_port),
+        }
+    }
+
+    fn nodes(self) -> impl Iterator<Item = (NodeSpec, Ports)> {
+        let parties = PARTIES.into_iter().take(self.parties.into());
+        parties.chain([NOTARY]).zip(0..).map(move |(name, index)| {
+            let port = |offset: u16| {
+                self.base_port
+                    .saturating_add(PORTS_PER_NODE * index + offset)
+            };
+            let ports = Ports {
+                host: Ipv4Addr::LOCALHOST,
+                p2p: port(0),
+                rpc: port(1),
+                web: port(2),
+                operations: port(3),
+            };
+            (NodeSpec::single(name).with_config(REPLACE_CASH), ports)
+        })
+    }
+
+    /// Without this check, another network's nodes could answer the readiness probes.
+    fn check_ports(self) -> Result<()> {
+        for (_, ports) in self.nodes() {
+            for port in ports.p2p..=ports.operations {
+                ensure!(
+                    TcpStream::connect((ports.host, port)).is_err(),
+                    "port {port} is in use; stop the program or the other network that listens on \
+                     it, or create a network with another --base-port"
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Starts or stops a development network.
+///
+/// # Errors
+/// Returns an error if the directory or a port is in use, or if a node fails or rejects a package.
+pub async fn run(arguments: Arguments) -> Result<ExitCode> {
+    if arguments.stop {
+        stop(&arguments.dir).await?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    for package in &arguments.packages {
+        ensure!(
+            package.is_file() && package.extension().is_some_and(|it| it == "qapp"),
+            "{} is not a .qapp file; create a package with `quorate app build`",
+            package.display()
+        );
+    }
+    let lock = lock(&arguments.dir)?;
+    let layout = open_or_create(&arguments)?;
+    if arguments.detach {
+        drop(lock);
+        detach(&arguments).await
+    } else {
+        supervise(&arguments, layout).await?;
+        Ok(ExitCode::SUCCESS)
+    }
+}
+
+/// Locks the network's directory, which must be new, empty or created by this command.
+fn lock(dir: &Path) -> Result<File> {
+    let (path, shown) = (dir.join(LOCK_FILE), dir.display());
+    fs::create_dir_all(dir).with_context(|| format!("cannot create {shown}"))?;
+    ensure!(
+        path.exists() || fs::read_dir(dir)?.next().is_none(),
+        "{shown} is not a development network; give --dir a new or empty directory"
+    );
+    let file = File::options().create(true).append(true).open(&path);
+    let mut file = file.with_context(|| format!("cannot open {}", path.display()))?;
+    match file.try_lock() {
+        Err(TryLockError::WouldBlock) => bail!(
+            "the network in {shown} is already running; add a package with `quorate app install`, \
+             or stop the network with --stop"
+        ),
+        result => result?,
+    }
+    file.set_len(0)?;
+    write!(file, "{}", std::process::id())?;
+    Ok(file)
+}
+
+fn open_or_create(arguments: &Arguments) -> Result<Layout> {
+    let (dir, file) = (&arguments.dir, arguments.dir.join(LAYOUT_FILE));
+    if file.exists() && !arguments.reset {
+        let layout: Layout = serde_json::from_slice(&fs::read(&file)?)
+            .with_context(|| format!("{} is damaged; add --reset", file.display()))?;
+        ensure!(
+            layout.overridden_by(arguments) == layout,
+            "the network was created with --parties {} --base-port {}; add --reset to replace it",
+            layout.parties,
+            layout.base_port
+        );
+        layout.check_ports()?;
+        return Ok(layout);
+    }
+    ensure!(
+        arguments.reset || fs::read_dir(dir)?.count() == 1,
+        "the network in {} is incomplete; add --reset to replace it",
+        dir.display()
+    );
+    let layout = Layout::DEFAULT.overridden_by(arguments);
+    layout.check_ports()?;
+    eprintln!("Creating a network in {}...", dir.display());
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else if entry.file_name() != LOCK_FILE {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    for (node, ports) in layout.nodes() {
+        let name = node.organisation;
+        let database = DatabaseLocation::Sqlite(dir.join(name).join("persistence.db"));
+        let text = node.configuration(0, &[ports], &database, None);
+        fs::write(dir.join(format!("{name}_node.conf")), text)?;
+    }
+    bootstrap(process::quorate, dir)?;
+    fs::write(file, serde_json::to_vec(&layout)?)?;
+    Ok(layout)
+}
+
+/// Runs the nodes until this process receives a signal.
+async fn supervise(arguments: &Arguments, layout: Layout) -> Result<()> {
+    let stopped = stop_signal()?;
+    let mut nodes = Vec::new();
+    for (node, ports) in layout.nodes() {
+        let (label, name) = (node.organisation, node.legal_name().parse()?);
+        let directory = arguments.dir.join(label);
+        let node = LocalNode::existing(process::quorate, label, name, directory, ports);
+        nodes.push(node.with_context(|| format!("cannot read {label}/node.conf; add --reset"))?);
+    }
+    let outcome = tokio::select! {
+        // Ctrl-C also reaches the nodes, whose exit is then no failure.
+        biased;
+        () = stopped => Ok(()),
+        outcome = start_and_watch(&mut nodes, &arguments.packages) => outcome,
+    };
+    for node in &mut nodes {
+        node.signal(Signal::TERM)?;
+    }
+    for node in &mut nodes {
+        node.reap().await?;
+    }
+    outcome
+}
+
+/// Starts the nodes. Returns only if the start fails or all nodes have exited.
+async fn start_and_watch(nodes: &mut [LocalNode], packages: &[PathBuf]) -> Result<()> {
+    eprintln!("Starting {} nodes...", nodes.len());
+    for node in &mut *nodes {
+        packages.iter().try_for_each(|it| node.copy_package(it))?;
+        node.spawn()?;
+    }
+    for node in &mut *nodes {
+        node.wait_until_active().await?;
+        let accepted = node.check_packages_accepted(packages).await;
+        accepted.context("cannot install a package; --reset removes all installed versions")?;
+    }
+    println!("\n  {:<28} {:<16} console", "node", "RPC");
+    for node in &*nodes {
+        let (name, rpc, web) = (node.name.to_string(), node.rpc_address(), node.ports.web);
+        println!("  {name:<28} {rpc:<16} http://127.0.0.1:{web}/console/");
+    }
+    println!("\nThe user name and the password are both `{RPC_USER}`.\n{READY}");
+    // The other nodes keep running if one exits, so that a developer can try out a crash.
+    while nodes.iter().any(|node| node.pid() != 0) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        for node in nodes.iter_mut().filter(|node| node.pid() != 0) {
+            if !node.is_running()? {
+                let (label, directory) = (&node.label, node.directory.display());
+                eprintln!("{label} has exited. To restart it: quorate node -b {directory}");
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Starts a supervisor in the background, and prints its output when it is ready or has failed.
+async fn detach(arguments: &Arguments) -> Result<ExitCode> {
+    let mut stopped = std::pin::pin!(stop_signal()?);
+    let log = arguments.dir.join(LOG_FILE);
+    fs::write(&log, "")?;
+    let mut command = process::quorate("network");
+    command.args(["dev", "--dir"]).arg(&arguments.dir);
+    command.arg("--").args(&arguments.packages);
+    // The layout is already stored, and --base-port may have overridden this variable.
+    command.env_remove("QUORATE_DEV_BASE_PORT");
+    let mut supervisor = Process::new(log.clone());
+    // A process group of its own does not receive the terminal's signals.
+    supervisor.spawn(command.process_group(0))?;
+    loop {
+        let has_exited = supervisor.try_wait()?.is_some();
+        let output = fs::read_to_string(&log)?;
+        if has_exited {
+            eprint!("{output}");
+            return Ok(ExitCode::FAILURE);
+        }
+        if output.lines().any(|line| line == READY) {
+            supervisor.detach();
+            let dir = arguments.dir.display();
+            println!("{output}To stop it: quorate network dev --dir {dir} --stop");
+            return Ok(ExitCode::SUCCESS);
+        }
+        if tokio::time::timeout(POLL_INTERVAL, &mut stopped)
+            .await
+            .is_ok()
+        {
+            supervisor.signal(Signal::TERM)?;
+            supervisor.wait_or_kill(STOP_TIMEOUT).await?;
+            bail!("stopped by a signal");
+        }
+    }
+}
+
+async fn stop(dir: &Path) -> Result<()> {
+    let path = dir.join(LOCK_FILE);
+    // Only the lock shows that the process id in the file is still the supervisor's.
+    let is_running = || {
+        File::open(&path)
+            .is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    };
+    if !is_running() {
+        println!("No network is running in {}.", dir.display());
+        return Ok(());
+    }
+    let pid = fs::read_to_string(&path)?.parse().ok().filter(|id| *id > 0);
+    let pid = pid.and_then(Pid::from_raw);
+    let pid = pid.with_context(|| format!("{} has no process id; try again", path.display()))?;
+    kill_process(pid, Signal::TERM).context("cannot signal the network's process")?;
+    poll::within(STOP_TIMEOUT, "the network stops", async || !is_running()).await?;
+    println!("The network has stopped.");
+    Ok(())
+}
