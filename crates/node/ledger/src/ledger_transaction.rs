@@ -16,6 +16,7 @@ use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
     canonical::{DecodeError, message_with_cause},
+    contract_upgrade::{self, UpgradeError, UpgradedState},
     limits::MAX_ATTACHMENT_BYTES,
     reference::{AttachmentId, StateRef, TxId},
     state::{ContractRef, ContractState, StateAndRef, StateError, TransactionState, values_of},
@@ -29,12 +30,30 @@ pub trait Contract: Send + Sync {
     /// Returns the name by which states refer to the contract, e.g. `cash.Cash`.
     fn name(&self) -> &str;
     /// Returns the hash of the contract's code, which states use to pin the contract version.
-    fn code(&self) -> SecureHash;
+    ///
+    /// A package ignores this method, because its code is the hash of its contract module. A
+    /// contract that is built into a node must return a new value whenever its rules change.
+    fn code(&self) -> SecureHash {
+        SecureHash::sha256(format!("quorate contract {}", self.name()).as_bytes())
+    }
     /// Verifies that a transaction satisfies the contract.
     ///
     /// # Errors
     /// Returns the rule that the transaction violates, worded to help the transaction's author.
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation>;
+    /// Returns the codes of the earlier versions whose states can be
+    /// [upgraded](crate::contract_upgrade) to this one.
+    fn predecessors(&self) -> Vec<SecureHash> {
+        Vec::new()
+    }
+    /// Converts a state of a predecessor. By default, the state keeps its content.
+    ///
+    /// # Errors
+    /// Returns the reason why this version does not accept the state. [`verify`](Self::verify)
+    /// does not run for an upgrade, so this method must check what the predecessor did not.
+    fn upgrade(&self, state: &TransactionState) -> Result<UpgradedState, ContractViolation> {
+        Ok(UpgradedState::unchanged(state))
+    }
 }
 
 /// The error returned when a transaction violates a contract rule.
@@ -119,6 +138,30 @@ impl ContractRegistry {
     /// Iterates over all contracts, ordered by name and code hash.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<dyn Contract>> {
         self.by_name.values().flat_map(BTreeMap::values)
+    }
+
+    /// Returns the content that `state` has after an upgrade to the contract `to`.
+    ///
+    /// # Errors
+    /// Returns an error if that contract is not registered or does not accept the state.
+    pub fn convert(
+        &self,
+        state: &TransactionState,
+        to: &ContractRef,
+    ) -> Result<UpgradedState, VerificationError> {
+        let new = self
+            .get(to)
+            .ok_or_else(|| self.unknown_contract_error(to))?;
+        let old = &state.contract;
+        if old.name != to.name || old == to || !new.predecessors().contains(&old.code) {
+            return Err(UpgradeError::NotPredecessor(old.clone()).into());
+        }
+        let converted = new.upgrade(state);
+        let converted = converted.map_err(|reason| UpgradeError::Refused(reason.to_string()))?;
+        if converted.participants != state.participants {
+            return Err(UpgradeError::Participants.into());
+        }
+        Ok(converted)
     }
 
     fn unknown_contract_error(&self, contract: &ContractRef) -> VerificationError {
@@ -236,7 +279,7 @@ pub enum VerificationError {
     /// The transaction uses a contract that is not installed on this node.
     #[error(
         "contract {name} is not installed on this node; install the application that \
-         provides it"
+         provides it, or list it in cordapps.trusted"
     )]
     UnknownContract {
         /// The name of the contract.
@@ -245,7 +288,8 @@ pub enum VerificationError {
     /// The contract is installed, but not with the code hash that the state requires.
     #[error(
         "contract {name} with code hash {code} is not installed on this node (installed: \
-         {}); install the application version that created the state",
+         {}); install the application version that created the state, or list it in \
+         cordapps.trusted",
         join_hashes(known)
     )]
     CodeMismatch {
@@ -284,6 +328,28 @@ pub enum VerificationError {
     /// signer.
     #[error("not a valid notary change: {0}")]
     NotaryChange(String),
+    /// The inputs and outputs of one contract do not all have the same code.
+    #[error(
+        "the transaction has states of contract {name} with the codes {} and {}; outputs must \
+         keep the code of the inputs, which only the flow quorate.UpgradeContract changes",
+        codes[0],
+        codes[1]
+    )]
+    MixedCodes {
+        /// The name of the contract.
+        name: String,
+        /// Two of the codes.
+        codes: [SecureHash; 2],
+    },
+    /// A contract upgrade is invalid.
+    #[error("not a valid contract upgrade: {0}")]
+    Upgrade(UpgradeError),
+}
+
+impl From<UpgradeError> for VerificationError {
+    fn from(error: UpgradeError) -> Self {
+        Self::Upgrade(error)
+    }
 }
 
 fn join_hashes(hashes: &[SecureHash]) -> String {
@@ -292,6 +358,28 @@ fn join_hashes(hashes: &[SecureHash]) -> String {
 }
 
 impl LedgerTransaction {
+    /// Reassembles a transaction that the node has resolved. `contents` holds the attachments.
+    #[cfg(target_family = "wasm")]
+    pub(crate) fn from_resolved(
+        wire: WireTransaction,
+        inputs: Vec<StateAndRef>,
+        references: Vec<StateAndRef>,
+        contents: Vec<Vec<u8>>,
+    ) -> Self {
+        let attachments = wire
+            .attachments()
+            .iter()
+            .zip(contents.into_iter().map(Arc::from));
+        Self {
+            attachments: attachments
+                .map(|(&id, content)| Attachment { id, content })
+                .collect(),
+            wire: Arc::new(wire),
+            inputs,
+            references,
+        }
+    }
+
     /// Resolves the states and attachments that `wire` references. The lookup functions are trusted
     /// and must return data from verified transactions only.
     ///
@@ -345,13 +433,33 @@ impl LedgerTransaction {
     /// [`NetworkParameters::is_or_was_notary`](crate::network::NetworkParameters::is_or_was_notary)
     /// for that.
     pub fn verify(&self, contracts: &ContractRegistry) -> Result<(), VerificationError> {
+        self.verify_allowing_mixed(contracts, |_| false)
+    }
+
+    /// Like [`verify`](Self::verify), but a contract may appear with several codes if `may_mix`
+    /// accepts each. Earlier releases allowed that for built-in contracts, and their transactions
+    /// remain in backchains.
+    pub fn verify_allowing_mixed(
+        &self,
+        contracts: &ContractRegistry,
+        may_mix: impl Fn(&ContractRef) -> bool,
+    ) -> Result<(), VerificationError> {
         self.check_notary()?;
         if self.wire.is_notary_change() {
             return self.verify_notary_change();
         }
-        let inputs = self.inputs.iter().map(|input| &input.state);
-        let states = inputs.chain(self.outputs());
-        let named: BTreeSet<&ContractRef> = states.map(|state| &state.contract).collect();
+        if self.wire.is_contract_upgrade() {
+            return self.verify_upgrade(contracts);
+        }
+        let named = self.contracts_to_run();
+        // A contract recognises its states by name. Without this rule, it would count the states
+        // that other code has created as its own.
+        for (one, other) in named.iter().zip(named.iter().skip(1)) {
+            if one.name == other.name && !(may_mix(one) && may_mix(other)) {
+                let (name, codes) = (one.name.clone(), [one.code, other.code]);
+                return Err(VerificationError::MixedCodes { name, codes });
+            }
+        }
         for contract in named {
             let Some(implementation) = contracts.get(contract) else {
                 return Err(contracts.unknown_contract_error(contract));
@@ -363,6 +471,33 @@ impl LedgerTransaction {
                     tx: self.id(),
                     source,
                 })?;
+        }
+        Ok(())
+    }
+
+    /// Returns the contracts that [`verify`](Self::verify) needs.
+    pub fn contracts_to_run(&self) -> BTreeSet<&ContractRef> {
+        if self.wire.is_notary_change() {
+            return BTreeSet::new();
+        }
+        let mut contracts = BTreeSet::from_iter(self.outputs().iter().map(|it| &it.contract));
+        if !self.wire.is_contract_upgrade() {
+            contracts.extend(self.inputs.iter().map(|it| &it.state.contract));
+        }
+        contracts
+    }
+
+    fn verify_upgrade(&self, contracts: &ContractRegistry) -> Result<(), VerificationError> {
+        let to = contract_upgrade::check_structure(&self.wire)?;
+        let signers = self.signers_of(Command::CONTRACT_UPGRADE);
+        for (index, (input, output)) in self.inputs.iter().zip(self.outputs()).enumerate() {
+            let converted = contracts.convert(&input.state, to)?;
+            if converted.output(&input.state, to.code) != *output {
+                return Err(UpgradeError::Output(index).into());
+            }
+            if !converted.signers().all(|key| signers.contains(key)) {
+                return Err(UpgradeError::Signer(index).into());
+            }
         }
         Ok(())
     }

@@ -10,17 +10,31 @@
 //! form that contracts verify. [`canonical`] defines the encoding and [`limits`] the size limits.
 //! [`vault`] and [`schema`] define queries over recorded states, and [`network`] defines node infos
 //! and network parameters.
+//!
+//! A WebAssembly application gets everything except signing, notarisation and certificates. The node
+//! calls its contracts through [`contract_abi`].
+
+// The private helpers of the signing functions are unused there.
+#![cfg_attr(target_family = "wasm", allow(dead_code))]
 
 mod builder;
 pub mod canonical;
 pub mod component;
+pub mod contract_abi;
+pub mod contract_policy;
+pub mod contract_upgrade;
 mod ledger_transaction;
 pub mod limits;
+pub mod linear;
 pub mod merkle;
+#[cfg_attr(target_family = "wasm", path = "network/notary_info.rs")]
 pub mod network;
+#[cfg(not(target_family = "wasm"))]
 pub mod notarisation;
 pub mod notary_change;
+mod notary_error;
 mod reference;
+pub mod scheduled;
 pub mod schema;
 mod signature;
 mod signed_transaction;
@@ -34,22 +48,26 @@ pub mod view;
 pub use builder::TransactionBuilder;
 pub use canonical::DecodeError;
 pub use component::{CommandData, Component, ComponentGroup};
+pub use contract_upgrade::UpgradedState;
 pub use ledger_transaction::{
     Attachment, AttachmentTooLargeError, Contract, ContractRegistry, ContractViolation,
     DuplicateContractError, LedgerTransaction, ResolutionError, VerificationError,
 };
 pub use limits::{MAX_MESSAGE_BYTES, PLATFORM_VERSION};
+pub use linear::{LinearChange, LinearState};
 pub use merkle::{MerkleProof, ProofError};
+#[cfg(not(target_family = "wasm"))]
 pub use notarisation::{
-    ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationRequest,
-    NotarisationResponse, NotaryError, NotaryStatus, NotaryStatusRequest, RequestDigest,
-    RequestSignature, SignedNotaryStatus, SignedRefusal,
+    NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
+    NotaryStatus, NotaryStatusRequest, RequestDigest, RequestSignature, SignedNotaryStatus,
+    SignedRefusal,
 };
+pub use notary_error::{ConsumingTx, NotaryError};
 pub use reference::{AttachmentId, HashedTxId, ReferenceError, StateRef, TxId, UniqueId};
-pub use signature::{
-    SignatureMetadata, TransactionSignature, TransactionSignatureError, sign_batch,
-    sign_transaction, signable, try_sign_batch, try_sign_transaction,
-};
+pub use scheduled::SchedulableState;
+pub use signature::{SignatureMetadata, TransactionSignature, TransactionSignatureError, signable};
+#[cfg(not(target_family = "wasm"))]
+pub use signature::{sign_batch, sign_transaction, try_sign_batch, try_sign_transaction};
 pub use signed_transaction::{SignaturesError, SignedTransaction};
 pub use state::{
     ComponentError, ContractRef, ContractState, StateAndRef, StateError, TransactionState,

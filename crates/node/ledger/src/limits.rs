@@ -5,6 +5,7 @@
 //! reject. It is enforced again when a value is decoded, so that untrusted input costs no more than
 //! its actual size. Network parameters can lower these limits but cannot raise them.
 
+#[cfg(not(target_family = "wasm"))]
 use quorate_identity::{
     certificate::{MAX_CERTIFICATE_BYTES, MAX_PATH_CERTIFICATES},
     keys::SIGNATURE_BYTES,
@@ -165,6 +166,7 @@ const _: () = assert!(DEFAULT_PAGE_SIZE <= MAX_PAGE_SIZE);
 // All states of one page can be queried again by reference.
 const _: () = assert!(MAX_PAGE_SIZE as usize <= MAX_CRITERION_VALUES);
 // The largest node info and the largest network parameters fit the file size limit.
+#[cfg(not(target_family = "wasm"))]
 const _: () = assert!(
     MAX_IDENTITIES * MAX_PATH_CERTIFICATES * (MAX_CERTIFICATE_BYTES + 4)
         + MAX_ADDRESSES * (MAX_HOST_BYTES + 6)
@@ -172,6 +174,7 @@ const _: () = assert!(
         + ENVELOPE_OVERHEAD_BYTES
         <= MAX_NETWORK_FILE_BYTES
 );
+#[cfg(not(target_family = "wasm"))]
 const _: () = assert!(
     2 * MAX_NOTARIES * (MAX_NAME_BYTES + 64)
         + MAX_DESCRIPTION_BYTES

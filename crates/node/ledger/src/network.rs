@@ -19,6 +19,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::{
     canonical::{self, DecodeError, serde_as_base64},
+    contract_policy::{ContractPolicy, PolicyError},
     limits::{
         MAX_ADDRESSES, MAX_DESCRIPTION_BYTES, MAX_HOST_BYTES, MAX_IDENTITIES, MAX_MAP_POLL_MILLIS,
         MAX_MESSAGE_BYTES, MAX_NETWORK_FILE_BYTES, MAX_NOTARIES, MAX_TRANSACTION_BYTES,
@@ -29,8 +30,10 @@ use crate::{
 };
 
 mod map;
+mod notary_info;
 
 pub use map::{NetworkMapContent, SignedNetworkMap, SignedParametersAck};
+pub use notary_info::NotaryInfo;
 
 /// A host (a name, an IPv4 address or an IPv6 address) and a TCP port. The text and JSON form is
 /// `host:port`, with IPv6 addresses in brackets.
@@ -299,6 +302,9 @@ pub enum FieldError {
         "the polling interval is {0} ms; expected {MIN_MAP_POLL_MILLIS} to {MAX_MAP_POLL_MILLIS}"
     )]
     PollInterval(u32),
+    /// The lists of trusted and retired contracts are invalid.
+    #[error(transparent)]
+    Contracts(#[from] PolicyError),
 }
 
 /// An error from signing or verifying a node info, network parameters or a network map.
@@ -441,26 +447,6 @@ impl SignedNodeInfo {
 
 serde_as_base64!(SignedNodeInfo);
 
-/// A notary listed in the network parameters.
-#[derive(
-    Clone,
-    PartialEq,
-    Eq,
-    Debug,
-    BorshSerialize,
-    BorshDeserialize,
-    Serialize,
-    Deserialize,
-    JsonSchema,
-)]
-#[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub struct NotaryInfo {
-    /// The notary's identity, which several nodes may share.
-    pub identity: Party,
-    /// True if the notary receives and verifies whole transactions instead of tear-offs.
-    pub validating: bool,
-}
-
 /// The settings on which all nodes of a network must agree.
 #[derive(
     Clone,
@@ -498,14 +484,19 @@ pub struct NetworkParameters {
     #[borsh(skip)]
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_notaries: BTreeSet<Party>,
+    /// The contract code that all nodes trust, and the code that is retired on all nodes.
+    #[borsh(skip)]
+    #[serde(default, skip_serializing_if = "ContractPolicy::is_empty")]
+    pub contracts: ContractPolicy,
 }
 
-/// The versioned encoding of network parameters. Version 2 adds the former notaries and is used
-/// only if there are any, so that other parameters keep their version 1 hash.
+/// The versioned encoding of network parameters. Version 2 adds the former notaries, and version 3
+/// the contract policy. The lowest possible version is used, so that parameters keep their hash.
 #[derive(BorshSerialize, BorshDeserialize)]
-enum VersionedParameters<P, F> {
+enum VersionedParameters<P, F, C> {
     V1(P),
     V2(P, F),
+    V3(P, F, C),
 }
 
 impl NetworkParameters {
@@ -521,6 +512,7 @@ impl NetworkParameters {
             epoch: 1,
             event_horizon_days: 30,
             former_notaries: BTreeSet::new(),
+            contracts: ContractPolicy::default(),
         }
     }
 
@@ -556,6 +548,9 @@ impl NetworkParameters {
     /// Returns the versioned canonical encoding of the parameters, which is signed and hashed.
     pub fn encode(&self) -> Vec<u8> {
         let versioned = match self.former_notaries.is_empty() {
+            _ if !self.contracts.is_empty() => {
+                VersionedParameters::V3(self, &self.former_notaries, &self.contracts)
+            }
             true => VersionedParameters::V1(self),
             false => VersionedParameters::V2(self, &self.former_notaries),
         };
@@ -565,7 +560,7 @@ impl NetworkParameters {
     /// Decodes and validates network parameters.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "network parameters";
-        type Stored = VersionedParameters<NetworkParameters, BTreeSet<Party>>;
+        type Stored = VersionedParameters<NetworkParameters, BTreeSet<Party>, ContractPolicy>;
         let parameters = match canonical::decode::<Stored>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)? {
             VersionedParameters::V1(parameters) => parameters,
             VersionedParameters::V2(_, former) if former.is_empty() => {
@@ -573,6 +568,14 @@ impl NetworkParameters {
             }
             VersionedParameters::V2(parameters, former_notaries) => Self {
                 former_notaries,
+                ..parameters
+            },
+            VersionedParameters::V3(.., contracts) if contracts.is_empty() => {
+                return Err(DecodeError::NotCanonical { what: WHAT });
+            }
+            VersionedParameters::V3(parameters, former_notaries, contracts) => Self {
+                former_notaries,
+                contracts,
                 ..parameters
             },
         };
@@ -601,6 +604,7 @@ impl NetworkParameters {
         if let Some(party) = former.iter().find(|party| self.is_notary(party)) {
             return Err(FieldError::CurrentAndFormer(party.clone()));
         }
+        self.contracts.validate()?;
         let check_size = |name, value: u64, min: usize, max: usize| {
             if value < min as u64 || value > max as u64 {
                 return Err(FieldError::Size(name, value, min, max));

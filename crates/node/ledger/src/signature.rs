@@ -6,13 +6,13 @@
 //! A batch signature signs the Merkle root of many transaction IDs, and each transaction gets an
 //! inclusion proof. The leaves are double-hashed, so a batch root never equals a transaction ID.
 
+#[cfg(not(target_family = "wasm"))]
 use std::convert::Infallible;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::{
-    KeyPair, PublicKey, SecureHash, Signature, SignatureError, SignatureScheme, SigningError,
-    SigningKey,
-};
+#[cfg(not(target_family = "wasm"))]
+use quorate_identity::{KeyPair, SigningError, SigningKey};
+use quorate_identity::{PublicKey, SecureHash, Signature, SignatureError, SignatureScheme};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -206,6 +206,7 @@ fn signable_for(
 }
 
 /// Signs a single transaction ID.
+#[cfg(not(target_family = "wasm"))]
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
     let Ok(signature) = sign::<Infallible>(
         SignaturePurpose::Transaction,
@@ -220,6 +221,7 @@ pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
 ///
 /// # Errors
 /// Returns an error if the HSM fails to sign.
+#[cfg(not(target_family = "wasm"))]
 pub fn try_sign_transaction(
     key: &SigningKey,
     id: &TxId,
@@ -237,6 +239,7 @@ pub fn try_sign_transaction(
 ///
 /// A batch with a single ID is signed without a proof. More than [`MAX_BATCH`] IDs are split into
 /// several batches.
+#[cfg(not(target_family = "wasm"))]
 pub fn sign_batch(key: &KeyPair, ids: &[TxId]) -> Vec<TransactionSignature> {
     let Ok(all) =
         sign_batches::<Infallible>(SignaturePurpose::Transaction, key.public(), ids, &|bytes| {
@@ -249,6 +252,7 @@ pub fn sign_batch(key: &KeyPair, ids: &[TxId]) -> Vec<TransactionSignature> {
 ///
 /// # Errors
 /// Returns an error, and no partial result, if the HSM fails to sign.
+#[cfg(not(target_family = "wasm"))]
 pub fn try_sign_batch(
     key: &SigningKey,
     ids: &[TxId],

@@ -5,14 +5,16 @@ use std::{
     sync::Arc,
 };
 
-use quorate_identity::{KeyPair, PublicKey};
+#[cfg(not(target_family = "wasm"))]
+use quorate_identity::KeyPair;
+use quorate_identity::PublicKey;
 use schemars::JsonSchema;
 
 use crate::{
     canonical::{self, DecodeError, borsh_as_bytes, serde_as_base64},
     limits::{MAX_SIGNATURES, MAX_TRANSACTION_BYTES},
     reference::TxId,
-    signature::{TransactionSignature, TransactionSignatureError, sign_transaction},
+    signature::{TransactionSignature, TransactionSignatureError},
     transaction::WireTransaction,
 };
 
@@ -134,8 +136,9 @@ impl SignedTransaction {
     ///
     /// # Errors
     /// Returns an error if the transaction already has the maximum number of signatures.
+    #[cfg(not(target_family = "wasm"))]
     pub fn sign(&self, key: &KeyPair) -> Result<Self, SignaturesError> {
-        self.with_signatures([sign_transaction(key, &self.id())])
+        self.with_signatures([crate::signature::sign_transaction(key, &self.id())])
     }
 
     /// Returns the transaction ID.

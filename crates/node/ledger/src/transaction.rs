@@ -47,6 +47,9 @@ impl Command {
     /// [notary change](crate::notary_change).
     pub const NOTARY_CHANGE: &str = "quorate.NotaryChange";
 
+    /// The reserved kind of the only command of a [contract upgrade](crate::contract_upgrade).
+    pub const CONTRACT_UPGRADE: &str = "quorate.ContractUpgrade";
+
     /// Creates a command without data.
     pub fn new(kind: impl Into<String>, signers: impl IntoIterator<Item = PublicKey>) -> Self {
         let signers: BTreeSet<_> = signers.into_iter().collect();
@@ -78,8 +81,9 @@ pub struct WireTransaction {
     bytes: Vec<u8>,
 }
 
-/// The components and salt of a transaction, before validation.
-#[derive(Clone, Debug, Default)]
+/// The components and salt of a transaction, before validation. The Borsh encoding is part of the
+/// contract ABI.
+#[derive(Clone, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub(crate) struct TransactionParts {
     pub(crate) salt: [u8; 32],
     pub(crate) inputs: Vec<StateRef>,
@@ -248,6 +252,18 @@ impl WireTransaction {
         Ok(Self { parts, id, bytes })
     }
 
+    /// Returns the ID, the decoded components and the encoding, which the node passes to a contract
+    /// module.
+    pub(crate) fn as_validated(&self) -> (TxId, &TransactionParts, &[u8]) {
+        (self.id, &self.parts, &self.bytes)
+    }
+
+    /// Reassembles a transaction that the node has validated and hashed.
+    #[cfg(target_family = "wasm")]
+    pub(crate) fn from_validated((id, parts, bytes): (TxId, TransactionParts, Vec<u8>)) -> Self {
+        Self { parts, id, bytes }
+    }
+
     /// Returns the transaction ID.
     pub fn id(&self) -> TxId {
         self.id
@@ -323,6 +339,11 @@ impl WireTransaction {
     /// or a time window.
     pub fn needs_notary(&self) -> bool {
         self.parts.needs_notary()
+    }
+
+    /// Returns true if the transaction is verified as a contract upgrade.
+    pub fn is_contract_upgrade(&self) -> bool {
+        matches!(self.commands(), [only] if only.kind == Command::CONTRACT_UPGRADE)
     }
 
     /// Returns true if the transaction only moves states to another notary.

@@ -4,6 +4,8 @@
 //! map signer. It certifies the [`NodeKeys`](crate::NodeKeys) of nodes. A production network keeps
 //! these three keys apart, and uses [`Identity::create_root`] and [`Identity::certify`] directly.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::path::Path;
 
 use crate::certificate::{CertRole, Certificate, CertificatePath, UnixTime, Validity};

@@ -5,6 +5,8 @@
 //! A certificate with a role must have a legal name and an Ed25519 or P-256 key. One without a role
 //! may belong to an external CA, which can have any name and also an RSA, P-384 or P-521 key.
 
+#![cfg(not(target_family = "wasm"))]
+
 mod fields;
 
 use std::fmt;

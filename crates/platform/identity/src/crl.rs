@@ -3,6 +3,8 @@
 //! A [`Crl`] is known to be signed by the key of its issuer. [`crate::TrustStore::add_crl`] decides
 //! whether that issuer is trusted. Only complete CRLs are supported, and reason codes are ignored.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::{fmt, io};

@@ -4,6 +4,8 @@
 //! the extensions that its role needs, for an external CA to copy. Quorate's own CAs never copy
 //! requested extensions.
 
+#![cfg(not(target_family = "wasm"))]
+
 use rcgen::Attribute;
 
 use crate::certificate::{CertRole, read_role};

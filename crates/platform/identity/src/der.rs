@@ -3,6 +3,8 @@
 //! `rcgen` writes whole certificates and `x509-parser` reads them. This module only encodes the
 //! parts whose exact bytes this crate must control.
 
+#![cfg(not(target_family = "wasm"))]
+
 pub(crate) const INTEGER: u8 = 0x02;
 pub(crate) const BIT_STRING: u8 = 0x03;
 pub(crate) const OBJECT_IDENTIFIER: u8 = 0x06;

@@ -2,6 +2,8 @@
 //! share. The checks prove that the peer holds the private key of its certificate. Each verifier
 //! decides separately whether the certificate is trusted.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;

@@ -3,14 +3,18 @@
 //! A hash is displayed as 64 upper-case hexadecimal digits, as in Corda, so that identifiers look
 //! the same in the logs of both systems. Parsing is case-insensitive.
 
+#[cfg(not(target_family = "wasm"))]
+mod native;
+
 use std::fmt;
 use std::str::FromStr;
 
-use aws_lc_rs::digest::{Context, SHA256};
-use aws_lc_rs::hmac;
 use borsh::{BorshDeserialize, BorshSerialize};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+#[cfg(not(target_family = "wasm"))]
+pub use self::native::{Hasher, HmacKey};
 
 /// The length of a [`SecureHash`] in bytes.
 pub const HASH_BYTES: usize = 32;
@@ -19,7 +23,7 @@ pub const HASH_BYTES: usize = 32;
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize, JsonSchema,
 )]
-#[schemars(with = "String", rename = "Hash", extend("pattern" = "^[0-9A-F]{64}$"))]
+#[schemars(with = "String", rename = "Hash", extend("pattern" = "^[0-9A-Fa-f]{64}$"))]
 pub struct SecureHash([u8; HASH_BYTES]);
 
 impl SecureHash {
@@ -35,18 +39,18 @@ impl SecureHash {
         Self::sha256_parts(&[bytes])
     }
 
-    /// Computes the hash of the concatenation of `parts`, without allocating.
+    /// Computes the hash of the concatenation of `parts`.
     ///
     /// No separator is inserted, so variable-length parts need their own framing.
     #[must_use]
     pub fn sha256_parts(parts: &[&[u8]]) -> Self {
-        let mut context = Context::new(&SHA256);
-        for part in parts {
-            context.update(part);
+        cfg_select! {
+            target_family = "wasm" => match parts {
+                [bytes] => Self(quorate_guest::sha256(bytes)),
+                _ => Self(quorate_guest::sha256(&parts.concat())),
+            },
+            _ => native::sha256(parts),
         }
-        let digest = context.finish();
-        let bytes = digest.as_ref().try_into();
-        Self(bytes.expect("a SHA-256 digest has 32 bytes"))
     }
 
     /// Applies SHA-256 twice. The result resists length extension attacks, which makes it suitable
@@ -85,56 +89,6 @@ impl fmt::Display for SecureHash {
 impl fmt::Debug for SecureHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)
-    }
-}
-
-/// A secret key for HMAC-SHA-256 (RFC 2104). Its `Debug` output does not contain the secret.
-#[derive(Debug, Clone)]
-pub struct HmacKey(hmac::Key);
-
-impl HmacKey {
-    /// Creates a key from secret random bytes.
-    #[must_use]
-    pub fn new(secret: &[u8]) -> Self {
-        Self(hmac::Key::new(hmac::HMAC_SHA256, secret))
-    }
-
-    /// Computes the keyed hash of `message`.
-    #[must_use]
-    pub fn hash(&self, message: &[u8]) -> SecureHash {
-        let bytes = hmac::sign(&self.0, message).as_ref().try_into();
-        SecureHash(bytes.expect("an HMAC-SHA-256 tag has 32 bytes"))
-    }
-
-    /// Returns whether `hash` is the keyed hash of `message`. Compares in constant time.
-    #[must_use]
-    pub fn verify(&self, message: &[u8], hash: &SecureHash) -> bool {
-        hmac::verify(&self.0, message, hash.as_bytes()).is_ok()
-    }
-}
-
-/// Computes a [`SecureHash`] incrementally, for data that does not fit in memory.
-#[derive(Clone)]
-pub struct Hasher(Context);
-
-impl Default for Hasher {
-    fn default() -> Self {
-        Self(Context::new(&SHA256))
-    }
-}
-
-impl Hasher {
-    /// Appends `bytes` to the hashed data.
-    pub fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
-    }
-
-    /// Returns the SHA-256 hash of the data so far.
-    #[must_use]
-    pub fn hash(&self) -> SecureHash {
-        let digest = self.0.clone().finish();
-        let bytes = digest.as_ref().try_into();
-        SecureHash(bytes.expect("a SHA-256 digest has 32 bytes"))
     }
 }
 

@@ -1,6 +1,8 @@
 //! A signing key with its certificate path. [`crate::ca`] issues identities, and
 //! [`crate::key_store`] stores them in files.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 
 use crate::certificate::CertificatePath;

@@ -3,6 +3,8 @@
 //! `rcgen` encodes the certificates, and this module supplies the names, the constraints of each
 //! role and the role extension. [`crate::crl`] and [`crate::csr`] sign through the same adapter.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::sync::OnceLock;
 
 use rcgen::{

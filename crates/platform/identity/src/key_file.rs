@@ -3,6 +3,8 @@
 //! [`read`] checks that the private key matches a certificate. It does not decide whether that
 //! certificate is trusted or has the right role, which a node validates at startup.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::cmp::Reverse;
 use std::fs::File;
 use std::io::{self, Read as _};

@@ -9,6 +9,8 @@
 //!
 //! [`crate::node_keys`] defines which keys a node keeps in which file.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};

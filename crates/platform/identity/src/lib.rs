@@ -6,6 +6,9 @@
 //!
 //! Start with [`X500Name`] and [`Party`], the most widely used types. [`validate_path`]
 //! decides whether a name is trusted, and [`NodeKeys`] holds all keys of one node.
+//!
+//! A WebAssembly application gets only hashes, public keys, signatures, names and parties. Their
+//! cryptography then runs in the node, through `quorate-guest`.
 
 pub mod ca;
 pub mod certificate;
@@ -36,23 +39,28 @@ pub mod trust;
 mod validity;
 pub mod x509;
 
-pub use ca::{CertificateAuthority, IssueError};
-pub use certificate::{
-    CertRole, Certificate, CertificateName, CertificatePath, SerialNumber, UnixTime,
-};
-pub use crl::{Crl, CrlError, Revocation};
-pub use csr::{Csr, CsrError};
-pub use hash::{HmacKey, SecureHash};
-pub use identity::{Identity, KeyMismatch};
-pub use key_store::{KeyStore, KeyStoreError};
-pub use keys::{KeyPair, PublicKey, Signature, SignatureError, SignatureScheme};
+pub use hash::SecureHash;
+pub use keys::{PublicKey, Signature, SignatureError, SignatureScheme};
 pub use name::{NameError, X500Name};
-pub use node_keys::NodeKeys;
 pub use party::Party;
-pub use path::PathError;
-pub use sealing::{SealingKey, SealingKeyError, SealingKeyId};
-pub use signing::{RemoteError, RemoteSigner, SigningError, SigningKey};
-pub use tls::{
-    Clock, PeerError, TlsParty, peer_name, server_name, tls_client_config, tls_server_config,
+#[cfg(not(target_family = "wasm"))]
+pub use {
+    ca::{CertificateAuthority, IssueError},
+    certificate::{
+        CertRole, Certificate, CertificateName, CertificatePath, SerialNumber, UnixTime,
+    },
+    crl::{Crl, CrlError, Revocation},
+    csr::{Csr, CsrError},
+    hash::HmacKey,
+    identity::{Identity, KeyMismatch},
+    key_store::{KeyStore, KeyStoreError},
+    keys::KeyPair,
+    node_keys::NodeKeys,
+    path::PathError,
+    sealing::{SealingKey, SealingKeyError, SealingKeyId},
+    signing::{RemoteError, RemoteSigner, SigningError, SigningKey},
+    tls::{
+        Clock, PeerError, TlsParty, peer_name, server_name, tls_client_config, tls_server_config,
+    },
+    trust::{TrustError, TrustStore, validate_path},
 };
-pub use trust::{TrustError, TrustStore, validate_path};

@@ -6,6 +6,8 @@
 //! link requires generating all keys again. The keys are stored in key stores
 //! ([`crate::key_store`]) whose paths the caller chooses.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::path::Path;
 
 use crate::ca::{CertificateAuthority, IssueError};

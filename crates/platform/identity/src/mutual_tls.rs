@@ -12,6 +12,8 @@
 //! attributed to its handshake. Sessions are never resumed, because resumption would skip
 //! certificate validation. Callers manage the sockets.
 
+#![cfg(not(target_family = "wasm"))]
+
 mod signature;
 mod verify;
 

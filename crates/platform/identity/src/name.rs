@@ -7,6 +7,8 @@
 //!
 //! Start with [`X500Name`]. [`crate::path`] decides whether a certificate may use a name.
 
+#[cfg(not(target_family = "wasm"))]
+mod distinguished;
 mod text;
 
 use std::borrow::Cow;
@@ -18,10 +20,7 @@ use std::sync::Arc;
 use borsh::{BorshDeserialize, BorshSerialize};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use x509_parser::asn1_rs::Any;
-use x509_parser::prelude::FromDer;
 
-use crate::der;
 use crate::hash::SecureHash;
 
 /// The maximum length of a legal name's text form, in bytes. Longer input is rejected before it is
@@ -89,19 +88,6 @@ impl Attribute {
 
     const fn is_required(self) -> bool {
         matches!(self, Self::Organisation | Self::Locality | Self::Country)
-    }
-
-    /// Returns the DER content of the attribute's object identifier, which has the form 2.5.4.x.
-    const fn oid(self) -> [u8; 3] {
-        let last = match self {
-            Self::CommonName => 3,
-            Self::Country => 6,
-            Self::Locality => 7,
-            Self::State => 8,
-            Self::Organisation => 10,
-            Self::OrganisationUnit => 11,
-        };
-        [0x55, 0x04, last]
     }
 }
 
@@ -314,63 +300,17 @@ impl X500Name {
         attributes
     }
 
+    /// Returns the unescaped values of `CN`, `OU`, `O`, `L`, `ST` and `C` as six lines. An absent
+    /// attribute has an empty line. This format is part of the WebAssembly ABI.
+    #[must_use]
+    pub fn value_lines(&self) -> &str {
+        &self.0.values
+    }
+
     /// Returns the canonical text of the name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0.text
-    }
-
-    /// Encodes the name as a DER distinguished name, in the attribute order of Corda's
-    /// certificates: C, ST, L, O, OU, CN.
-    #[must_use]
-    pub fn to_der(&self) -> Vec<u8> {
-        let mut names = Vec::new();
-        for (attribute, value) in self.attributes_in_der_order() {
-            let tag = match attribute {
-                Attribute::Country => der::PRINTABLE_STRING,
-                _ => der::UTF8_STRING,
-            };
-            let oid = der::element(der::OBJECT_IDENTIFIER, &attribute.oid());
-            let pair = der::sequence(&[&oid, &der::element(tag, value.as_bytes())]);
-            names.extend(der::element(der::SET, &pair));
-        }
-        der::element(der::SEQUENCE, &names)
-    }
-
-    /// Parses a DER-encoded distinguished name whose attributes may be in any order.
-    ///
-    /// # Errors
-    /// Returns [`NameError::MalformedDer`] if the encoding is invalid or has trailing bytes, and
-    /// another error if the attributes do not form a legal name.
-    pub fn from_der(bytes: &[u8]) -> Result<Self, NameError> {
-        let (rest, name) =
-            x509_parser::x509::X509Name::from_der(bytes).map_err(|_| NameError::MalformedDer)?;
-        if !rest.is_empty() {
-            return Err(NameError::MalformedDer);
-        }
-        Self::from_parsed(&name)
-    }
-
-    pub(crate) fn from_parsed(name: &x509_parser::x509::X509Name<'_>) -> Result<Self, NameError> {
-        if !is_complete_sequence(name.as_raw()) {
-            return Err(NameError::MalformedDer);
-        }
-        let mut builder = NameBuilder::default();
-        for rdn in name.iter_rdn() {
-            let mut pairs = rdn.iter();
-            let (Some(pair), None) = (pairs.next(), pairs.next()) else {
-                return Err(NameError::MalformedDer);
-            };
-            let attribute = Attribute::ALL
-                .into_iter()
-                .find(|attribute| attribute.oid()[..] == *pair.attr_type().as_bytes())
-                .ok_or_else(|| NameError::UnknownAttribute {
-                    keyword: excerpt(&pair.attr_type().to_id_string()),
-                })?;
-            let value = pair.as_str().map_err(|_| NameError::MalformedDer)?;
-            builder.set(attribute, value)?;
-        }
-        builder.build()
     }
 
     /// Returns the host name that a client sends as TLS server name indication (SNI) to reach the
@@ -392,6 +332,14 @@ impl X500Name {
     pub fn is_within(&self, base: &Self) -> bool {
         let prefix = base.attributes_in_der_order();
         self.attributes_in_der_order().starts_with(&prefix)
+    }
+
+    /// Lets the node parse a canonical name, which is much faster than parsing it in the sandbox.
+    #[cfg(target_family = "wasm")]
+    fn parse_on_host(text: &[u8]) -> Option<Self> {
+        let (text, values) = quorate_guest::parse_name(text)?;
+        let text = text.to_owned();
+        Some(Self(Arc::new(NameParts { text, values })))
     }
 
     fn with(&self, attribute: Attribute, value: &str) -> Result<Self, NameError> {
@@ -532,6 +480,10 @@ impl FromStr for X500Name {
         if text.len() > MAX_NAME_BYTES {
             return Err(NameError::TextTooLong { length: text.len() });
         }
+        #[cfg(target_family = "wasm")]
+        if let Some(name) = Self::parse_on_host(text.as_bytes()) {
+            return Ok(name);
+        }
         let mut builder = NameBuilder::default();
         for part in text::split_attributes(text) {
             let (keyword, value) = part.split_once('=').ok_or_else(|| NameError::Malformed {
@@ -554,23 +506,6 @@ impl FromStr for X500Name {
         }
         builder.build()
     }
-}
-
-/// Returns whether `der` is exactly one element whose content consists of complete elements. The
-/// name parser silently stops at the first element that it cannot read, which could make two
-/// different names look equal.
-fn is_complete_sequence(der: &[u8]) -> bool {
-    let Ok((&[], sequence)) = Any::from_der(der) else {
-        return false;
-    };
-    let mut rest = sequence.data;
-    while !rest.is_empty() {
-        match Any::from_der(rest) {
-            Ok((after, _)) => rest = after,
-            Err(_) => return false,
-        }
-    }
-    true
 }
 
 impl fmt::Display for X500Name {
@@ -616,6 +551,10 @@ impl BorshDeserialize for X500Name {
         }
         let mut bytes = vec![0; length];
         reader.read_exact(&mut bytes)?;
+        #[cfg(target_family = "wasm")]
+        if let Some(name) = Self::parse_on_host(&bytes) {
+            return Ok(name);
+        }
         let text = String::from_utf8(bytes)
             .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         let name: Self = text.parse().map_err(invalid)?;

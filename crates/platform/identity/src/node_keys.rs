@@ -4,6 +4,8 @@
 //! The file names and aliases follow Corda's, so that operators can use Corda's documentation.
 //! [`crate::key_store`] encrypts and replaces the files.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::path::Path;
 
 use crate::ca::{CertificateAuthority, IssueError};

@@ -6,6 +6,8 @@
 //! and passphrase. This keeps passwords out of backups and listings. It does not protect against an
 //! attacker who can also read the node's passphrase.
 
+#![cfg(not(target_family = "wasm"))]
+
 use argon2::Params;
 use aws_lc_rs::aead::{Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::Engine as _;

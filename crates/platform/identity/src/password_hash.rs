@@ -2,6 +2,8 @@
 //!
 //! Hashing and verification block for tens of milliseconds. The caller limits their concurrency.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 
 use argon2::{Algorithm, Argon2, Params, PasswordHasher as _, PasswordVerifier as _, Version};

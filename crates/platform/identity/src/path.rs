@@ -9,6 +9,8 @@
 //! All functions are pure and take the current time as an argument. [`crate::trust`] adds
 //! revocation.
 
+#![cfg(not(target_family = "wasm"))]
+
 use crate::certificate::{CertRole, Certificate, CertificateName, SerialNumber, UnixTime};
 use crate::name::X500Name;
 

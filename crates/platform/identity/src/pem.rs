@@ -2,6 +2,8 @@
 //!
 //! Fabric accepts a certificate under any label, whereas `rustls-pki-types` skips unknown labels.
 
+#![cfg(not(target_family = "wasm"))]
+
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 

@@ -9,6 +9,8 @@
 //!
 //! [`crate::tls`] implements TLS between nodes.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

@@ -1,5 +1,7 @@
 //! Authenticated encryption with a shared random key (AES-256-GCM).
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;

@@ -8,6 +8,8 @@
 //! A signature from an HSM is normalised to low-S form and verified before it is used. This keeps
 //! invalid signatures from leaving the node, and detects an HSM that holds an unexpected key.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

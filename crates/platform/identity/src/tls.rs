@@ -12,6 +12,8 @@
 //! need no process-wide default. Callers manage the sockets. [`crate::rpc_tls`] implements TLS for
 //! RPC clients, which have no legal names.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;

@@ -3,6 +3,8 @@
 //! [`validate_path`] applies the rules of [`crate::path`] and then the CRLs. Callers fetch, store
 //! and forward the CRLs.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};

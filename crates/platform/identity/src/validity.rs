@@ -1,5 +1,7 @@
 //! Points in time and validity periods, with the precision of certificates.
 
+#![cfg(not(target_family = "wasm"))]
+
 use std::fmt;
 
 use borsh::{BorshDeserialize, BorshSerialize};

@@ -14,6 +14,8 @@
 //! Start with [`Certificate`] and [`PublicKey`] for parsing, [`build_chains`] for establishing
 //! trust, and [`SigningKey`] for signing.
 
+#![cfg(not(target_family = "wasm"))]
+
 mod certificate;
 mod chain;
 mod crl;
