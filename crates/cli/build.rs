@@ -2,12 +2,24 @@
 //!
 //! `QUORATE_REVISION` overrides git, for builds from a source archive. Without either, the value is
 //! `unknown`.
+//!
+//! Also lists the files that `quorate app new` writes, for `app/project.rs` to embed.
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs, io};
 
-fn main() {
+/// The crates that an application imports, and their dependencies in this workspace.
+const SDK_CRATES: [&str; 6] = [
+    "crates/node/app-test",
+    "crates/node/flow",
+    "crates/node/ledger",
+    "crates/platform/atomic-file",
+    "crates/platform/guest",
+    "crates/platform/identity",
+];
+
+fn main() -> io::Result<()> {
     println!("cargo::rerun-if-env-changed=QUORATE_REVISION");
     let revision = env::var("QUORATE_REVISION")
         .ok()
@@ -15,6 +27,51 @@ fn main() {
         .or_else(head_commit)
         .unwrap_or_else(|| "unknown".to_owned());
     println!("cargo::rustc-env=BUILD_REVISION={revision}");
+    list_project_files()
+}
+
+/// Writes a Rust array with the path and the content of each file of a new application.
+fn list_project_files() -> io::Result<()> {
+    let mut entries = Vec::new();
+    let mut add = |source: &str, destination: &str| {
+        println!("cargo::rerun-if-changed=../../{source}");
+        add_files(Path::new(source), Path::new(destination), &mut entries)
+    };
+    add("crates/cli/template", "")?;
+    add("examples/starter/src", "src")?;
+    add("Cargo.lock", "Cargo.lock")?;
+    add("Cargo.toml", "sdk/Cargo.toml")?;
+    add("LICENSE", "sdk/LICENSE")?;
+    for dir in SDK_CRATES {
+        for part in ["Cargo.toml", "src"] {
+            add(&format!("{dir}/{part}"), &format!("sdk/{dir}/{part}"))?;
+        }
+    }
+    entries.sort();
+    let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
+    fs::write(
+        out.join("project_files.rs"),
+        format!("[{}]", entries.concat()),
+    )
+}
+
+/// Adds the file `source`, or the Rust files and templates below it.
+fn add_files(source: &Path, destination: &Path, entries: &mut Vec<String>) -> io::Result<()> {
+    let path = Path::new("../..").join(source);
+    if path.is_file() {
+        let path = format!(r#"concat!(env!("CARGO_MANIFEST_DIR"), "/", {path:?})"#);
+        entries.push(format!("({destination:?}, include_str!({path})),\n"));
+        return Ok(());
+    }
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if entry.file_type()?.is_dir() || name.ends_with(".rs") || name.ends_with(".in") {
+            let destination = destination.join(name.trim_end_matches(".in"));
+            add_files(&source.join(&name), &destination, entries)?;
+        }
+    }
+    Ok(())
 }
 
 fn head_commit() -> Option<String> {

@@ -4,8 +4,8 @@
 //! applications.
 //!
 //! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `network`,
-//! `orderer` and `channel`. `service` has what the long-running commands share. `demo` and `bench`
-//! are in the `quorate-devtools` crate.
+//! `app`, `orderer` and `channel`. `service` has what the long-running commands share. `demo` and
+//! `bench` are in the `quorate-devtools` crate.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -17,6 +17,7 @@ macro_rules! show {
     }};
 }
 
+mod app;
 mod channel;
 mod firewall;
 mod help_files;
@@ -67,6 +68,8 @@ struct Arguments {
 enum Command {
     /// Run, configure or control an organisation's ledger node
     Node(node::Arguments),
+    /// Create, build, sign and install applications
+    App(app::Arguments),
     /// Generate and operate a notary cluster, or initialise or recover a notary's database
     Notary(notary::Arguments),
     /// Run a firewall between a node and its peers: a float, a bridge, or both
@@ -137,6 +140,7 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
     let result = runtime.block_on(async {
         match arguments.command {
             Command::Node(arguments) => node::run(arguments, apps).await,
+            Command::App(arguments) => app::run(arguments, apps).await,
             Command::Firewall(arguments) => firewall::run(arguments).await,
             Command::Orderer(arguments) => orderer::run(arguments).await,
             Command::Watchdog(arguments) => watchdog::run(arguments, Arguments::command()).await,

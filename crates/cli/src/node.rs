@@ -3,7 +3,7 @@
 //! The submodules implement the other commands for a node's operator: the subcommands of
 //! `quorate node`, and `quorate database`, `quorate notary` and `quorate explain`.
 
-mod apps;
+pub(crate) mod apps;
 mod archive;
 mod backup;
 pub(crate) mod configuration;

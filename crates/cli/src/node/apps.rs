@@ -15,7 +15,7 @@ pub(super) fn built_in() -> Vec<Arc<dyn App>> {
 }
 
 /// Returns the built-in applications, except those that have the same name as one of `apps`.
-pub(super) fn built_in_except(apps: &[Arc<dyn App>]) -> Vec<Arc<dyn App>> {
+pub(crate) fn built_in_except(apps: &[Arc<dyn App>]) -> Vec<Arc<dyn App>> {
     let mut others = built_in();
     others.retain(|other| apps.iter().all(|app| app.name() != other.name()));
     others
@@ -49,14 +49,17 @@ pub(super) async fn find_omitted(
         let options = configuration.database.store_options();
         let store = Store::connect(options, app.schemas()).await?;
         let migrations = migrate::status(&store).await;
+        let is_packaged = quorate_node::cordapps::has_package(&store, app.name()).await;
         store.close().await;
         let is_own = |component: &str| {
             let schema = component.strip_prefix("app:");
             app.schemas().iter().any(|own| schema == Some(own.name))
         };
-        if migrations?.iter().any(|migration| {
-            migration.state != MigrationState::Pending && is_own(&migration.component)
-        }) {
+        if !is_packaged?
+            && migrations?.iter().any(|migration| {
+                migration.state != MigrationState::Pending && is_own(&migration.component)
+            })
+        {
             let name = app.name();
             return Ok(Some(format!(
                 "the database has tables of the built-in application '{name}', which is not \
