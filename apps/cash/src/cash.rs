@@ -21,7 +21,7 @@ use std::str::FromStr;
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
 use quorate_ledger::schema::{
-    Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange, SelectionIndex,
+    Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange, SelectionIndex,
 };
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, TransactionState,
@@ -303,6 +303,11 @@ impl Contract for CashContract {
         SecureHash::sha256(Self::CODE_IDENTITY.as_bytes())
     }
 
+    /// A package of this contract takes over the states of the built-in contract.
+    fn predecessors(&self) -> Vec<SecureHash> {
+        vec![self.code()]
+    }
+
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
         check_state_types::<Cash>(tx)?;
         let mut commands = CashCommands::parse(tx)?;
@@ -543,7 +548,7 @@ pub fn schema() -> MappedSchema {
                 subpool: Some(ISSUER_KEY),
             }),
         ],
-        map: to_row,
+        map: Mapper::new(to_row),
         state_types: vec![Cash::TYPE],
     }
 }

@@ -1,11 +1,12 @@
 //! Selects cash states (coins) from the vault and adds them to a transaction.
 //!
-//! All coins of a payment must have the same notary, but may have different issuers. Selected
-//! states are soft-locked until the flow finishes, so that two local flows do not spend the same
-//! state.
+//! All coins of a payment must have the same notary and contract code, but may have different
+//! issuers. Selected states are soft-locked until the flow finishes, so that two local flows do not
+//! spend the same state.
 
 mod gathering;
 mod merging;
+mod versions;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +26,20 @@ use crate::cash::{self, Cash, Token};
 /// Maximum number of states that one selection locks. A payment that needs more merges them first.
 const MAX_COINS: u32 = 500;
 
+/// A cash state with its reference and the code of its contract.
+#[derive(Clone)]
+struct Coin {
+    reference: StateRef,
+    cash: Cash,
+    code: SecureHash,
+}
+
 /// Cash states owned by this node that the current flow has soft-locked.
 pub(crate) struct Coins {
     /// The notary of all the selected states.
     pub(crate) notary: Party,
     /// The states, oldest first. A transaction consumes only those that it needs.
-    states: Vec<(StateRef, Cash)>,
+    states: Vec<Coin>,
     /// The number of additional states into which the change is split, for waiting payments.
     extra_change: u32,
     /// Small unlocked states to merge after the payment.
@@ -59,6 +68,8 @@ pub(crate) struct CoinFilter<'a> {
     pub(crate) notary: Option<&'a X500Name>,
     /// Whether other cash may be moved to `notary`. Without a `notary`, cash may always be moved.
     pub(crate) may_change_notary: bool,
+    /// Selects only cash whose contract has this code.
+    pub(crate) code: Option<SecureHash>,
 }
 
 impl Coins {
@@ -70,7 +81,9 @@ impl Coins {
         amount: Amount,
         filter: CoinFilter<'_>,
     ) -> Result<Self, FlowError> {
-        Self::select_or_wait(ctx, amount, filter, true).await
+        let mut coins = Self::select_or_wait(ctx, amount, filter, true).await?;
+        coins.unify_codes(ctx, amount, filter).await?;
+        Ok(coins)
     }
 
     async fn select_or_wait(
@@ -158,7 +171,7 @@ impl Coins {
     /// Returns the minor units by which the selected states fall short of `amount`. The result is
     /// zero or negative if they cover it.
     fn missing(&self, amount: Amount) -> i64 {
-        let quantities = self.states.iter().map(|(_, cash)| cash.amount.quantity);
+        let quantities = self.states.iter().map(|coin| coin.cash.amount.quantity);
         quantities.fold(amount.quantity, i64::saturating_sub)
     }
 
@@ -168,34 +181,36 @@ impl Coins {
     /// below the transfer limit could therefore make any amount of change unspendable. With the
     /// fewest inputs, the change is smaller than each of them. This also keeps a state of the
     /// largest amount from overflowing the sum of the inputs.
-    fn needed(&self, amount: Amount) -> impl Iterator<Item = &(StateRef, Cash)> {
+    fn needed(&self, amount: Amount) -> impl Iterator<Item = &Coin> {
         let mut largest_first = Vec::from_iter(&self.states);
-        largest_first.sort_by_key(|(_, cash)| Reverse(cash.amount.quantity));
+        largest_first.sort_by_key(|coin| Reverse(coin.cash.amount.quantity));
         let (mut needed, mut missing) = (BTreeSet::new(), amount.quantity);
-        for (state, cash) in largest_first {
+        for coin in largest_first {
             if missing > 0 {
-                needed.insert(*state);
-                missing -= cash.amount.quantity;
+                needed.insert(coin.reference);
+                missing -= coin.cash.amount.quantity;
             }
         }
         let states = self.states.iter();
-        states.filter(move |(state, _)| needed.contains(state))
+        states.filter(move |coin| needed.contains(&coin.reference))
     }
 
     /// Returns the input, and its issuer, that most likely made a recipient reject a payment of
     /// `amount` for `reason`. That is one whose issuer the reason names, or else the oldest.
     pub(crate) fn suspect(&self, amount: Amount, reason: &str) -> Option<(StateRef, Party)> {
         let mut inputs = self.needed(amount);
-        let named = inputs.find(|(_, cash)| reason.contains(&cash.issuer.name.to_string()));
-        let (state, cash) = named.or_else(|| self.needed(amount).next())?;
-        Some((*state, cash.issuer.clone()))
+        let named = inputs.find(|coin| reason.contains(&coin.cash.issuer.name.to_string()));
+        let coin = named.or_else(|| self.needed(amount).next())?;
+        Some((coin.reference, coin.cash.issuer.clone()))
     }
 
     /// Removes the cash of `issuer` from the selection, and returns it.
     pub(crate) fn take_issued_by(&mut self, issuer: &Party) -> Self {
-        let states = self
-            .states
-            .extract_if(.., |(_, cash)| cash.issuer == *issuer);
+        self.take_if(|coin| coin.cash.issuer == *issuer)
+    }
+
+    fn take_if(&mut self, condition: impl FnMut(&mut Coin) -> bool) -> Self {
+        let states = self.states.extract_if(.., condition);
         Self {
             notary: self.notary.clone(),
             states: states.collect(),
@@ -222,7 +237,7 @@ impl Coins {
 
     /// Returns true if the transaction `parent` produced one of the selected states.
     pub(crate) fn has_output_of(&self, parent: TxId) -> bool {
-        self.states.iter().any(|(state, _)| state.tx == parent)
+        self.states.iter().any(|coin| coin.reference.tx == parent)
     }
 
     /// Removes the outputs of `parent` from the selection, and moves them to new states of this
@@ -232,12 +247,16 @@ impl Coins {
     /// these states, and could otherwise have it notarised in addition to the next attempt.
     pub(crate) async fn set_aside(&mut self, ctx: &Context, parent: TxId) -> Result<(), FlowError> {
         let (me, notary) = (ctx.me(), &self.notary);
-        let code = contract_code::<Cash>(ctx).await?;
+        let code = self.output_code(ctx).await?;
         let mut builder = TransactionBuilder::new(notary.clone())
             .add_command(cash::move_command([me.owning_key]));
-        for (state, cash) in self.states.iter().filter(|(state, _)| state.tx == parent) {
-            let output = TransactionState::new(cash, code, notary.clone());
-            builder = builder.add_input(*state).add_output(output);
+        for coin in self
+            .states
+            .iter()
+            .filter(|coin| coin.reference.tx == parent)
+        {
+            let output = TransactionState::new(&coin.cash, code, notary.clone());
+            builder = builder.add_input(coin.reference).add_output(output);
         }
         let signed = build_and_sign(ctx, builder).await?;
         let outputs = signed.wire().outputs_with_refs().into_iter();
@@ -246,7 +265,7 @@ impl Coins {
         finalise(ctx, &signed, &[]).await?;
         // The lock keeps this flow from selecting the new states as a last resort.
         Self::lock_exact(ctx, notary, moved).await?;
-        self.states.retain(|(state, _)| state.tx != parent);
+        self.states.retain(|coin| coin.reference.tx != parent);
         Ok(())
     }
 
@@ -274,13 +293,17 @@ impl Coins {
         let more = Self::select_or_wait(ctx, missing, filter, false).await?;
         self.notary = more.notary;
         self.states.extend(more.states);
-        Ok(())
+        self.unify_codes(ctx, amount, filter).await
     }
 
     fn from_states(notary: Party, states: Vec<StateAndRef>) -> Result<Self, FlowError> {
-        let decoded = states
-            .into_iter()
-            .map(|state| Ok((state.reference, state.read::<Cash>().map_err(failed)?)));
+        let decoded = states.into_iter().map(|state| {
+            Ok(Coin {
+                reference: state.reference,
+                cash: state.read().map_err(failed)?,
+                code: state.state.contract.code,
+            })
+        });
         let states = decoded.collect::<Result<_, FlowError>>()?;
         Ok(Self {
             notary,
@@ -297,8 +320,11 @@ impl Coins {
         let (mut spent, mut remainder) = (BTreeMap::new(), BTreeMap::new());
         let (mut shortfall, mut change) = (amount.quantity, 0_i64);
         let mut inputs = Vec::new();
-        for (state, cash) in self.needed(amount) {
-            inputs.push(*state);
+        for Coin {
+            reference, cash, ..
+        } in self.needed(amount)
+        {
+            inputs.push(*reference);
             let part = cash.amount.quantity.min(shortfall);
             let left = cash.amount.quantity - part;
             shortfall -= part;
@@ -337,7 +363,7 @@ impl Coins {
     ) -> Result<(TransactionBuilder, Option<Amount>), FlowError> {
         let me = ctx.me();
         let split = self.split(amount)?;
-        let code = contract_code::<Cash>(ctx).await?;
+        let code = self.output_code(ctx).await?;
         let mut builder = split.add_inputs(builder);
         builder = add_outputs(builder, &split.spent, payee, code, &self.notary);
         for (token, change) in &split.remainder {
@@ -381,6 +407,9 @@ impl CoinFilter<'_> {
         if let Some(rejected) = issued_by(self.rejected_issuers) {
             criteria = criteria.and(Criteria::Not(Box::new(rejected)));
         }
+        if let Some(code) = self.code {
+            criteria = criteria.and(Criteria::ContractCodes(vec![code]));
+        }
         if !self.excluded.is_empty() {
             let excluded = Criteria::Refs(self.excluded.to_vec());
             criteria = criteria.and(Criteria::Not(Box::new(excluded)));
@@ -398,10 +427,14 @@ impl CoinFilter<'_> {
         let qualifier = issuer.unwrap_or_default() + &notary.unwrap_or_default();
         let available = Amount::new(shortage.available, amount.currency);
         let locks = describe_locks(amount, shortage);
+        let retired = match shortage.has_retired {
+            true => "; cash of a retired contract needs the flow quorate.UpgradeContract first",
+            false => "",
+        };
         FlowError::internal(if available.quantity < amount.quantity {
             format!(
                 "not enough cash{qualifier} in the vault: {amount} requested, {available} \
-                 available{locks}"
+                 available{locks}{retired}"
             )
         } else {
             format!(

@@ -388,7 +388,7 @@ impl Flow for Exit {
         };
         let coins = Coins::select(&ctx, amount, filter).await?;
         let split = coins.split(amount)?;
-        let code = coins::contract_code::<Cash>(&ctx).await?;
+        let code = coins.output_code(&ctx).await?;
         let notary = &coins.notary;
         let mut builder = split.add_inputs(TransactionBuilder::new(notary.clone()));
         builder = coins::add_outputs(builder, &split.remainder, &me, code, notary);

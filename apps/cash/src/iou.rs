@@ -16,7 +16,7 @@ use std::io::{Read, Write};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{Party, PublicKey, SecureHash};
-use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
+use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, TransactionState,
     UniqueId,
@@ -208,6 +208,11 @@ impl Contract for IouContract {
         SecureHash::sha256(Self::CODE_IDENTITY.as_bytes())
     }
 
+    /// A package of this contract takes over the states of the built-in contract.
+    fn predecessors(&self) -> Vec<SecureHash> {
+        vec![self.code()]
+    }
+
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
         check_state_types::<Iou>(tx)?;
         let mut before = by_id(tx.inputs_of()?)?;
@@ -384,7 +389,7 @@ pub fn schema() -> MappedSchema {
             },
         ],
         state_types: vec![Iou::TYPE],
-        map: to_row,
+        map: Mapper::new(to_row),
     }
 }
 

@@ -501,13 +501,15 @@ async fn lock_iou(
     Ok((state, iou))
 }
 
-/// Creates the output state for `iou`, with the same notary as the `input` that it replaces.
+/// Creates the output state for `iou`, with the notary and the code of the `input` that it replaces.
 async fn successor(
     ctx: &Context,
     input: &StateAndRef,
     iou: &Iou,
 ) -> Result<TransactionState, FlowError> {
-    let code = coins::contract_code::<Iou>(ctx).await?;
+    // The journals of running flows contain this lookup.
+    coins::contract_code::<Iou>(ctx).await?;
+    let code = input.state.contract.code;
     let notary = input.state.notary.clone();
     Ok(TransactionState::new(iou, code, notary))
 }

@@ -1,6 +1,7 @@
 //! The network parameters: the first ones, proposals, and the flag day on which one takes effect.
 
 use quorate_identity::{CertRole, Party, SecureHash, X500Name};
+use quorate_ledger::contract_policy::ContractPolicy;
 use quorate_ledger::network::{
     NetworkParameters, NotaryInfo, ParametersUpdate, SignedNetworkParameters, SignedNodeInfo,
     SignedParametersUpdate,
@@ -40,6 +41,8 @@ pub struct Changes {
     pub max_transaction_size: Option<u64>,
     /// The days after which a node that has stopped publishing its node info leaves the map.
     pub event_horizon_days: Option<u32>,
+    /// The complete new lists of trusted and retired contracts.
+    pub contracts: Option<ContractPolicy>,
 }
 
 /// The parameters in effect and their planned update.
@@ -266,6 +269,7 @@ async fn apply(
             .max_transaction_size
             .unwrap_or(old.max_transaction_size),
         event_horizon_days: changes.event_horizon_days.unwrap_or(old.event_horizon_days),
+        contracts: changes.contracts.as_ref().unwrap_or(&old.contracts).clone(),
         ..old.clone()
     };
     replace_notaries(&mut new, notaries, &changes.distrusted_notaries);

@@ -12,9 +12,9 @@ use quorate_identity::{Party, X500Name};
 use quorate_ledger::vault::{Aggregate, AggregateQuery, AggregateValue, Field};
 use quorate_ledger::{StateAndRef, StateRef};
 
-use super::{CoinFilter, Coins, MAX_COINS, no_notary_error, notaries};
+use super::{Coin, CoinFilter, Coins, MAX_COINS, no_notary_error, notaries};
 use crate::amount::Amount;
-use crate::cash::{self, Cash};
+use crate::cash;
 
 /// Maximum number of times that one payment selects and moves cash. It does so again only if
 /// another flow has locked the moved cash first.
@@ -109,7 +109,7 @@ impl Coins {
                 let value = |notary: &&Party| {
                     let states = parts.get(&notary.name).into_iter().flatten();
                     states
-                        .map(|(_, cash)| i128::from(cash.amount.quantity))
+                        .map(|coin| i128::from(coin.cash.amount.quantity))
                         .sum::<i128>()
                 };
                 // The last maximum wins, so a tie goes to the oldest notary.
@@ -138,14 +138,14 @@ impl Coins {
         &self,
         selected: Vec<StateAndRef>,
         amount: Amount,
-    ) -> Result<BTreeMap<X500Name, Vec<(StateRef, Cash)>>, FlowError> {
+    ) -> Result<BTreeMap<X500Name, Vec<Coin>>, FlowError> {
         let notaries = selected.iter();
         let notaries = notaries.map(|it| (it.reference, it.state.notary.name.clone()));
         let notaries: BTreeMap<StateRef, X500Name> = notaries.collect();
         let mut parts: BTreeMap<X500Name, Vec<_>> = BTreeMap::new();
         let selected = Self::from_states(self.notary.clone(), selected)?;
         for state in selected.needed(amount) {
-            let notary = notaries[&state.0].clone();
+            let notary = notaries[&state.reference].clone();
             parts.entry(notary).or_default().push(state.clone());
         }
         Ok(parts)
@@ -159,6 +159,7 @@ fn combine(shortages: &[Shortage]) -> Shortage {
     for shortage in shortages {
         sum.available = sum.available.saturating_add(shortage.available);
         sum.locked = sum.locked.saturating_add(shortage.locked);
+        sum.has_retired |= shortage.has_retired;
         sum.holder_count += shortage.holder_count;
         for holder in &shortage.holders {
             if sum.holders.contains(holder) {
@@ -175,12 +176,12 @@ fn combine(shortages: &[Shortage]) -> Shortage {
 /// locked one of them first.
 async fn change_notary(
     ctx: &Context,
-    states: &[(StateRef, Cash)],
+    states: &[Coin],
     notary: &Party,
-) -> Result<Vec<(StateRef, Cash)>, FlowError> {
+) -> Result<Vec<Coin>, FlowError> {
     ctx.progress("Moving cash to another notary.");
     let change = ChangeNotary {
-        states: states.iter().map(|(state, _)| *state).collect(),
+        states: states.iter().map(|coin| coin.reference).collect(),
         notary: notary.name.clone(),
     };
     let tx = ctx.sub_flow(change).await?;

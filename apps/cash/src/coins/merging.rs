@@ -11,9 +11,9 @@ use quorate_flow::{Context, FlowError};
 use quorate_identity::Party;
 use quorate_ledger::{StateRef, TransactionBuilder};
 
-use super::{CoinFilter, Coins, MAX_COINS, add_outputs, build_and_sign, contract_code};
+use super::{Coin, CoinFilter, Coins, MAX_COINS, add_outputs, build_and_sign};
 use crate::amount::Amount;
-use crate::cash::{self, Cash, Token};
+use crate::cash::{self, Token};
 
 /// Maximum number of times that one payment selects and merges [`MAX_COINS`] states. It bounds the
 /// flow's journal.
@@ -78,19 +78,19 @@ impl Coins {
         let _ = dust.merge(ctx).await;
     }
 
-    /// Replaces the states of each issuer with one locked state per kind of cash, unless that would
-    /// not halve their number.
+    /// Replaces the states of each issuer and contract code with one locked state per kind of cash,
+    /// unless that would not halve their number.
     async fn merge(mut self, ctx: &Context) -> Result<Self, FlowError> {
-        let issuers = self.states.iter().map(|(_, cash)| cash.issuer.clone());
-        for issuer in issuers.collect::<BTreeSet<Party>>() {
-            let mut coins = self.take_issued_by(&issuer);
+        let group = |coin: &Coin| (coin.cash.issuer.clone(), coin.code);
+        for key in BTreeSet::from_iter(self.states.iter().map(group)) {
+            let mut coins = self.take_if(|coin| group(coin) == key);
             if let Some(sums) = coins.sums()
                 && sums.len() * 2 <= coins.states.len()
             {
                 let merged = coins.move_into(ctx, &sums).await;
                 if let Err(FlowError::BackchainTooLarge { parent, .. }) = &merged {
                     // Otherwise every later merge would fail on the same states.
-                    let states = coins.states.iter().map(|(state, _)| *state);
+                    let states = coins.states.iter().map(|coin| coin.reference);
                     let culprits: Vec<StateRef> = states.filter(|it| it.tx == *parent).collect();
                     ctx.avoid_states(culprits).await?;
                 }
@@ -104,7 +104,7 @@ impl Coins {
     /// Returns the total of each kind of cash, or `None` if one overflows.
     fn sums(&self) -> Option<BTreeMap<Token, i64>> {
         let mut sums: BTreeMap<Token, i64> = BTreeMap::new();
-        for (_, cash) in &self.states {
+        for Coin { cash, .. } in &self.states {
             let sum = sums.entry(cash.token()).or_default();
             *sum = sum.checked_add(cash.amount.quantity)?;
         }
@@ -117,13 +117,13 @@ impl Coins {
         &self,
         ctx: &Context,
         sums: &BTreeMap<Token, i64>,
-    ) -> Result<Vec<(StateRef, Cash)>, FlowError> {
+    ) -> Result<Vec<Coin>, FlowError> {
         ctx.progress("Merging small cash states.");
         let (me, notary) = (ctx.me(), &self.notary);
-        let code = contract_code::<Cash>(ctx).await?;
+        let code = self.output_code(ctx).await?;
         let builder = TransactionBuilder::new(notary.clone())
             .add_command(cash::move_command([me.owning_key.clone()]));
-        let inputs = self.states.iter().map(|(state, _)| *state);
+        let inputs = self.states.iter().map(|coin| coin.reference);
         let builder = inputs.fold(builder, TransactionBuilder::add_input);
         let signed = build_and_sign(ctx, add_outputs(builder, sums, &me, code, notary)).await?;
         finalise(ctx, &signed, &[]).await?;

@@ -10,6 +10,7 @@ use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
+use quorate_node::config::read_contract_policy;
 use quorate_runtime::{Clock, Entropy};
 
 #[derive(Args)]
@@ -44,6 +45,9 @@ pub(super) struct Arguments {
     /// removed from the network map
     #[arg(long)]
     event_horizon: Option<u32>,
+    /// File with the `trusted` and `retired` contracts, which replace those in the parameters
+    #[arg(long, value_name = "FILE")]
+    contracts: Option<PathBuf>,
     /// Distrust all signatures of this former notary, including past ones, because its key was
     /// compromised
     #[arg(long, value_name = "NAME")]
@@ -72,6 +76,11 @@ pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         max_message_size: arguments.max_message_size,
         max_transaction_size: arguments.max_transaction_size,
         event_horizon_days: arguments.event_horizon,
+        contracts: arguments
+            .contracts
+            .as_deref()
+            .map(read_contract_policy)
+            .transpose()?,
         distrusted_notaries: arguments.distrust_notary,
         proposal: arguments
             .propose_until

@@ -1,6 +1,6 @@
 //! `quorate network parameters`: the first network parameters and their updates.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context as _, Result};
@@ -10,6 +10,7 @@ use quorate_ledger::Timestamp;
 use quorate_ledger::network::{NetworkParameters, SignedNodeInfo};
 use quorate_network_services::Registry;
 use quorate_network_services::parameters::{self, Changes, Notary};
+use quorate_node::config::read_contract_policy;
 
 use super::{ServiceLocation, read_document};
 use crate::shell::output::OutputFormat;
@@ -77,6 +78,9 @@ struct Values {
     /// Days after which a node that has stopped publishing its node info leaves the map
     #[arg(long, value_name = "DAYS", value_parser = clap::value_parser!(u32).range(2..))]
     event_horizon: Option<u32>,
+    /// File with the `trusted` and `retired` contracts, which replace those in the parameters
+    #[arg(long, value_name = "FILE")]
+    contracts: Option<PathBuf>,
 }
 
 impl Values {
@@ -93,6 +97,11 @@ impl Values {
             max_message_size: self.max_message_size,
             max_transaction_size: self.max_transaction_size,
             event_horizon_days: self.event_horizon,
+            contracts: self
+                .contracts
+                .as_deref()
+                .map(read_contract_policy)
+                .transpose()?,
             ..Changes::default()
         })
     }

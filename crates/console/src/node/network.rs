@@ -136,6 +136,7 @@ fn settings(parameters: &NetworkParameters) -> Vec<(String, String)> {
         modified_time: _,
         notaries: _,
         former_notaries: _,
+        contracts,
     } = parameters;
     let settings = [
         ("Epoch", epoch.to_string()),
@@ -153,9 +154,10 @@ fn settings(parameters: &NetworkParameters) -> Vec<(String, String)> {
         ),
         ("Event horizon", format::count(event_horizon_days, "day")),
     ];
-    settings
-        .map(|(name, value)| (name.to_owned(), value))
-        .into()
+    let settings = settings.map(|(name, value)| (name.to_owned(), value));
+    let contracts = contracts.describe().into_iter();
+    let contracts = contracts.map(|entry| (entry, "yes".to_owned()));
+    settings.into_iter().chain(contracts).collect()
 }
 
 /// Returns each current and former notary with its status.

@@ -128,7 +128,7 @@ pub enum ComponentError {
 
 impl TransactionState {
     /// Encodes an application value as a ledger state. `code` is the code hash of the value's
-    /// contract.
+    /// contract. If the transaction has inputs of that contract, it must be their code.
     pub fn new<S: ContractState>(state: &S, code: SecureHash, notary: Party) -> Self {
         Self {
             contract: ContractRef {

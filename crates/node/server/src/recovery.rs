@@ -17,6 +17,7 @@ use quorate_ledger::{StateRef, TxId};
 use quorate_storage::Writer;
 
 use self::member::MemberRecovery;
+use crate::flows::contracts::transfer;
 use crate::lifecycle::restore::{self, RecoveryError};
 use crate::lifecycle::{NodeOptions, OfflineNode};
 use crate::network::ledger_queries;
@@ -177,6 +178,7 @@ pub async fn recover_node(
     let (prepared, mut router) = (&node.prepared, QueryRouter::new());
     let (store, network) = (&prepared.store, &prepared.network);
     ledger_queries::serve(&mut router, store, network, &prepared.entropy);
+    transfer::serve(&mut router, &prepared.applications, store);
     node.serve(router);
     node.peers().track(&options.pending);
     let result = match options.dry_run {

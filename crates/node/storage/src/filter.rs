@@ -5,6 +5,7 @@
 //! comparisons with null. `Not` is the exact complement of the criterion that it wraps. Table and
 //! column names are inserted into SQL only after they have been found in the installed schemas.
 
+use quorate_ledger::linear::{EXTERNAL_ID_COLUMN, LINEAR_ID_COLUMN, is_external_id};
 use quorate_ledger::schema::{ColumnKind, ColumnValue};
 use quorate_ledger::vault::{Cmp, Criteria, QueryError, SoftLockFilter, StateStatus};
 
@@ -19,6 +20,10 @@ const MAX_QUERY_PARAMETERS: usize = 30_000;
 /// Maximum number of conditions that are joined without further parentheses. SQLite limits the
 /// depth of an expression to 1,000, and each operator in a list adds a level.
 const MAX_LIST_LENGTH: usize = 100;
+
+/// The code hash in an encoded state. It follows a version byte, a 4-byte length and the contract's
+/// name, which is ASCII.
+const CONTRACT_CODE: &str = "substr(v.state, 6 + length(v.contract), 32)";
 
 const TRUE: &str = "1 = 1";
 const FALSE: &str = "1 = 0";
@@ -118,6 +123,10 @@ impl Filter {
             Criteria::Status(StateStatus::Unconsumed) => "v.status = 0".into(),
             Criteria::Status(StateStatus::Consumed) => "v.status = 1".into(),
             Criteria::StateTypes(types) => self.any_of("v.state_type", types.iter().cloned()),
+            Criteria::Contracts(names) => self.any_of("v.contract", names.iter().cloned()),
+            Criteria::ContractCodes(codes) => {
+                self.any_of(CONTRACT_CODE, codes.iter().map(|code| code.as_bytes()))
+            }
             Criteria::Notaries(names) => self.any_of("v.notary", names.iter()),
             Criteria::Refs(refs) => {
                 let conditions = refs.iter().map(|state| {
@@ -162,10 +171,55 @@ impl Filter {
                 op,
                 value,
             } => self.compare(schemas, (schema, column), *op, value)?,
-            Criteria::And(parts) => join(self.translate_all(schemas, parts)?, " AND ", TRUE),
+            Criteria::LinearIds(ids) => self.has_id(
+                schemas,
+                LINEAR_ID_COLUMN,
+                ids.iter().map(ToString::to_string),
+            ),
+            Criteria::ExternalIds(ids) => {
+                let valid = ids.iter().filter(|id| is_external_id(id));
+                self.has_id(schemas, EXTERNAL_ID_COLUMN, valid.cloned())
+            }
+            Criteria::And(parts) => {
+                let mut conditions = self.translate_all(schemas, parts)?;
+                if requires_id(criteria) {
+                    // Hide the other conditions from the planner. SQLite has no statistics, so it
+                    // would read all unconsumed states of a type instead of looking up the IDs.
+                    let all = conditions.iter_mut().zip(parts);
+                    for (condition, _) in all.filter(|(_, part)| !requires_id(part)) {
+                        *condition = format!("CASE WHEN {condition} THEN 1 ELSE 0 END > 0");
+                    }
+                }
+                join(conditions, " AND ", TRUE)
+            }
             Criteria::Or(parts) => join(self.translate_all(schemas, parts)?, " OR ", FALSE),
             Criteria::Not(part) => format!("NOT ({})", self.translate(schemas, part)?),
         })
+    }
+
+    /// Builds the condition that one of `ids` is in the text column `name` of any application table.
+    fn has_id(
+        &mut self,
+        schemas: &Schemas,
+        name: &str,
+        ids: impl Iterator<Item = String>,
+    ) -> String {
+        let tables = schemas.mapped.iter().map(|mapped| &mapped.table);
+        let tables: Vec<_> = tables
+            .filter(|table| {
+                table
+                    .column(name)
+                    .is_some_and(|it| it.kind == ColumnKind::Text)
+            })
+            .collect();
+        if tables.is_empty() {
+            return FALSE.into();
+        }
+        let condition = self.any_of(name, ids);
+        let select = |table: &str| format!("SELECT tx_id, idx FROM \"{table}\" WHERE {condition}");
+        let selects: Vec<_> = tables.iter().map(|table| select(table.name)).collect();
+        let union = selects.join(" UNION ALL ");
+        format!("(v.tx_id, v.idx) IN (SELECT tx_id, idx FROM ({union}) ids)")
     }
 
     fn translate_all(
@@ -302,6 +356,15 @@ impl Filter {
             self.tables(schemas, &states)
         );
         (sql, self.values)
+    }
+}
+
+/// Returns whether the criteria match only states with listed linear IDs or external IDs.
+fn requires_id(criteria: &Criteria) -> bool {
+    match criteria {
+        Criteria::LinearIds(_) | Criteria::ExternalIds(_) => true,
+        Criteria::And(parts) => parts.iter().any(requires_id),
+        _ => false,
     }
 }
 

@@ -95,7 +95,8 @@ fn unknown_contract_or_code_is_reported() {
     let mut newer = coin(100, "Bob");
     let newer_code = SecureHash::sha256(b"newer");
     newer.contract.code = newer_code;
-    let tx = resolve(pay(newer, "Alice"));
+    let wire = pay(newer.clone(), "Alice");
+    let tx = LedgerTransaction::resolve(wire, |_| Some(newer.clone()), |_| None).unwrap();
     let error = tx.verify(&contracts()).unwrap_err();
     assert!(
         matches!(error, VerificationError::CodeMismatch { code, .. } if code == newer_code),

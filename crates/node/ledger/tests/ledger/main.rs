@@ -12,3 +12,4 @@ mod properties;
 mod sample;
 mod tampering;
 mod transactions;
+mod upgrades;

@@ -122,6 +122,9 @@ impl ExistingParameters {
         if let Some(size) = options.max_transaction_size {
             parameters.max_transaction_size = size;
         }
+        if let Some(contracts) = &options.contracts {
+            parameters.contracts = contracts.clone();
+        }
         if let Some(days) = options.event_horizon_days {
             parameters.event_horizon_days = days;
         }

@@ -144,6 +144,9 @@ impl fmt::Display for BootstrapReport {
         for notary in &self.parameters.former_notaries {
             writeln!(f, "former notary: {notary}")?;
         }
+        for entry in self.parameters.contracts.describe() {
+            writeln!(f, "{entry}")?;
+        }
         let change = match self.parameters_change {
             ParametersChange::Created => "new".to_owned(),
             ParametersChange::Unchanged | ParametersChange::Proposed { .. } => {

@@ -425,6 +425,9 @@ impl FlowDriver {
                 let views = self.context.machine.hospital_views();
                 let _ = reply.send(views.filter(|view| self.is_listed(view.flow)).collect());
             }
+            DriverCommand::CountScheduled(class, reply) => {
+                let _ = reply.send(self.starts.count_scheduled(&class));
+            }
             DriverCommand::Statuses(reply) => {
                 let _ = reply.send(self.context.machine.statuses().collect());
             }
@@ -481,7 +484,13 @@ impl FlowDriver {
     fn start(&mut self, request: StartRequest) {
         let (start, reply) = (request.start, request.reply);
         let machine = &self.context.machine;
-        if let Err(rejection) = machine.check_start(&start.class, &start.arguments) {
+        let checked = match start.origin {
+            Origin::Scheduled { .. } => {
+                machine.check_scheduled_start(&start.class, &start.arguments)
+            }
+            _ => machine.check_start(&start.class, &start.arguments),
+        };
+        if let Err(rejection) = checked {
             let _ = reply.send(Err(rejection.into()));
             return;
         }
@@ -592,8 +601,7 @@ impl FlowDriver {
         self.releases.work_started(Partition::of_flow(flow));
         let commands = self.channel.flows.commands.clone();
         let timer = self.context.metrics.start_request_timer(request.kind());
-        // A selection may be waiting for flows that no longer run once the node is stopping.
-        let may_wait = matches!(request, HostRequest::Select(_));
+        let may_wait = host.may_wait(&request);
         let shutdown = self.context.tasks.shutdown().clone();
         self.context.tasks.spawn("request", async move {
             // Box the future: it is large, and a task is moved several times before it starts.
@@ -805,8 +813,12 @@ impl FlowDriver {
                 }
             }
             (Some(flow), Err(CommitError::Rejected(reason))) => {
+                // A scheduled flow can lose a race with the consumption of its state.
+                let is_expected = matches!(*reason, RejectionError::NotScheduled(_));
                 let reason = error_chain(reason.as_ref());
-                tracing::error!(%flow, reason, "the database rejected a flow step");
+                if !is_expected {
+                    tracing::error!(%flow, reason, "the database rejected a flow step");
+                }
                 for reply in self.starts.take_waiting(flow) {
                     let _ = reply.send(Err(StartError::Store(reason.clone())));
                 }
@@ -906,7 +918,8 @@ impl FlowDriver {
         let started_by = match &view.origin {
             Origin::Rpc { user } => format!("user {user}"),
             Origin::Peer { name } => name.to_string(),
-            _ => "the node".to_owned(),
+            Origin::Service => "the node".to_owned(),
+            Origin::Scheduled { state } => format!("state {state}"),
         };
         let client_id = view.client_id.as_ref().map(ClientId::as_str);
         tracing::info!(

@@ -10,12 +10,13 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_flow::standard::CONTRACT_UPGRADE;
 use quorate_flow::{
-    Finality, FlowError, FlowId, HostError, HostRequest, LockQuery, Recording, Reply, SideEffect,
-    SignaturePolicy,
+    Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX, HostError, HostRequest, LockQuery, Recording,
+    Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy,
 };
-use quorate_identity::{Party, PublicKey, SigningError, SigningKey};
-use quorate_ledger::vault::VaultUpdate;
+use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery, VaultUpdate};
 use quorate_ledger::{
     Attachment, NotarisationRequest, SignedTransaction, StateAndRef, StateRef, Timestamp, TxId,
     try_sign_transaction,
@@ -28,11 +29,9 @@ use quorate_storage::{
 };
 use tokio::sync::{Semaphore, broadcast, watch};
 
+use super::contracts::{Age, Contracts};
 use super::load_budget::{LoadBudget, MAX_LOAD_BYTES};
-use super::verification::{
-    ContractVerifier, ResolvedReferences, check_network_rules, verify_signatures,
-};
-use crate::flows::applications::Applications;
+use super::verification::{ResolvedReferences, check_network_rules, verify_signatures};
 use crate::network::agreement::SeenParameters;
 use crate::network::map::NetworkSnapshot;
 
@@ -94,7 +93,7 @@ pub(crate) struct FlowHost {
     writer: Writer,
     keys: BTreeMap<PublicKey, SigningKey>,
     identity: PublicKey,
-    verifier: ContractVerifier,
+    contracts: Contracts,
     effects: BTreeMap<String, Arc<dyn SideEffect>>,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
     notary: Option<Notary>,
@@ -166,7 +165,7 @@ impl FlowHost {
         writer: Writer,
         keys: Vec<SigningKey>,
         identity: PublicKey,
-        applications: &Applications,
+        contracts: Contracts,
         network: watch::Receiver<Arc<NetworkSnapshot>>,
         notary: Option<Notary>,
     ) -> Self {
@@ -178,8 +177,8 @@ impl FlowHost {
             writer,
             keys: keys.map(|key| (key.public().clone(), key)).collect(),
             identity,
-            verifier: ContractVerifier::new(Arc::clone(&applications.contracts)),
-            effects: applications.effects.clone(),
+            effects: [(CONTRACT_UPGRADE.to_owned(), contracts.upgrade_effect())].into(),
+            contracts,
             network,
             notary,
             initiator_permits: permits(),
@@ -196,6 +195,15 @@ impl FlowHost {
     /// Registers the handler of a side effect that the node, not an application, offers to flows.
     pub(crate) fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
         self.effects.insert(name.to_owned(), effect);
+        self
+    }
+
+    /// Registers the side effects of the installed applications.
+    pub(crate) fn with_app_effects(
+        mut self,
+        effects: &BTreeMap<String, Arc<dyn SideEffect>>,
+    ) -> Self {
+        self.effects.extend(effects.clone());
         self
     }
 
@@ -243,6 +251,13 @@ impl FlowHost {
         }
     }
 
+    /// Returns whether a request may wait for other flows or for a peer. A node that is stopping
+    /// abandons it.
+    pub(crate) fn may_wait(&self, request: &HostRequest) -> bool {
+        let may_fetch = |(_, tx)| !self.contracts.not_installed(tx).is_empty();
+        matches!(request, HostRequest::Select(_)) || received(request).into_iter().any(may_fetch)
+    }
+
     /// Serves a request from `flow`, such as signing or a vault query, within the concurrency
     /// limits of `category`. `sequence` is the request's position among the flow's operations.
     pub(crate) async fn handle_request(
@@ -252,6 +267,10 @@ impl FlowHost {
         sequence: u32,
         request: HostRequest,
     ) -> Result<Reply, HostError> {
+        // Fetch before taking a permit, so that a slow peer cannot hold all of them.
+        for (sender, transaction) in received(&request) {
+            self.contracts.fetch_missing(transaction, sender).await?;
+        }
         let category = match category {
             FlowCategory::Initiator => &self.initiator_permits,
             FlowCategory::Responder => &self.responder_permits,
@@ -296,13 +315,20 @@ impl FlowHost {
                 attachments,
                 recorded,
                 signatures,
+                sender,
             } => {
+                let age = match (&signatures, sender) {
+                    (SignaturePolicy::All, _) => Age::History,
+                    (_, Some(_)) => Age::Offered,
+                    (_, None) => Age::Created,
+                };
                 self.verify(
                     &transaction,
                     &dependencies,
                     attachments,
                     recorded,
                     &signatures,
+                    age,
                 )
                 .await?;
                 Ok(Reply::Done)
@@ -346,10 +372,7 @@ impl FlowHost {
                 let states = self.selector.lock_states(request).await;
                 Ok(Reply::States(states.map_err(selection_error)?))
             }
-            HostRequest::Select(request) => {
-                let selection = self.selector.select(flow, sequence, &request).await;
-                Ok(Reply::Selection(selection.map_err(selection_error)?))
-            }
+            HostRequest::Select(request) => self.select(flow, sequence, request).await,
             HostRequest::AvoidStates { refs } => {
                 self.selector.avoid(refs);
                 Ok(Reply::Done)
@@ -382,6 +405,41 @@ impl FlowHost {
         }
     }
 
+    /// Excludes the states of retired contracts, which would make the flow's transaction invalid.
+    fn without_retired(&self, mut request: SelectionRequest) -> SelectionRequest {
+        let retired = self.contracts.retired_codes();
+        if !retired.is_empty() {
+            let usable = Criteria::Not(Box::new(Criteria::ContractCodes(retired)));
+            let alternatives = request.alternatives.into_iter();
+            request.alternatives = alternatives.map(|it| it.and(usable.clone())).collect();
+        }
+        request
+    }
+
+    async fn select(
+        &self,
+        flow: FlowId,
+        sequence: u32,
+        request: SelectionRequest,
+    ) -> Result<Reply, HostError> {
+        let usable = self.without_retired(request.clone());
+        let selection = self.selector.select(flow, sequence, &usable).await;
+        let mut selection = selection.map_err(selection_error)?;
+        if let Selection::Insufficient(shortages) = &mut selection
+            && usable != request
+        {
+            let retired = Criteria::ContractCodes(self.contracts.retired_codes());
+            for (shortage, criteria) in shortages.iter_mut().zip(request.alternatives) {
+                let mut query =
+                    VaultQuery::new(criteria.and(Criteria::unconsumed()).and(retired.clone()));
+                query.page = PageRequest::first(1);
+                let page = self.store.vault_query(&query).await.map_err(query_error)?;
+                shortage.has_retired = !page.states.is_empty();
+            }
+        }
+        Ok(Reply::Selection(selection))
+    }
+
     fn key(&self, key: &PublicKey) -> Result<&SigningKey, FlowError> {
         self.keys.get(key).ok_or_else(|| {
             FlowError::internal(format!("this node does not hold the private key of {key}"))
@@ -411,9 +469,10 @@ impl FlowHost {
         arguments: &str,
     ) -> Result<Reply, HostError> {
         let effect = self.effects.get(name).ok_or_else(|| {
-            FlowError::unknown(format_args!(
-                "side effect '{name}' (no installed application provides it)"
-            ))
+            FlowError::unknown(match name.strip_suffix(HTTP_EFFECT_SUFFIX) {
+                Some(name) => format!("HTTP endpoint '{name}' (set httpEndpoints.{name}.url)"),
+                None => format!("side effect '{name}' (no installed application provides it)"),
+            })
         })?;
         let arguments = serde_json::from_str(arguments).map_err(|error| {
             FlowError::internal(format!(
@@ -440,7 +499,10 @@ impl FlowHost {
                 let request = lock_request(flow, sequence, query);
                 Some(self.selector.without_avoided(request))
             }
-            HostRequest::Select(request) => self.selector.first_attempt(flow, sequence, &request),
+            HostRequest::Select(request) => {
+                self.selector
+                    .first_attempt(flow, sequence, &self.without_retired(request))
+            }
             _ => None,
         }
     }
@@ -602,6 +664,7 @@ impl FlowHost {
         attachments: Vec<Attachment>,
         recorded: Vec<SignedTransaction>,
         signatures: &SignaturePolicy,
+        age: Age,
     ) -> Result<(), HostError> {
         let tx = transaction.id();
         let attachments = attachments.into_iter().map(|item| (item.id(), item));
@@ -667,7 +730,8 @@ impl FlowHost {
                     resolved.states.insert(*reference, state);
                 }
             }
-            self.verifier.verify(item, &resolved).await?;
+            let age = if item.id() == tx { age } else { Age::History };
+            self.contracts.verify(item, &resolved, age).await?;
             known.insert(item.id(), item.clone());
             // Yield, so that a long backchain does not block other tasks on this thread.
             tokio::task::yield_now().await;
@@ -732,6 +796,21 @@ impl FlowHost {
             false => Ok(()),
         }
     }
+}
+
+/// Returns the transactions from a peer that `request` verifies, each with that peer.
+fn received(request: &HostRequest) -> Vec<(&X500Name, &SignedTransaction)> {
+    let HostRequest::Verify {
+        transaction,
+        dependencies,
+        sender: Some(sender),
+        ..
+    } = request
+    else {
+        return Vec::new();
+    };
+    let all = dependencies.iter().chain([transaction]);
+    all.map(|transaction| (sender, transaction)).collect()
 }
 
 /// Adds the flow and its operation number, by which the store deduplicates a repeated request.

@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::{FlowError, HostError, SignaturePolicy};
 use quorate_identity::{Party, PublicKey};
+use quorate_ledger::contract_policy::RetirementError;
 use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::{
-    Attachment, AttachmentId, ContractRegistry, LedgerTransaction, ResolutionError,
+    Attachment, AttachmentId, ContractRef, ContractRegistry, LedgerTransaction, ResolutionError,
     SignaturesError, SignedTransaction, StateRef, TransactionState, TxId, VerificationError,
     WireTransaction,
 };
@@ -50,6 +51,18 @@ pub(crate) enum InvalidTransaction {
     Unresolved(#[from] ResolutionError),
     #[error(transparent)]
     Contract(#[from] VerificationError),
+    #[error(transparent)]
+    Retired(#[from] RetirementError),
+    #[error("contract {contract} cannot have a state of type {state_type} of another application")]
+    ForeignType {
+        contract: String,
+        state_type: String,
+    },
+    #[error(
+        "this node signs an upgrade only to a version that its operator has installed, and {} \
+         with code hash {} is not installed", .0.name, .0.code
+    )]
+    UpgradeNotInstalled(ContractRef),
     #[error("a contract panicked: {0}")]
     ContractPanicked(String),
 }
@@ -82,16 +95,7 @@ pub(crate) fn verify_signatures(
     Ok(transaction.verify_signatures_except(&exempt)?)
 }
 
-/// Verifies a transaction against the platform rules and the contracts of its states.
-pub(crate) fn verify_contracts(
-    transaction: &SignedTransaction,
-    resolved: &ResolvedReferences,
-    contracts: &ContractRegistry,
-) -> Result<(), InvalidTransaction> {
-    run_contracts(&resolve(transaction, resolved)?, contracts)
-}
-
-fn resolve(
+pub(super) fn resolve(
     transaction: &SignedTransaction,
     resolved: &ResolvedReferences,
 ) -> Result<LedgerTransaction, ResolutionError> {
@@ -102,13 +106,16 @@ fn resolve(
     )
 }
 
-fn run_contracts(
+/// Verifies a transaction against the platform rules and the contracts of its states.
+pub(super) fn run_contracts(
     ledger: &LedgerTransaction,
     contracts: &ContractRegistry,
+    may_mix: impl Fn(&ContractRef) -> bool,
 ) -> Result<(), InvalidTransaction> {
     // The transaction is untrusted input to application code. If a contract panics on it, the
     // transaction is invalid.
-    match catch_unwind(AssertUnwindSafe(|| ledger.verify(contracts))) {
+    let verify = || ledger.verify_allowing_mixed(contracts, may_mix);
+    match catch_unwind(AssertUnwindSafe(verify)) {
         Ok(verified) => Ok(verified?),
         Err(panic) => Err(InvalidTransaction::ContractPanicked(
             panic_text(panic.as_ref()).to_owned(),
@@ -116,57 +123,56 @@ fn run_contracts(
     }
 }
 
-/// Runs [`verify_contracts`] for flows, on blocking threads while the contracts are slow.
+/// Chooses the thread on which contracts run.
 ///
 /// Slow contracts on the async executor would delay each statement of the writer. It would then
 /// hold the write turn for long, and so stop the node's other instances too.
-pub(crate) struct ContractVerifier {
-    contracts: Arc<ContractRegistry>,
+pub(crate) struct ContractRunner {
     /// The exponential moving average of the time that a verification takes.
     average: Mutex<Duration>,
     /// One permit per CPU, so that the executor's threads still get CPU time promptly.
     threads: Arc<Semaphore>,
 }
 
-impl ContractVerifier {
-    pub(crate) fn new(contracts: Arc<ContractRegistry>) -> Self {
+impl ContractRunner {
+    pub(crate) fn new() -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
         Self {
-            contracts,
             average: Mutex::default(),
             threads: Arc::new(Semaphore::new(cpus)),
         }
     }
 
-    /// Like [`verify_contracts`]. It is cancellation-safe, but a contract that has started runs to
-    /// its end.
-    pub(crate) async fn verify(
+    /// Runs native contracts, on a blocking thread only while they are slow.
+    pub(super) async fn run_built_in<T: Send + 'static>(
         &self,
-        transaction: &SignedTransaction,
-        resolved: &ResolvedReferences,
-    ) -> Result<(), HostError> {
-        let invalid = |error: InvalidTransaction| error.into_flow_error(transaction.id());
-        let ledger = resolve(transaction, resolved).map_err(|error| invalid(error.into()))?;
-        let contracts = Arc::clone(&self.contracts);
-        let run = move || {
+        run: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, HostError> {
+        let timed = move || {
             let started_at = Instant::now();
-            (run_contracts(&ledger, &contracts), started_at.elapsed())
+            (run(), started_at.elapsed())
         };
         let is_slow = *lock(&self.average) > SLOW_VERIFICATION;
-        let (verified, elapsed) = match is_slow {
-            false => run(),
-            true => {
-                let permit = Arc::clone(&self.threads).acquire_owned().await;
-                let ran = blocking("contract verification", move || {
-                    let _permit = permit;
-                    run()
-                });
-                (ran.await).map_err(|failure| HostError::Transient(failure.to_string()))?
-            }
+        let (result, elapsed) = match is_slow {
+            false => timed(),
+            true => self.run_blocking(timed).await?,
         };
         let mut average = lock(&self.average);
         *average = (*average * HISTORY_WEIGHT + elapsed) / (HISTORY_WEIGHT + 1);
-        Ok(verified.map_err(invalid)?)
+        Ok(result)
+    }
+
+    /// Runs contracts on a blocking thread. Any call of a module may take seconds.
+    pub(super) async fn run_blocking<T: Send + 'static>(
+        &self,
+        run: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, HostError> {
+        let permit = Arc::clone(&self.threads).acquire_owned().await;
+        let ran = blocking("contract verification", move || {
+            let _permit = permit;
+            run()
+        });
+        (ran.await).map_err(|failure| HostError::Transient(failure.to_string()))
     }
 }
 
@@ -201,68 +207,19 @@ fn check_notaries(
 
 #[cfg(test)]
 mod tests {
-    use std::thread::{self, ThreadId};
-
-    use quorate_identity::{KeyPair, SecureHash, X500Name};
-    use quorate_ledger::{Command, Contract, ContractRef, ContractViolation, TransactionBuilder};
+    use std::thread;
 
     use super::*;
 
-    /// Records the thread of each verification, and rejects the transaction.
-    #[derive(Default)]
-    struct SlowContract(Mutex<Vec<ThreadId>>);
-
-    impl Contract for SlowContract {
-        fn name(&self) -> &str {
-            "slow.Contract"
-        }
-
-        fn code(&self) -> SecureHash {
-            SecureHash::ZERO
-        }
-
-        fn verify(&self, _: &LedgerTransaction) -> Result<(), ContractViolation> {
-            lock(&self.0).push(thread::current().id());
+    #[tokio::test]
+    async fn slow_contract_moves_to_a_blocking_thread() {
+        let (runner, executor) = (ContractRunner::new(), thread::current().id());
+        let is_inline = move || {
             // One verification of this length raises the average above the limit.
             thread::sleep(SLOW_VERIFICATION * 2 * HISTORY_WEIGHT);
-            Err(ContractViolation::new("rejected"))
-        }
-    }
-
-    fn transaction(contract: &dyn Contract) -> SignedTransaction {
-        let key = KeyPair::ed25519_from_seed(&[1; 32]).public().clone();
-        let name = X500Name::new("Notary", "London", "GB").unwrap();
-        let wire = TransactionBuilder::without_notary()
-            .add_output(TransactionState {
-                contract: ContractRef {
-                    name: contract.name().to_owned(),
-                    code: contract.code(),
-                },
-                state_type: "slow.State".to_owned(),
-                data: vec![1],
-                participants: vec![key.clone()],
-                notary: Party::new(name, key.clone()),
-            })
-            .add_command(Command::new("slow.Do", [key]));
-        SignedTransaction::unsigned(wire.build([1; 32]).unwrap())
-    }
-
-    #[tokio::test]
-    async fn slow_contract_moves_to_a_blocking_thread_with_the_same_result() {
-        let contract = Arc::new(SlowContract::default());
-        let mut contracts = ContractRegistry::new();
-        contracts.register(contract.clone()).unwrap();
-        let verifier = ContractVerifier::new(Arc::new(contracts));
-        let transaction = transaction(contract.as_ref());
-        let resolved = ResolvedReferences {
-            states: HashMap::new(),
-            attachments: HashMap::new(),
+            thread::current().id() == executor
         };
-        let first = verifier.verify(&transaction, &resolved).await.unwrap_err();
-        let second = verifier.verify(&transaction, &resolved).await.unwrap_err();
-        assert_eq!(first, second);
-        let (threads, executor) = (lock(&contract.0), thread::current().id());
-        let is_inline = Vec::from_iter(threads.iter().map(|thread| *thread == executor));
-        assert_eq!(is_inline, [true, false]);
+        assert_eq!(runner.run_built_in(is_inline).await, Ok(true));
+        assert_eq!(runner.run_built_in(is_inline).await, Ok(false));
     }
 }

@@ -4,14 +4,17 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use quorate_flow::standard::{MAX_DEPENDENCY_BYTES, dependencies_of};
-use quorate_flow::{ClientTag, Distribution, Finality, Recording, SignaturePolicy, StatesToRecord};
+use quorate_flow::{
+    ClientTag, Distribution, Finality, FlowError, HostError, Recording, SignaturePolicy,
+    StatesToRecord,
+};
 use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, TxId};
 use quorate_storage::{NewAttachment, UnitOfWork, Writer};
 
+use crate::flows::contracts::{Age, Contracts};
 use crate::flows::verification::{
-    InvalidTransaction, ResolvedReferences, check_network_rules, verify_contracts,
-    verify_signatures,
+    InvalidTransaction, ResolvedReferences, check_network_rules, verify_signatures,
 };
 use crate::lifecycle::OfflineNode;
 use crate::lifecycle::restore::RecoveryError;
@@ -26,6 +29,10 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 pub(super) enum Rejection {
     #[error("it is not valid")]
     Invalid(#[from] InvalidTransaction),
+    #[error("it is not valid: {0}")]
+    Contract(String),
+    #[error("it cannot be verified at the moment")]
+    Unverified(#[source] HostError),
     #[error("transaction {0} of its backchain is not available")]
     MissingParent(TxId),
     #[error("its parents or its attachments exceed {MAX_DEPENDENCY_BYTES} bytes")]
@@ -37,7 +44,8 @@ pub(super) struct Recorder<'a> {
     node: &'a OfflineNode,
     writer: &'a Writer,
     network: Arc<NetworkSnapshot>,
-    uploader: String,
+    contracts: Contracts,
+    member: X500Name,
     /// The transactions that this recorder has accepted as final, which may not be committed yet.
     accepted: BTreeMap<TxId, SignedTransaction>,
     batch: UnitOfWork,
@@ -50,7 +58,8 @@ impl<'a> Recorder<'a> {
             node,
             writer,
             network: Arc::clone(&node.prepared.network.borrow()),
-            uploader: format!("recovery from {member}"),
+            contracts: node.prepared.contracts(writer, node.peers()),
+            member: member.clone(),
             accepted: BTreeMap::new(),
             batch: UnitOfWork::new(),
             batch_bytes: 0,
@@ -95,7 +104,7 @@ impl<'a> Recorder<'a> {
             self.batch.attachments.push(NewAttachment {
                 id: attachment.id(),
                 bytes: attachment.content().into(),
-                uploader: self.uploader.clone(),
+                uploader: format!("recovery from {}", self.member),
             });
         }
         // The node's own transactions were in its vault, even those that it has shared only as
@@ -167,9 +176,23 @@ impl<'a> Recorder<'a> {
             SignaturePolicy::All => Ok(()),
             _ => check_network_rules(transaction, sizes.sum::<usize>() as u64, parameters),
         };
-        let contracts = &self.node.prepared.applications.contracts;
-        let verified = rules.and_then(|()| verify_contracts(transaction, &resolved, contracts));
-        Ok(verified.map_err(Rejection::from))
+        if let Err(invalid) = rules {
+            return Ok(Err(invalid.into()));
+        }
+        let verified = async {
+            self.contracts
+                .fetch_missing(transaction, &self.member)
+                .await?;
+            self.contracts
+                .verify(transaction, &resolved, Age::History)
+                .await
+        };
+        Ok(Box::pin(verified).await.map_err(|error| match error {
+            HostError::Failed(FlowError::Verification { reason, .. }) => {
+                Rejection::Contract(reason)
+            }
+            error => Rejection::Unverified(error),
+        }))
     }
 
     /// Looks up the states and attachments of a transaction. Checks their sizes before loading.

@@ -155,6 +155,7 @@ impl Supply {
             selectable: saturate(self.sum_of_largest(max_states, false)),
             locked: saturate(self.locked_by_others(flow)),
             holder_count: holders.len(),
+            has_retired: false,
             holders: Vec::from_iter(holders.iter().take(MAX_NAMED_HOLDERS).map(|(it, _)| **it)),
         }
     }

@@ -233,6 +233,7 @@ async fn selection_waits_only_for_money_that_exists(#[values(Sqlite, Postgres)] 
         locked: 100,
         holders: vec![flow(1)],
         holder_count: 1,
+        has_retired: false,
     };
     assert_eq!(
         shortage(spawn(&selector, flow(5), dollars(104))).await,

@@ -2,20 +2,23 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use quorate_flow::{Finality, LockTarget, StatesToRecord};
-use quorate_ledger::schema::ColumnValue;
+use quorate_app_test::MockNetwork;
+use quorate_flow::{App, Finality, FlowRegistry, LockTarget, StatesToRecord};
+use quorate_ledger::schema::{ColumnValue, MappedSchema};
 use quorate_ledger::vault::{
     Aggregate, AggregateQuery, AggregateValue, Cmp, Criteria, Cursor, Field, Group, Page,
     PageRequest, SoftLockFilter, Sort, SortKey, StateStatus, VaultQuery, VaultState, VaultUpdate,
 };
 use quorate_ledger::{
-    SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, UniqueId,
+    Contract, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionState, UniqueId,
     sign_transaction,
 };
 use quorate_storage::Engine::{Postgres, Sqlite};
@@ -315,7 +318,13 @@ impl Model {
             "currency" => 1,
             _ => 2,
         };
-        Some((coins().map)(&state.state.state)?.swap_remove(index))
+        Some(
+            coins()
+                .map
+                .apply(&state.state.state)
+                .unwrap()?
+                .swap_remove(index),
+        )
     }
 
     fn satisfies(state: &VaultState, criteria: &Criteria) -> bool {
@@ -325,6 +334,9 @@ impl Model {
             Criteria::Status(status) => state.status == *status,
             Criteria::StateTypes(types) => types.contains(&content.state_type),
             Criteria::Refs(refs) => refs.contains(&state.state.reference),
+            Criteria::Contracts(names) => names.contains(&content.contract.name),
+            Criteria::ContractCodes(codes) => codes.contains(&content.contract.code),
+            Criteria::LinearIds(_) | Criteria::ExternalIds(_) => false,
             Criteria::Notaries(names) => names.contains(&content.notary.name),
             Criteria::RecordedBetween { from, until } => {
                 from.is_none_or(|from| state.recorded_at >= from)
@@ -506,6 +518,9 @@ fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
         StateStatus::Consumed,
         StateStatus::All,
     ];
+    let codes = [&b"coins"[..], b"x"]
+        .map(quorate_identity::SecureHash::sha256)
+        .to_vec();
     let types = vec!["coin.Coin".to_owned(), "coin.Note".into(), "x".into()];
     let keys = vec![us().owning_key, them().owning_key, notary().owning_key];
     let currency = select(vec!["EUR", "USD", "US", "é", "'; DROP TABLE flows --"]);
@@ -514,6 +529,8 @@ fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
     let leaf = prop_oneof![
         Just(Criteria::All),
         select(statuses).prop_map(Criteria::Status),
+        select(vec!["coin.Coins", "x"]).prop_map(|name| Criteria::Contracts(vec![name.into()])),
+        subsequence(codes, 0..2).prop_map(Criteria::ContractCodes),
         subsequence(types, 0..3).prop_map(Criteria::StateTypes),
         subsequence(vault_references(&states), 0..20).prop_map(Criteria::Refs),
         subsequence(vec![notary().name, us().name], 0..2).prop_map(Criteria::Notaries),
@@ -669,6 +686,66 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
         let groups = node.store.vault_aggregate(&random).await;
         let groups = groups.unwrap_or_else(|error| panic!("{random:?}: {error:?}"));
         assert_eq!(groups, model.aggregate(&random), "{random:?}");
+    }
+}
+
+struct CoinApp;
+
+impl App for CoinApp {
+    fn name(&self) -> &str {
+        "coin"
+    }
+
+    fn version(&self) -> u32 {
+        1
+    }
+
+    fn contracts(&self) -> Vec<Arc<dyn Contract>> {
+        Vec::new()
+    }
+
+    fn schemas(&self) -> Vec<MappedSchema> {
+        vec![coins()]
+    }
+
+    fn register_flows(&self, _: &mut FlowRegistry) {}
+}
+
+/// Applications rely on the test kit's vault to answer as the database does.
+#[test]
+fn mock_network_matches_reference_model() {
+    let mut net = MockNetwork::new(Arc::new(CoinApp), &["Alice"]);
+    let mut inputs = Vec::new();
+    for number in 0..12 {
+        let currency = ["USD", "EUR", "é🪙"][number as usize % 3];
+        let mut outputs = [(number * 2, us()), (number + 3, them()), (number, us())]
+            .map(|(amount, owner)| coin(amount, currency, &owner));
+        outputs[2].state_type = "coin.Note".into();
+        let recorded = transaction(&inputs, outputs);
+        inputs = vec![output(&recorded, number as u32 / 4)];
+        net.import("Alice", recorded, StatesToRecord::AllVisible);
+        net.advance(Duration::from_secs(1));
+    }
+    let node = net.node("Alice");
+    let states = node.query(&VaultQuery::new(Criteria::All)).unwrap().states;
+    assert_eq!((states.len(), node.unconsumed().len()), (36, 25));
+    let strategy = (queries(states.clone()), aggregate_queries(states.clone()));
+    let (model, mut runner) = (Model { states }, TestRunner::deterministic());
+    for _ in 0..tier::scale(300, 3_000) {
+        let (mut query, aggregate) = strategy.new_tree(&mut runner).unwrap().current();
+        let expected = model.evaluate(&query);
+        let skipped = (query.page.size * (query.page.number - 1)) as usize;
+        let mut page = node.query(&query).unwrap();
+        assert_eq!(page.total, Some(expected.len() as u64), "{query:?}");
+        let mut found = vault_references(&page.states);
+        while page.next.is_some() && found.len() <= expected.len() {
+            (query.page.number, query.page.after) = (1, page.next);
+            page = node.query(&query).unwrap();
+            found.extend(vault_references(&page.states));
+        }
+        assert_eq!(found, expected[skipped.min(expected.len())..], "{query:?}");
+        let groups = node.aggregate(&aggregate).unwrap();
+        assert_eq!(groups, model.aggregate(&aggregate), "{aggregate:?}");
     }
 }
 

@@ -244,16 +244,24 @@ impl TestNode {
             },
             &tasks,
         );
+        let contracts = crate::flows::contracts::Contracts::new(
+            &applications,
+            Default::default(),
+            network.clone(),
+            store.clone(),
+            writer.clone(),
+            crate::network::peer_queries::PeerClient::new(network.clone()),
+        );
         let host = FlowHost::new(
             store.clone(),
             writer.clone(),
             vec![key.clone()],
             key.public().clone(),
-            &applications,
+            contracts,
             network.clone(),
             None,
         );
-        let host = Arc::new(host);
+        let host = Arc::new(host.with_app_effects(&applications.effects));
         let parts = DriverContext {
             machine,
             writer: writer.clone(),
@@ -422,6 +430,7 @@ async fn verification_waits_for_the_load_budget() {
         dependencies: Vec::new(),
         attachments: Vec::new(),
         recorded: Vec::new(),
+        sender: None,
         signatures: SignaturePolicy::AllBut([node.me.owning_key.clone()].into()),
     }));
     let whole_budget = node.host.load_budget.reserve(u64::MAX).await;
@@ -829,6 +838,7 @@ async fn parameter_mismatch_is_logged_only_for_known_signers() {
             dependencies: Vec::new(),
             attachments: Vec::new(),
             recorded: Vec::new(),
+            sender: None,
             signatures: SignaturePolicy::AllButNotary,
         };
         let rejected = send_request(request).await.unwrap_err().to_string();
