@@ -37,6 +37,7 @@ pub struct FlowQuery {
     /// The `next` cursor of the previous page.
     pub after: Option<String>,
     /// The page size, from 1 to 500. Defaults to 50.
+    #[schemars(range(min = 1, max = MAX_FLOWS_PER_PAGE))]
     pub limit: Option<u32>,
 }
 

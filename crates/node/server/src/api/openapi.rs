@@ -1,6 +1,7 @@
 //! Generates the OpenAPI document from the method table and the Rust types of its requests and
 //! responses. The HTTP server uses the same rules to find a request's arguments.
 
+use quorate_identity::X500Name;
 use quorate_ledger::AttachmentId;
 use quorate_rpc::methods::{self, Call, HttpVerb, Visitor};
 use quorate_rpc::{API_VERSION, Method, RpcError};
@@ -24,6 +25,17 @@ pub(super) struct ErrorBody {
 #[derive(Serialize, JsonSchema)]
 pub(super) struct UploadedAttachment {
     pub(super) id: AttachmentId,
+}
+
+/// Identifies the node to a client, as the gRPC method `Hello` does.
+#[derive(Serialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Hello {
+    pub(super) api_version: u32,
+    pub(super) release: String,
+    pub(super) legal_name: X500Name,
+    /// Changes whenever the node's database is restored. Pass it in a retry of `startFlow`.
+    pub(super) incarnation: u64,
 }
 
 fn path_parameters(method: Method) -> impl Iterator<Item = &'static str> {
@@ -50,7 +62,17 @@ pub(super) fn description(release: &str) -> Value {
         generator: settings.into_generator(),
     };
     methods::visit_all(&mut builder);
-    json!({
+    let hello = json!({
+        "operationId": "hello",
+        "summary": "Check the credentials, and that this instance is serving",
+        "x-idempotent": true,
+        "responses": {
+            "200": { "description": "The instance is serving", "content": builder.json_content::<Hello>() },
+            "default": builder.failure(),
+        },
+    });
+    builder.paths[format!("{PREFIX}/hello")]["get"] = hello;
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": "Quorate node",
@@ -60,7 +82,8 @@ pub(super) fn description(release: &str) -> Value {
                 "Version {API_VERSION} of the API, which the node also offers over gRPC. \
                  Legal names are X.500 strings, times are in RFC 3339 format, and hashes are \
                  upper-case hex. An error response is an object {{\"error\": …}} that \
-                 may include a remedy."
+                 may include a remedy. After a lost response, repeat only an operation that is \
+                 marked `x-idempotent`, or a `startFlow` that has a client id."
             ),
         },
         "security": [{ "basic": [] }, { "bearer": [] }],
@@ -72,7 +95,28 @@ pub(super) fn description(release: &str) -> Value {
             },
             "schemas": builder.generator.definitions(),
         },
-    })
+    });
+    add_integer_limits(&mut document);
+    document
+}
+
+/// States the range of each integer, because JSON Schema gives an integer's `format` no meaning.
+fn add_integer_limits(value: &mut Value) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(add_integer_limits),
+        Value::Object(fields) => {
+            fields.values_mut().for_each(add_integer_limits);
+            let (minimum, maximum) = match fields.get("format").and_then(Value::as_str) {
+                Some("uint32") => (0, json!(u32::MAX)),
+                Some("uint" | "uint64") => (0, json!(u64::MAX)),
+                Some("int64") => (i64::MIN, json!(i64::MAX)),
+                _ => return,
+            };
+            fields.entry("minimum").or_insert(minimum.into());
+            fields.entry("maximum").or_insert(maximum);
+        }
+        _ => {}
+    }
 }
 
 /// Collects the OpenAPI document's operations, and the schemas that they refer to.
@@ -92,13 +136,11 @@ impl Visitor for PathsBuilder {
             "operationId": spec.name,
             "summary": spec.help,
             "description": format!("Permission: {permission}"),
+            "x-idempotent": spec.idempotent,
             "parameters": [],
             "responses": {
                 spec.http_status.to_string(): self.success::<C>(),
-                "default": {
-                    "description": "The request was rejected or failed",
-                    "content": self.json_content::<ErrorBody>(),
-                },
+                "default": self.failure(),
             },
         });
         let request = C::json_schema(&mut self.generator).to_value();
@@ -119,6 +161,11 @@ impl Visitor for PathsBuilder {
 impl PathsBuilder {
     fn json_content<T: JsonSchema>(&mut self) -> Value {
         json!({ "application/json": { "schema": self.generator.subschema_for::<T>() } })
+    }
+
+    fn failure(&mut self) -> Value {
+        let content = self.json_content::<ErrorBody>();
+        json!({ "description": "The request was rejected or failed", "content": content })
     }
 
     fn success<C: Call>(&mut self) -> Value {
@@ -153,15 +200,27 @@ impl PathsBuilder {
                 "name": name,
                 "in": if is_in_path { "path" } else { "query" },
                 "required": required.any(|field| field == name),
-                "schema": schema,
+                "schema": without_null(schema),
             })
         });
         parameters.collect()
     }
 }
 
+/// Removes `null` from the schema of an optional parameter, because a URL cannot express it.
+fn without_null(schema: &Value) -> Value {
+    let mut schema = schema.clone();
+    for keyword in ["type", "anyOf"] {
+        if let Some(Value::Array(options)) = schema.get_mut(keyword) {
+            options.retain(|option| option != "null" && option["type"] != "null");
+        }
+    }
+    schema
+}
+
 fn binary_content() -> Value {
-    json!({ "application/octet-stream": {} })
+    let schema = json!({ "type": "string", "format": "binary", "minLength": 1 });
+    json!({ "application/octet-stream": { "schema": schema } })
 }
 
 #[cfg(test)]

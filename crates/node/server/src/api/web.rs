@@ -2,7 +2,8 @@
 //! for users and load balancer probes.
 //!
 //! The routes and their description are both built from the method table, so they always match.
-//! Start reading at [`router`]. Only event streams and attachments have handlers of their own.
+//! Start reading at [`router`]. Only `hello`, event streams and attachments have handlers of their
+//! own.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use quorate_rpc::methods::{self, Call, HttpVerb, Visitor};
 use quorate_rpc::{ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, RpcResult, api, wire};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
-use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::WEB_INTERFACE;
 use super::access::Caller;
@@ -37,7 +38,7 @@ use super::dispatcher::{RpcDispatcher, ServerState};
 use super::feed::{self, Feed};
 use super::listen::{ListenOptions, Listener};
 use super::oidc::bearer_token;
-use super::openapi::{self, ErrorBody, UploadedAttachment};
+use super::openapi::{self, ErrorBody, Hello, UploadedAttachment};
 
 /// How long a client may take to send the headers of a request. This also limits the idle time
 /// between requests on a connection.
@@ -102,6 +103,7 @@ fn router(web: ServerState) -> Router {
     router
         .route("/", get(page))
         .route("/openapi.json", get(description))
+        .route(&format!("{}/hello", openapi::PREFIX), get(hello))
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
         .layer(middleware::from_fn(reject_cross_origin))
@@ -134,6 +136,16 @@ impl Visitor for ApiRoutes {
 }
 
 type Reply = Result<Response, ErrorResponse>;
+
+async fn hello(State(web): State<ServerState>, Authenticated(caller): Authenticated) -> Reply {
+    let hello = Hello {
+        incarnation: web.dispatcher.hello(&caller)?,
+        api_version: quorate_rpc::API_VERSION,
+        release: web.dispatcher.release.clone(),
+        legal_name: web.dispatcher.legal_name.clone(),
+    };
+    Ok(Json(hello).into_response())
+}
 
 async fn json_call<C: Call>(
     State(web): State<ServerState>,
@@ -228,7 +240,7 @@ impl<C: Call> FromRequest<ServerState> for Arguments<C> {
     }
 }
 
-async fn json_body<T: DeserializeOwned>(request: Request) -> RpcResult<T> {
+async fn json_body<C: Call>(request: Request) -> RpcResult<C> {
     let content_type = request.headers().get(CONTENT_TYPE);
     let is_json = content_type
         .and_then(|value| value.to_str().ok())
@@ -241,8 +253,32 @@ async fn json_body<T: DeserializeOwned>(request: Request) -> RpcResult<T> {
     let bytes = body(request.into_body(), MAX_MESSAGE_BYTES).await?;
     wire::check_json_values("request body", &bytes)
         .map_err(|error| RpcError::invalid(error.to_string()))?;
-    serde_json::from_slice(&bytes)
-        .map_err(|error| RpcError::invalid(format!("invalid request body: {error}")))
+    let invalid = |error| RpcError::invalid(format!("invalid request body: {error}"));
+    let call: C = serde_json::from_slice(&bytes).map_err(invalid)?;
+    let sent = serde_json::from_slice(&bytes).map_err(invalid)?;
+    let parsed = serde_json::to_value(&call).map_err(invalid)?;
+    check_types("body", &sent, &parsed)?;
+    Ok(call)
+}
+
+/// Rejects the undocumented forms that serde accepts: an array for a struct, whose meaning would
+/// depend on the order of the Rust fields, and `{"name": null}` for `"name"`.
+fn check_types(name: &str, sent: &Value, parsed: &Value) -> RpcResult<()> {
+    let expected = match (sent, parsed) {
+        (Value::Object(fields), Value::Object(_)) => {
+            let mut fields = fields.iter();
+            return fields.try_for_each(|(name, field)| check_types(name, field, &parsed[name]));
+        }
+        (Value::Array(sent), Value::Array(parsed)) => {
+            let mut items = sent.iter().zip(parsed);
+            return items.try_for_each(|(sent, parsed)| check_types(name, sent, parsed));
+        }
+        (Value::Array(_), Value::Object(_)) => "an object",
+        (Value::Object(_), Value::String(_)) => "a string",
+        _ => return Ok(()),
+    };
+    let message = format!("invalid request body: {name}: expected {expected}");
+    Err(RpcError::invalid(message))
 }
 
 async fn body(body: Body, limit: usize) -> RpcResult<Bytes> {
@@ -327,7 +363,7 @@ fn escape_html(text: &str) -> String {
         .replace('\'', "&#39;")
 }
 
-async fn description(State(web): State<ServerState>) -> Json<serde_json::Value> {
+async fn description(State(web): State<ServerState>) -> Json<Value> {
     Json(openapi::description(&web.dispatcher.release))
 }
 

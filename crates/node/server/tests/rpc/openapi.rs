@@ -1,4 +1,7 @@
-//! Tests that real requests and responses conform to the generated OpenAPI document.
+//! Tests that real requests and responses conform to the generated OpenAPI document, and that the
+//! client packages match it.
+
+use std::process::Command;
 
 use quorate_ledger::schema::ColumnValue;
 use quorate_ledger::vault::{Cmp, Criteria, SoftLockFilter, Sort, SortKey, VaultQuery};
@@ -63,6 +66,8 @@ fn full_vault_query() -> VaultQuery {
         Criteria::Not(Box::new(Criteria::SoftLocked(SoftLockFilter::Locked))),
         Criteria::SoftLocked(SoftLockFilter::UnlockedOr(holder)),
         Criteria::Refs(vec![fake::state(1, vec![]).reference]),
+        Criteria::LinearIds(vec![holder]),
+        Criteria::ExternalIds(vec!["INV-1".into()]),
         Criteria::Notaries(vec![party("Notary").name]),
         Criteria::Participants(vec![party("PartyA").owning_key]),
         Criteria::RecordedBetween {
@@ -167,4 +172,58 @@ async fn requests_and_responses_conform_to_their_schemas() {
     ] {
         assert!(!conforms(&document, schema(name), &wrong), "{wrong}");
     }
+}
+
+#[tokio::test]
+async fn undocumented_forms_and_nul_characters_are_rejected() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let headers = format!("{OPS}{JSON}");
+    let query = async |criteria: &str| {
+        let body = format!(r#"{{"criteria": {{"and": [{criteria}]}}}}"#);
+        request_json(&instance, "POST /api/v1/vault/query", &headers, &body).await
+    };
+    for (valid, invalid, reason) in [
+        (
+            r#"{"recordedBetween": {}}"#,
+            r#"{"recordedBetween": [null, null]}"#,
+            "recordedBetween: expected an object",
+        ),
+        (r#""all""#, r#"{"all": null}"#, "expected a string"),
+        (
+            r#"{"stateTypes": ["a"]}"#,
+            r#"{"stateTypes": ["a\u0000"]}"#,
+            "NUL",
+        ),
+    ] {
+        assert_eq!(query(valid).await.0, 200, "{valid}");
+        let (status, error) = query(invalid).await;
+        assert!(
+            status == 400 && error.to_string().contains(reason),
+            "{error}"
+        );
+    }
+    for (user, status) in [("a", 200), ("a%00", 400)] {
+        let line = format!("GET /api/v1/attachments?uploader=user+{user}");
+        assert_eq!(request_json(&instance, &line, OPS, "").await.0, status);
+    }
+}
+
+/// With `TEST_UPDATE_CLIENTS=1`, this test regenerates the files instead.
+#[tokio::test]
+async fn generated_clients_are_up_to_date() {
+    let instance = Instance::start(&FakeDatabase::new());
+    let (_, document) = request_json(&instance, "GET /openapi.json", "", "").await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, document.to_string()).unwrap();
+    let mut generate = Command::new(concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../../clients/generate"
+    ));
+    if std::env::var_os("TEST_UPDATE_CLIENTS").is_none() {
+        generate.arg("--check");
+    }
+    assert!(
+        generate.arg(file.path()).status().unwrap().success(),
+        "run: TEST_UPDATE_CLIENTS=1 scripts/test -p quorate-node generated_clients"
+    );
 }

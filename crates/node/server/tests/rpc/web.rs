@@ -389,5 +389,6 @@ async fn openapi_paths_are_served() {
             assert_eq!(status, 401, "{line}");
         }
     }
-    assert_eq!(operations, quorate_rpc::Method::all().count());
+    // `hello` is not in the method table.
+    assert_eq!(operations, quorate_rpc::Method::all().count() + 1);
 }
