@@ -1,8 +1,8 @@
-//! Installs the npm packages of the Node.js test suites, `tests/sdk` and `tests/console`.
+//! Installs the npm packages of `tests/sdk`, `tests/console` and `clients/typescript`.
 //!
 //! The packages pinned in a suite's `package-lock.json` are installed once into cargo's temporary
-//! directory for tests. On hosts without registry access, set `TEST_SDK_MODULES` and
-//! `TEST_CONSOLE_MODULES` to existing `node_modules` directories.
+//! directory for tests. On hosts without registry access, set `TEST_SDK_MODULES`,
+//! `TEST_CONSOLE_MODULES` and `TEST_TYPESCRIPT_MODULES` to existing `node_modules` directories.
 
 use std::env;
 use std::fs::{self, File};
@@ -19,6 +19,11 @@ pub(crate) fn scripts(suite: &str) -> PathBuf {
 
 /// Returns the `node_modules` directory, installing the packages if necessary.
 pub(crate) async fn packages(suite: &str) -> PathBuf {
+    install(suite, &scripts(suite)).await
+}
+
+/// Like [`packages`], for a manifest in the directory `source`.
+pub(crate) async fn install(suite: &str, source: &Path) -> PathBuf {
     if let Some(given) = env::var_os(format!("TEST_{}_MODULES", suite.to_uppercase())) {
         return PathBuf::from(given);
     }
@@ -30,12 +35,12 @@ pub(crate) async fn packages(suite: &str) -> PathBuf {
     let modules = home.join("node_modules");
     let installed = home.join("installed.json");
     let lock_file =
-        fs::read(scripts(suite).join("package-lock.json")).expect("the npm lock file is readable");
+        fs::read(source.join("package-lock.json")).expect("the npm lock file is readable");
     if fs::read(&installed).is_ok_and(|present| present == lock_file) {
         return modules;
     }
     for file in ["package.json", "package-lock.json"] {
-        fs::copy(scripts(suite).join(file), home.join(file)).expect("the npm manifest is copied");
+        fs::copy(source.join(file), home.join(file)).expect("the npm manifest is copied");
     }
     let mut command = Command::new("npm");
     command
