@@ -5,7 +5,9 @@
 //! the changes that a database lacks, without knowing what the columns mean.
 //! [`MappedSchema::describe`] computes the table that results from all changes.
 
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -30,7 +32,19 @@ pub enum ColumnKind {
 
 /// A value in a column of an application's table. The JSON forms are `{"text": "…"}`,
 /// `{"bigInt": 1}`, `{"bytes": "<base64>"}` and `"null"`.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(
+    Clone,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Debug,
+    Serialize,
+    Deserialize,
+    JsonSchema,
+    borsh::BorshSerialize,
+    borsh::BorshDeserialize,
+)]
 #[serde(rename_all = "camelCase")]
 pub enum ColumnValue {
     /// A text value.
@@ -114,7 +128,7 @@ impl<T: Into<ColumnValue>> From<Option<T>> for ColumnValue {
 }
 
 /// A column of an application's table.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Column {
     /// The name of the column in the application's database table.
     pub name: &'static str,
@@ -145,7 +159,7 @@ impl Column {
 }
 
 /// One version of a schema, expressed as a change to the previous version.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SchemaChange {
     /// Creates the application's table. This must be the schema's first version and cannot recur.
     AddTable {
@@ -170,7 +184,7 @@ pub enum SchemaChange {
 /// A selection uses it if it sums the column `amount`, and its criteria name the notary and a value
 /// for each column of `pool`. Its cost then does not depend on the states of other pools or on
 /// consumed states. Only one of the schemas that map a state type may have a selection index.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct SelectionIndex {
     /// The `BigInt` column that selections sum.
     pub amount: &'static str,
@@ -192,9 +206,46 @@ pub struct MappedSchema {
     pub versions: Vec<SchemaChange>,
     /// The state types that are mapped to the table.
     pub state_types: Vec<&'static str>,
-    /// Maps a state to a row, with values in the order in which the columns were added. Returns
-    /// `None` if the state has no row.
-    pub map: fn(&TransactionState) -> Option<Vec<ColumnValue>>,
+    /// Computes the row of a state.
+    pub map: Mapper,
+}
+
+/// The reason why a [`Mapper`] failed.
+pub type MapperError = Box<dyn std::error::Error + Send + Sync>;
+
+type MapperResult = Result<Option<Vec<ColumnValue>>, MapperError>;
+
+/// A function that maps a state to a row, with values in the order in which the columns were added.
+/// It returns `None` if the state has no row.
+#[derive(Clone)]
+pub struct Mapper(Arc<dyn Fn(&TransactionState) -> MapperResult + Send + Sync>);
+
+impl Mapper {
+    /// Wraps an application's mapping function.
+    pub fn new(
+        map: impl Fn(&TransactionState) -> Option<Vec<ColumnValue>> + Send + Sync + 'static,
+    ) -> Self {
+        Self::fallible(move |state| Ok(map(state)))
+    }
+
+    /// Wraps a function that can fail, such as a call into a sandbox. After a failure, the node
+    /// records the state without a row.
+    pub fn fallible(
+        map: impl Fn(&TransactionState) -> MapperResult + Send + Sync + 'static,
+    ) -> Self {
+        Self(Arc::new(map))
+    }
+
+    /// Calls the function. Unlike [`MappedSchema::row`], this does not validate the result.
+    pub fn apply(&self, state: &TransactionState) -> MapperResult {
+        (self.0)(state)
+    }
+}
+
+impl fmt::Debug for Mapper {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("Mapper")
+    }
 }
 
 /// An index on an application's table.
@@ -268,7 +319,7 @@ pub enum SchemaError {
         /// The reason why the schema version cannot be applied to the previous one.
         reason: String,
     },
-    /// The schema's mapping function panicked or returned a row that does not match the table.
+    /// The schema's mapping function failed or returned a row that does not match the table.
     #[error("schema {schema}: cannot map a {state_type} to a row: {reason}")]
     Row {
         /// The name of the application schema in which the error was found.
@@ -311,7 +362,7 @@ impl MappedSchema {
     /// description. Returns `None` if the state is not mapped.
     ///
     /// # Errors
-    /// Returns an error if the mapping function panics or returns a row that does not match the
+    /// Returns an error if the mapping function fails or returns a row that does not match the
     /// table.
     pub fn row(
         &self,
@@ -327,8 +378,9 @@ impl MappedSchema {
             reason,
         };
         // States can come from counterparties, so their content must not be able to crash the node.
-        let mapped = catch_unwind(AssertUnwindSafe(|| (self.map)(state)))
-            .map_err(|_| row_error("the application's mapping function panicked".to_owned()))?;
+        let mapped = catch_unwind(AssertUnwindSafe(|| self.map.apply(state)))
+            .map_err(|_| row_error("the application's mapping function panicked".to_owned()))?
+            .map_err(|error| row_error(error.to_string()))?;
         let Some(row) = mapped else {
             return Ok(None);
         };
@@ -640,9 +692,9 @@ mod tests {
             table: "cash_states",
             versions,
             state_types: vec!["cash.Cash.State"],
-            map: |state| {
+            map: Mapper::new(|state| {
                 (!state.data.is_empty()).then(|| vec![(state.data[0] as i64).into(), "JPY".into()])
-            },
+            }),
         }
     }
 
@@ -761,7 +813,7 @@ mod tests {
             |state: &TransactionState| Some(vec![(state.data[9] as i64).into(), "JPY".into()]),
         ] {
             let faulty = MappedSchema {
-                map,
+                map: Mapper::new(map),
                 ..schema.clone()
             };
             let row = faulty.row(&table, &state(vec![7]));

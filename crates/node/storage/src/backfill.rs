@@ -25,6 +25,9 @@ const OPERATION: &str = "backfilling an application table";
 batch!(INDEX_STATES, 0, [tx: Bytes, number: Int, pool: Int, subpool: Int, amount: Int],
     "UPDATE vault_states SET pool_key = d.pool, subpool_key = d.subpool, quantity = d.amount
      FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1");
+batch!(SCHEDULE_STATES, 0, [tx: Bytes, number: Int, due: Int, flow: Text],
+    "UPDATE vault_states SET due_at = d.due, due_flow = d.flow
+     FROM {rows} WHERE tx_id = d.tx AND idx = d.number AND status < 1 AND due_at IS NULL");
 
 /// The rows of one application table that were derived from one page of existing vault states.
 #[derive(Debug)]
@@ -36,6 +39,8 @@ pub(crate) struct BackfillPage {
     rows: Vec<Value>,
     /// The rows for [`INDEX_STATES`], if the schema has a selection index.
     index_entries: Vec<Value>,
+    /// The rows for [`SCHEDULE_STATES`].
+    schedules: Vec<Value>,
     /// Whether this is the last page of vault states from which the application table is filled.
     pub(crate) is_last: bool,
     /// The table stays incomplete if a later lease generation than this exists. Its holder may lack
@@ -60,6 +65,9 @@ impl BackfillPage {
             .await?;
         connection
             .execute_batch(OPERATION, &INDEX_STATES, &[], self.index_entries.clone())
+            .await?;
+        connection
+            .execute_batch(OPERATION, &SCHEDULE_STATES, &[], self.schedules.clone())
             .await?;
         if self.is_last {
             let operation = "marking an application table as backfilled";
@@ -111,6 +119,7 @@ impl TableScan {
             state_keys: Vec::new(),
             rows: Vec::new(),
             index_entries: Vec::new(),
+            schedules: Vec::new(),
             is_last: found.len() < PAGE_SIZE as usize,
             last_generation: i64::MAX,
         };
@@ -119,18 +128,31 @@ impl TableScan {
             let key = values![self.after.0.as_slice(), self.after.1];
             let state = TransactionState::decode(&row.bytes(2)?)
                 .map_err(|error| Error::corrupt("vault state", error))?;
-            let (mapped_rows, entry, error) = schemas.rows(&state);
-            if let Some(error) = error {
+            let state_types = &schemas.mapped[self.schema].schema.state_types;
+            if !state_types.contains(&state.state_type.as_str()) {
+                page.state_keys.extend(key);
+                continue;
+            }
+            // A sandboxed mapper is slow, and the caller's task also renews the lease.
+            tokio::task::yield_now().await;
+            let mapped = schemas.rows(&state);
+            if let Some(schedule) = mapped.schedule {
+                page.schedules.extend(key.iter().cloned());
+                page.schedules
+                    .extend(values![schedule.due_at.as_micros(), schedule.flow]);
+            }
+            if let Some(error) = mapped.error {
                 self.mapping_error_count += 1;
                 self.first_mapping_error.get_or_insert(error);
             }
-            for (schema, columns) in mapped_rows {
+            for (schema, columns) in mapped.rows {
                 if schema == self.schema {
                     page.rows.extend(key.iter().cloned());
                     page.rows.extend(columns);
                     if schemas.mapped[schema].table.selection.is_some() {
                         page.index_entries.extend(key.iter().cloned());
-                        page.index_entries.extend(IndexEntry::columns(entry));
+                        page.index_entries
+                            .extend(IndexEntry::columns(mapped.index_entry));
                     }
                 }
             }

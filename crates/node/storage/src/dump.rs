@@ -225,7 +225,7 @@ impl Store {
             delete_all(connection, mapped.table.name).await?;
             backfill::backfill_table(self.schemas(), connection, index).await?;
         }
-        Ok(())
+        Ok(self.schemas().mark_others_incomplete(connection).await?)
     }
 }
 

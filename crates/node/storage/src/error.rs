@@ -412,7 +412,8 @@ fn sqlite_code(code: &str) -> Option<u32> {
 }
 
 impl Error {
-    pub(crate) fn corrupt(what: impl Into<String>, reason: impl fmt::Display) -> Self {
+    /// Returns the error for a stored value, described by `what`, that cannot be decoded.
+    pub fn corrupt(what: impl Into<String>, reason: impl fmt::Display) -> Self {
         Self::Corrupt {
             what: what.into(),
             reason: reason.to_string(),

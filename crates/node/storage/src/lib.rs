@@ -36,6 +36,7 @@ pub mod migrate;
 pub mod network;
 mod options;
 mod order;
+mod packages;
 mod pool;
 mod position;
 mod prepare;
@@ -45,6 +46,7 @@ mod reads;
 mod replica;
 mod replication;
 mod rollback;
+mod schedules;
 mod schemas;
 mod seal;
 mod selection;
@@ -91,6 +93,7 @@ pub use reads::{
 pub use replica::StoredReplica;
 pub use replication::Replication;
 pub use rollback::Protection;
+pub use schedules::ScheduledState;
 pub use selection::{SelectionError, Selector};
 pub use spends::{
     HistoryHead, HistoryPage, NotarisedTransaction, NotaryResult, ReplicaCommit, ReplicaUpdate,
@@ -129,6 +132,17 @@ impl Store {
             database: Database::open(options).await?,
             schemas,
             guard: None,
+        })
+    }
+
+    /// Returns a handle to the same database with other application schemas.
+    ///
+    /// # Errors
+    /// Returns an error if a schema is invalid, or if two schemas conflict.
+    pub fn with_schemas(&self, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
+        Ok(Self {
+            schemas: Arc::new(Schemas::new(self.engine(), schemas)?),
+            ..self.clone()
         })
     }
 

@@ -30,6 +30,8 @@ use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
 use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
+pub(crate) use compatibility::require_package_support;
+
 /// The name under which migrations of the node's own (non-application) tables are recorded.
 const CORE: &str = "quorate";
 
@@ -48,7 +50,7 @@ struct CoreMigration {
 
 /// The migrations of the node's own tables, oldest first. One that is compatible with an earlier
 /// release must not alter `leases`, because that would block the renewals of running instances.
-const CORE_VERSIONS: [CoreMigration; 9] = [
+const CORE_VERSIONS: [CoreMigration; 11] = [
     CoreMigration {
         description: "core node tables",
         sql: include_str!("migrations/0001-core.sql"),
@@ -92,6 +94,16 @@ const CORE_VERSIONS: [CoreMigration; 9] = [
     CoreMigration {
         description: "tables and indexes for the web console",
         sql: include_str!("migrations/0009-console.sql"),
+        oldest_compatible: 7,
+    },
+    CoreMigration {
+        description: "application packages and contract modules",
+        sql: include_str!("migrations/0010-packages.sql"),
+        oldest_compatible: 7,
+    },
+    CoreMigration {
+        description: "scheduled states",
+        sql: include_str!("migrations/0011-scheduled-states.sql"),
         oldest_compatible: 7,
     },
 ];
@@ -669,8 +681,18 @@ impl Backfill {
 /// script created. If an instance is active, the backfill is left to the next instance that takes
 /// over, because an older release keeps recording states without writing the new tables or columns.
 pub async fn execute(store: &Store) -> Result<Vec<Migration>, Error> {
+    execute_with(store, true).await
+}
+
+/// Like [`execute`], but always leaves the backfill to an instance. The node can run with its
+/// previous application schemas until then, so use this for packages that are not installed yet.
+pub async fn execute_without_backfill(store: &Store) -> Result<Vec<Migration>, Error> {
+    execute_with(store, false).await
+}
+
+async fn execute_with(store: &Store, may_backfill: bool) -> Result<Vec<Migration>, Error> {
     let mut connection = store.database().connect(ConnectionPurpose::Migrate).await?;
-    let migrated = migrate(store, &mut connection).await;
+    let migrated = migrate(store, &mut connection, may_backfill).await;
     // Close the connection after a failure too. A connection that is only dropped keeps the lock
     // until the server notices.
     connection.close().await;
@@ -710,7 +732,11 @@ async fn lock_and_prepare(store: &Store, connection: &mut Connection) -> Result<
 }
 
 /// Runs the pending migrations on `connection`, which must not be reused after a failure.
-async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migration>, Error> {
+async fn migrate(
+    store: &Store,
+    connection: &mut Connection,
+    may_backfill: bool,
+) -> Result<Vec<Migration>, Error> {
     lock_and_prepare(store, connection).await?;
     let operation = "migrating the schema";
     let known = known(store);
@@ -725,13 +751,13 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
         connection.script(&script).await.context(operation)?;
     }
     let incomplete = select(&known, &migrations, MigrationState::is_incomplete);
-    let mut active = has_active_instance(connection).await?;
-    if !active && !incomplete.is_empty() {
+    let mut backfills = may_backfill && !has_active_instance(connection).await?;
+    if backfills && !incomplete.is_empty() {
         // No instance may become active and record states during the backfill.
         compatibility::take_turn(connection).await?;
-        active = has_active_instance(connection).await?;
+        backfills = !has_active_instance(connection).await?;
     }
-    if !active {
+    if backfills {
         for schema in schemas_to_backfill(&incomplete) {
             backfill::backfill_table(store.schemas(), connection, schema).await?;
         }
@@ -741,7 +767,7 @@ async fn migrate(store: &Store, connection: &mut Connection) -> Result<Vec<Migra
     committed.context("committing the migration")?;
     fail::fail_point!("migration::after_commit");
     migrations.retain(|migration| match migration.state {
-        MigrationState::BackfillPending(_) => !active,
+        MigrationState::BackfillPending(_) => backfills,
         state => state == MigrationState::Pending,
     });
     Ok(migrations)

@@ -8,7 +8,8 @@ use quorate_flow::{
     ClientTag, Envelope, Finality, FlowId, FlowOutcome, FlowStart, FlowStatus, InboxId, LockTarget,
     PartitionSet, Recording, StatesToRecord,
 };
-use quorate_identity::X500Name;
+use quorate_identity::{SecureHash, X500Name};
+use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{Criteria, QueryError};
 use quorate_ledger::{SignedTransaction, StateAndRef, StateRef, TxId};
 
@@ -22,6 +23,26 @@ use crate::unit::{
     Cleanup, InstanceRequest, LockRequest, NewAttachment, NotaryCommit, NotaryRepair, Received,
     Relevance, RpcInvocation, UnitOfWork,
 };
+
+/// The largest number of states, and their largest total size in bytes, that are mapped on an async
+/// thread. A sandboxed mapper has a fuel limit per state and per byte, so this bounds the delay.
+const MAX_INLINE_STATES: usize = 8;
+const MAX_INLINE_BYTES: usize = 16 * 1024;
+
+/// Returns whether the applications' mappers may need so long for `unit` that it must be prepared on
+/// a blocking thread.
+pub(crate) fn may_block(unit: &UnitOfWork) -> bool {
+    let of_steps = unit.steps.iter().flat_map(|step| &step.recordings);
+    let (mut states, mut bytes) = (0, 0);
+    for recording in of_steps.chain(&unit.recordings) {
+        if recording.states != StatesToRecord::None && recording.finality == Finality::Final {
+            let outputs = recording.transaction.wire().outputs();
+            states += outputs.len();
+            bytes += outputs.iter().map(|state| state.data.len()).sum::<usize>();
+        }
+    }
+    states > MAX_INLINE_STATES || bytes > MAX_INLINE_BYTES
+}
 
 /// An encoded message that is to be added to a peer's outbox.
 #[derive(Debug)]
@@ -76,6 +97,7 @@ pub(crate) struct PreparedOutput {
     /// The state's rows in application tables, each with the index of its schema.
     pub(crate) rows: Vec<(usize, Vec<Value>)>,
     pub(crate) index_entry: Option<IndexEntry>,
+    pub(crate) schedule: Option<Schedule>,
 }
 
 /// A ledger transaction that is encoded and ready to be written to the database.
@@ -108,6 +130,7 @@ pub(crate) struct PreparedUnit {
     pub(crate) recordings: Vec<PreparedRecording>,
     pub(crate) distributions: Vec<quorate_flow::Distribution>,
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
+    pub(crate) unscheduled: Vec<StateRef>,
     pub(crate) replaced: Vec<(u64, Outgoing)>,
     pub(crate) settled: Vec<(X500Name, u64)>,
     pub(crate) unlocked: Vec<FlowId>,
@@ -115,6 +138,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) recovered_client_tags: Vec<(ClientTag, TxId)>,
     pub(crate) forgotten_client_tags: Vec<ClientTag>,
     pub(crate) attachments: Vec<NewAttachment>,
+    pub(crate) app_packages: Vec<(SecureHash, Vec<u8>)>,
+    pub(crate) contract_modules: Vec<(SecureHash, Vec<u8>)>,
     pub(crate) settings: Vec<(String, Option<String>)>,
     pub(crate) expected_settings: Vec<(String, Option<String>)>,
     pub(crate) flow_changes: Vec<Vec<u8>>,
@@ -141,6 +166,7 @@ impl PreparedUnit {
             witnesses: unit.witness.into_iter().collect(),
             consumed_in: unit.consumed_in,
             consumed_elsewhere: unit.consumed_elsewhere,
+            unscheduled: unit.unscheduled,
             distributions: unit.distributions,
             settled: unit.settled,
             unlocked: unit.unlocked,
@@ -148,6 +174,8 @@ impl PreparedUnit {
             recovered_client_tags: unit.recovered_client_tags,
             forgotten_client_tags: unit.forgotten_client_tags,
             attachments: unit.attachments,
+            app_packages: unit.app_packages,
+            contract_modules: unit.contract_modules,
             settings: unit.settings,
             expected_settings: unit.expected_settings,
             flow_changes: unit.flow_changes,
@@ -165,6 +193,11 @@ impl PreparedUnit {
             released: unit.released,
             ..Self::default()
         };
+        if !prepared.app_packages.is_empty() {
+            prepared
+                .settings
+                .push(crate::migrate::require_package_support());
+        }
         let (mut outgoing, mut recordings) = (Vec::new(), Vec::new());
         for step in unit.steps {
             prepared.consumed.extend(step.consumed);
@@ -219,9 +252,11 @@ impl PreparedUnit {
             let outputs = recording.outputs.iter().map(|output| output.bytes.len());
             recording.bytes.len() + outputs.sum::<usize>()
         });
+        let code = self.app_packages.iter().chain(&self.contract_modules);
         let audit = self.rpc_audit.iter();
         steps
             .chain(recordings)
+            .chain(code.map(|(_, package)| package.len()))
             .chain(self.flow_changes.iter().map(Vec::len))
             .chain(self.received.iter().map(|message| message.envelope.len()))
             .chain(self.outgoing.iter().map(|message| message.envelope.len()))
@@ -244,8 +279,8 @@ impl PreparedRecording {
                 if !relevant && states != StatesToRecord::AllVisible {
                     continue;
                 }
-                let (rows, index_entry, error) = schemas.rows(&state.state);
-                mapping_error = mapping_error.or(error);
+                let mapped = schemas.rows(&state.state);
+                mapping_error = mapping_error.or(mapped.error);
                 let keys = state.state.participants.iter();
                 let participants = keys.flat_map(|key| *key.hash().as_bytes()).collect();
                 let bytes = state.state.encode();
@@ -254,8 +289,9 @@ impl PreparedRecording {
                     relevant,
                     bytes,
                     participants,
-                    rows,
-                    index_entry,
+                    rows: mapped.rows,
+                    index_entry: mapped.index_entry,
+                    schedule: mapped.schedule,
                 });
             }
         }

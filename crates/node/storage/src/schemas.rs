@@ -1,6 +1,7 @@
 //! The tables that applications declare, and the mapping of states to their rows.
 
 use quorate_ledger::TransactionState;
+use quorate_ledger::scheduled::{FLOW_COLUMN, Schedule};
 use quorate_ledger::schema::{
     Column, ColumnKind, ColumnValue, MappedSchema, SchemaError as MappingError, TableDescription,
 };
@@ -13,12 +14,14 @@ use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 
 /// Table names that are reserved for the node and that applications cannot use.
 const CORE_TABLES: &[&str] = &[
+    "app_packages",
     "archived_transactions",
     "archives",
     "attachments",
     "backchain_staging",
     "backchain_transfers",
     "client_tag_key",
+    "contract_modules",
     "counters",
     "database_state",
     "distributions",
@@ -49,6 +52,7 @@ const CORE_TABLES: &[&str] = &[
     "settings",
     "transactions",
     "vault_consumptions",
+    "vault_due",
     "vault_locks",
     "vault_states",
     "vault_unconsumed",
@@ -62,6 +66,16 @@ const MAX_INDEXED_BYTES: usize = 2_560;
 
 /// The values of a state's row in an application table, with the index of the table's schema.
 type MappedRow = (usize, Vec<Value>);
+
+/// Everything that the installed schemas derive from one state.
+#[derive(Default)]
+pub(crate) struct MappedState {
+    pub(crate) rows: Vec<MappedRow>,
+    pub(crate) index_entry: Option<IndexEntry>,
+    pub(crate) schedule: Option<Schedule>,
+    /// The reason why a row or the schedule was omitted.
+    pub(crate) error: Option<MappingError>,
+}
 
 /// An application's schema, with the table description and SQL statements derived from it.
 #[derive(Debug)]
@@ -180,30 +194,39 @@ impl Schemas {
         IndexRanges::new(schema, &mapped.table, amount, criteria)
     }
 
-    /// Maps a state to its row in each application table that covers it, and to its entry in the
-    /// selection indexes. Also returns an error if a mapping fails.
+    /// Maps a state to its row in each application table that covers it, to its entry in the
+    /// selection indexes, and to its schedule.
     ///
     /// A row that fails to map is omitted. Counterparties create states too, and they must not be
     /// able to keep a transaction out of the vault with values that the application's mapping does
     /// not expect.
-    pub(crate) fn rows(
-        &self,
-        state: &TransactionState,
-    ) -> (Vec<MappedRow>, Option<IndexEntry>, Option<MappingError>) {
-        let (mut rows, mut entry, mut mapping_error) = (Vec::new(), None, None);
+    pub(crate) fn rows(&self, state: &TransactionState) -> MappedState {
+        let mut found = MappedState::default();
         for (index, mapped) in self.mapped.iter().enumerate() {
             match mapped.row(state) {
                 Ok(Some(row)) => {
-                    entry = entry.or(IndexEntry::new(&mapped.table, &row, &state.notary.name));
+                    let entry = IndexEntry::new(&mapped.table, &row, &state.notary.name);
+                    found.index_entry = found.index_entry.or(entry);
+                    match Schedule::from_row(&mapped.table, &row, state) {
+                        None if mapped.table.column(FLOW_COLUMN).is_some() => {
+                            found.error = Some(MappingError::Row {
+                                schema: mapped.schema.name.to_owned(),
+                                state_type: state.state_type.clone(),
+                                reason: "it may schedule only its own application's flows".into(),
+                            });
+                            continue;
+                        }
+                        schedule => found.schedule = found.schedule.or(schedule),
+                    }
                     let values = row.into_iter().zip(&mapped.table.columns);
                     let bound_values = values.map(|(value, column)| to_sql_value(value, column));
-                    rows.push((index, bound_values.collect()));
+                    found.rows.push((index, bound_values.collect()));
                 }
                 Ok(None) => {}
-                Err(error) => mapping_error = Some(error),
+                Err(error) => found.error = Some(error),
             }
         }
-        (rows, entry, mapping_error)
+        found
     }
 }
 

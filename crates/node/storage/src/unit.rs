@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_flow::{
     ClientId, ClientTag, Envelope, FlowId, InboxId, LockTarget, PartitionSet, Recording, StepCommit,
 };
-use quorate_identity::{PublicKey, SigningError, X500Name};
+use quorate_identity::{PublicKey, SecureHash, SigningError, X500Name};
 use quorate_ledger::vault::{Criteria, VaultUpdate};
 use quorate_ledger::{AttachmentId, StateAndRef, StateRef, Timestamp, TxId};
 
@@ -70,6 +70,8 @@ pub struct UnitOfWork {
     /// States to mark as consumed, each with its consuming transaction, which this node may never
     /// receive.
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,
+    /// Scheduled states that must not start their flows.
+    pub unscheduled: Vec<StateRef>,
     /// Replacements for queued messages. Each envelope replaces the message with the given sequence
     /// number in its recipient's outbox.
     pub replaced: Vec<(u64, Envelope)>,
@@ -87,6 +89,10 @@ pub struct UnitOfWork {
     pub forgotten_client_tags: Vec<ClientTag>,
     /// The attachments to store.
     pub attachments: Vec<NewAttachment>,
+    /// The packages to store, by hash. Releases that cannot load packages no longer start then.
+    pub app_packages: Vec<(SecureHash, Vec<u8>)>,
+    /// The fetched contract modules to store or replace, by code hash.
+    pub contract_modules: Vec<(SecureHash, Vec<u8>)>,
     /// The settings to write, by name. A value of `None` deletes the setting.
     pub settings: Vec<(String, Option<String>)>,
     /// The values that settings must have before this unit writes its own, or `None` for a setting
@@ -541,6 +547,9 @@ pub enum RejectionError {
     /// A new flow cannot start, because another flow already has its client id (idempotency key).
     #[error("the client id '{0}' belongs to another flow, so the new flow cannot use it")]
     ClientIdTaken(ClientId),
+    /// A scheduled flow cannot start, because its state is consumed or has already started a flow.
+    #[error("the state {0} is consumed or has already started its scheduled flow")]
+    NotScheduled(StateRef),
     /// A setting does not have the value in [`UnitOfWork::expected_settings`].
     #[error("another instance has just changed the setting '{0}'; try again")]
     SettingChanged(String),

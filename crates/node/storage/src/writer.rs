@@ -174,7 +174,15 @@ impl Writer {
     ///
     /// If the returned future is dropped, the unit may still be committed.
     pub async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
-        let prepared = PreparedUnit::new(unit, &self.relevance, self.store.schemas());
+        let prepared = if crate::prepare::may_block(&unit) {
+            let (store, relevance) = (self.store.clone(), self.relevance.clone());
+            let prepare = move || PreparedUnit::new(unit, &relevance, store.schemas());
+            // A mapper's panic is caught, so this fails only while the process stops.
+            let prepared = quorate_runtime::tasks::blocking("map states", prepare).await;
+            prepared.map_err(|_| CommitError::Closed)?
+        } else {
+            PreparedUnit::new(unit, &self.relevance, self.store.schemas())
+        };
         for message in &prepared.received {
             // The peer's buffered messages come first, and may belong to another epoch.
             self.store_buffered(&message.peer).await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_cash::CashApp;
 use quorate_flow::{App, FlowRegistry, SideEffect};
-use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
+use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{Contract, TransactionState};
 use quorate_node::control::ControlRequest;
@@ -45,7 +45,7 @@ impl App for NextCash {
                     name: "by_notary",
                     columns: vec!["notary"],
                 });
-                schema.map = with_notary;
+                schema.map = Mapper::new(with_notary);
             }
         }
         schemas
@@ -61,7 +61,7 @@ impl App for NextCash {
 }
 
 fn with_notary(state: &TransactionState) -> Option<Vec<ColumnValue>> {
-    let mut columns = (quorate_cash::cash::schema().map)(state)?;
+    let mut columns = quorate_cash::cash::schema().map.apply(state).unwrap()?;
     columns.push(state.notary.name.to_string().into());
     Some(columns)
 }

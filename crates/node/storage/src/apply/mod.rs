@@ -24,6 +24,7 @@ mod notary_repair;
 mod partitions;
 mod queues;
 mod recordings;
+mod schedules;
 mod staging;
 
 pub(crate) use distributions::POSITIONS_PER_MICROSECOND;
@@ -249,6 +250,7 @@ pub(crate) async fn apply(
     notary::apply_replica(batch, units).await?;
     partitions::apply(batch, units, &mut committed).await?;
     notary_repair::apply(batch, units).await?;
+    schedules::apply(batch, units).await?;
     let marks = queues::read_marks(batch, units);
     let recording_reads = recordings::queue_reads(batch, units)?;
     notary::apply(batch, units, &mut committed, &mut responses).await?;
@@ -268,6 +270,7 @@ pub(crate) async fn apply(
     for (index, unit) in units.iter().enumerate() {
         check_settings(batch, index, unit).await?;
         write_settings(batch, unit).await?;
+        write_packages(batch, unit).await?;
     }
     instances::apply(batch, units).await?;
     write_rpc_audit(batch, units);
@@ -443,6 +446,23 @@ async fn check_settings(
     Ok(())
 }
 
+async fn write_packages(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<(), BatchError> {
+    let installed = "INSERT INTO app_packages (hash, package) VALUES ($1, $2)
+                     ON CONFLICT (hash) DO UPDATE SET package = excluded.package";
+    let fetched = "INSERT INTO contract_modules (code, package) VALUES ($1, $2)
+                   ON CONFLICT (code) DO UPDATE SET package = excluded.package";
+    for (sql, packages) in [
+        (installed, &unit.app_packages),
+        (fetched, &unit.contract_modules),
+    ] {
+        for (hash, package) in packages {
+            let (operation, row) = ("storing a package", values![hash.as_bytes(), &package[..]]);
+            batch.connection.execute(operation, sql, row).await?;
+        }
+    }
+    Ok(())
+}
+
 async fn write_settings(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<(), BatchError> {
     // Settings change rarely, so they are written one at a time, in order.
     for (name, value) in &unit.settings {
@@ -486,6 +506,7 @@ mod tests {
             notary::statements(),
             queues::statements(),
             recordings::statements(),
+            schedules::statements(),
             staging::statements(),
             crate::staging::statements(),
             crate::reads::statements(),

@@ -91,6 +91,11 @@ impl Candidate {
         }
     }
 
+    /// Replaces the store by a handle to the same database with other application schemas.
+    pub fn set_store(&mut self, store: &Store) {
+        self.store = store.clone();
+    }
+
     /// Sets the [profile](Lease::profile) that [`stand_by`](Self::stand_by) and acquisitions write.
     pub fn set_profile(&mut self, profile: String) {
         self.profile = profile;
@@ -178,6 +183,35 @@ impl Candidate {
             Err(_) => connection.discard().await,
         }
         outcome
+    }
+
+    /// Ends the term of `fence` and begins the next one atomically, so that no standby can take over
+    /// in between. Returns `None` if the lease has been lost. Otherwise like
+    /// [`try_acquire`](Self::try_acquire).
+    pub async fn next_term(&mut self, fence: &Fence) -> Result<Option<Fence>, Error> {
+        let mut connection = locking::begin_turn(&self.store, &[]).await?;
+        let next = Box::pin(async {
+            let leases = rows::read(&mut connection, Some(&self.resource)).await?;
+            let mut active = leases
+                .iter()
+                .filter(|it| !it.released && it.holder == self.holder);
+            let Some(own) = active.find(|lease| lease.generation == fence.generation) else {
+                return Ok(None);
+            };
+            if !end_lease(&mut connection, own, true, LossReason::Reloaded).await? {
+                return Ok(None);
+            }
+            let next = self.begin_term(&mut connection).await?;
+            self.activate(&mut connection, &next).await?;
+            connection.commit().await.context("committing the lease")?;
+            Ok(Some(next))
+        });
+        let next = next.await;
+        match next {
+            Ok(Some(_)) => connection.close().await,
+            _ => connection.discard().await,
+        }
+        next
     }
 
     /// Waits until the lease is acquired, trying at least every [`ACQUIRE_POLL_INTERVAL`]. The

@@ -32,6 +32,8 @@ pub enum LossReason {
     Rebalanced,
     /// A command that needs the lease, such as a recovery, has finished.
     Maintenance,
+    /// The instance began a new term, because a package was installed or retired.
+    Reloaded,
     /// The instance stepped down after a failure. Holds the error code, if it is known.
     Failed(Option<&'static str>),
     /// The lease was not renewed in time.
@@ -63,6 +65,7 @@ impl LossReason {
             Self::Preferred => "preferred",
             Self::Rebalanced => "rebalanced",
             Self::Maintenance => "maintenance",
+            Self::Reloaded => "reloaded",
             Self::Failed(_) => "failed",
             Self::Expired => "expired",
             Self::Crashed => "crashed",
@@ -73,10 +76,10 @@ impl LossReason {
     }
 
     fn is_planned(self) -> bool {
-        use LossReason::{Handover, Maintenance, Preferred, Rebalanced, Shutdown};
+        use LossReason::{Handover, Maintenance, Preferred, Rebalanced, Reloaded, Shutdown};
         matches!(
             self,
-            Shutdown | Handover | Preferred | Rebalanced | Maintenance
+            Shutdown | Handover | Preferred | Rebalanced | Maintenance | Reloaded
         )
     }
 }

@@ -28,6 +28,9 @@ const RUNNING_TIME: Duration = Duration::from_secs(60);
 /// The core migration that created `write_turn`.
 const WRITE_TURN_VERSION: u64 = 6;
 
+/// The core migration that created `app_packages`.
+const PACKAGES_VERSION: u64 = 10;
+
 /// Returns the name of the setting with the lowest schema version of `component` that a binary must
 /// have to run after the migration `version`.
 fn setting_name(component: &str, version: u64) -> String {
@@ -54,6 +57,12 @@ pub(super) fn exclude_older_schemas(schemas: &Schemas) -> UnitOfWork {
         }
     }
     unit
+}
+
+/// Returns the setting after which releases that cannot load packages cannot start.
+pub(crate) fn require_package_support() -> (String, Option<String>) {
+    let name = setting_name(CORE, PACKAGES_VERSION);
+    (name, Some(PACKAGES_VERSION.to_string()))
 }
 
 /// Removes from `applied` the migrations that this binary does not contain but can run after.

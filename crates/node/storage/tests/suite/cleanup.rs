@@ -277,15 +277,17 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
          ALTER TABLE vault_states DROP COLUMN pool_key;
          ALTER TABLE vault_states DROP COLUMN subpool_key;
          ALTER TABLE vault_states DROP COLUMN quantity;
+         DROP INDEX vault_due; ALTER TABLE vault_states DROP COLUMN due_at;
+         ALTER TABLE vault_states DROP COLUMN due_flow;
          DROP INDEX flows_started; DROP INDEX flows_unfinished_started;
          ALTER TABLE flows DROP COLUMN updated_at;
          ALTER TABLE flows DROP COLUMN parties; ALTER TABLE flows DROP COLUMN timeline;
          DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
          DROP TABLE archives; DROP TABLE archived_transactions; DROP TABLE ownership_events;
          DROP TABLE notary_replica; DROP TABLE notary_log_configuration; DROP TABLE notary_history;
-         DROP TABLE login_key; DROP TABLE revoked_logins;
-         DELETE FROM settings WHERE name = 'oldestCompatible quorate 9';
-         DELETE FROM settings WHERE name = 'oldestCompatible quorate 8'",
+         DROP TABLE login_key; DROP TABLE app_packages; DROP TABLE contract_modules;
+         DROP TABLE revoked_logins;
+         DELETE FROM settings WHERE name LIKE 'oldestCompatible quorate %'",
     )
     .await;
     db.run_sql(
@@ -329,7 +331,9 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
             "quorate 6",
             "quorate 7",
             "quorate 8",
-            "quorate 9"
+            "quorate 9",
+            "quorate 10",
+            "quorate 11"
         ]
     );
     migrate::check_current(&node.store).await.unwrap();

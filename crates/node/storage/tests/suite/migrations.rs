@@ -1,6 +1,6 @@
 //! Tests schema migrations, backfills and their errors.
 
-use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, SchemaChange};
+use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::migrate::{self, Backfill, MigrationState};
@@ -50,6 +50,8 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
         "quorate 7",
         "quorate 8",
         "quorate 9",
+        "quorate 10",
+        "quorate 11",
     ];
     let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
     assert_eq!(schema_error(error), not_current(&pending));
@@ -63,7 +65,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
     assert!(
-        done == [11] || done == [11, 0] || done == [0, 11],
+        done == [13] || done == [13, 0] || done == [0, 13],
         "{done:?}"
     );
     migrate::check_current(&store).await.unwrap();
@@ -204,10 +206,10 @@ fn next_release() -> Vec<MappedSchema> {
     let mut grown = coins();
     let double = Column::nullable("double", ColumnKind::BigInt);
     grown.versions.push(SchemaChange::AddColumn(double));
-    grown.map = |state| {
+    grown.map = Mapper::new(|state| {
         let (amount, memo) = (amount(state), ColumnValue::Null);
         Some(vec![amount.into(), "USD".into(), memo, (2 * amount).into()])
-    };
+    });
     let late = MappedSchema {
         name: "late",
         table: "late",

@@ -10,7 +10,7 @@ use quorate_flow::{
     StepCommit,
 };
 use quorate_identity::{KeyPair, Party, SecureHash, SignatureScheme, X500Name};
-use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, SchemaChange};
+use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{
     Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp, TransactionBuilder,
@@ -346,13 +346,13 @@ pub(crate) fn coins() -> MappedSchema {
             },
         ],
         state_types: vec!["coin.Coin"],
-        map: |state| {
+        map: Mapper::new(|state| {
             let text = String::from_utf8(state.data.clone()).ok()?;
             let (amount, currency) = text.split_once(' ')?;
             let amount: i64 = amount.parse().ok()?;
             let memo = (amount % 2 == 0).then(|| vec![amount as u8]);
             Some(vec![amount.into(), currency.into(), memo.into()])
-        },
+        }),
     }
 }
 
