@@ -34,9 +34,9 @@ const MAX_LINE_BYTES: usize = 1024 * 1024;
 /// How long connecting to the node may take before the shell prints why it is still waiting.
 const CONNECT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
-/// Connect to a running node to start flows, query the vault and administer it.
+// How a command connects to a node. A doc comment would replace the help text of the command.
 #[derive(Args, Clone)]
-pub(crate) struct ShellArgs {
+pub(crate) struct ConnectionArgs {
     /// RPC address of the node, as host:port. Overrides --host and --port. Give several addresses
     /// for a node with several instances
     #[arg(long, short = 'a', value_delimiter = ',', env = "QUORATE_RPC_ADDRESS")]
@@ -72,13 +72,20 @@ pub(crate) struct ShellArgs {
     #[arg(long, requires = "tls_trust")]
     tls_server_name: Option<String>,
 
-    /// Output format for results
-    #[arg(long, value_enum, default_value_t = OutputFormat::Yaml)]
-    output_format: OutputFormat,
-
     /// Timeout in seconds for connecting and for each response
     #[arg(long, default_value_t = 30)]
     timeout: u64,
+}
+
+/// Connect to a running node to start flows, query the vault and administer it.
+#[derive(Args, Clone)]
+pub(crate) struct ShellArgs {
+    #[command(flatten)]
+    connection: ConnectionArgs,
+
+    /// Output format for results
+    #[arg(long, value_enum, default_value_t = OutputFormat::Yaml)]
+    output_format: OutputFormat,
 
     /// Timeout in seconds for the result of a flow
     #[arg(long, default_value_t = 300)]
@@ -101,7 +108,7 @@ pub(crate) struct ShellArgs {
 /// Runs the shell. The exit code is 0 on success, 1 if a command failed, 2 for a usage error and 3
 /// if the node was unreachable.
 pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
-    let options = client_options(&args)?;
+    let options = client_options(&args.connection)?;
     let mut output = Stdout;
     let client = match connect(options).await {
         Ok(client) => client,
@@ -133,7 +140,7 @@ pub(crate) async fn run(args: ShellArgs) -> anyhow::Result<ExitCode> {
 
 /// Connects to the node. If that takes long, prints the last connection error, since the cause may
 /// be either a failover or a wrong address.
-async fn connect(options: Options) -> Result<Client, ClientError> {
+pub(crate) async fn connect(options: Options) -> Result<Client, ClientError> {
     let call_timeout = options.call_timeout;
     let client = Client::new(options)?;
     {
@@ -157,7 +164,7 @@ async fn connect(options: Options) -> Result<Client, ClientError> {
     Ok(client)
 }
 
-fn client_options(args: &ShellArgs) -> anyhow::Result<Options> {
+pub(crate) fn client_options(args: &ConnectionArgs) -> anyhow::Result<Options> {
     let addresses = if args.address.is_empty() {
         vec![format!("{}:{}", args.host, args.port)]
     } else {

@@ -16,6 +16,7 @@ use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{StateRef, Timestamp};
 use quorate_node::RecoveryError;
 use quorate_node::config::{DatabaseConfiguration, NodeConfiguration};
+use quorate_node::cordapps::required_schemas;
 use quorate_runtime::Secret;
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_storage::migrate::{self, Migration, MigrationState};
@@ -26,6 +27,7 @@ use super::apps;
 use super::configuration::NodeLocation;
 use super::recover::with_node_options;
 use crate::password_file;
+use crate::shell::output::escape_controls;
 
 /// Inspect and migrate a node's database, and read the RPC audit log
 #[derive(Args)]
@@ -151,8 +153,8 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
     if let Command::Restored = arguments.command {
         return mark_restored(&arguments, apps).await;
     }
-    let store = open_store(&arguments, apps).await?;
-    let result = run_with_store(&arguments, &store).await;
+    let (store, has_new_packages) = open_store(&arguments, apps).await?;
+    let result = run_with_store(&arguments, &store, has_new_packages).await;
     store.close().await;
     result
 }
@@ -195,7 +197,11 @@ fn print_application_sql(
     Ok(ExitCode::SUCCESS)
 }
 
-async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode> {
+async fn run_with_store(
+    arguments: &Arguments,
+    store: &Store,
+    has_new_packages: bool,
+) -> Result<ExitCode> {
     match &arguments.command {
         Command::Status => return print_status(store).await,
         Command::DryRun => {
@@ -207,7 +213,10 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
             }
         }
         Command::ExecuteMigration => {
-            let applied = migrate::execute(store).await?;
+            let applied = match has_new_packages {
+                true => migrate::execute_without_backfill(store).await?,
+                false => migrate::execute(store).await?,
+            };
             show!("Database: {}", store.name());
             if applied.is_empty() {
                 show!("No migrations were pending.");
@@ -227,7 +236,11 @@ async fn run_with_store(arguments: &Arguments, store: &Store) -> Result<ExitCode
                 }
                 show!("Done: {} applied.", applied.len());
             }
-            if migrate::check_backfilled(store).await.is_err() {
+            if has_new_packages {
+                show!(
+                    "The node installs the new packages and fills their tables when it is active."
+                );
+            } else if migrate::check_backfilled(store).await.is_err() {
                 show!(
                     "An instance of the node is active, or was until recently. The \
                      application tables will be backfilled when an instance next becomes \
@@ -485,7 +498,9 @@ fn select_database(
     }
 }
 
-async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<Store> {
+/// Opens the selected database. Also returns whether its schemas include those of packages in
+/// `cordapps/` that are not installed yet.
+async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<(Store, bool)> {
     let configuration = load_configuration(arguments)?;
     let database = select_database(&configuration, arguments.mode)?;
     let mut options = database.store_options();
@@ -499,12 +514,27 @@ async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<St
         let password = password_file::read(file)?;
         options.password = Some(Secret::new(password.as_str()));
     }
-    let schemas = match arguments.mode {
-        Mode::Node => schemas(&apps::installed(&configuration, apps)),
-        // The shared notary database has no application tables.
-        Mode::Notary => Vec::new(),
-    };
-    Ok(Store::connect(options, schemas).await?)
+    let store = Store::connect(options, Vec::new()).await?;
+    let is_migration = matches!(
+        arguments.command,
+        Command::Status | Command::DryRun | Command::ExecuteMigration
+    );
+    // The shared notary database has no application tables.
+    if arguments.mode == Mode::Notary || !is_migration {
+        return Ok((store, false));
+    }
+    let linked = apps::installed(&configuration, apps);
+    let required = required_schemas(&configuration, &linked, &store).await?;
+    for package in required.rejected {
+        eprintln!(
+            "{}",
+            escape_controls(&format!("Ignoring {}: {}", package.file, package.reason))
+        );
+    }
+    Ok((
+        store.with_schemas(required.schemas)?,
+        required.has_new_packages,
+    ))
 }
 
 fn schemas(apps: &[Arc<dyn App>]) -> Vec<MappedSchema> {

@@ -47,7 +47,7 @@ pub(super) fn printable(text: &str) -> String {
 }
 
 /// Writes control characters other than line feeds as `\uXXXX`. Valid JSON keeps its meaning.
-pub(super) fn escape_controls(text: &str) -> String {
+pub(crate) fn escape_controls(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
         if character.is_control() && character != '\n' {

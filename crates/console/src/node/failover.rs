@@ -147,6 +147,7 @@ fn describe(reason: &str) -> (&'static str, &'static str) {
         "handover" => ("Handover", "An operator requested the switch."),
         "preferred" => ("Preferred", "The preferred instance was ready."),
         "drained" => ("Drained", "An operator drained the instance."),
+        "reloaded" => ("Apps changed", "A package was installed or retired."),
         "rebalanced" => ("Rebalanced", "The instance had more than its share."),
         "maintenance" => ("Maintenance", "A recovery or a command held the lease."),
         "failed" => ("Stepped down", "The instance could no longer serve."),

@@ -4,6 +4,7 @@
 //! camelCase. [`crate::wire`] converts them to and from protobuf for gRPC. Start reading at
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
+mod apps;
 mod failover;
 mod flows;
 mod ledger;
@@ -26,6 +27,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+pub use self::apps::{AppStatus, InstalledApp, InstalledApps, RejectedPackage};
 pub use self::failover::{
     FailoverHistory, InstanceStatus, OwnershipPeriod, OwnershipTransfer, Partitions,
 };
@@ -34,8 +36,8 @@ pub use self::flows::{
     FlowQuery, MAX_COUNTED_FLOWS, MAX_FLOWS_PER_PAGE,
 };
 pub use self::ledger::{
-    Balance, Balances, Holding, TransactionDetails, TransactionOutline, TransactionStatus,
-    TransactionSummary,
+    Balance, Balances, Holding, ScheduledFlow, TransactionDetails, TransactionOutline,
+    TransactionStatus, TransactionSummary,
 };
 pub use self::overview::{
     ActivitySample, DatabaseOverview, InstanceOverview, NodeHealth, NodeOverview, NodeWarning,
@@ -149,6 +151,7 @@ impl fmt::Display for FlowId {
 )]
 #[serde(try_from = "String", into = "String")]
 #[schemars(extend("minLength" = 1, "maxLength" = MAX_CLIENT_ID_BYTES))]
+#[schemars(extend("pattern" = r"^[^\x00-\x1F\x7F-\x9F]*$"))]
 pub struct ClientId(String);
 
 impl ClientId {
@@ -206,13 +209,15 @@ pub struct StartFlow {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub client_id: Option<ClientId>,
     /// The name of the flow class, such as `cash.Payment`.
+    #[schemars(length(min = 1, max = MAX_FLOW_NAME_BYTES))]
     pub flow: String,
     /// The flow's arguments, as a JSON object.
     #[serde(default = "empty_arguments")]
+    #[schemars(extend("type" = ["object", "null"]))]
     pub arguments: Value,
     /// In a retry, the incarnation that the node's database had before the first attempt. The
-    /// client sets it for its automatic retries, so applications normally pass `None`.
-    #[serde(skip)]
+    /// client libraries set it for their automatic retries, so applications normally leave it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<u64>,
 }
 
@@ -683,6 +688,7 @@ impl Transaction {
 pub struct AttachmentQuery {
     /// Matches attachments from this uploader, written as `user NAME` or `flow ID`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(extend("pattern" = r"^(user|flow) [^\x00]*$"))]
     pub uploader: Option<String>,
     /// Matches attachments stored at or after this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]

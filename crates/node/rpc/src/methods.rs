@@ -390,6 +390,7 @@ methods! {
         grpc: { VaultQuery(VaultQueryRequest { query as query_json }) -> VaultPage },
         policy: custom,
         usage: "contractStateType?: <type>, status?: UNCONSUMED|CONSUMED|ALL, after?: <cursor>, \
+                linearIds?: [<id>, …], externalIds?: [<id>, …], \
                 page?: <n>, pageSize?: <n>, query?: {…}",
         aliases: &[
             "vaultQueryBy", "vaultQueryByCriteria", "vaultQueryByWithPagingSpec",
@@ -421,6 +422,18 @@ methods! {
         read_only: true,
         http: Get "/vault/balances",
         grpc: { VaultBalances(Empty {}) -> Balances },
+        policy: default,
+    }
+
+    /// Lists the flows that unconsumed states have scheduled and that have not started, earliest
+    /// first. The list has at most 100 entries for each of at most 100 flow classes.
+    ScheduledFlows {
+        call: fn scheduled_flows() -> Vec<api::ScheduledFlow>,
+        name: "scheduledFlows",
+        help: "List the next flows that vault states have scheduled",
+        read_only: true,
+        http: Get "/vault/scheduled-flows",
+        grpc: { ScheduledFlows(Empty {}) -> ScheduledFlowList },
         policy: default,
     }
 
@@ -713,6 +726,32 @@ methods! {
         policy: default,
         aliases: &["diagnostics"],
         always_available: true,
+    }
+
+    /// Lists the application versions that the responding instance runs, and the packages that it has
+    /// rejected.
+    InstalledApps {
+        call: fn installed_apps() -> api::InstalledApps,
+        name: "installedApps",
+        help: "List the installed applications and the rejected packages",
+        read_only: true,
+        http: Get "/apps",
+        grpc: { InstalledApps(Empty {}) -> InstalledAppsReply },
+        policy: default,
+    }
+
+    /// Durably and permanently retires a package on all instances. They then restart their services,
+    /// and `installedApps` shows the result. Returns `NOT_FOUND` if no such package is installed.
+    RetireApp {
+        call: fn retire_app(name: String, version: u32) -> (),
+        name: "retireApp",
+        help: "Permanently stop using a package for new flows and transactions",
+        read_only: false,
+        http: Post "/apps/retire",
+        grpc: { RetireApp(RetireAppRequest { name, version }) -> Empty },
+        policy: default,
+        usage: "name: <application>, version: <number>",
+        http_status: 204,
     }
 
     /// Durably turns draining mode on or off. No new flow starts while it is on.

@@ -255,6 +255,19 @@ wrapper!(Vec<api::AttachmentInfo> => AttachmentList.attachments);
 wrapper!(Vec<Group> => GroupList.groups);
 wrapper!(Vec<api::NodeInfo> => NetworkMap.nodes);
 
+// Applications.
+
+enumeration!(AppStatus {
+    Current,
+    Superseded,
+    Retired
+});
+message!(api::InstalledApps => InstalledAppsReply { apps, rejected });
+message!(api::InstalledApp => InstalledApp {
+    name, version, status, package, contract_code, signers,
+});
+message!(api::RejectedPackage => RejectedPackage { file, package, reason });
+
 // Flows.
 
 enumeration!(FlowState {
@@ -382,6 +395,8 @@ message!(api::Holding => Holding { amount, unit, owner, issuer });
 required!(api::Holding => Holding);
 message!(api::Balance => Balance { state_type, total, states });
 message!(api::Balances => Balances { balances, incomplete });
+message!(api::ScheduledFlow => ScheduledFlow { due_at, flow, state });
+wrapper!(Vec<api::ScheduledFlow> => ScheduledFlowList.flows);
 enumeration!(TransactionStatus {
     Final,
     InFlight,

@@ -17,10 +17,12 @@ use std::path::{Path, PathBuf};
 
 use quorate_identity::{Crl, Identity, NodeKeys, PublicKey, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
+use quorate_ledger::contract_policy::ContractPolicy;
 use quorate_ledger::network::{NotaryInfo, SignedNodeInfo};
 use quorate_runtime::{Clock, Entropy};
 
 use crate::config::{FILE_NAME, LoadOptions};
+use crate::cordapps::{CORDAPPS_DIRECTORY, list_packages};
 use crate::keys::{
     CertificatesDirectory, DirectoryContents, IDENTITY_SCHEME, NodeKeysError, open_lock,
 };
@@ -74,6 +76,8 @@ pub struct BootstrapOptions {
     pub max_transaction_size: Option<u64>,
     /// The number of days after which an inactive node may be dropped from the network.
     pub event_horizon_days: Option<u32>,
+    /// The trusted and retired contracts, which replace those in the network parameters.
+    pub contracts: Option<ContractPolicy>,
     /// Former notaries whose signatures, including past ones, are no longer trusted. Use this after
     /// a notary key is stolen.
     pub distrusted_notaries: Vec<X500Name>,
@@ -118,6 +122,7 @@ pub fn bootstrap(
     })?;
 
     let mut plan = NetworkPlan::read(options)?;
+    let packages = read_packages(&options.directory)?;
     let members = Members::read(&mut plan)?;
     let existing = read_existing_keys(&plan, now.into())?;
     let roots = existing
@@ -236,6 +241,11 @@ pub fn bootstrap(
         write_if_changed(&public.join(ROOT_FILE), ca.root().to_pem().as_bytes())?;
     }
     distribute(&nodes, &members, &plan, &parameters, &registry.save()?)?;
+    for node in plan.nodes.iter().chain(&plan.keyless) {
+        for (file, bytes) in &packages {
+            write_if_changed(&node.directory.join(CORDAPPS_DIRECTORY).join(file), bytes)?;
+        }
+    }
     for warning in &warnings {
         tracing::warn!("network bootstrapper: {warning}");
     }
@@ -252,6 +262,17 @@ pub fn bootstrap(
         parameters_change: parameters.change,
         warnings,
     })
+}
+
+/// Returns the file name and the content of each application package in `directory`.
+fn read_packages(directory: &Path) -> Result<Vec<(String, Vec<u8>)>, BootstrapError> {
+    let mut packages = Vec::new();
+    for file in list_packages(directory) {
+        let package = file.read().map_err(std::io::Error::other);
+        let package = package.map_err(BootstrapError::io(&file.path, "read"))?;
+        packages.push((file.name(), package.encode()));
+    }
+    Ok(packages)
 }
 
 /// The contents of each node's certificates directory before this run of the network bootstrapper.

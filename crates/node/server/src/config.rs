@@ -12,18 +12,23 @@
 //! An unknown key is rejected, and the error suggests the closest known key. All problems in a file
 //! are reported together.
 //!
-//! Quorate adds the keys `builtInApps`, `apps`, `highAvailability`, `operations.address`, `oidc`
-//! and `logging`, and `whenHeld` and `whenLost` in the mutual exclusion section.
+//! Quorate adds the keys `builtInApps`, `apps`, `highAvailability`, `operations.address`, `oidc`,
+//! `cordapps`, `httpEndpoints` and `logging`, and `whenHeld` and `whenLost` in the mutual exclusion
+//! section.
 //!
 //! This module only reads files. It opens no port or database and creates no directory. Start
 //! reading at [`NodeConfiguration::load`].
 
+mod app_files;
 mod apps;
 mod availability;
+mod contract_policy;
+mod cordapps;
 mod crypto_service;
 mod database;
 mod firewall;
 mod foreign;
+mod http_endpoints;
 mod maintenance;
 mod network_services;
 mod notary;
@@ -58,6 +63,8 @@ pub use availability::{
     DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL, InvalidChoiceError, Mode, MutualExclusion,
     WhenHeld, WhenLost,
 };
+pub use contract_policy::read_contract_policy;
+pub use cordapps::CordappsConfiguration;
 pub use crypto_service::{decode_hsm, load_hsm_file};
 pub use database::{DEFAULT_FILE as DEFAULT_DATABASE_FILE, DatabaseConfiguration, decode_database};
 pub use firewall::ExternalBridge;
@@ -66,6 +73,7 @@ pub use notary::NotaryConfiguration;
 pub use ordering::{OrderingConfiguration, read_ordering_file, read_record_keys};
 pub use rpc::{RpcSettings, RpcTls};
 
+pub use crate::flows::http::HttpEndpoint;
 use crate::flows::monitor::FlowMonitorOptions;
 use crate::flows::system::NotaryHealthCheck;
 use crate::keys::KeyOptions;
@@ -102,8 +110,12 @@ pub struct NodeConfiguration {
     /// The names of the built-in applications to install, or `None` if `builtInApps` is not set. In
     /// development mode, the default is all of them.
     pub built_in_apps: Option<Vec<String>>,
+    /// The settings for application packages.
+    pub cordapps: CordappsConfiguration,
     /// The entries of the `apps` section: each application's own settings, by application name.
     pub app_settings: BTreeMap<String, serde_json::Value>,
+    /// The HTTP servers that the applications' flows may call.
+    pub http_endpoints: Vec<HttpEndpoint>,
     /// The addresses that the node info advertises to peers: `p2pAddress`, then
     /// `additionalP2PAddresses`.
     pub advertised_addresses: Vec<NetworkHostAndPort>,
@@ -339,6 +351,7 @@ impl NodeConfiguration {
     ) -> Result<Self, ConfigurationError> {
         let report = Report::new(options.on_unknown_keys);
         let mut tree = expand_dotted_keys(tree);
+        app_files::include(&mut tree, base, &options.environment, &report)?;
         apply_environment(
             &mut tree,
             &options.environment,
@@ -430,7 +443,9 @@ fn decode(
     let dev_mode = options.dev_mode.unwrap_or(configured_dev_mode);
     let built_in_apps = built_in_apps(root, &options.built_in_apps, dev_mode);
     let crl_check_soft_fail = root.boolean_or("crlCheckSoftFail", true);
+    let cordapps = cordapps::decode(root);
     let app_settings = apps::decode(root);
+    let http_endpoints = http_endpoints::decode(root, base);
 
     let p2p = root.required::<NetworkHostAndPort>(
         "p2pAddress",
@@ -561,7 +576,9 @@ fn decode(
         dev_mode,
         crl_check_soft_fail,
         built_in_apps,
+        cordapps,
         app_settings,
+        http_endpoints,
         advertised_addresses: advertised,
         p2p_listen: p2p_listen?,
         rpc,

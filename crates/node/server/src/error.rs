@@ -22,7 +22,11 @@ pub enum NodeError {
     /// The installed applications conflict with each other.
     #[error("the installed applications conflict with each other")]
     Applications(#[from] AppError),
-    /// The configuration has settings that no installed application accepts.
+    /// A package was installed or retired. [`Node::run`](crate::Node::run) handles this by switching
+    /// to the new applications, and never returns it.
+    #[error("the installed applications have changed")]
+    AppsChanged,
+    /// The configuration has settings that an installed application rejects.
     #[error(transparent)]
     AppSettings(#[from] crate::config::AppSettingsError),
     /// The node's keys or certificates are missing or invalid.
@@ -73,6 +77,9 @@ pub enum NodeError {
     /// The HTTP client for the OIDC provider cannot be created.
     #[error("cannot use oidc.caCertificatesPath")]
     Oidc(#[source] quorate_runtime::http_client::HttpError),
+    /// The HTTP client for an application's endpoint cannot be created.
+    #[error("cannot use a caCertificatesPath in httpEndpoints")]
+    HttpEndpoint(#[source] quorate_runtime::http_client::HttpError),
     /// The RPC server's certificate cannot be loaded.
     #[error("cannot load the key store in rpcSettings.ssl")]
     RpcTls(#[from] RpcTlsError),
@@ -358,6 +365,7 @@ impl NodeError {
         match self {
             Self::LeaseHeld { .. } => FailureReason::transient("lease-held"),
             Self::AppSettings(_) => FailureReason::CONFIGURATION,
+            Self::AppsChanged => FailureReason::transient("applications"),
             Self::Applications(_) => FailureReason::permanent("applications"),
             Self::Keys(error) if error.is_transient() => {
                 FailureReason::transient("security-module")
@@ -404,7 +412,7 @@ impl NodeError {
             // Loading the configuration normally reports this error first.
             Self::Users(_) => FailureReason::CONFIGURATION,
             Self::PauseInHotHot | Self::UnpartitionedWork => FailureReason::CONFIGURATION,
-            Self::Oidc(_) => FailureReason::CONFIGURATION,
+            Self::Oidc(_) | Self::HttpEndpoint(_) => FailureReason::CONFIGURATION,
             Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
             Self::Link(_) | Self::BrokerTls(_) => FailureReason::permanent("firewall-keys"),
             Self::Broker(_) => FailureReason::transient("broker"),

@@ -16,6 +16,7 @@
 //! | [`notary`] | The commands that initialise, recover, migrate and snapshot a notary |
 //! | `lifecycle` | Startup, the standby, active and read-only roles, the [`control`] socket |
 //! | [`bootstrap`] | Generates the directories, keys and parameters of a whole network |
+//! | [`cordapps`] | Loads application packages from the database, and installs new ones |
 //! | [`config`] | Decodes `node.conf` into the options of the modules below |
 //! | `error` | [`NodeError`] and its error codes |
 //! | [`api`] | The gRPC and HTTP servers, and the operations that they offer |
@@ -32,6 +33,7 @@ pub mod archive;
 pub mod backup;
 pub mod bootstrap;
 pub mod config;
+pub mod cordapps;
 mod error;
 mod flows;
 pub mod keys;
@@ -43,6 +45,7 @@ pub mod notary;
 pub mod recovery;
 mod support_bundle;
 
+pub use cordapps::CORDAPPS_DIRECTORY;
 pub use error::{FailureReason, NodeError};
 pub use flows::applications::AppError;
 pub use flows::monitor::FlowMonitorOptions;

@@ -10,10 +10,14 @@
     reason = "test code"
 )]
 
+mod app_features;
 mod channel_tool;
+mod clients;
 mod cluster;
 mod command;
 mod console;
+mod cordapps;
+mod dev_network;
 mod fabric_programs;
 mod failpoints;
 mod faults;

@@ -145,7 +145,7 @@ pub struct OwnershipTransfer {
     /// The partitions that moved.
     pub partitions: Partitions,
     /// `started`, `shutdown`, `handover`, `preferred`, `drained`, `rebalanced`, `maintenance`,
-    /// `failed`, `expired`, `crashed`, `restarted`, `forced`, `restored` or `unknown`. Later
+    /// `reloaded`, `failed`, `expired`, `crashed`, `restarted`, `forced`, `restored` or `unknown`. Later
     /// releases may add reasons.
     pub reason: String,
     /// The code of the failure after which the previous owner stepped down.

@@ -54,7 +54,8 @@ pub enum NodeHealth {
 #[serde(rename_all = "camelCase")]
 pub struct NodeWarning {
     /// `quarantine`, `database-unavailable`, `instance-failure`, `certificate-expiry`,
-    /// `mixed-releases` or `asynchronous-replication`. Later releases may add codes.
+    /// `mixed-releases`, `package-rejected` or `asynchronous-replication`. Later releases may add
+    /// codes.
     pub code: String,
     /// Whether the condition already prevents work.
     pub critical: bool,

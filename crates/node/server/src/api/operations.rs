@@ -12,7 +12,7 @@ use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
 use quorate_storage::{CommitError, NewAttachment, Topic, UnitOfWork, Writer};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::stopping_error;
@@ -23,6 +23,7 @@ use super::queries::{
 use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
 use super::{AuditedCall, Caller, NodeOperations};
+use crate::flows::catalog::Catalog;
 use crate::flows::cluster::{ClusterError, ClusterFlows, FoundFlow, Request};
 use crate::flows::driver::{DriverHandle, StartError, is_owner, rpc_origin};
 use crate::flows::host::FlowHost;
@@ -43,6 +44,8 @@ pub(crate) struct ActiveOperations {
     pub(crate) queries: Queries,
     pub(crate) restored_ids: RestoredIds,
     pub(crate) acceptor: Arc<ParametersAcceptor>,
+    /// Notified when this instance has committed the retirement of a package.
+    pub(crate) app_retired: Arc<Notify>,
     pub(crate) writer: Writer,
     pub(crate) host: Arc<FlowHost>,
     /// The audit recorder, if RPC calls are audited.
@@ -565,6 +568,21 @@ impl Operations<Caller> for ActiveOperations {
         }
         self.add_links(&mut diagnostics.queues).await;
         Ok(diagnostics)
+    }
+
+    async fn retire_app(&self, _: &Caller, name: String, version: u32) -> RpcResult<()> {
+        let mut catalog = Catalog::read(&self.queries.store)
+            .await
+            .map_err(store_error)?;
+        if !catalog.retire(&name, version) {
+            let message =
+                format!("no package has version {version} of the application '{name:.64}'");
+            let remedy = "`quorate app list` shows the installed packages";
+            return Err(RpcError::new(ErrorCode::NotFound, message).with_remedy(remedy));
+        }
+        self.commit(catalog.to_unit()).await?;
+        self.app_retired.notify_one();
+        Ok(())
     }
 
     async fn set_flows_draining_mode(&self, _: &Caller, enabled: bool) -> RpcResult<()> {

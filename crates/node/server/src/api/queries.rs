@@ -335,7 +335,7 @@ impl Operations<Caller> for Queries {
             api::RegisteredFlow {
                 name: name.clone(),
                 app: app.clone(),
-                parties: parties.map(str::to_owned).collect(),
+                parties: parties.collect(),
                 schema: registry.arguments_schema(name),
             }
         });
@@ -401,6 +401,10 @@ impl Operations<Caller> for Queries {
             Some(stored.recorded_at),
             |state| self.applications.read_state(state),
         ))
+    }
+
+    async fn scheduled_flows(&self, _: &Caller) -> RpcResult<Vec<api::ScheduledFlow>> {
+        flows::scheduled(&self.store).await.map_err(store_error)
     }
 
     async fn vault_balances(&self, _: &Caller) -> RpcResult<api::Balances> {

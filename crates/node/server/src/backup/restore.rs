@@ -18,7 +18,7 @@ use std::sync::Arc;
 use quorate_flow::App;
 use quorate_identity::SecureHash;
 use quorate_identity::node_keys::NODE_KEY_STORE;
-use quorate_storage::{DatabaseUrl, Options, RestoreConditions, Store};
+use quorate_storage::{DatabaseUrl, Options, RestoreConditions, Store, migrate};
 
 use super::Progress;
 use super::error::{BackupError, FileContext as _};
@@ -28,6 +28,7 @@ use super::layout::{
 };
 use super::manifest::{self, Entry, Manifest};
 use crate::config::{DEFAULT_WAIT_INTERVAL, NodeConfiguration};
+use crate::cordapps::AppLoader;
 use crate::error::NodeError;
 use crate::flows::applications::Applications;
 use crate::lifecycle::control::{RESTORE_MARKER, check_not_running};
@@ -177,7 +178,16 @@ impl Backup {
             let owner = (NOTARY_SETTING, service);
             (entry, shared.shared_store_options(), Vec::new(), owner)
         } else {
-            let installed = Applications::install(apps).map_err(NodeError::from);
+            // The tables of packages follow afterwards, because the packages are in the backup.
+            let mut kept = apps.to_vec();
+            kept.retain(|app| {
+                !configuration
+                    .cordapps
+                    .replace_built_in
+                    .iter()
+                    .any(|it| it == app.name())
+            });
+            let installed = Applications::install(&kept).map_err(NodeError::from);
             let schemas = installed.map_err(Box::new)?.schemas;
             let store_options = configuration.database.store_options();
             let owner = (IDENTITY_SETTING, identities.legal.as_str());
@@ -207,6 +217,16 @@ impl Backup {
         }
         let store = Store::connect(store_options, schemas).await?;
         let restored = store.restore(&mut input, conditions, &reason).await;
+        if restored.is_ok()
+            && !options.shared_database
+            && let Err(error) = Box::pin(fill_package_tables(configuration, apps, &store)).await
+        {
+            let error = error.message_with_code();
+            tracing::warn!(
+                error,
+                "run `quorate database execute-migration` after the restore"
+            );
+        }
         store.close().await;
         restored?;
         let staged_count = std::mem::take(&mut staged.files).len();
@@ -357,4 +377,18 @@ fn recovery_command(configuration: &NodeConfiguration, restored: &Options) -> St
     let subject = if holds_spent_states { "notary" } else { "node" };
     let arguments = &configuration.database.command_args;
     format!("quorate {subject} recover{arguments}")
+}
+
+/// Creates and fills the tables of the packages in a restored database.
+async fn fill_package_tables(
+    configuration: &NodeConfiguration,
+    apps: &[Arc<dyn App>],
+    store: &Store,
+) -> Result<(), NodeError> {
+    let loaded = AppLoader::new(configuration, apps)?.load(store).await?;
+    let store = store.with_schemas(loaded.applications.schemas.clone())?;
+    if migrate::check_backfilled(&store).await.is_err() {
+        migrate::execute(&store).await?;
+    }
+    Ok(())
 }

@@ -13,27 +13,24 @@ use super::NodeConfiguration;
 /// A mismatch between the `apps` section of the configuration and the installed applications.
 #[derive(Debug, thiserror::Error)]
 pub enum AppSettingsError {
-    /// The section names an application that is not installed.
-    #[error("apps.{0} is set, but no application '{0}' is installed; install it or remove the key")]
-    NotInstalled(String),
     /// The named application rejects its settings.
     #[error("apps.{0} is invalid")]
     Invalid(String, #[source] serde_json::Error),
 }
 
 impl NodeConfiguration {
-    /// Checks that each entry of the `apps` section belongs to one of the `installed` applications,
-    /// and that the application accepts it.
+    /// Checks that each of the `installed` applications accepts its entry of the `apps` section. Other
+    /// entries are allowed, because their packages may be installed later.
     ///
     /// # Errors
     /// Returns the problem of the first entry that has one.
     pub fn check_app_settings(&self, installed: &[Arc<dyn App>]) -> Result<(), AppSettingsError> {
         for (name, settings) in &self.app_settings {
             let named = installed.iter().filter(|app| app.name() == name);
-            let app = named.max_by_key(|app| app.version());
-            let app = app.ok_or_else(|| AppSettingsError::NotInstalled(name.clone()))?;
-            app.check_settings(settings)
-                .map_err(|source| AppSettingsError::Invalid(name.clone(), source))?;
+            if let Some(app) = named.max_by_key(|app| app.version()) {
+                app.check_settings(settings)
+                    .map_err(|source| AppSettingsError::Invalid(name.clone(), source))?;
+            }
         }
         Ok(())
     }

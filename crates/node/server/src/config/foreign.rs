@@ -9,7 +9,7 @@ const UNNEEDED: &[(&[&str], &str)] = &[
     (&["jarDirs"], "database drivers are built in"),
     (
         &["cordappDirectories"],
-        "applications are linked into the binary",
+        "packages are loaded only from cordapps/ in the base directory",
     ),
     (
         &[

@@ -101,6 +101,8 @@ fn applications_validate_their_settings() {
     ];
     let valid = parse_valid(&minimal_with("apps.cash.additionalCurrencies = [BTC]"));
     valid.check_app_settings(&installed).unwrap();
+    let for_later = parse_valid(&minimal_with("apps.bonds.size = 1"));
+    for_later.check_app_settings(&installed).unwrap();
     let listing = valid.describe();
     assert_contains(&listing, r#"apps.cash.additionalCurrencies = ["BTC"]  # "#);
     assert!(!listing.contains(r#"["BTC"]  # default"#), "{listing}");
@@ -108,12 +110,55 @@ fn applications_validate_their_settings() {
     for (extra, expected) in [
         ("apps.cash.additionalCurrencies = [btc]", "three letters"),
         ("apps.cash.currencies = [BTC]", "unknown field `currencies`"),
-        ("apps.bonds.size = 1", "no application 'bonds' is installed"),
         (standard.as_str(), "has no settings"),
     ] {
         let checked = parse_valid(&minimal_with(extra)).check_app_settings(&installed);
         let error = quorate_runtime::tasks::error_chain(&checked.unwrap_err());
         assert_contains(&error, expected);
+    }
+}
+
+#[test]
+fn application_settings_come_from_one_file_or_section() {
+    let base = tempfile::tempdir().unwrap();
+    let file = base.path().join("cordapps/config/bonds.conf");
+    std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+    std::fs::write(&file, "size = 1, unit = A").unwrap();
+    std::fs::write(file.with_file_name(".#bonds.conf"), "{").unwrap();
+    let options = options(&[("QUORATE_apps_bonds_unit", "B")]);
+    let parse = |extra| NodeConfiguration::parse(&minimal_with(extra), "", base.path(), &options);
+    let valid = parse("apps.cash.additionalCurrencies = []").unwrap();
+    assert_eq!(
+        valid.app_settings["bonds"],
+        serde_json::json!({ "size": 1, "unit": "B" })
+    );
+    assert!(valid.findings.files.contains(&file));
+    assert_contains(&parse("apps.bonds.size = 2").unwrap_err(), "is also set by");
+    std::fs::write(&file, "{").unwrap();
+    assert_contains(&parse("").unwrap_err(), "bonds.conf");
+}
+
+#[test]
+fn http_endpoints_protect_credentials() {
+    let endpoint = |extra| format!("httpEndpoints.a.b {{ url = \"https://host/v1\", {extra} }}");
+    let valid = parse_valid(&minimal_with(&endpoint("secretHeaders.Cookie = hunter2")));
+    assert_eq!(valid.http_endpoints[0].headers["cookie"], "hunter2");
+    assert!(!format!("{valid:?}{}", valid.describe()).contains("hunter2"));
+    for (extra, key, expected) in [
+        ("headers.Cookie = x", "headers.Cookie", "secretHeaders"),
+        ("headers.A = \"\\n\"", "headers.A", "not a valid"),
+        ("url = \"http://host\"", "url", "must use https"),
+        (
+            "url = \"https://host?key=x\"",
+            "url",
+            "must not have a query",
+        ),
+    ] {
+        assert_rejected(
+            &endpoint(extra),
+            &format!("httpEndpoints.a.b.{key}"),
+            expected,
+        );
     }
 }
 

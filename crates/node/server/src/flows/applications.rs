@@ -1,6 +1,6 @@
 //! The combined flows, contracts, schemas and side effects of the installed applications.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
@@ -9,6 +9,11 @@ use quorate_flow::{App, FlowRegistry, Holding, RegistryError, SideEffect};
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{ContractRegistry, DuplicateContractError, TransactionState};
+use quorate_rpc::api::{AppStatus, InstalledApp};
+use quorate_wasm::WasmApp;
+use quorate_wasm::package::Package;
+
+use super::catalog::{Catalog, Entry};
 
 /// A conflict between applications installed on the same node.
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +48,20 @@ pub enum AppError {
     },
 }
 
-/// Everything that the installed applications provide to the node.
+/// A package, and the application that runs its modules.
+#[derive(Clone)]
+pub(crate) struct LoadedPackage {
+    pub(crate) package: Arc<Package>,
+    pub(crate) app: Arc<WasmApp>,
+}
+
+/// Loaded packages by package hash.
+pub(crate) type LoadedPackages = BTreeMap<SecureHash, LoadedPackage>;
+
+/// Everything that the installed applications provide to the node during one lease term.
+#[derive(Default)]
 pub(crate) struct Applications {
-    /// The name and version of each application, in installation order.
+    /// The name and version of each application that new flows use.
     pub names: Vec<(String, u32)>,
     pub registry: Arc<FlowRegistry>,
     pub contracts: Arc<ContractRegistry>,
@@ -57,87 +73,198 @@ pub(crate) struct Applications {
     pub owners: BTreeMap<String, String>,
     /// Maps each contract name to the providing application's version and the contract's code hash.
     codes: BTreeMap<String, (u32, SecureHash)>,
-    apps: Vec<Arc<dyn App>>,
+    /// The contract codes all of whose packages the operator has retired.
+    pub retired_codes: BTreeSet<SecureHash>,
+    /// The installed packages, including any that could not be loaded.
+    pub catalog: Catalog,
+    /// The applications that are linked into the binary, including replaced ones.
+    pub linked: Vec<Arc<dyn App>>,
+    /// The loaded packages, with higher versions first.
+    loaded: Vec<(Entry, LoadedPackage)>,
 }
 
 impl Applications {
-    /// Installs the node's standard flows as an application, followed by `apps`.
-    pub(crate) fn install(apps: &[Arc<dyn App>]) -> Result<Self, AppError> {
-        let mut registry = FlowRegistry::new();
-        let mut contracts = ContractRegistry::new();
-        let mut names = Vec::new();
-        let mut schemas: Vec<MappedSchema> = Vec::new();
-        let mut effects = BTreeMap::new();
-        let mut owners = BTreeMap::new();
-        let mut codes = BTreeMap::new();
+    /// Installs the node's standard flows as an application, followed by `linked`.
+    pub(crate) fn install(linked: &[Arc<dyn App>]) -> Result<Self, AppError> {
+        Self::with_packages(linked, &Catalog::default(), &LoadedPackages::new())
+    }
+
+    /// Like [`Self::install`], and adds those packages of `catalog` that are in `loaded`. They
+    /// supersede a linked application of the same name.
+    pub(crate) fn with_packages(
+        linked: &[Arc<dyn App>],
+        catalog: &Catalog,
+        loaded: &LoadedPackages,
+    ) -> Result<Self, AppError> {
+        let mut this = Self::default();
+        let (mut registry, mut contracts) = (FlowRegistry::new(), ContractRegistry::new());
         let standard: Arc<dyn App> = Arc::new(StandardApp);
-        for app in std::iter::once(&standard).chain(apps) {
-            let name = || app.name().to_owned();
-            registry.install(app.as_ref())?;
-            for flow in registry.startable() {
-                owners.entry(flow.to_owned()).or_insert_with(name);
+        for app in std::iter::once(&standard).chain(linked) {
+            let is_current = catalog.newest(app.name()).is_none();
+            this.add_flows(&mut registry, app.as_ref(), is_current)?;
+            add_contracts(&mut contracts, app.as_ref())?;
+            if is_current {
+                this.add_schemas(app.as_ref())?;
             }
-            for contract in app.contracts() {
-                let (version, code) = codes
-                    .entry(contract.name().to_owned())
-                    .or_insert((0, contract.code()));
-                if app.version() >= *version {
-                    (*version, *code) = (app.version(), contract.code());
-                }
-                contracts
-                    .register(contract)
-                    .map_err(|source| AppError::Contract {
-                        app: name(),
-                        source,
-                    })?;
-            }
-            for schema in app.schemas() {
-                if schemas.iter().any(|known| known.name == schema.name) {
-                    return Err(AppError::Schema {
-                        app: name(),
-                        name: schema.name.to_string(),
-                    });
-                }
-                schemas.push(schema);
-            }
-            for (effect, handler) in app.side_effects() {
-                if effects.insert(effect.to_owned(), handler).is_some() {
-                    return Err(AppError::SideEffect {
-                        app: name(),
-                        name: effect.to_owned(),
-                    });
-                }
-            }
-            names.push((name(), app.version()));
+            this.linked.push(Arc::clone(app));
         }
+        let mut registered = BTreeSet::new();
+        for entry in catalog.entries().iter().rev() {
+            let Some(package) = loaded.get(&entry.package) else {
+                continue;
+            };
+            let app = package.app.as_ref();
+            this.add_flows(
+                &mut registry,
+                app,
+                catalog.status(entry) == AppStatus::Current,
+            )?;
+            // Releases that change only flows share their contract module.
+            if registered.insert(entry.contract_code) {
+                add_contracts(&mut contracts, app)?;
+            }
+            // A migration cannot be undone, so the newest version defines the tables even if it is
+            // retired.
+            if catalog.newest(&entry.name) == Some(entry) {
+                this.add_schemas(app)?;
+            }
+            this.loaded.push((entry.clone(), package.clone()));
+        }
+        let codes = |retired: bool| -> BTreeSet<SecureHash> {
+            let entries = catalog.entries().iter().filter(|it| it.retired == retired);
+            entries.filter_map(|it| it.contract_code).collect()
+        };
         Ok(Self {
-            names,
             registry: Arc::new(registry),
             contracts: Arc::new(contracts),
-            schemas,
-            effects,
-            owners,
-            codes,
-            apps: apps.to_vec(),
+            retired_codes: &codes(true) - &codes(false),
+            catalog: catalog.clone(),
+            ..this
         })
+    }
+
+    /// Registers the flows and side effects of `app`. Unless it `is_current`, only flows that are
+    /// already running use them.
+    fn add_flows(
+        &mut self,
+        registry: &mut FlowRegistry,
+        app: &dyn App,
+        is_current: bool,
+    ) -> Result<(), AppError> {
+        let name = || app.name().to_owned();
+        for (effect, handler) in app.side_effects() {
+            if self.effects.insert(effect.to_owned(), handler).is_some() {
+                return Err(AppError::SideEffect {
+                    app: name(),
+                    name: effect.to_owned(),
+                });
+            }
+        }
+        if !is_current {
+            return Ok(registry.install_superseded(app)?);
+        }
+        registry.install(app)?;
+        for flow in registry.startable() {
+            self.owners.entry(flow.to_owned()).or_insert_with(name);
+        }
+        for contract in app.contracts() {
+            let known = self.codes.entry(contract.name().to_owned());
+            let (version, code) = known.or_insert((0, contract.code()));
+            if app.version() >= *version {
+                (*version, *code) = (app.version(), contract.code());
+            }
+        }
+        self.names.push((name(), app.version()));
+        Ok(())
+    }
+
+    fn add_schemas(&mut self, app: &dyn App) -> Result<(), AppError> {
+        for schema in app.schemas() {
+            if self.schemas.iter().any(|known| known.name == schema.name) {
+                return Err(AppError::Schema {
+                    app: app.name().to_owned(),
+                    name: schema.name.to_string(),
+                });
+            }
+            self.schemas.push(schema);
+        }
+        Ok(())
+    }
+
+    /// Returns the loaded packages, including superseded and retired ones.
+    pub(crate) fn packages(&self) -> impl Iterator<Item = &Arc<Package>> {
+        self.loaded.iter().map(|(_, loaded)| &loaded.package)
+    }
+
+    /// Returns the version of each application that new flows use.
+    pub(crate) fn current(&self) -> Vec<Arc<dyn App>> {
+        let linked = self
+            .linked
+            .iter()
+            .filter(|app| self.catalog.newest(app.name()).is_none());
+        let loaded = self.loaded.iter();
+        let loaded = loaded.filter(|(entry, _)| self.catalog.status(entry) == AppStatus::Current);
+        linked
+            .cloned()
+            .chain(loaded.map(|(_, it)| it.app.clone() as _))
+            .collect()
+    }
+
+    /// Lists every version for operators.
+    pub(crate) fn list(&self) -> Vec<InstalledApp> {
+        let linked = self.linked.iter().map(|app| InstalledApp {
+            name: app.name().to_owned(),
+            version: app.version(),
+            status: match self.catalog.newest(app.name()) {
+                Some(_) => AppStatus::Superseded,
+                None => AppStatus::Current,
+            },
+            package: None,
+            contract_code: None,
+            signers: Vec::new(),
+        });
+        let loaded = self.loaded.iter().rev().map(|(entry, _)| InstalledApp {
+            name: entry.name.clone(),
+            version: entry.version,
+            status: self.catalog.status(entry),
+            package: Some(entry.package),
+            contract_code: entry.contract_code,
+            signers: entry.signers.clone(),
+        });
+        linked.chain(loaded).collect()
     }
 
     /// Decodes a state into JSON fields. Returns `None` if no installed application recognises the
     /// state.
     pub(crate) fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
-        self.read_with(|app| app.read_state(state))
+        self.read_with(state, |app| app.read_state(state))
     }
 
     /// Describes a fungible state. Returns `None` if no installed application recognises it as one.
     pub(crate) fn read_holding(&self, state: &TransactionState) -> Option<Holding> {
-        self.read_with(|app| app.read_holding(state))
+        self.read_with(state, |app| app.read_holding(state))
     }
 
-    fn read_with<T>(&self, read: impl Fn(&dyn App) -> Option<T>) -> Option<T> {
+    fn read_with<T>(
+        &self,
+        state: &TransactionState,
+        read: impl Fn(&dyn App) -> Option<T>,
+    ) -> Option<T> {
+        // The encoding may differ between versions, so prefer a package with the state's contract.
+        let (mut loaded, code) = (self.loaded.iter(), Some(state.contract.code));
+        if let Some((_, exact)) = loaded.find(|(entry, _)| entry.contract_code == code) {
+            return read(exact.app.as_ref());
+        }
+        let owner = state.state_type.split('.').next();
+        let newest = self
+            .loaded
+            .iter()
+            .find(|(entry, _)| Some(&*entry.name) == owner);
         // The state may come from a counterparty. If application code panics on it, show it without
         // fields.
-        let mut apps = self.apps.iter();
+        let mut apps = self.linked.iter();
         apps.find_map(|app| catch_unwind(AssertUnwindSafe(|| read(app.as_ref()))).ok()?)
+            .or_else(|| read(newest?.1.app.as_ref()))
     }
 
     /// Returns the code hash of each contract, by name. Flows put these hashes into new states.
@@ -151,6 +278,18 @@ impl Applications {
             .map(|(name, (_, code))| (name.clone(), *code))
             .collect()
     }
+}
+
+fn add_contracts(contracts: &mut ContractRegistry, app: &dyn App) -> Result<(), AppError> {
+    for contract in app.contracts() {
+        contracts
+            .register(contract)
+            .map_err(|source| AppError::Contract {
+                app: app.name().to_owned(),
+                source,
+            })?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

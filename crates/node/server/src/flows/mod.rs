@@ -6,11 +6,14 @@
 //! Start reading at [`driver`].
 
 pub(crate) mod applications;
+pub(crate) mod catalog;
 pub(crate) mod change_log;
 pub(crate) mod cluster;
+pub(crate) mod contracts;
 pub(crate) mod dispatch;
 pub(crate) mod driver;
 pub(crate) mod host;
+pub(crate) mod http;
 pub(crate) mod in_flight;
 mod load_budget;
 pub(crate) mod monitor;
@@ -18,5 +21,6 @@ pub(crate) mod node_info_exchange;
 pub(crate) mod notary_availability;
 pub(crate) mod notary_evidence;
 pub(crate) mod notary_status;
+pub(crate) mod scheduler;
 pub(crate) mod system;
 pub(crate) mod verification;

@@ -15,9 +15,10 @@ use quorate_notary::cluster::WorkerStatus;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
 use quorate_storage::{CommitError, Fence, WriteHealth};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
+use super::apps::AppWatcher;
 use super::key_health::KeyHealth;
 use super::ownership::Ownership;
 use super::ping::Pinger;
@@ -112,6 +113,8 @@ pub(super) struct ServiceStatus {
     pub(super) notary_worker: Option<watch::Receiver<WorkerStatus>>,
     /// `true` while the node is in draining mode and starts no new flows.
     pub(super) draining: watch::Receiver<bool>,
+    /// Notified when the instance must switch to other applications.
+    pub(super) apps_changed: Arc<Notify>,
 }
 
 impl ServiceStatus {
@@ -158,6 +161,7 @@ impl<'a> ActiveNode<'a> {
         let writer = &startup.writer;
         let _ = services.last_commit.set(writer.heartbeats());
         startup.update_database().await?;
+        let app_watcher = AppWatcher::new(prepared, writer).await?;
         // Complete the network map first, because the services below depend on it.
         let settings = SharedSettings::start(prepared, writer, &services.core).await?;
         // The network map snapshot that flows currently see.
@@ -208,11 +212,16 @@ impl<'a> ActiveNode<'a> {
             queries: prepared.queries(),
             restored_ids: RestoredIds::load(&prepared.store).await?,
             acceptor,
+            app_retired: Arc::default(),
             writer: writer.clone(),
             host,
             audit,
             shutdown: tasks.shutdown().root(),
         });
+        let (retired, is_stopping) = (
+            operations.app_retired.clone(),
+            flows.stop_when_drained().subscribe(),
+        );
         let status = ServiceStatus {
             services: services.clone(),
             cluster: Arc::clone(&operations.cluster),
@@ -226,6 +235,7 @@ impl<'a> ActiveNode<'a> {
             keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
             notary_worker: startup.notary_worker.get().map(|it| it.status()),
             draining: draining_rx,
+            apps_changed: app_watcher.spawn(retired, is_stopping, &services.core),
         };
         let granted = writer.partitions();
         let api = &services.api;

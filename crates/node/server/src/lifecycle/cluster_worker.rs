@@ -18,10 +18,10 @@ use quorate_notary::cluster::{
 };
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::{Clock, Entropy, Tasks};
-use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer};
+use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer, migrate};
 use serde::{Deserialize, Serialize};
 
-use super::notary::migrate_when_unlocked;
+use super::notary::retry_while_locked;
 use super::prepared::PreparedNode;
 use super::restore;
 use crate::config::{OrderingConfiguration, read_record_keys};
@@ -177,7 +177,7 @@ impl PreparedNode {
             Err(error) if error.is_missing_table() => {
                 // The next check finds the new database, and sets its quarantine flag.
                 if self.configuration.database.run_migration {
-                    migrate_when_unlocked(store).await?;
+                    retry_while_locked(|| migrate::execute(store)).await?;
                 }
                 None
             }

@@ -24,7 +24,7 @@ pub(crate) struct Compatibility {
     identity: String,
     /// The notary that the node provides, its key, and whether it validates.
     notary: Option<String>,
-    /// The version of each application.
+    /// The version of each application in the binary. Packages come from the shared database.
     apps: BTreeMap<String, u32>,
     /// The number of migrations of each application schema.
     schemas: BTreeMap<String, usize>,
@@ -44,6 +44,7 @@ impl Compatibility {
             let (identity, channel) = (describe_identity(identity), channel.unwrap_or_default());
             format!("the {kind} notary {identity}{channel}")
         });
+        let linked = applications.linked.iter();
         let schemas = applications.schemas.iter();
         let schemas = schemas.map(|schema| (schema.name.to_owned(), schema.versions.len()));
         Self {
@@ -51,7 +52,9 @@ impl Compatibility {
             mode: prepared.configuration.mode().to_string(),
             identity: describe_identity(keys.legal_identity()),
             notary,
-            apps: applications.names.iter().cloned().collect(),
+            apps: linked
+                .map(|app| (app.name().to_owned(), app.version()))
+                .collect(),
             schemas: schemas.collect(),
         }
     }

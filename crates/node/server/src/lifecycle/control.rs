@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_notary::cluster::WorkerStatus;
+use quorate_rpc::api::InstalledApps;
 pub use quorate_rpc::api::InstanceStatus;
 use quorate_runtime::listener::accept_loop;
 use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
@@ -31,6 +32,7 @@ use super::instances::{Instances, InstancesError};
 pub use super::ping::PingResult;
 use super::ping::Pinger;
 use crate::config::Mode;
+use crate::cordapps::AppLoader;
 use crate::error::NodeError;
 use crate::flows::cluster::ClusterFlows;
 use crate::flows::driver::StartError;
@@ -143,6 +145,8 @@ pub enum ControlRequest {
     Diagnostics,
     /// Returns the status of a notary cluster's worker. Only an active instance has one.
     NotaryWorker,
+    /// Lists the applications that this instance runs, and the packages that it has rejected.
+    Apps,
 }
 
 /// The data that the operations endpoint serves, which may be disabled.
@@ -180,6 +184,9 @@ pub struct ControlResponse {
     /// only failure is that the worker does not sign, which a restart would not change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notary_worker: Option<NotaryWorkerStatus>,
+    /// The result of [`ControlRequest::Apps`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub apps: Option<InstalledApps>,
 }
 
 /// The node process could not be reached through its control socket.
@@ -274,6 +281,7 @@ struct Inner {
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
     monitoring: OnceLock<(Health, Metrics)>,
     instances: OnceLock<Instances>,
+    apps: OnceLock<Arc<AppLoader>>,
 }
 
 impl NodeControl {
@@ -290,6 +298,7 @@ impl NodeControl {
                 notary_worker: Mutex::new(None),
                 monitoring: OnceLock::new(),
                 instances: OnceLock::new(),
+                apps: OnceLock::new(),
                 report: watch::Sender::new(ReadinessReport::new(false, "starting")),
             }),
         }
@@ -348,6 +357,15 @@ impl NodeControl {
         let _ = self.inner.instances.set(instances);
     }
 
+    pub(super) fn set_apps(&self, loader: &Arc<AppLoader>) {
+        let _ = self.inner.apps.set(Arc::clone(loader));
+    }
+
+    pub(super) fn apps(&self) -> Result<InstalledApps, RequestError> {
+        let listed = self.inner.apps.get().map(|loader| loader.list());
+        listed.ok_or_else(|| RequestError::InTransition(self.role()))
+    }
+
     pub(crate) fn clear_serving(&self) {
         *lock(&self.inner.pinger) = None;
         *lock(&self.inner.serving) = None;
@@ -390,7 +408,7 @@ impl NodeControl {
     /// Executes a control request and returns the response.
     pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
         let (mut pings, mut diagnostics, mut instances) = (Vec::new(), None, Vec::new());
-        let mut notary_worker = None;
+        let (mut notary_worker, mut apps) = (None, None);
         let outcome = match request {
             ControlRequest::Status => Ok(String::new()),
             ControlRequest::Promote { force } => self.promote(force),
@@ -412,6 +430,10 @@ impl NodeControl {
                 notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
                 let failure = notary_worker.as_ref().and_then(|it| it.reason.clone());
                 failure.map_or(Ok(summary), |reason| Err(RequestError::NotSigning(reason)))
+            }),
+            ControlRequest::Apps => self.apps().map(|listed| {
+                apps = Some(listed);
+                String::new()
             }),
             ControlRequest::NotaryWorker => self.notary_worker().map(|status| {
                 notary_worker = Some(status);
@@ -444,6 +466,7 @@ impl NodeControl {
             diagnostics,
             instances,
             notary_worker,
+            apps,
         }
     }
 
@@ -745,6 +768,7 @@ async fn serve_connection(
             diagnostics: None,
             instances: Vec::new(),
             notary_worker: None,
+            apps: None,
         },
     };
     let mut text = serde_json::to_vec(&response)?;

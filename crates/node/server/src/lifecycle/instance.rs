@@ -14,8 +14,8 @@ use quorate_messaging::Broker;
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
+use quorate_storage::Store;
 use quorate_storage::lease::Holder;
-use quorate_storage::{Store, migrate};
 
 use super::cluster_worker::LogConnector;
 use super::control::{NodeControl, RESTORE_MARKER};
@@ -27,8 +27,9 @@ use super::prepared::{
 use crate::api::queries::InstanceInfo;
 use crate::api::{ConsoleHost, Oidc};
 use crate::config::NodeConfiguration;
+use crate::cordapps::AppLoader;
 use crate::error::NodeError;
-use crate::flows::applications::Applications;
+use crate::flows::http::HttpEffect;
 use crate::keys::load_or_create;
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{MapListing, NetworkMap, NetworkMapError};
@@ -38,7 +39,7 @@ use crate::network::map_service::{MapContext, MapFollower};
 pub struct NodeOptions {
     /// The validated node configuration.
     pub configuration: NodeConfiguration,
-    /// The applications (CorDapps) to install on the node.
+    /// The applications (CorDapps) that are linked into the binary. The node adds its packages.
     pub apps: Vec<Arc<dyn App>>,
     /// The release version of the node software, as reported to RPC clients.
     pub release: String,
@@ -118,8 +119,7 @@ impl Node {
     pub(super) async fn open(options: NodeOptions, waits_for_map: bool) -> Result<Self, NodeError> {
         let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
         let started_at = Timestamp::from_micros(clock.now_micros());
-        let applications = Arc::new(Applications::install(&options.apps)?);
-        configuration.check_app_settings(&options.apps)?;
+        let app_loader = AppLoader::new(&configuration, &options.apps)?;
         let (configuration, keys, bridge_link, (rpc_tls, rpc_tls_expiry), map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
@@ -150,26 +150,13 @@ impl Node {
             .transpose()?;
         let mut store_options = configuration.database.store_options();
         store_options.read_only = configuration.read_only;
-        let store = Store::connect(store_options, applications.schemas.clone()).await?;
+        let store = Store::connect(store_options, Vec::new()).await?;
         // Refuse another identity's database before a migration writes to it.
         match unrecorded_identities(&store, &keys).await {
             Err(NodeError::Store(error)) if error.is_missing_table() => {}
             checked => drop(checked?),
         }
-        if configuration.read_only {
-            // Migration is left to the instances that write to the database.
-            migrate::check_backfilled(&store).await?;
-        } else if configuration.database.run_migration {
-            for migration in super::notary::migrate_when_unlocked(&store).await? {
-                tracing::info!(
-                    component = migration.component,
-                    version = migration.version,
-                    "migrated the database"
-                );
-            }
-        } else {
-            migrate::check_current(&store).await?;
-        }
+        let (store, applications) = super::apps::open(&configuration, &app_loader, &store).await?;
         let exclusion = configuration.mutual_exclusion.clone();
         let holder = Holder::this_process(
             exclusion.machine_name.clone(),
@@ -207,6 +194,8 @@ impl Node {
         };
         let accepted = agreement.load_state().await?;
         let login_key = store.login_key().await?;
+        let http_effects = configuration.http_endpoints.iter().map(HttpEffect::new);
+        let http_effects = Result::from_iter(http_effects).map_err(NodeError::HttpEndpoint)?;
         let oidc = configuration
             .oidc
             .clone()
@@ -249,6 +238,7 @@ impl Node {
                 rpc_tls,
                 rpc_tls_expiry,
                 applications,
+                app_loader,
                 store,
                 notary_database,
                 notary_cluster: None,
@@ -264,6 +254,7 @@ impl Node {
                 console: None,
                 login_key,
                 oidc,
+                http_effects,
             },
             health: options.health,
             readiness: options.readiness,

@@ -84,6 +84,10 @@ impl Operations<Caller> for InstanceOperations {
         Ok(self.overview.node().await)
     }
 
+    async fn installed_apps(&self, _: &Caller) -> RpcResult<api::InstalledApps> {
+        Ok(self.control.apps()?)
+    }
+
     async fn notary_status(&self, _: &Caller) -> RpcResult<api::NotaryStatus> {
         Ok(self.overview.notaries().await)
     }

@@ -28,6 +28,8 @@ pub(super) struct Profile {
     /// The URLs of the instance's console on its web port and on its operations port.
     pub(super) web_url: Option<String>,
     pub(super) operations_url: Option<String>,
+    /// The revision of the list of packages, or `None` if the release cannot load packages.
+    pub(super) apps_revision: Option<usize>,
 }
 
 impl Profile {
@@ -97,6 +99,7 @@ impl Membership {
         let profile = Profile {
             compatibility: Compatibility::of(prepared),
             ready: settings.mode != Mode::HotHot,
+            apps_revision: Some(prepared.applications.catalog.revision()),
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
                 prepared,
@@ -116,6 +119,34 @@ impl Membership {
             switch_backoff: SwitchBackoff::default(),
             has_joined: false,
         }
+    }
+
+    /// Adopts the applications to which `prepared` has switched.
+    pub(super) fn switch_apps(&mut self, prepared: &PreparedNode) {
+        self.store = prepared.store.clone();
+        self.profile.compatibility = Compatibility::of(prepared);
+        self.profile.apps_revision = Some(prepared.applications.catalog.revision());
+        self.candidate.set_store(&self.store);
+        self.candidate.set_profile(self.profile.encode());
+    }
+
+    /// Replaces the term of `fence` by a new one. Returns `None` if the lease has been lost.
+    pub(super) async fn next_term(&mut self, fence: &Fence) -> Result<Option<Fence>, StoreError> {
+        self.candidate.next_term(fence).await
+    }
+
+    /// Returns whether another instance has an active lease and an older list of packages. Revokes
+    /// lapsed leases, so that a lost instance does not count for ever.
+    pub(super) async fn has_member_with_older_apps(&mut self) -> Result<bool, StoreError> {
+        let (members, ours) = (self.observe().await?, self.profile.apps_revision);
+        let active = members.iter().filter(|member| !member.lease.released);
+        let has_older = active
+            .filter_map(|member| Profile::of(&member.lease))
+            .any(|other| other.apps_revision.unwrap_or(0) < ours.unwrap_or(0));
+        if has_older {
+            self.revoke_lapsed(&members).await?;
+        }
+        Ok(has_older)
     }
 
     pub(super) fn holder(&self) -> &Holder {

@@ -7,6 +7,7 @@
 //! restores their flows. Start reading at [`Node::run`].
 
 mod active;
+mod apps;
 mod backfill;
 mod cluster_worker;
 mod compatibility;

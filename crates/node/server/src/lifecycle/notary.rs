@@ -150,7 +150,7 @@ async fn prepare_schema(
     store: &Store,
 ) -> Result<(), quorate_storage::Error> {
     if database.run_migration {
-        for migration in migrate_when_unlocked(store).await? {
+        for migration in retry_while_locked(|| migrate::execute(store)).await? {
             tracing::info!(
                 component = migration.component,
                 version = migration.version,
@@ -165,12 +165,14 @@ async fn prepare_schema(
 
 /// Migrates a database that other instances or workers share. Those that start at the same time
 /// wait for each other's migration lock.
-pub(super) async fn migrate_when_unlocked(
-    store: &Store,
+pub(super) async fn retry_while_locked<
+    F: Future<Output = Result<Vec<Migration>, quorate_storage::Error>>,
+>(
+    migrate: impl Fn() -> F,
 ) -> Result<Vec<Migration>, quorate_storage::Error> {
     let start_time = Instant::now();
     loop {
-        match migrate::execute(store).await {
+        match migrate().await {
             Err(quorate_storage::Error::Schema(SchemaError::Locked { .. }))
                 if start_time.elapsed() < MIGRATION_LOCK_TIMEOUT =>
             {

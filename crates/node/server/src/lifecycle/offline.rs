@@ -52,6 +52,10 @@ impl OfflineNode {
         let node = Box::pin(Node::open(options, false)).await?;
         let (mut prepared, holder) = (node.prepared, node.holder);
         prepared.open_marks(true).await?;
+        // A restored database may predate a package whose contracts the recovery needs. The store
+        // keeps its schemas, because the installation fills the new tables.
+        let applications = Box::pin(prepared.app_loader.preview(&prepared.store)).await?;
+        prepared.applications = Arc::new(applications);
         let mut node_infos = StoredNodeInfos::default();
         (node_infos.load(&prepared.store, &prepared.map_handle)).await?;
         let mut router = QueryRouter::new();

@@ -130,6 +130,14 @@ impl Overview {
             .or_else(|| self.control.quarantine());
         self.assessor
             .assess(&mut overview, failure, stored.is_draining, now);
+        for package in self.control.apps().unwrap_or_default().rejected {
+            overview.warnings.push(api::NodeWarning {
+                code: "package-rejected".to_owned(),
+                critical: false,
+                message: format!("Cannot use {}: {}.", package.file, package.reason),
+                remedy: "Correct the cause, or remove the file from `cordapps/`.".to_owned(),
+            });
+        }
         overview
     }
 

@@ -9,7 +9,7 @@ use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
 use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime, x509};
 use quorate_runtime::{Clock, Entropy, Metrics};
-use quorate_storage::Store;
+use quorate_storage::{Store, Writer};
 use tokio::sync::watch;
 
 use super::cluster_worker::NotaryCluster;
@@ -18,12 +18,16 @@ use super::notary::SharedNotaryDatabase;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::api::{ConsoleHost, Oidc};
 use crate::config::{NodeConfiguration, RpcTls};
+use crate::cordapps::AppLoader;
 use crate::error::NodeError;
 use crate::flows::applications::Applications;
+use crate::flows::contracts::Contracts;
+use crate::flows::http::HttpEffect;
 use crate::keys::describe_identity;
 use crate::network::agreement::AgreementFollower;
 use crate::network::map::{MapHandle, NetworkSnapshot};
 use crate::network::map_service::MapService;
+use crate::network::peer_queries::PeerClient;
 
 /// The name under which the database stores the leases of a node's instances.
 pub(crate) const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
@@ -42,7 +46,9 @@ pub(crate) struct PreparedNode {
     pub(crate) rpc_tls: Option<Arc<rustls::ServerConfig>>,
     /// When the certificate in `rpc_tls` expires.
     pub(super) rpc_tls_expiry: Option<UnixTime>,
+    /// Replaced together with `store`, and only between lease terms.
     pub(crate) applications: Arc<Applications>,
+    pub(super) app_loader: Arc<AppLoader>,
     pub(crate) store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
     pub(crate) notary_database: Option<SharedNotaryDatabase>,
@@ -64,6 +70,7 @@ pub(crate) struct PreparedNode {
     /// during a database outage.
     pub(super) login_key: HmacKey,
     pub(super) oidc: Option<Arc<Oidc>>,
+    pub(super) http_effects: Vec<HttpEffect>,
     /// Whether the startup option to pause all existing flows has yet to be applied. They are
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.
@@ -71,6 +78,18 @@ pub(crate) struct PreparedNode {
 }
 
 impl PreparedNode {
+    /// Returns the verifier for the current applications. It stores fetched modules with `writer`.
+    pub(crate) fn contracts(&self, writer: &Writer, peers: &PeerClient) -> Contracts {
+        Contracts::new(
+            &self.applications,
+            self.configuration.cordapps.contracts.clone(),
+            self.network.clone(),
+            self.store.clone(),
+            writer.clone(),
+            peers.clone(),
+        )
+    }
+
     pub(crate) fn queries(&self) -> Queries {
         Queries {
             store: self.store.clone(),

@@ -50,6 +50,16 @@ const FAILURE_BACKOFF: Duration = Duration::from_secs(1);
 /// 100 ms by default.
 const WAIT_INTERVAL_PER_GRACE: u32 = 25;
 
+/// How long a switch to other applications waits for slow clients and peers.
+const RELOAD_GRACE: Duration = Duration::from_millis(100);
+
+/// The reason why an instance leaves its roles.
+enum Exit {
+    Shutdown,
+    /// It must switch to other applications. Holds the lease term that it has kept.
+    Reload(Fence),
+}
+
 /// The reason why an active instance stops serving.
 enum StopReason {
     Shutdown,
@@ -57,6 +67,8 @@ enum StopReason {
     HandOver,
     /// This instance is drained, or another one is preferred.
     Placement,
+    /// A package was installed or retired. The instance keeps its lease.
+    Reload,
     /// The instance has lost the lease or can no longer write.
     Failed(Arc<NodeError>),
 }
@@ -80,12 +92,13 @@ impl Node {
             .set_monitoring(&self.health, &self.prepared.metrics);
         self.control
             .set_instances(Instances::new(&self.prepared, self.holder.clone()));
+        self.control.set_apps(&self.prepared.app_loader);
         self.control.register_quarantine_check(&self.health);
         let operations = Arc::new(InstanceOperations::new(&self, tasks));
         connect_console(&self.prepared, operations.clone(), tasks)?;
         self.prepared.instance_operations = Some(operations);
         let result = if self.prepared.configuration.read_only {
-            serve_read_only(&self.prepared, &reporter, tasks, &mut on_event).await
+            run_read_only(&mut self.prepared, &reporter, tasks, &mut on_event).await
         } else {
             self.prepared.protect_databases(tasks).await?;
             let connector = self.notary_log.take();
@@ -98,12 +111,14 @@ impl Node {
                 });
             }
             let mut membership = Membership::new(&self.prepared, self.holder.clone());
-            let roles = Roles {
-                prepared: &self.prepared,
-                reporter: &reporter,
+            let roles = run_roles(
+                &mut self.prepared,
+                &reporter,
                 tasks,
-            };
-            let result = Box::pin(roles.alternate(&mut membership, &mut on_event)).await;
+                &mut membership,
+                &mut on_event,
+            );
+            let result = Box::pin(roles).await;
             let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
             result
         };
@@ -121,8 +136,60 @@ impl Node {
     }
 }
 
-/// Serves read-only RPC requests until shutdown is requested. The instance reports itself as
-/// unhealthy while its database is quarantined.
+/// Runs the standby and active roles with each successive set of applications.
+async fn run_roles(
+    prepared: &mut PreparedNode,
+    reporter: &Reporter,
+    tasks: &Tasks,
+    membership: &mut Membership,
+    on_event: &mut impl FnMut(LifecycleEvent),
+) -> Result<(), NodeError> {
+    let mut held = None;
+    loop {
+        let roles = Roles {
+            prepared,
+            reporter,
+            tasks,
+        };
+        held = match roles.alternate(membership, held, on_event).await {
+            Ok(Exit::Shutdown) => return Ok(()),
+            Ok(Exit::Reload(held)) => Some(held),
+            Err(NodeError::AppsChanged) => None,
+            // The schema may be that of a package that was installed since the last check.
+            Err(error @ NodeError::Store(quorate_storage::Error::Schema(_))) => {
+                match timeout(POLL_TIMEOUT, prepared.check_apps()).await {
+                    Ok(Err(NodeError::AppsChanged)) => None,
+                    _ => return Err(error),
+                }
+            }
+            Err(error) => return Err(error),
+        };
+        prepared.switch_apps()?;
+        membership.switch_apps(prepared);
+    }
+}
+
+/// Runs the read-only role with each successive set of applications.
+async fn run_read_only(
+    prepared: &mut PreparedNode,
+    reporter: &Reporter,
+    tasks: &Tasks,
+    on_event: &mut impl FnMut(LifecycleEvent),
+) -> Result<(), NodeError> {
+    loop {
+        let servers = tasks.child("servers");
+        let served = serve_read_only(prepared, reporter, &servers, on_event).await;
+        reporter.publish_role("stopping");
+        servers.stop(STOP_TIMEOUT).await;
+        match served {
+            Err(NodeError::AppsChanged) => prepared.switch_apps()?,
+            served => return served,
+        }
+    }
+}
+
+/// Serves read-only RPC requests until shutdown is requested or the applications change. The
+/// instance reports itself as unhealthy while its database is quarantined.
 async fn serve_read_only(
     prepared: &PreparedNode,
     reporter: &Reporter,
@@ -148,6 +215,10 @@ async fn serve_read_only(
             // The health check of the database reports an outage.
             Ok(Err(_)) | Err(_) => {}
         }
+        let has_changed = timeout(POLL_TIMEOUT, prepared.has_backfilled_apps());
+        if let Some(Ok(Ok(true))) = shutdown.run(has_changed).await {
+            return Err(NodeError::AppsChanged);
+        }
         shutdown.run(sleep(CHECK_INTERVAL)).await;
     }
     Ok(())
@@ -161,22 +232,33 @@ struct Roles<'a> {
 }
 
 impl Roles<'_> {
-    /// Alternates between the standby and the active role until the process must exit.
+    /// Alternates between the standby and the active role until the process must exit or switch to
+    /// other applications. `held` is the lease term that the instance kept during such a switch.
     async fn alternate(
         &self,
         membership: &mut Membership,
+        held: Option<Fence>,
         on_event: &mut impl FnMut(LifecycleEvent),
-    ) -> Result<(), NodeError> {
+    ) -> Result<Exit, NodeError> {
         let (configuration, shutdown) = (&self.prepared.configuration, self.tasks.shutdown());
         if configuration.mode() == Mode::HotHot && configuration.pause_all_flows {
             return Err(NodeError::PauseInHotHot);
         }
         let exits_when_lost = configuration.mutual_exclusion.exits_when_lost();
         let mut released = None;
+        let mut next = match held {
+            Some(held) => self.next_term(membership, &held).await,
+            None => None,
+        };
         loop {
-            let standby = Standby::new(self.prepared, self.reporter, membership, released.take());
-            let Some(fence) = standby.wait_for_lease(shutdown, on_event).await? else {
-                return Ok(());
+            if next.is_none() {
+                self.prepared.app_loader.stop_scanning();
+                let standby =
+                    Standby::new(self.prepared, self.reporter, membership, released.take());
+                next = standby.wait_for_lease(shutdown, on_event).await?;
+            }
+            let Some(fence) = next.take() else {
+                return Ok(Exit::Shutdown);
             };
             let backoff = |delay, failure| ReleasedLease {
                 generation: fence.generation(),
@@ -192,7 +274,8 @@ impl Roles<'_> {
                 continue;
             }
             let reason = match self.be_active(&fence, membership, on_event).await? {
-                StopReason::Shutdown => return Ok(()),
+                StopReason::Shutdown => return Ok(Exit::Shutdown),
+                StopReason::Reload => return Ok(Exit::Reload(fence)),
                 StopReason::Placement if fence.is_shared() => "it is drained".into(),
                 StopReason::Placement => "it is drained, or another instance is preferred".into(),
                 StopReason::HandOver => {
@@ -207,10 +290,44 @@ impl Roles<'_> {
                 }
                 StopReason::Failed(failure) => {
                     shutdown.root().fail(failure);
-                    return Ok(());
+                    return Ok(Exit::Shutdown);
                 }
             };
             on_event(LifecycleEvent::SteppedDown { reason });
+        }
+    }
+
+    /// Replaces the lease term `held` by a new one, which fences the writer of the previous
+    /// applications. If that fails, releases the lease and returns `None`.
+    async fn next_term(&self, membership: &mut Membership, held: &Fence) -> Option<Fence> {
+        let next = timeout(POLL_TIMEOUT, membership.next_term(held)).await;
+        // The standby role reports a database failure that lasts.
+        let next = next.ok().and_then(Result::ok).flatten();
+        if next.is_none() {
+            self.release_lease(held, LossReason::Reloaded).await;
+        }
+        next
+    }
+
+    /// Checks that this instance and all other active ones run the packages that the database lists.
+    /// Waits for those that have yet to switch.
+    async fn agree_on_apps(
+        &self,
+        fence: &Fence,
+        membership: &mut Membership,
+    ) -> Result<(), NodeError> {
+        let mut is_logged = false;
+        loop {
+            self.prepared.check_apps().await?;
+            if !fence.is_shared() || !membership.has_member_with_older_apps().await? {
+                return Ok(());
+            }
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::info!(
+                    "waiting until the other instances have switched to the new packages"
+                );
+            }
+            sleep(poll_interval(&self.prepared.configuration.mutual_exclusion)).await;
         }
     }
 
@@ -235,7 +352,7 @@ impl Roles<'_> {
     }
 
     /// Starts the services under the fencing token `fence`, runs them until the instance must stop
-    /// serving, and releases the lease.
+    /// serving, and releases the lease unless the reason is [`StopReason::Reload`].
     async fn be_active(
         &self,
         fence: &Fence,
@@ -263,6 +380,7 @@ impl Roles<'_> {
             // marks cover the previous holder's last commits, before their messages are sent.
             prepared.verify_databases().await?;
             prepared.sync_marks().await?;
+            self.agree_on_apps(fence, membership).await?;
             ActiveNode::start(prepared, fence.clone(), self.tasks, &services).await
         };
         // Renew the lease during startup, which may take longer than the lease lasts.
@@ -301,11 +419,15 @@ impl Roles<'_> {
             tracing::error!(reason, "this instance failed to become active");
             reporter.publish_failure("stopping", failure);
         }
-        if !is_graceful {
+        let is_reload = matches!(stop_reason, Ok(StopReason::Reload));
+        if !is_graceful || is_reload {
             // Abort any service that has not stopped yet.
             services.abort().await;
         }
         reset_active_gauges(&prepared.metrics);
+        if is_reload {
+            return stop_reason;
+        }
         // If the database or this process failed, the lease may still be held. Release it, so that
         // the next instance need not wait for it to expire.
         let is_released = self.release_lease(fence, loss_reason(&stop_reason)).await;
@@ -367,6 +489,7 @@ impl Roles<'_> {
             tokio::select! {
                 () = self.tasks.shutdown().requested() => return Ok(StopReason::Shutdown),
                 () = reporter.control.wait_for_handover_request() => return Ok(StopReason::HandOver),
+                () = status.apps_changed.notified() => return Ok(StopReason::Reload),
                 failure = status.wait_for_failure(prepared) => return Ok(StopReason::Failed(failure)),
                 failure = &mut lease_lost => return Ok(StopReason::Failed(Arc::new(failure))),
                 placed = &mut placing => {
@@ -405,7 +528,10 @@ impl Roles<'_> {
         RoleMetrics::new(&self.prepared.metrics).set_inactive();
         let settings = &self.prepared.configuration.mutual_exclusion;
         let grace = STOP_TIMEOUT.min(settings.wait_interval / WAIT_INTERVAL_PER_GRACE);
-        let grace = (settings.mode != Mode::HotCold).then_some(grace);
+        let grace = match stop_reason {
+            Ok(StopReason::Reload) => Some(RELOAD_GRACE),
+            _ => (settings.mode != Mode::HotCold).then_some(grace),
+        };
         let (reports, is_graceful) = match failure {
             Some(_) => (active.abort().await, false),
             // Keep renewing the lease during the graceful stop. Without the lease, no work can be
@@ -446,6 +572,7 @@ fn loss_reason(stop_reason: &Result<StopReason, NodeError>) -> LossReason {
     match stop_reason {
         Ok(StopReason::Shutdown) => LossReason::Shutdown,
         Ok(StopReason::HandOver) => LossReason::Handover,
+        Ok(StopReason::Reload) => LossReason::Reloaded,
         Ok(StopReason::Placement) => LossReason::Preferred,
         Ok(StopReason::Failed(failure)) => LossReason::Failed(Some(failure.reason().code)),
         Err(failure) => LossReason::Failed(Some(failure.reason().code)),
@@ -479,6 +606,9 @@ async fn follow_placement(
 
 /// Decides whether a failure to start services or to move partitions ends the process.
 fn activation_failure(error: NodeError) -> Result<StopReason, NodeError> {
+    if let NodeError::AppsChanged = error {
+        return Ok(StopReason::Reload);
+    }
     let is_fenced = matches!(
         error,
         NodeError::Store(quorate_storage::Error::Fenced { .. })

@@ -269,6 +269,7 @@ impl<'a> Standby<'a> {
         if let Some(broker) = prepared.required_broker() {
             broker.check().await?;
         }
+        prepared.check_apps().await?;
         self.checked_at = Some(started);
         Ok(())
     }

@@ -26,6 +26,7 @@ use super::prepared::{PreparedNode, unrecorded_identities};
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
 use crate::flows::cluster::ClusterFlows;
+use crate::flows::contracts::transfer;
 use crate::flows::dispatch::InboxDispatcher;
 use crate::flows::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use crate::flows::host::FlowHost;
@@ -35,11 +36,12 @@ use crate::flows::node_info_exchange::NodeInfoExchange;
 use crate::flows::notary_availability::{self, FailureDetector};
 use crate::flows::notary_evidence;
 use crate::flows::notary_status::{Barrier, NotaryStatusServer};
+use crate::flows::scheduler::{self, Scheduler};
 use crate::flows::system::SystemFlows;
 use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
 use crate::metrics::{
     FlowMetrics, FlowMonitorMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
-    overdue_transactions_gauge,
+    overdue_transactions_gauge, scheduling_delay_gauge,
 };
 use crate::network::ledger_queries;
 use crate::network::map::NetworkSnapshot;
@@ -222,10 +224,14 @@ impl<'a> Startup<'a> {
             writer.clone(),
             signing_keys(&prepared.keys).cloned().collect(),
             prepared.keys.legal_identity().key().public().clone(),
-            &prepared.applications,
+            prepared.contracts(writer, &self.peers),
             prepared.network.clone(),
             notary,
         );
+        let host = prepared.http_effects.iter().fold(host, |host, effect| {
+            host.with_effect(&effect.name(), Arc::new(effect.clone()))
+        });
+        let host = host.with_app_effects(&prepared.applications.effects);
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let host = Arc::new(host.with_effect(NODE_INFOS, Arc::new(node_infos)));
         let context = DriverContext {
@@ -352,6 +358,7 @@ impl<'a> Startup<'a> {
         let mut queries = QueryRouter::new();
         let (store, network) = (&self.prepared.store, &self.prepared.network);
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
+        transfer::serve(&mut queries, &self.prepared.applications, store);
         notary_evidence::serve(&mut queries, store, network);
         if let Some(server) = self.notary_status.get() {
             server.clone().register(&mut queries);
@@ -469,6 +476,7 @@ impl<'a> Startup<'a> {
         self.start_maintenance(&jobs);
         self.start_system_flows(&operations.cluster, &jobs);
         self.start_resolver(operations, &jobs);
+        self.start_scheduler(&operations.flows, &jobs);
         jobs
     }
 
@@ -544,6 +552,27 @@ impl<'a> Startup<'a> {
             let checks = system_flows.check_notaries(check, network, metrics);
             jobs.spawn("notary health checks", checks);
         }
+    }
+
+    fn start_scheduler(&self, flows: &DriverHandle, jobs: &Tasks) {
+        let prepared = self.prepared;
+        let delay = scheduling_delay_gauge(&prepared.metrics);
+        if !scheduler::is_needed(&prepared.applications.schemas) {
+            return;
+        }
+        let own_keys = signing_keys(&prepared.keys).map(|key| key.public().clone());
+        let scheduler = Scheduler {
+            store: prepared.store.clone(),
+            writer: self.writer.clone(),
+            flows: flows.clone(),
+            own_keys: own_keys.collect(),
+            clock: prepared.clock.clone(),
+            delay,
+        };
+        let shutdown = jobs.shutdown().clone();
+        jobs.spawn_essential("scheduler", async move {
+            shutdown.run(scheduler.run()).await;
+        });
     }
 
     fn start_resolver(&self, operations: &ActiveOperations, jobs: &Tasks) {

@@ -1,0 +1,360 @@
+//! Loads application packages from the database, and installs new ones from `cordapps/`.
+//!
+//! The database is the source of truth for all instances and commands. The directory is only an
+//! inbox, which active instances poll. `admission` decides which of its files may be installed.
+//! Switching to the new applications between two lease terms is left to `lifecycle`.
+
+mod admission;
+mod directory;
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use quorate_flow::App;
+use quorate_ledger::schema::MappedSchema;
+use quorate_rpc::api::{AppStatus, InstalledApps, RejectedPackage};
+use quorate_runtime::tasks::{blocking, error_chain, lock};
+use quorate_storage::{CommitError, RejectionError, Store, Writer};
+use quorate_wasm::package::Package;
+
+use self::admission::Plan;
+pub(crate) use self::admission::Refusal;
+pub use self::directory::CORDAPPS_DIRECTORY;
+pub(crate) use self::directory::{PackageFile, list_packages};
+use crate::config::NodeConfiguration;
+use crate::error::NodeError;
+use crate::flows::applications::{Applications, LoadedPackage, LoadedPackages};
+use crate::flows::catalog::{Catalog, Entry};
+
+/// The delay before a file is tried again, if the cause of its rejection may clear.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
+
+/// The applications that one state of the catalog describes.
+#[derive(Clone)]
+pub(crate) struct AppSet {
+    pub(crate) applications: Arc<Applications>,
+    loaded: LoadedPackages,
+    /// The stored packages that are left out.
+    failures: Vec<RejectedPackage>,
+}
+
+/// The inputs and the result of the last scan of the directory.
+#[derive(Default)]
+struct Scan {
+    catalog: Catalog,
+    files: Vec<PackageFile>,
+    rejected: Vec<RejectedPackage>,
+    retry_at: Option<Instant>,
+    /// Kept so that a package is not compiled again after it has been stored.
+    admitted: LoadedPackages,
+}
+
+/// Loads and installs the packages of one process. All methods are cancellation-safe.
+pub(crate) struct AppLoader {
+    configuration: NodeConfiguration,
+    linked: Vec<Arc<dyn App>>,
+    latest: Mutex<AppSet>,
+    running: Mutex<AppSet>,
+    scan: Mutex<Scan>,
+}
+
+impl AppLoader {
+    /// Creates a loader that has only the applications that are `linked` into the binary.
+    pub(crate) fn new(
+        configuration: &NodeConfiguration,
+        linked: &[Arc<dyn App>],
+    ) -> Result<Arc<Self>, NodeError> {
+        let set = AppSet {
+            applications: Arc::new(Applications::install(linked)?),
+            loaded: LoadedPackages::new(),
+            failures: Vec::new(),
+        };
+        Ok(Arc::new(Self {
+            configuration: configuration.clone(),
+            linked: linked.to_vec(),
+            latest: Mutex::new(set.clone()),
+            running: Mutex::new(set),
+            scan: Mutex::default(),
+        }))
+    }
+
+    /// Returns the applications that the database now lists. It costs one query if they are
+    /// unchanged. A package that fails to load is reported and left out, so that the node can start.
+    pub(crate) async fn load(&self, store: &Store) -> Result<AppSet, NodeError> {
+        let catalog = Catalog::read(store).await?;
+        let latest = lock(&self.latest).clone();
+        if latest.applications.catalog == catalog {
+            return Ok(latest);
+        }
+        let (mut known, mut failures) = (latest.loaded, Vec::new());
+        known.extend(lock(&self.scan).admitted.clone());
+        let mut loaded = LoadedPackages::new();
+        for entry in catalog.entries() {
+            let is_used = catalog.status(entry) == AppStatus::Current
+                || catalog.newest(&entry.name) == Some(entry);
+            let result = match known.remove(&entry.package) {
+                Some(package) => Ok(package),
+                None => load_stored(store, entry, is_used).await?,
+            };
+            match result {
+                Ok(package) => drop(loaded.insert(entry.package, package)),
+                Err(refusal) => failures.push(load_failure(entry, &refusal)),
+            }
+        }
+        let (linked, store) = (self.linked.clone(), store.clone());
+        let combine = move || AppSet::combine(&linked, &catalog, &store, loaded, failures);
+        let set = blocking("load applications", combine).await??;
+        *lock(&self.latest) = set.clone();
+        Ok(set)
+    }
+
+    /// Records that the process now runs the result of the last [`Self::load`], and returns it.
+    pub(crate) fn switch(&self) -> Arc<Applications> {
+        let latest = lock(&self.latest).clone();
+        *lock(&self.running) = latest.clone();
+        latest.applications
+    }
+
+    /// Lists the running applications and the rejected packages.
+    pub(crate) fn list(&self) -> InstalledApps {
+        let running = lock(&self.running).clone();
+        InstalledApps {
+            apps: running.applications.list(),
+            rejected: [running.failures, lock(&self.scan).rejected.clone()].concat(),
+        }
+    }
+
+    /// Forgets the rejected files, because this instance no longer reads the directory.
+    pub(crate) fn stop_scanning(&self) {
+        *lock(&self.scan) = Scan::default();
+    }
+
+    /// Stores the directory's new packages in one commit. For each, `prepare` first receives the
+    /// store with the resulting schemas, and must make the database ready for them or refuse.
+    ///
+    /// # Errors
+    /// Returns only failures of the database. A bad file is logged and listed.
+    pub(crate) async fn install<F: Future<Output = Result<(), Refusal>>>(
+        self: &Arc<Self>,
+        store: &Store,
+        writer: &Writer,
+        prepare: impl Fn(Store) -> F,
+    ) -> Result<(), NodeError> {
+        let files = self.files().await?;
+        let set = lock(&self.latest).clone();
+        {
+            let last = lock(&self.scan);
+            let is_due = last.retry_at.is_some_and(|at| at <= Instant::now());
+            if last.files == files && last.catalog == set.applications.catalog && !is_due {
+                return Ok(());
+            }
+        }
+        let (plan, scan) = self.admit(set, store, files, prepare).await?;
+        let is_changed = plan.catalog != scan.catalog;
+        if is_changed {
+            lock(&self.scan).admitted = plan.loaded.clone();
+            match writer.commit(plan.to_unit()).await {
+                // Another instance was first. The files are scanned again after the reload.
+                Err(CommitError::Rejected(cause))
+                    if matches!(*cause, RejectionError::SettingChanged(_)) =>
+                {
+                    return Ok(());
+                }
+                committed => drop(committed?),
+            }
+        }
+        let mut last = lock(&self.scan);
+        for RejectedPackage { file, reason, .. } in scan
+            .rejected
+            .iter()
+            .filter(|it| !last.rejected.contains(it))
+        {
+            tracing::warn!(
+                file,
+                reason,
+                "a package in {CORDAPPS_DIRECTORY}/ is rejected"
+            );
+        }
+        *last = scan;
+        Ok(())
+    }
+
+    /// Returns the applications that the node would have after installing its directory's packages.
+    /// Their tables may not exist yet.
+    pub(crate) async fn preview(
+        self: &Arc<Self>,
+        store: &Store,
+    ) -> Result<Applications, NodeError> {
+        let (set, files) = (self.load(store).await?, self.files().await?);
+        let (plan, _) = self.admit(set, store, files, |_| async { Ok(()) }).await?;
+        Ok(Applications::with_packages(
+            &self.linked,
+            &plan.catalog,
+            &plan.loaded,
+        )?)
+    }
+
+    async fn files(&self) -> Result<Vec<PackageFile>, NodeError> {
+        let directory = self.configuration.base_directory.join(CORDAPPS_DIRECTORY);
+        Ok(blocking("list packages", move || list_packages(&directory)).await?)
+    }
+
+    /// Adds each acceptable file to `set`, lower versions first.
+    async fn admit<F: Future<Output = Result<(), Refusal>>>(
+        self: &Arc<Self>,
+        set: AppSet,
+        store: &Store,
+        files: Vec<PackageFile>,
+        prepare: impl Fn(Store) -> F,
+    ) -> Result<(Plan, Scan), NodeError> {
+        let catalog = set.applications.catalog.clone();
+        let mut scan = Scan {
+            catalog: catalog.clone(),
+            files: files.clone(),
+            ..Scan::default()
+        };
+        let mut plan = Plan::new(catalog, set.loaded, set.applications.schemas.clone());
+        let read = move || Vec::from_iter(files.iter().map(|file| (file.name(), file.read())));
+        let mut packages = blocking("read packages", read).await?;
+        packages.sort_by_key(|(_, read)| read.as_ref().ok().map(Package::version));
+        for (file, read) in packages {
+            let package = read.as_ref().ok().map(Package::hash);
+            if plan
+                .catalog
+                .entries()
+                .iter()
+                .any(|it| Some(it.package) == package)
+            {
+                continue;
+            }
+            let (this, before) = (Arc::clone(self), plan.clone());
+            let add = move || before.add(read?, &this.linked, &this.configuration);
+            let admitted = async {
+                let next = blocking("validate a package", add).await??;
+                prepare(store.with_schemas(next.schemas.clone())?).await?;
+                Ok::<_, Refusal>(next)
+            };
+            match admitted.await {
+                Ok(next) => plan = next,
+                Err(refusal) => {
+                    if refusal.can_clear() {
+                        scan.retry_at = Some(Instant::now() + RETRY_DELAY);
+                    }
+                    let reason = error_chain(&refusal);
+                    scan.rejected.push(RejectedPackage {
+                        file,
+                        package,
+                        reason,
+                    });
+                }
+            }
+        }
+        scan.admitted = plan.loaded.clone();
+        Ok((plan, scan))
+    }
+}
+
+impl AppSet {
+    /// Leaves out packages that conflict with the binary, which may have changed since their
+    /// installation.
+    fn combine(
+        linked: &[Arc<dyn App>],
+        catalog: &Catalog,
+        store: &Store,
+        mut loaded: LoadedPackages,
+        mut failures: Vec<RejectedPackage>,
+    ) -> Result<Self, NodeError> {
+        let check = |loaded: &LoadedPackages| {
+            let applications = Applications::with_packages(linked, catalog, loaded)?;
+            store.with_schemas(applications.schemas.clone())?;
+            Ok::<_, Refusal>(applications)
+        };
+        let applications = check(&loaded).or_else(|_| {
+            let mut remaining = std::mem::take(&mut loaded);
+            for entry in catalog.entries() {
+                loaded.extend(remaining.remove_entry(&entry.package));
+                if let Err(refusal) = check(&loaded) {
+                    loaded.remove(&entry.package);
+                    failures.push(load_failure(entry, &refusal));
+                }
+            }
+            Applications::with_packages(linked, catalog, &loaded)
+        });
+        Ok(Self {
+            applications: Arc::new(applications?),
+            loaded,
+            failures,
+        })
+    }
+}
+
+/// Reads a package from the database. Unless it `is_used`, its flow module is compiled on demand.
+async fn load_stored(
+    store: &Store,
+    entry: &Entry,
+    is_used: bool,
+) -> Result<Result<LoadedPackage, Refusal>, NodeError> {
+    let (started, hash) = (Instant::now(), entry.package);
+    let bytes = store.app_package(&hash).await?;
+    let load = move || {
+        let package = Package::decode(&bytes.ok_or(Refusal::Missing)?)?;
+        if package.hash() != hash {
+            return Err(Refusal::Missing);
+        }
+        admission::load(package, is_used, started)
+    };
+    Ok(blocking("load a package", load)
+        .await
+        .unwrap_or_else(|panic| Err(panic.into())))
+}
+
+fn load_failure(entry: &Entry, refusal: &Refusal) -> RejectedPackage {
+    let file = format!("stored version {} of {}", entry.version, entry.name);
+    let reason = error_chain(refusal);
+    tracing::error!(
+        reason,
+        "the node runs without the {file}; install a later version"
+    );
+    RejectedPackage {
+        file,
+        package: Some(entry.package),
+        reason,
+    }
+}
+
+/// Returns whether the database lists a package of the application `name`.
+pub async fn has_package(store: &Store, name: &str) -> Result<bool, NodeError> {
+    Ok(Catalog::read(store).await?.newest(name).is_some())
+}
+
+/// The application schemas that a node needs.
+pub struct RequiredSchemas {
+    /// The schemas of the linked applications, the stored packages and the acceptable files.
+    pub schemas: Vec<MappedSchema>,
+    /// Whether any of those files is not installed yet.
+    pub has_new_packages: bool,
+    /// The packages that are left out.
+    pub rejected: Vec<RejectedPackage>,
+}
+
+/// Determines the schemas for a migration command, without writing anything. `linked` are the
+/// applications that the node takes from the binary.
+pub async fn required_schemas(
+    configuration: &NodeConfiguration,
+    linked: &[Arc<dyn App>],
+    store: &Store,
+) -> Result<RequiredSchemas, NodeError> {
+    let loader = AppLoader::new(configuration, linked)?;
+    let (set, files) = (loader.load(store).await?, loader.files().await?);
+    let failures = set.failures.clone();
+    // A file that contradicts the applied migrations must not prevent the others.
+    let check = |store: Store| async move {
+        Ok(quorate_storage::migrate::dry_run(&store).await.map(drop)?)
+    };
+    let (plan, scan) = loader.admit(set, store, files, check).await?;
+    Ok(RequiredSchemas {
+        has_new_packages: plan.catalog != scan.catalog,
+        schemas: plan.schemas,
+        rejected: [failures, scan.rejected].concat(),
+    })
+}

@@ -1,0 +1,203 @@
+//! The rules for installing a package beside those that a node already has. They perform no I/O, but
+//! compile and run the package's modules. Start reading at [`Plan::add`].
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use quorate_flow::App;
+use quorate_identity::SecureHash;
+use quorate_ledger::schema::MappedSchema;
+use quorate_runtime::tasks::TaskFailure;
+use quorate_storage::{Error as StoreError, SchemaError, UnitOfWork};
+use quorate_wasm::package::{Package, PackageError};
+use quorate_wasm::{LoadError, WasmApp};
+
+use crate::config::{AppSettingsError, NodeConfiguration};
+use crate::flows::applications::{AppError, Applications, LoadedPackage, LoadedPackages};
+use crate::flows::catalog::{Catalog, Entry};
+
+/// The maximum number of installed packages. Every instance keeps all of them in memory.
+const MAX_PACKAGES: usize = 1_000;
+
+/// The reason why a package is not installed or not loaded.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Refusal {
+    #[error("cannot read it")]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Package(#[from] PackageError),
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    #[error(transparent)]
+    Conflict(#[from] AppError),
+    #[error(transparent)]
+    Settings(#[from] AppSettingsError),
+    #[error(transparent)]
+    Database(#[from] StoreError),
+    #[error(transparent)]
+    Panicked(#[from] TaskFailure),
+    #[error("the database lacks its content")]
+    Missing,
+    #[error("the limit of {MAX_PACKAGES} installed packages is reached")]
+    TooMany,
+    #[error(
+        "this binary already has an application '{0}'; to replace it, set \
+         cordapps.replaceBuiltIn = [{0}] in node.conf and restart the node"
+    )]
+    BuiltIn(String),
+    #[error(
+        "version {0} is already installed with other content, as the package {1}; give this release \
+         a higher version"
+    )]
+    VersionTaken(u32, SecureHash),
+    #[error(
+        "it shares no signer with the installed version {0}; have it signed with a key of that \
+         version (`quorate app sign`)"
+    )]
+    OtherSigner(u32),
+    #[error(
+        "its schema '{0}' is incompatible with the installed version; a later version must keep \
+         every schema and its state types, and may only append changes"
+    )]
+    SchemaChanged(&'static str),
+    #[error(
+        "the node's database user needs SELECT, INSERT and DELETE on the table {0}; grant them"
+    )]
+    NoPrivilege(&'static str),
+    #[error("the instance {0} runs a release that cannot load packages; upgrade or stop it")]
+    OldInstance(String),
+}
+
+impl Refusal {
+    /// Returns whether the same file may be accepted later without a restart.
+    pub(super) fn can_clear(&self) -> bool {
+        use SchemaError::{Locked, NotAllowed, NotCurrent};
+        match self {
+            Self::Database(StoreError::Schema(error)) => {
+                matches!(error, Locked { .. } | NotAllowed { .. } | NotCurrent { .. })
+            }
+            Self::Database(error) => error.is_transient(),
+            other => matches!(other, Self::NoPrivilege(_) | Self::OldInstance(_)),
+        }
+    }
+}
+
+/// The installed packages, together with those that are about to be installed.
+#[derive(Clone)]
+pub(super) struct Plan {
+    pub(super) catalog: Catalog,
+    pub(super) loaded: LoadedPackages,
+    pub(super) schemas: Vec<MappedSchema>,
+    added: Vec<Arc<Package>>,
+}
+
+impl Plan {
+    pub(super) fn new(
+        catalog: Catalog,
+        loaded: LoadedPackages,
+        schemas: Vec<MappedSchema>,
+    ) -> Self {
+        Self {
+            catalog,
+            loaded,
+            schemas,
+            added: Vec::new(),
+        }
+    }
+
+    /// Adds a package if the node can run with it. `linked` are the applications in the binary.
+    pub(super) fn add(
+        mut self,
+        package: Package,
+        linked: &[Arc<dyn App>],
+        configuration: &NodeConfiguration,
+    ) -> Result<Self, Refusal> {
+        let entry = Entry {
+            name: package.name().to_owned(),
+            version: package.version(),
+            package: package.hash(),
+            contract_code: package.contract_code(),
+            signers: package.signers().map(|key| key.hash()).collect(),
+            retired: false,
+        };
+        if self.catalog.entries().len() >= MAX_PACKAGES {
+            return Err(Refusal::TooMany);
+        }
+        if let Some(other) = self.catalog.find(&entry.name, entry.version) {
+            return Err(Refusal::VersionTaken(other.version, other.package));
+        }
+        match self.catalog.newest(&entry.name) {
+            Some(newest) if !newest.signers.iter().any(|it| entry.signers.contains(it)) => {
+                return Err(Refusal::OtherSigner(newest.version));
+            }
+            None if linked.iter().any(|app| app.name() == entry.name)
+                && !configuration
+                    .cordapps
+                    .replace_built_in
+                    .contains(&entry.name) =>
+            {
+                return Err(Refusal::BuiltIn(entry.name));
+            }
+            _ => {}
+        }
+
+        let loaded = load(package, true, Instant::now())?;
+        self.catalog.insert(entry.clone());
+        if self.catalog.status(&entry) == quorate_rpc::api::AppStatus::Current {
+            configuration.check_app_settings(&[loaded.app.clone() as Arc<dyn App>])?;
+        }
+        self.loaded.insert(entry.package, loaded.clone());
+        let schemas = Applications::with_packages(linked, &self.catalog, &self.loaded)?.schemas;
+        // The flows of every version query the tables of the newest one.
+        for needed in self.schemas.iter().chain(&loaded.app.schemas()) {
+            if !schemas.iter().any(|schema| extends(schema, needed)) {
+                return Err(Refusal::SchemaChanged(needed.name));
+            }
+        }
+        self.schemas = schemas;
+        self.added.push(loaded.package);
+        Ok(self)
+    }
+
+    /// Returns the unit of work that installs the added packages.
+    pub(super) fn to_unit(&self) -> UnitOfWork {
+        let mut unit = self.catalog.to_unit();
+        unit.app_packages = self
+            .added
+            .iter()
+            .map(|it| (it.hash(), it.encode()))
+            .collect();
+        unit
+    }
+}
+
+fn extends(newer: &MappedSchema, older: &MappedSchema) -> bool {
+    (newer.name, newer.table) == (older.name, older.table)
+        && newer.versions.starts_with(&older.versions)
+        && older
+            .state_types
+            .iter()
+            .all(|it| newer.state_types.contains(it))
+}
+
+/// Loads a package and logs the time since `started`. Unless the package `is_used`, its flow module
+/// is compiled on demand.
+pub(super) fn load(
+    package: Package,
+    is_used: bool,
+    started: Instant,
+) -> Result<LoadedPackage, Refusal> {
+    let package = Arc::new(package);
+    let app = Arc::new(match is_used {
+        true => WasmApp::load(Arc::clone(&package))?,
+        false => WasmApp::load_superseded(Arc::clone(&package))?,
+    });
+    tracing::info!(
+        app = app.name(),
+        version = app.version(),
+        package = %package.hash(),
+        millis = started.elapsed().as_millis() as u64,
+        "loaded a package"
+    );
+    Ok(LoadedPackage { package, app })
+}
