@@ -467,6 +467,8 @@ fn vault_query(args: &mut OperationArguments) -> Result<VaultQuery, CommandError
         types.map(Criteria::StateTypes),
         args.optional("stateRefs")?.map(Criteria::Refs),
         args.optional("notary")?.map(Criteria::Notaries),
+        args.optional("linearIds")?.map(Criteria::LinearIds),
+        args.optional("externalIds")?.map(Criteria::ExternalIds),
     ];
     let criteria = filters.into_iter().flatten();
     let mut query = VaultQuery::new(criteria.fold(Criteria::Status(status), Criteria::and));

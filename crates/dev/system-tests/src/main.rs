@@ -18,5 +18,8 @@ fn main() -> std::process::ExitCode {
     if std::env::var_os("TEST_INVOICES").is_some() {
         apps.push(Arc::new(invoices::Invoices));
     }
+    if std::env::var_os("TEST_REMINDERS").is_some() {
+        apps.push(Arc::new(quorate_reminders::Reminders));
+    }
     quorate_cli::run(apps)
 }

@@ -34,9 +34,10 @@ pub(crate) fn reset_active_gauges(metrics: &Metrics) {
 
 /// Resets the gauges of the jobs that run on only one instance, after they have moved to another.
 pub(crate) fn reset_singleton_gauges(metrics: &Metrics) {
-    const PREFIXES: [&str; 3] = [
+    const PREFIXES: [&str; 4] = [
         "quorate_maintenance_",
         "quorate_notary_check_",
+        "quorate_scheduled_",
         "quorate_transactions_in_flight_overdue",
     ];
     metrics.reset_gauges(|name| PREFIXES.iter().any(|prefix| name.starts_with(prefix)));
@@ -236,6 +237,14 @@ pub(crate) fn overdue_transactions_gauge(metrics: &Metrics) -> IntGauge {
     metrics.gauge(
         "quorate_transactions_in_flight_overdue",
         "Transactions in flight for more than ten minutes, whose notarisation outcome is unknown.",
+    )
+}
+
+/// Registers the gauge of the scheduler's backlog.
+pub(crate) fn scheduling_delay_gauge(metrics: &Metrics) -> IntGauge {
+    metrics.gauge(
+        "quorate_scheduled_flow_delay_seconds",
+        "How long the earliest scheduled flow that has not started has been due, or 0 if none is.",
     )
 }
 

@@ -192,6 +192,8 @@ fn vault_state(row: &Row) -> Result<VaultState, Error> {
 
 #[cfg(test)]
 mod tests {
+    use quorate_ledger::linear::LINEAR_ID_COLUMN;
+    use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
     use quorate_ledger::vault::Sort;
     use quorate_testkit::postgres::Postgres;
     use rstest::rstest;
@@ -208,10 +210,25 @@ mod tests {
         SELECT {random16}, 0, CASE i % 2 WHEN 0 THEN 'a' ELSE 'b' END, '', '', {random16},
             {random16}, CASE i % 3 WHEN 0 THEN 0 ELSE 1 END, i, i FROM n";
 
+    const LINEAR_IDS: &str = "CREATE TABLE ids AS
+            SELECT tx_id, idx, CAST(produced_seq AS TEXT) AS quorate_linear_id FROM vault_states;
+        CREATE INDEX ids_by_id ON ids (quorate_linear_id)";
+
+    fn linear_schema() -> MappedSchema {
+        let columns = vec![Column::required(LINEAR_ID_COLUMN, ColumnKind::Text)];
+        MappedSchema {
+            name: "ids",
+            table: "ids",
+            versions: vec![SchemaChange::AddTable { columns }],
+            state_types: vec!["a"],
+            map: Mapper::new(|_| None),
+        }
+    }
+
     /// The cost of a page must depend neither on its position nor on the consumed states.
     #[rstest]
     #[tokio::test]
-    async fn pages_in_recording_order_seek_in_an_index_of_unconsumed_states(
+    async fn pages_in_recording_order_and_linear_ids_seek_in_an_index(
         #[values(Engine::Sqlite, Engine::Postgres)] engine: Engine,
     ) {
         let directory = tempfile::tempdir().unwrap();
@@ -224,15 +241,19 @@ mod tests {
         let mut connection = database.connect(ConnectionPurpose::Write).await.unwrap();
         connection.script(&core_sql()).await.unwrap();
         connection.script(STATES).await.unwrap();
+        connection.script(LINEAR_IDS).await.unwrap();
         let (explain, column, seek, sort) = match engine {
             Engine::Sqlite => ("EXPLAIN QUERY PLAN", 3, "produced_seq", "B-TREE"),
             Engine::Postgres => {
-                connection.script("ANALYZE vault_states").await.unwrap();
+                connection
+                    .script("ANALYZE vault_states, ids")
+                    .await
+                    .unwrap();
                 ("EXPLAIN", 0, "Index Cond: ", "Sort")
             }
         };
         connection.begin_snapshot().await.unwrap();
-        let schemas = Schemas::new(engine, Vec::new()).unwrap();
+        let schemas = Schemas::new(engine, vec![linear_schema()]).unwrap();
         for criteria in [Criteria::unconsumed(), Criteria::of_type("a")] {
             for descending in [false, true] {
                 let mut query = VaultQuery::new(criteria.clone());
@@ -253,6 +274,15 @@ mod tests {
                 assert!(!plan.contains(sort), "{plan}");
             }
         }
+        let id = Criteria::LinearIds(vec![UniqueId::from_bytes([1; 16])]);
+        let query = VaultQuery::new(Criteria::of_type("a").and(id));
+        let filter = Filter::for_query(&schemas, &query.criteria).unwrap();
+        let (_, sql, values) = page_statement(filter, &schemas, &query).unwrap();
+        let rows = connection.fetch_dynamic("planning", format!("{explain} {sql}"), values);
+        let rows = rows.await.unwrap();
+        let plan = String::from_iter(rows.iter().map(|row| row.text(column).unwrap()));
+        let has_key = plan.contains("vault_states_pkey") || plan.contains("autoindex_vault_states");
+        assert!(has_key && plan.contains("ids_by_id"), "{plan}");
         connection.close().await;
     }
 }

@@ -1,7 +1,7 @@
 //! The types for browsing the ledger: balances, transaction summaries and details.
 
 use quorate_identity::PublicKey;
-use quorate_ledger::{SignedTransaction, Timestamp, TxId};
+use quorate_ledger::{SignedTransaction, StateRef, Timestamp, TxId};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +42,18 @@ pub struct Balances {
     pub balances: Vec<Balance>,
     /// Whether a limit was reached, so that balances may be missing or too low.
     pub incomplete: bool,
+}
+
+/// A flow that an unconsumed state has scheduled and that has not started yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct ScheduledFlow {
+    /// The earliest time at which the flow starts.
+    pub due_at: Timestamp,
+    /// The name of the flow class.
+    pub flow: String,
+    /// The state. Consuming it cancels the start.
+    pub state: StateRef,
 }
 
 /// Whether and how a node stores a transaction.

@@ -82,7 +82,11 @@ pub(super) fn key_stores(configuration: &NodeConfiguration) -> Vec<(String, Path
     let own = [TRUST_STORE, SSL_KEY_STORE, NODE_KEY_STORE];
     stores.extend(own.map(|file| (file, directory.join(file))));
     let named = |(file, path)| (certificates_name(file), path);
-    stores.into_iter().map(named).collect()
+    let endpoints = configuration.http_endpoints.iter().filter_map(|endpoint| {
+        let name = certificates_name(&format!("http-{}-ca", endpoint.name));
+        Some((name, endpoint.ca_certificates.clone()?))
+    });
+    endpoints.chain(stores.into_iter().map(named)).collect()
 }
 
 /// Returns the location of the file with this name below [`NETWORK`], or `None` if the network map

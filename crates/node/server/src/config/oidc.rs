@@ -123,7 +123,7 @@ fn client(section: &Section<'_>) -> Option<OidcClient> {
     })
 }
 
-fn check_url(section: &Section<'_>, key: &str, url: &HttpUrl) {
+pub(super) fn check_url(section: &Section<'_>, key: &str, url: &HttpUrl) {
     if !url.is_https() && !url.is_loopback() {
         section.report_problem(key, "must use https, except for a loopback address");
     }

@@ -58,13 +58,14 @@ batch!(NAME_CONSUMERS, 0, [tx: Bytes, number: Int, consumer: Bytes, hashed: Byte
 batch!(INSERT_STATES, 1, [
         tx: Bytes, number: Int, kind: Text, contract: Text, notary: Text, content: Bytes,
         people: Bytes, state: Int, place: Int, consumed_place: Int, consumed_time: Int,
-        consumer: Bytes, pool: Int, subpool: Int, quantity: Int,
+        consumer: Bytes, pool: Int, subpool: Int, quantity: Int, due: Int, flow: Text,
     ],
     "INSERT INTO vault_states (tx_id, idx, state_type, contract, notary, state, participants,
          status, produced_seq, recorded_at, consumed_seq, consumed_at, consumed_by, pool_key,
-         subpool_key, quantity)
+         subpool_key, quantity, due_at, due_flow)
      SELECT d.tx, d.number, d.kind, d.contract, d.notary, d.content, d.people, d.state, d.place, $1,
-            d.consumed_place, d.consumed_time, d.consumer, d.pool, d.subpool, d.quantity
+            d.consumed_place, d.consumed_time, d.consumer, d.pool, d.subpool, d.quantity, d.due,
+            d.flow
      FROM {rows} WHERE true");
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
@@ -424,6 +425,11 @@ pub(super) fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewSt
             consumed.map(|(_, tx)| tx.as_bytes().to_vec()),
         ]);
         rows.extend(IndexEntry::columns(output.index_entry));
+        let schedule = output.schedule.as_ref();
+        let flow = schedule
+            .filter(|_| output.relevant)
+            .map(|it| it.flow.clone());
+        rows.extend(values![schedule.map(|it| it.due_at.as_micros()), flow]);
         for (schema, row) in &output.rows {
             let rows = mapped.entry(*schema).or_default();
             rows.extend(values![reference.tx.as_bytes(), reference.index]);

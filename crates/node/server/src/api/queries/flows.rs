@@ -10,6 +10,29 @@ use super::{status_from_record, store_error, to_api_flow_state};
 use crate::api::Caller;
 use crate::flows::driver::rpc_origin;
 
+/// The maximum number of flow classes in the list of scheduled flows, and of entries for each.
+const MAX_SCHEDULED: u32 = 100;
+
+pub(super) async fn scheduled(
+    store: &Store,
+) -> Result<Vec<api::ScheduledFlow>, quorate_storage::Error> {
+    let (mut flows, mut after) = (Vec::new(), String::new());
+    for _ in 0..MAX_SCHEDULED {
+        let Some((class, _)) = store.next_scheduled_flow(&after).await? else {
+            break;
+        };
+        let states = store.scheduled_states(&class, MAX_SCHEDULED).await?;
+        flows.extend(states.into_iter().map(|it| api::ScheduledFlow {
+            due_at: it.due_at,
+            flow: class.clone(),
+            state: it.state,
+        }));
+        after = class;
+    }
+    flows.sort_by_key(|flow| flow.due_at);
+    Ok(flows)
+}
+
 pub(super) async fn search(
     store: &Store,
     caller: &Caller,
@@ -91,6 +114,7 @@ fn entry(mut flow: ListedFlow) -> api::FlowEntry {
         Origin::Rpc { user } => format!("user {user}"),
         Origin::Peer { name } => name.to_string(),
         Origin::Service => "the node".to_owned(),
+        Origin::Scheduled { state } => format!("state {state}"),
     };
     let is_suspended = flow.record.status == FlowStatus::Suspended;
     let wait = flow

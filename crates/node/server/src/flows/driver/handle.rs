@@ -58,6 +58,7 @@ pub(super) enum ReadError {
 
 pub(super) enum DriverCommand {
     Start(StartRequest),
+    CountScheduled(String, oneshot::Sender<usize>),
     Deliver {
         inbox: InboxId,
         envelope: Envelope,
@@ -157,6 +158,13 @@ impl DriverHandle {
             })
         };
         self.request(command).await.ok_or(StartError::Stopping)?
+    }
+
+    /// Returns the number of this instance's unfinished scheduled flows that are named `class`.
+    pub(crate) async fn count_scheduled(&self, class: &str) -> Result<usize, StartError> {
+        self.wait_until_restored().await;
+        let command = |reply| DriverCommand::CountScheduled(class.to_owned(), reply);
+        self.request(command).await.ok_or(StartError::Stopping)
     }
 
     /// Starts to accept the flows and messages of `partitions`, but suspends their timers. An

@@ -157,6 +157,13 @@ impl StartRegistry {
         tracked.is_some_and(|it| it.start.client_id.is_some() && !it.waiting.is_empty())
     }
 
+    /// Returns the number of tracked flows named `class` that scheduled states have started.
+    pub(super) fn count_scheduled(&self, class: &str) -> usize {
+        let starts = self.flows.values().map(|tracked| &tracked.start);
+        let scheduled = starts.filter(|start| matches!(start.origin, Origin::Scheduled { .. }));
+        scheduled.filter(|start| start.class == class).count()
+    }
+
     /// Returns the parameters with which a flow was started.
     pub(super) fn get(&self, flow: FlowId) -> Option<&FlowStart> {
         self.flows.get(&flow).map(|tracked| &tracked.start)

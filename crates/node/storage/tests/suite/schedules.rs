@@ -1,0 +1,88 @@
+//! Scheduled states: one flow per state, cancellation and backfills.
+
+use quorate_flow::{Finality, FlowStart, StatesToRecord};
+use quorate_ledger::scheduled::{DUE_AT_COLUMN, FLOW_COLUMN};
+use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
+use quorate_ledger::{StateRef, Timestamp};
+use quorate_storage::Engine::{self, Postgres, Sqlite};
+use quorate_storage::{CommitError, RejectionError, UnitOfWork, lease, migrate};
+use rstest::rstest;
+
+use crate::support::*;
+
+const FLOW: &str = "coin.Expire";
+
+/// Restarts `node` with a new schema, in which each coin schedules `flow` at its amount.
+async fn install(db: &Db, node: Node, name: &'static str, flow: &'static str) -> Node {
+    lease::release(&node.store, node.writer.fence())
+        .await
+        .unwrap();
+    let columns = vec![
+        Column::required(DUE_AT_COLUMN, ColumnKind::BigInt),
+        Column::required(FLOW_COLUMN, ColumnKind::Text),
+    ];
+    let schema = MappedSchema {
+        name,
+        table: name,
+        versions: vec![SchemaChange::AddTable { columns }],
+        map: Mapper::new(move |state| Some(vec![amount(state).into(), flow.into()])),
+        ..coins()
+    };
+    let store = db.store_with(vec![schema]).await;
+    migrate::execute(&store).await.unwrap();
+    start_writer(store, "a").await
+}
+
+async fn scheduled(node: &Node) -> Vec<i64> {
+    let states = node.store.scheduled_states(FLOW, 10).await.unwrap();
+    states.iter().map(|it| it.due_at.as_micros()).collect()
+}
+
+fn firing(number: u64, state: StateRef) -> UnitOfWork {
+    let mut step = step(flow(number));
+    step.start = Some(FlowStart::scheduled(state, FLOW, Timestamp::EPOCH));
+    UnitOfWork::step(step)
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn unconsumed_state_starts_one_flow(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let node = install(&db, node(&db).await, "coin_foreign", "coins.Expire").await;
+    let old = transaction(&[], [coin(1, "USD", &them()), coin(2, "USD", &us())]);
+    node.commit(recording(&old, StatesToRecord::AllVisible, Finality::Final))
+        .await;
+    assert_eq!(node.store.next_scheduled_flow("").await.unwrap(), None);
+
+    let node = install(&db, node, "coin_due", FLOW).await;
+    let backfilled = node.store.scheduled_states(FLOW, 10).await.unwrap();
+    let is_own = backfilled
+        .iter()
+        .map(|it| it.has_participant(&us().owning_key));
+    assert_eq!(Vec::from_iter(is_own), [false, true]);
+    let mut dismissal = UnitOfWork::new();
+    dismissal.unscheduled.push(output(&old, 0));
+    node.commit(dismissal).await;
+
+    let new = transaction(&[], [3, 4, 5].map(|due| coin(due, "USD", &us())));
+    // A consumption may be recorded before its state.
+    node.record(&transaction(&[output(&new, 0)], [])).await;
+    node.record(&new).await;
+    assert_eq!(scheduled(&node).await, [2, 4, 5]);
+    node.record(&transaction(&[output(&new, 1)], [])).await;
+
+    let mut units = Vec::from_iter((0..4).map(|number| firing(number, output(&old, 1))));
+    units.push(firing(4, output(&new, 1)));
+    let mut results = node.commit_concurrently(units).await;
+    results.retain(|result| match result {
+        Err(CommitError::Rejected(reason)) => !matches!(**reason, RejectionError::NotScheduled(_)),
+        _ => true,
+    });
+    assert!(matches!(results[..], [Ok(_)]));
+    assert_eq!(node.unfinished().await.len(), 1);
+
+    // Neither a repeated recording nor another backfill schedules a state again.
+    node.record(&old).await;
+    let node = install(&db, node, "coin_due_again", FLOW).await;
+    assert_eq!(scheduled(&node).await, [5]);
+}
