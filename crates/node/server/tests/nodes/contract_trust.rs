@@ -558,7 +558,9 @@ async fn retired_package_blocks_shared_states_until_all_participants_upgrade() {
     world.copy_package(&second, &["PartyA", "PartyB"]);
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let borrower = a.client().await;
-    issue(&borrower, "5").await;
+    let lender = b.client().await;
+    run_ok(&lender, "cash.IssueAndPay", payment("5", "PartyA")).await;
+    wait_for_balance(&borrower, 500).await;
     let settlement = json!({ "iou": iou["iou"], "amount": "1" });
     run_ok(&borrower, "cash.SettleIOU", settlement.clone()).await;
     borrower.retire_app("cash".to_owned(), 1).await.unwrap();
@@ -571,7 +573,6 @@ async fn retired_package_blocks_shared_states_until_all_participants_upgrade() {
     );
     run_ok(&borrower, UPGRADE, json!({ "contract": "cash.IOU" })).await;
     run_ok(&borrower, "cash.SettleIOU", settlement).await;
-    let lender = b.client().await;
     wait_for_balance(&lender, 200).await;
     assert_eq!(codes(&lender).await, [code(&second); 3]);
     stop_all([a, b, notary]).await;
