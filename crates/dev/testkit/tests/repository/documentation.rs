@@ -160,3 +160,28 @@ fn summary_lists_every_page() {
         );
     }
 }
+
+/// Every Rust block in these pages must be an excerpt of code that is compiled and tested.
+#[test]
+fn application_guides_quote_tested_code() {
+    let root = workspace_root();
+    let normalise =
+        |code: &str| String::from_iter(code.replace("pub(crate)", "pub").split_whitespace());
+    for (page, code) in [
+        ("tutorials/app-parts.md", "apps/cash/tests/flows"),
+        ("tutorials/iou.md", "examples/iou"),
+        ("tutorials/oracle.md", "examples/oracle"),
+        ("how-to/test-an-app.md", "examples"),
+    ] {
+        let files = text_files(&root.join(code));
+        let source = String::from_iter(files.iter().map(|(_, text)| normalise(text)));
+        let text = fs::read_to_string(root.join("docs").join(page)).unwrap();
+        assert!(text.contains("```rust\n"), "{page} has no Rust blocks");
+        for rest in text.split("```rust\n").skip(1) {
+            for piece in rest.split_once("```").unwrap().0.split("// …\n") {
+                let is_quoted = source.contains(&normalise(piece));
+                assert!(is_quoted, "{page} has code that is not in {code}:\n{piece}");
+            }
+        }
+    }
+}
