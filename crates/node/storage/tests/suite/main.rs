@@ -25,6 +25,7 @@ mod queues;
 mod rates;
 mod replica;
 mod rollback;
+mod schedules;
 mod selection;
 mod shared_leases;
 mod staging;
