@@ -86,6 +86,10 @@ pub enum Criteria {
     Status(StateStatus),
     /// Matches states of any of these types, such as `cash.Cash.State`.
     StateTypes(Vec<String>),
+    /// Matches states of any of these contracts, such as `cash.Cash`.
+    Contracts(Vec<String>),
+    /// Matches states whose contract has one of these code hashes.
+    ContractCodes(Vec<SecureHash>),
     /// Matches exactly the states with these references.
     Refs(Vec<StateRef>),
     /// Matches states whose notary has one of these names.
@@ -120,6 +124,10 @@ pub enum Criteria {
     Or(Vec<Criteria>),
     /// Matches states that do not satisfy the criteria.
     Not(Box<Criteria>),
+    /// Matches linear states that have any of these linear IDs.
+    LinearIds(Vec<UniqueId>),
+    /// Matches linear states that have any of these external IDs.
+    ExternalIds(Vec<String>),
 }
 
 impl Criteria {
@@ -230,10 +238,17 @@ impl Criteria {
             Self::All | Self::Status(_) | Self::RecordedBetween { .. } | Self::SoftLocked(_) => {
                 Ok(())
             }
-            Self::StateTypes(types) => check_count(types.len()),
+            Self::StateTypes(texts) | Self::Contracts(texts) | Self::ExternalIds(texts) => {
+                if texts.iter().any(|text| text.contains('\0')) {
+                    return Err(QueryError::Nul);
+                }
+                check_count(texts.len())
+            }
+            Self::ContractCodes(codes) => check_count(codes.len()),
             Self::Refs(refs) => check_count(refs.len()),
             Self::Notaries(names) => check_count(names.len()),
             Self::Participants(keys) => check_count(keys.len()),
+            Self::LinearIds(ids) => check_count(ids.len()),
             Self::Column {
                 schema,
                 column,
@@ -326,8 +341,10 @@ pub struct PageCursor(pub String);
 pub struct PageRequest {
     /// The page number, starting at 1, as in Corda. Prefer `after`: the database reads all earlier
     /// pages, and states move between pages while the vault changes.
+    #[schemars(range(min = 1))]
     pub number: u32,
     /// The number of states per page, from 1 to 1000.
+    #[schemars(range(min = 1, max = MAX_PAGE_SIZE))]
     pub size: u32,
     /// Returns the states that follow this cursor, without counting the total.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -490,6 +507,9 @@ pub enum QueryError {
     /// The criteria are nested too deeply.
     #[error("the vault query's criteria are nested more than {MAX_CRITERIA_DEPTH} levels deep")]
     TooDeep,
+    /// A criterion has a text that PostgreSQL cannot represent.
+    #[error("a name or an id in a vault query must not contain a NUL character")]
+    Nul,
     /// A criterion lists too many values.
     #[error(
         "a vault query criterion has {count} values, but the limit is {MAX_CRITERION_VALUES}; \

@@ -311,7 +311,8 @@ impl Call for QueryAttachments {
     /// Rejects a malformed query filter, which would otherwise silently match nothing.
     fn validate(&mut self) -> RpcResult<()> {
         let uploader = self.query.uploader.as_deref().unwrap_or("user ");
-        if uploader.starts_with("user ") || uploader.starts_with("flow ") {
+        let has_prefix = uploader.starts_with("user ") || uploader.starts_with("flow ");
+        if has_prefix && !uploader.contains('\0') {
             return Ok(());
         }
         Err(RpcError::invalid(format!(
