@@ -8,6 +8,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::SystemTime;
 use std::{env, io};
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -137,9 +138,10 @@ impl TestApp {
         let file = dir.join(format!("features-{}", self.features.join("-")));
         let lock = File::create(file.with_extension("lock"))?;
         lock.lock()?;
+        let started = SystemTime::now();
         let cached = fs::read(&file).and_then(|bytes| CachedModules::try_from_slice(&bytes));
         if let Ok(cached) = cached
-            && hash_sources(&cached.sources).is_ok_and(|hash| hash == cached.hash)
+            && hash_sources(&cached.sources, started).is_ok_and(|hash| hash == cached.hash)
         {
             return Ok(cached);
         }
@@ -163,7 +165,8 @@ impl TestApp {
             sources.extend([format!("{dir}/Cargo.toml"), format!("{dir}/src")]);
         }
         let modules = CachedModules {
-            hash: hash_sources(&sources)?,
+            // After an edit during the compilation, the next call must compile again.
+            hash: hash_sources(&sources, started).unwrap_or(SecureHash::ZERO),
             sources,
             contract: contract.wasm,
             flow: flow.wasm,
@@ -182,12 +185,18 @@ struct CachedModules {
     flow: Vec<u8>,
 }
 
-fn hash_sources(paths: &BTreeSet<impl AsRef<Path>>) -> io::Result<SecureHash> {
+/// Hashes files and directories. Fails if a file was modified after `started`.
+fn hash_sources(paths: &BTreeSet<impl AsRef<Path>>, started: SystemTime) -> io::Result<SecureHash> {
     paths.iter().try_fold(SecureHash::ZERO, |hash, path| {
         let path = workspace_root().join(path);
         let content = if path.is_dir() {
             let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
-            hash_sources(&entries.collect::<io::Result<BTreeSet<PathBuf>>>()?)?
+            hash_sources(
+                &entries.collect::<io::Result<BTreeSet<PathBuf>>>()?,
+                started,
+            )?
+        } else if path.metadata()?.modified()? > started {
+            return Err(io::Error::other("a source file has changed"));
         } else {
             SecureHash::sha256(&fs::read(path)?)
         };
