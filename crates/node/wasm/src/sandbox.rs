@@ -29,10 +29,11 @@ pub const MAX_OUTPUT_BYTES: usize = 16 << 20;
 /// Maximum size of a guest's memory, in bytes.
 pub const MAX_MEMORY_BYTES: usize = 256 << 20;
 
-// These three bound the cost of instantiation, which consumes no fuel.
+// These four bound the cost of instantiation, which consumes no fuel.
 const MAX_INITIAL_MEMORY_BYTES: usize = 8 << 20;
 const MAX_TABLE_ELEMENTS: usize = 16_384;
 const MAX_IMPORTS_AND_EXPORTS: usize = 32;
+const MAX_SECTION_BYTES: usize = 128 << 10;
 
 const MAX_CALL_DEPTH: usize = 1_024;
 const MAX_VALUE_STACK_BYTES: usize = 1 << 20;
@@ -61,11 +62,17 @@ impl ModuleKind {
     }
 
     fn config(self) -> Config {
+        let mode = match self {
+            // Whether a contract compiles must not depend on the transaction that it verifies.
+            Self::Contract => CompilationMode::Eager,
+            // A flow module is large, and translating all of it would delay startup.
+            Self::Flow => CompilationMode::LazyTranslation,
+        };
         let mut config = Config::default();
         config
-            // Lazy compilation would make the result of a call depend on earlier calls.
-            .compilation_mode(CompilationMode::Eager)
+            .compilation_mode(mode)
             .consume_fuel(true)
+            // Translation is free, so that a flow and its replay use the same fuel.
             .fuel_cost(CustomFuelCosts {
                 bytes_copied_per_fuel: BYTES_COPIED_PER_FUEL,
                 fuel_per_bytes_translated: 0,
@@ -77,6 +84,8 @@ impl ModuleKind {
             .allow_start_fn(false)
             .ignore_custom_sections(true)
             .floats(self == Self::Flow)
+            // A four-byte branch with 32 values compiles to more than a kilobyte.
+            .wasm_multi_value(false)
             .wasm_multi_memory(false)
             .wasm_tail_call(false)
             .wasm_extended_const(false);
@@ -153,6 +162,24 @@ fn invalid_module(reason: impl ToString) -> SandboxError {
     SandboxError::InvalidModule(sanitise(reason.to_string()))
 }
 
+/// Returns the size of the largest section that is not custom, code or data. Each instance has its
+/// own copy of the element section. The compiler reports a malformed module.
+fn largest_declaration_section(module: &[u8]) -> usize {
+    let (mut rest, mut largest) = (module.get(8..).unwrap_or_default(), 0);
+    // A section has an ID, a size in LEB128, and its content.
+    while let [id, tail @ ..] = rest
+        && let Some(last) = tail.iter().take(5).position(|byte| *byte < 0x80)
+    {
+        let digits = tail[..=last].iter().rev();
+        let size = digits.fold(0, |size, byte| size << 7 | usize::from(byte & 0x7f));
+        if !matches!(id, 0 | 10 | 11) {
+            largest = largest.max(size);
+        }
+        rest = tail[last + 1..].get(size..).unwrap_or_default();
+    }
+    largest
+}
+
 /// A validated and compiled module. Cheap to clone.
 #[derive(Clone)]
 pub struct Module {
@@ -167,6 +194,11 @@ impl Module {
     /// Returns an error if the module is malformed, exceeds a limit or does not follow the ABI.
     pub fn compile(kind: ModuleKind, bytes: &[u8]) -> Result<Self, SandboxError> {
         check_size("module", bytes.len(), kind.max_module_bytes())?;
+        if largest_declaration_section(bytes) > MAX_SECTION_BYTES {
+            return Err(invalid_module(format!(
+                "a section other than code and data exceeds {MAX_SECTION_BYTES} bytes"
+            )));
+        }
         // An engine frees compiled code only when it is dropped, so modules do not share one.
         let engine = Engine::new(&kind.config());
         let compiled = catch_unwind(AssertUnwindSafe(|| wasmi::Module::new(&engine, bytes)))

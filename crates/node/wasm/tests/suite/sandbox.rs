@@ -203,6 +203,18 @@ fn fuel_costs_are_fixed_and_independent_of_slices() {
     }
 }
 
+#[test]
+fn translating_a_flow_module_costs_no_fuel() {
+    let function = format!("(func $finish {})", call("output", &[0, 1]));
+    let module = Module::compile(ModuleKind::Flow, &guest(&function, "(call $finish)")).unwrap();
+    let fuel = || {
+        let mut instance = module.instantiate().unwrap();
+        instance.call(b"", FUEL).unwrap();
+        instance.fuel_used()
+    };
+    assert_eq!(fuel(), fuel());
+}
+
 /// The interpreter reuses its stacks, which must not move the limits.
 #[test]
 fn stack_limits_are_fixed() {
@@ -237,5 +249,17 @@ fn instance_keeps_its_memory_until_a_call_fails() {
             instance.call(input, FUEL),
             Err(SandboxError::OutOfMemory { limit })
         );
+    }
+}
+
+#[test]
+fn modules_that_expand_in_the_node_are_rejected() {
+    let elements = format!("(elem func {})", "0 ".repeat(140_000));
+    for (items, reason) in [
+        (&*elements, "section other than code and data"),
+        ("(type (func (result i32 i32)))", "multi-value"),
+    ] {
+        let error = Module::compile(ModuleKind::Flow, &guest(items, "")).expect_err(reason);
+        assert!(error.to_string().contains(reason), "{reason}: {error}");
     }
 }
