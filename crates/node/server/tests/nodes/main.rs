@@ -12,6 +12,7 @@ mod archive;
 mod audit;
 mod backchains;
 mod backup;
+mod contract_trust;
 mod database_outages;
 mod diagnostics;
 mod forgeries;
