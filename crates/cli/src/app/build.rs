@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use quorate_app_build::{Compiler, Contracts, Predecessor, Release};
 use quorate_flow::App;
@@ -59,10 +59,23 @@ pub(super) fn run(arguments: Arguments, apps: &[Arc<dyn App>]) -> Result<ExitCod
     let out = arguments.out.unwrap_or(compiler.directory.join("dist"));
     fs::create_dir_all(&out).with_context(|| format!("cannot create {}", out.display()))?;
     let path = out.join(package.file_name());
-    write_package(&package, &path)?;
+    write_unless_released(&package, &path)?;
     warn_about_missing_upgrade(&package, &out)?;
     show!("{}", path.strip_prefix(".").unwrap_or(&path).display());
     Ok(ExitCode::SUCCESS)
+}
+
+/// `quorate app sign` changes a package in place, so `path` may hold the only copy of a release.
+fn write_unless_released(new: &Package, path: &Path) -> Result<()> {
+    if let Ok(existing) = Package::read(path) {
+        ensure!(
+            existing.signers().eq(new.signers()),
+            "{} is signed with another key and may be a release; increase `App::version`, pass \
+             --out, or delete the file",
+            path.display()
+        );
+    }
+    write_package(new, path)
 }
 
 fn predecessor(old: &Path, apps: &[Arc<dyn App>]) -> Result<Predecessor> {
@@ -96,4 +109,23 @@ fn warn_about_missing_upgrade(new: &Package, out: &Path) -> Result<()> {
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_test_apps::key;
+    use quorate_testkit::test_dir::TestDir;
+
+    use super::*;
+
+    #[test]
+    fn build_keeps_a_package_that_another_key_has_signed() {
+        let dir = TestDir::new().unwrap();
+        let path = dir.path().join("a-1.qapp");
+        let signed_by = |index| Package::new("a", 1, None, Vec::new(), &key(index)).unwrap();
+        write_unless_released(&signed_by(0), &path).unwrap();
+        write_unless_released(&signed_by(0), &path).unwrap();
+        write_unless_released(&signed_by(1), &path).unwrap_err();
+        assert_eq!(read_package(&path).unwrap(), signed_by(0));
+    }
 }

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
+use std::os::unix::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use quorate_node::CORDAPPS_DIRECTORY;
-use quorate_node::control::{ControlRequest, send_request};
+use quorate_node::control::{CONTROL_SOCKET, ControlRequest, send_request};
 use quorate_rpc::api::AppStatus;
 use quorate_wasm::Package;
 use quorate_wasm::app::WasmApp;
@@ -119,10 +120,17 @@ async fn wait_for_node(
     stale_until: Instant,
 ) -> Result<&'static str> {
     let hash = Some(package.hash());
+    let socket = fs::canonicalize(node)?.join(CONTROL_SOCKET);
     let mut was_running = false;
     loop {
         let response = match send_request(node, &ControlRequest::Apps).await {
             Ok(response) => response,
+            Err(_) if SocketAddr::from_pathname(&socket).is_err() => {
+                return Ok(
+                    "copied; check the result with `quorate app list`, because the path is \
+                     too long for a control socket",
+                );
+            }
             Err(error) => match error.source.kind() {
                 ErrorKind::NotFound | ErrorKind::ConnectionRefused if !was_running => {
                     return Ok("copied; the node is not running, and validates it at startup");

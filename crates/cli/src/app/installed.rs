@@ -99,12 +99,14 @@ pub(super) async fn retire(args: RetireArgs) -> Result<ExitCode> {
         .iter()
         .find(is_target)
         .and_then(|app| app.contract_code);
-    for app in &apps {
-        if code.is_some() && app.contract_code == code && app.status != AppStatus::Retired {
-            show!(
-                "Its contracts remain usable, because version {} has the same ones.",
+    if code.is_some() {
+        let mut usable = apps.iter().filter(|app| app.status != AppStatus::Retired);
+        match usable.find(|app| app.contract_code == code) {
+            Some(app) => show!(
+                "The contracts of version {version} remain usable, because version {} has the same ones.",
                 app.version
-            );
+            ),
+            None => show!("States of version {version} cannot be spent until a contract upgrade."),
         }
     }
     Ok(ExitCode::SUCCESS)

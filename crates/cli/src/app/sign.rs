@@ -5,10 +5,10 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use quorate_atomic_file::SECRET_MODE;
-use quorate_identity::key_store::MAX_KEY_STORE_BYTES;
+use quorate_identity::key_file::KeyFileError;
 use quorate_identity::{KeyPair, KeyStore, SignatureScheme, key_file, pem};
 use zeroize::Zeroizing;
 
@@ -78,22 +78,21 @@ fn read_key(path: &Path, password: &str, alias: Option<&str>) -> Result<KeyPair>
 }
 
 fn read_pkcs8(path: &Path, password: &str, alias: Option<&str>) -> Result<Zeroizing<Vec<u8>>> {
-    let mut bytes = Zeroizing::new(Vec::new());
-    File::open(path)?
-        .take(MAX_KEY_STORE_BYTES)
-        .read_to_end(&mut bytes)?;
-    // `key_file` requires a certificate, but a package's signer needs none.
-    if let Some((block, rest)) = pem::first(&bytes)
-        && block.label == PKCS8_LABEL
-        && pem::first(rest).is_none()
-    {
-        return Ok(Zeroizing::new(block.bytes));
+    let mut first_byte = Vec::new();
+    // A pipe, such as the output of a secret manager, can be read only once.
+    if path.is_file() {
+        File::open(path)?.take(1).read_to_end(&mut first_byte)?;
     }
-    let key = if bytes.starts_with(b"{") {
+    let key = if first_byte == b"{" {
         let alias = alias.context("pass --alias; `quorate keys list` shows the aliases")?;
         KeyStore::read(path, password)?.private_key(alias).cloned()
     } else {
-        key_file::read(&[path.to_owned()], password, alias)?.private_key
+        match key_file::read_private_key(path, password, alias) {
+            Err(KeyFileError::Ambiguous(aliases)) => bail!(
+                "select one of the aliases {aliases:?} with --alias, or omit it for a file with one key"
+            ),
+            result => result?,
+        }
     };
-    key.context("the entry does not exist or has no private key")
+    key.context("found no private key")
 }

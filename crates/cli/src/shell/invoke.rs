@@ -32,8 +32,9 @@ const PARTY_BY_KEY: &str = "partyFromKey";
 const NODE_BY_PARTY: &str = "nodeInfoFromParty";
 
 /// The help text for the arguments of Corda's `vaultQueryBy` operations.
-const QUERY_BY_SYNTAX: &str = "criteria?: {status, contractStateTypes, stateRefs, notary}, \
-    paging?: {pageNumber, pageSize}, sorting?: [{by: recorded, descending: true}], \
+const QUERY_BY_SYNTAX: &str = "criteria?: {status, contractStateTypes, stateRefs, linearIds, \
+    externalIds, notary}, paging?: {pageNumber, pageSize}, \
+    sorting?: [{by: recorded, descending: true}], \
     contractStateType?: <type>; for any other vault query: query: {criteria, sort, page}";
 const TRACK_BY_SYNTAX: &str = "criteria?: {contractStateTypes}, contractStateType?: <type>, \
     cursor?: <cursor>, fromNow?: true; use vaultQueryBy for other criteria, sorting and paging";

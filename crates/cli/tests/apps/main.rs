@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout)]
 
+mod dev_network;
 mod examples;
 mod packages;
 mod projects;

@@ -18,6 +18,8 @@ fn sign_accepts_pem_pkcs12_and_key_stores() {
         openssl genpkey -algorithm ed25519 -out bare.pem
         openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=v -keyout v.key -out v.crt
         openssl pkcs12 -export -inkey v.key -in v.crt -passout file:password -out v.p12
+        openssl pkcs12 -export -nocerts -inkey v.key -passout file:password -out bare.p12
+        openssl ec -in v.key -out sec1.pem
         quorate keys import v.json --password-file password --alias v --from v.key --from v.crt",
     );
     let sign = |options: &str| {
@@ -32,6 +34,13 @@ fn sign_accepts_pem_pkcs12_and_key_stores() {
     assert_eq!(
         sign("--key v.json --alias v --password-file password"),
         vendor
+    );
+    assert_eq!(sign("--key bare.p12 --password-file password"), vendor);
+    assert_eq!(sign("--key sec1.pem"), vendor);
+    assert_eq!(sign("--key <(cat sec1.pem)"), vendor);
+    terminal.fails_with(
+        "quorate app sign a.qapp --key v.key --alias x",
+        "with --alias",
     );
     terminal.fails_with("quorate app sign a.qapp --key v.p12", "password is wrong");
     terminal.fails_with("quorate app sign a.qapp --key v.crt", "no private key");
@@ -67,6 +76,12 @@ fn package_is_inspected_and_copied_to_stopped_nodes() {
     for node in ["A", "B"] {
         assert_eq!(terminal.package(&file(node)), package);
     }
+
+    let long = "d".repeat(100);
+    let output = terminal.run(&format!(
+        "mv A {long}; cd {long}; cp ../a.qapp .; {install}"
+    ));
+    assert_contains(&output, "too long for a control socket");
 }
 
 #[test]

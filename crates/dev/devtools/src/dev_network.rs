@@ -5,7 +5,7 @@
 //! that keep their ledgers between runs.
 
 use std::fs::{self, File, TryLockError};
-use std::io::Write as _;
+use std::io::{self, IsTerminal as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -14,9 +14,12 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use quorate_node::control::CONTROL_SOCKET;
 use quorate_testkit::poll;
+use quorate_wasm::Package;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
+use tokio::net::UnixStream;
 
 use crate::local_network::{
     DatabaseLocation, LocalNode, NodeSpec, Ports, REPLACE_CASH, RPC_USER, bootstrap,
@@ -136,8 +139,14 @@ pub async fn run(arguments: Arguments) -> Result<ExitCode> {
             "{} is not a .qapp file; create a package with `quorate app build`",
             package.display()
         );
+        Package::read(package).with_context(|| format!("cannot use {}", package.display()))?;
     }
     let lock = lock(&arguments.dir)?;
+    ensure!(
+        running_nodes(&arguments.dir).await.is_empty(),
+        "nodes in {} are still running; stop them with --stop",
+        arguments.dir.display()
+    );
     let layout = open_or_create(&arguments)?;
     if arguments.detach {
         drop(lock);
@@ -254,6 +263,9 @@ async fn start_and_watch(nodes: &mut [LocalNode], packages: &[PathBuf]) -> Resul
         println!("  {name:<28} {rpc:<16} http://127.0.0.1:{web}/console/");
     }
     println!("\nThe user name and the password are both `{RPC_USER}`.\n{READY}");
+    if io::stdout().is_terminal() {
+        println!("Press Ctrl-C to stop it.");
+    }
     // The other nodes keep running if one exits, so that a developer can try out a crash.
     while nodes.iter().any(|node| node.pid() != 0) {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -304,7 +316,44 @@ async fn detach(arguments: &Arguments) -> Result<ExitCode> {
     }
 }
 
+/// Returns the processes that listen on the nodes' control sockets. A node runs without a supervisor
+/// if the developer has restarted it, or if the supervisor was killed.
+async fn running_nodes(dir: &Path) -> Vec<Pid> {
+    let mut pids = Vec::new();
+    for name in PARTIES.into_iter().chain([NOTARY]) {
+        let socket = UnixStream::connect(dir.join(name).join(CONTROL_SOCKET)).await;
+        if let Ok(peer) = socket.and_then(|socket| socket.peer_cred()) {
+            pids.extend(peer.pid().and_then(Pid::from_raw));
+        }
+    }
+    pids
+}
+
 async fn stop(dir: &Path) -> Result<()> {
+    let mut was_running = stop_supervisor(dir).await?;
+    // Other networks have nodes with the same names.
+    if dir.join(LOCK_FILE).exists() {
+        for pid in running_nodes(dir).await {
+            was_running = true;
+            match kill_process(pid, Signal::TERM) {
+                Err(rustix::io::Errno::SRCH) => continue,
+                result => result.context("cannot signal a node's process")?,
+            }
+            // The command line of a zombie process is empty.
+            let command_line = format!("/proc/{}/cmdline", pid.as_raw_nonzero());
+            let has_exited = async || fs::read(&command_line).unwrap_or_default().is_empty();
+            poll::within(STOP_TIMEOUT, "a node stops", has_exited).await?;
+        }
+    }
+    match was_running {
+        true => println!("The network has stopped."),
+        false => println!("No network is running in {}.", dir.display()),
+    }
+    Ok(())
+}
+
+/// Returns whether a supervisor was running.
+async fn stop_supervisor(dir: &Path) -> Result<bool> {
     let path = dir.join(LOCK_FILE);
     // Only the lock shows that the process id in the file is still the supervisor's.
     let is_running = || {
@@ -312,14 +361,12 @@ async fn stop(dir: &Path) -> Result<()> {
             .is_ok_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
     };
     if !is_running() {
-        println!("No network is running in {}.", dir.display());
-        return Ok(());
+        return Ok(false);
     }
     let pid = fs::read_to_string(&path)?.parse().ok().filter(|id| *id > 0);
     let pid = pid.and_then(Pid::from_raw);
     let pid = pid.with_context(|| format!("{} has no process id; try again", path.display()))?;
     kill_process(pid, Signal::TERM).context("cannot signal the network's process")?;
     poll::within(STOP_TIMEOUT, "the network stops", async || !is_running()).await?;
-    println!("The network has stopped.");
-    Ok(())
+    Ok(true)
 }

@@ -119,6 +119,28 @@ pub fn read(files: &[PathBuf], password: &str, alias: Option<&str>) -> Result<En
     content.select(alias)
 }
 
+/// Reads a private key, which needs no certificate, from a PKCS#12 or PEM file. Returns it in
+/// PKCS#8 format, or `None` if the file has no private key.
+///
+/// # Errors
+/// Returns an error if the file cannot be decoded within the limits, or if `alias` does not select
+/// exactly one key.
+pub fn read_private_key(
+    file: &Path,
+    password: &str,
+    alias: Option<&str>,
+) -> Result<Option<Zeroizing<Vec<u8>>>, KeyFileError> {
+    let mut content = Content::default();
+    content.add_file(file, password)?;
+    let mut keys = content.keys;
+    let names = keys.iter().filter_map(|(name, _)| name.clone()).collect();
+    keys.retain(|(name, _)| alias.is_none() || name.as_deref() == alias);
+    if keys.len() > 1 || alias.is_some() && keys.is_empty() {
+        return Err(KeyFileError::Ambiguous(names));
+    }
+    Ok(keys.pop().map(|(_, key)| key))
+}
+
 /// Private keys (PKCS#8) and certificates (DER), each with its PKCS#12 alias.
 #[derive(Default)]
 struct Content {

@@ -3,7 +3,7 @@
 use std::fs;
 
 use quorate_devtools::http;
-use quorate_test_apps::TestApp;
+use quorate_test_apps::{TestApp, key};
 use quorate_testkit::ports::free_ports;
 
 use crate::command::{CommandOutput, quorate_command};
@@ -68,7 +68,10 @@ async fn ledger_is_kept_until_reset() {
     stop();
 
     fs::write(project.0.path().join("bad.qapp"), "not a package").unwrap();
-    start("bad.qapp").assert_failure(&["PartyA rejected bad.qapp"]);
+    start("--reset bad.qapp").assert_failure(&["cannot use bad.qapp"]);
+    let foreign = TestApp::new("apps/cash").version(2).signer(key(9));
+    foreign.write_to(project.0.path());
+    start("cash-2.qapp").assert_failure(&["PartyA rejected cash-2.qapp"]);
     project
         .run("network dev --parties 3")
         .assert_failure(&["--parties 1", "--reset"]);

@@ -43,7 +43,7 @@ use crate::network::peer_queries::PeerClient;
 pub(crate) const RESTORE_MARKER: &str = "restore-in-progress";
 
 /// The file name of the control socket in the node's base directory.
-const CONTROL_SOCKET: &str = "control.sock";
+pub const CONTROL_SOCKET: &str = "control.sock";
 
 /// The maximum length of a Unix socket path on Linux, in bytes.
 const MAX_SOCKET_PATH_BYTES: usize = 107;
