@@ -214,6 +214,9 @@ impl From<Duration> for Micros {
     }
 }
 
+/// Maximum size of a [`Json`] value from a module, in bytes. Parsing can enlarge it a hundredfold.
+const MAX_JSON_BYTES: usize = 1 << 20;
+
 /// A value that is encoded as a string of JSON. Recursive types need this, because Borsh has no
 /// depth limit. It also lets queries gain optional fields.
 #[derive(Debug, Clone)]
@@ -228,6 +231,10 @@ impl<T: Serialize> BorshSerialize for Json<T> {
 impl<T: DeserializeOwned> BorshDeserialize for Json<T> {
     fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
         let text = String::deserialize_reader(reader)?;
+        if cfg!(not(target_family = "wasm")) && text.len() > MAX_JSON_BYTES {
+            let reason = format!("more than {MAX_JSON_BYTES} bytes of JSON");
+            return Err(io::Error::other(reason));
+        }
         Ok(Self(serde_json::from_str(&text)?))
     }
 }

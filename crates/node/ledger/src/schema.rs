@@ -407,7 +407,9 @@ impl MappedSchema {
         let schema = self.name;
         self.check_identifier(schema)?;
         self.check_identifier(self.table)?;
-        if schema == "quorate" || NODE_TABLES.contains(&self.table) {
+        // PostgreSQL would create a table `pg_class`, and then resolve the name to its own catalog.
+        if schema == "quorate" || self.table.starts_with("pg_") || NODE_TABLES.contains(&self.table)
+        {
             return Err(SchemaError::Reserved {
                 schema: schema.to_owned(),
                 name: self.table.to_owned(),
@@ -763,12 +765,11 @@ mod tests {
         };
         let error = misnamed.describe().unwrap_err();
         assert!(matches!(error, SchemaError::TableName { .. }));
-        let node = MappedSchema {
-            name: "vault",
-            table: "vault_states",
-            ..schema(vec![table()])
-        };
-        assert!(matches!(node.describe(), Err(SchemaError::Reserved { .. })));
+        for name in ["vault_states", "pg_class"] {
+            let mut node = schema(vec![table()]);
+            (node.name, node.table) = (name, name);
+            assert!(matches!(node.describe(), Err(SchemaError::Reserved { .. })));
+        }
     }
 
     #[test]

@@ -29,11 +29,19 @@ const BASE_QUERY_FUEL: u64 = 2_000_000;
 const QUERY_FUEL_PER_BYTE: u64 = 500;
 /// Maximum size of the output of a call outside a flow, in bytes.
 const MAX_QUERY_OUTPUT_BYTES: usize = 1 << 20;
+/// The output for one state: a base, plus a multiple of the input. The node holds the outputs for
+/// thousands of states at once.
+const BASE_STATE_OUTPUT_BYTES: usize = 2 << 10;
+const ROW_BYTES_PER_BYTE: usize = 4;
+const JSON_BYTES_PER_BYTE: usize = 16;
 /// An instance with more memory than this, in bytes, is not reused.
 const MAX_IDLE_MEMORY_BYTES: usize = 4 << 20;
 
-/// Maximum size of a [`Description`], in bytes. It bounds the numbers of flows and schemas.
+/// Maximum size of a [`Description`], in bytes. It bounds the number of flows.
 const MAX_DESCRIPTION_BYTES: usize = 64 << 10;
+/// Maximum numbers of schemas. Recording a state calls the module once for each schema of its type.
+const MAX_SCHEMAS: usize = 64;
+const MAX_SCHEMAS_PER_TYPE: usize = 8;
 /// Maximum total size of the distinct schema definitions that one process loads, in bytes.
 const MAX_INTERNED_BYTES: usize = 16 << 20;
 
@@ -70,6 +78,12 @@ pub enum LoadError {
     /// A schema is invalid.
     #[error(transparent)]
     Schema(#[from] SchemaError),
+    /// The package declares too many schemas.
+    #[error(
+        "a package can have at most {MAX_SCHEMAS} schemas, and {MAX_SCHEMAS_PER_TYPE} for one \
+         state type"
+    )]
+    SchemaCount,
     /// The process has reached its limit on schema definitions.
     #[error("this process has loaded too many different schemas; restart the node")]
     TooManySchemas,
@@ -274,7 +288,7 @@ impl Loaded {
         check_names(app, "responder for", &declared.responders)?;
         let definitions: Vec<_> =
             serde_json::from_str(intern(declared.schemas)?).map_err(invalid_output)?;
-        let mut schemas = Vec::new();
+        let mut schemas: Vec<MappedSchema> = Vec::new();
         for (index, (name, table, versions, state_types)) in (0..).zip(definitions) {
             let module = Arc::clone(&module);
             let map = Mapper::fallible(move |state| {
@@ -288,6 +302,15 @@ impl Loaded {
                 map,
             };
             check_schema(app, &schema)?;
+            let is_full = |state_type| {
+                let mapping = schemas
+                    .iter()
+                    .filter(|it| it.state_types.contains(state_type));
+                mapping.count() == MAX_SCHEMAS_PER_TYPE
+            };
+            if schemas.len() == MAX_SCHEMAS || schema.state_types.iter().any(is_full) {
+                return Err(LoadError::SchemaCount);
+            }
             schemas.push(schema);
         }
         Ok(Self {
@@ -381,7 +404,12 @@ impl FlowModule {
         if instance.memory_bytes() <= MAX_IDLE_MEMORY_BYTES {
             *idle() = Some(instance);
         }
-        check_size("output", output.len(), MAX_QUERY_OUTPUT_BYTES)?;
+        let limit = match input {
+            Input::MapState(..) => BASE_STATE_OUTPUT_BYTES + ROW_BYTES_PER_BYTE * bytes.len(),
+            Input::ReadState(_) => BASE_STATE_OUTPUT_BYTES + JSON_BYTES_PER_BYTE * bytes.len(),
+            _ => MAX_QUERY_OUTPUT_BYTES,
+        };
+        check_size("output", output.len(), limit.min(MAX_QUERY_OUTPUT_BYTES))?;
         decode(&output)
     }
 }

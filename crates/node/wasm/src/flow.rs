@@ -18,6 +18,7 @@ use quorate_flow::{
 };
 use quorate_identity::X500Name;
 use quorate_ledger::canonical::encode;
+use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::limits::MAX_TRANSACTION_BYTES;
 use quorate_ledger::{ContractRef, SignedTransaction};
 use serde_json::Value;
@@ -41,6 +42,8 @@ pub(crate) const MAX_MEMORY_BYTES: usize = 64 << 20;
 const MAX_EXCHANGED_BYTES: usize = 64 << 20;
 /// Maximum size of a flow's result or error, in bytes.
 const MAX_RESULT_BYTES: usize = 1 << 20;
+/// Maximum size of the arguments of a side effect, in bytes. It fits an escaped HTTP body.
+const MAX_EFFECT_BYTES: usize = 3 << 20;
 /// Maximum number of calls, and of journal entries. It is half of the journal's own limit, which
 /// would hospitalise the flow, so that a standard flow that has started can finish.
 const MAX_OPERATIONS: u32 = 50_000;
@@ -252,10 +255,11 @@ impl GuestFlow<'_> {
             Call::SideEffect(name, _) if !is_own_name(app, &name) => {
                 Err(self.forbid(format!("use the side effect '{name}'")))
             }
+            Call::SideEffect(_, arguments) if arguments.len() > MAX_EFFECT_BYTES => {
+                Err(self.forbid(format!("pass more than {MAX_EFFECT_BYTES} bytes of JSON")))
+            }
             Call::SideEffect(name, arguments) => {
-                let arguments: Value =
-                    serde_json::from_str(&arguments).map_err(invalid_arguments)?;
-                reply(ctx.side_effect(&name, &arguments).await.map(Json::<Value>))
+                reply(Supervisor(ctx).side_effect(&name, arguments).await)
             }
             Call::Record(transactions, states, finality) => {
                 self.check_recording(&transactions, finality).await?;
@@ -344,7 +348,7 @@ impl GuestFlow<'_> {
     ) -> Result<(SessionHandle, X500Name), FlowError> {
         // Another application's name is allowed, because its flows can be linked in as sub-flows.
         let (app, _) = flow.split_once('.').unwrap_or_default();
-        if app == "quorate" || !is_own_name(app, flow) {
+        if app == PLATFORM_APP || !is_own_name(app, flow) {
             return Err(self.forbid(format!("open a session for the flow '{flow}'")));
         }
         let session = self.ctx.session_for(peer, flow).await?;

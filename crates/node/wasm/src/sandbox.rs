@@ -53,7 +53,7 @@ pub enum ModuleKind {
 }
 
 impl ModuleKind {
-    /// Returns the size limit of a module. A contract module fits in one message to a peer.
+    /// Returns the size limit of a module, in bytes.
     pub const fn max_module_bytes(self) -> usize {
         match self {
             Self::Contract => 4 << 20,

@@ -41,6 +41,12 @@ impl Supervisor<'_> {
         self.0.state.lock().guest().is_aborted = true;
     }
 
+    /// Like [`Context::side_effect`], with JSON text. Parsed arguments would hold far more memory
+    /// than the flow is charged for while it waits.
+    pub async fn side_effect(&self, name: &str, arguments: String) -> Result<String, FlowError> {
+        self.0.side_effect_json(name, arguments).await
+    }
+
     /// Like [`Context::transactions`], but stops loading at `max_bytes`.
     pub async fn transactions_within(
         &self,

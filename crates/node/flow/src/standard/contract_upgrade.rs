@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_identity::{PublicKey, SecureHash, X500Name};
 use quorate_ledger::contract_upgrade::{self, MAX_STATES};
+use quorate_ledger::limits::MAX_WIRE_BYTES;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery};
 use quorate_ledger::{
     ContractRef, ContractRegistry, SignedTransaction, StateAndRef, StateRef, TransactionState,
@@ -55,8 +56,19 @@ impl UpgradeRequest {
             let reason = format!("at most {MAX_STATES} states can be converted at once");
             return Err(FlowError::internal(reason));
         }
+        // The result is one journal entry, and a contract can return megabytes for each state.
+        let old_bytes: usize = self.states.iter().map(|it| it.data.len()).sum();
+        let mut budget = old_bytes + MAX_WIRE_BYTES;
         let convert = |state| match installed.convert(state, &self.to) {
-            Ok(converted) => Conversion::Converted(converted),
+            Ok(new) => match budget.checked_sub(new.data.len() + new.state_type.len()) {
+                Some(remaining) => {
+                    budget = remaining;
+                    Conversion::Converted(new)
+                }
+                None => Conversion::Refused(
+                    "the converted states are too large together; repeat the flow".to_owned(),
+                ),
+            },
             Err(error) => Conversion::Refused(error.to_string()),
         };
         serde_json::to_value(Vec::from_iter(self.states.iter().map(convert)))

@@ -14,7 +14,7 @@ use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxI
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
-use quorate_runtime::tasks::error_chain;
+use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{AttachmentFilter, FlowRecord, Store};
 use tokio::sync::watch;
 
@@ -60,6 +60,20 @@ pub(crate) struct Queries {
 impl Queries {
     pub(crate) fn now(&self) -> Timestamp {
         Timestamp::from_micros(self.clock.now_micros())
+    }
+
+    /// Runs `read`, which calls applications. With packages it runs on a blocking thread, because
+    /// their calls for one response can take seconds, and the executor also renews the lease.
+    async fn with_apps<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> RpcResult<T> {
+        if self.applications.packages().next().is_none() {
+            return Ok(read(self));
+        }
+        let node = self.clone();
+        let result = blocking("query applications", move || read(&node)).await;
+        result.map_err(|failure| RpcError::internal(failure.to_string()))
     }
 
     fn to_api_state(&self, state: StateAndRef) -> api::State {
@@ -120,9 +134,12 @@ impl Queries {
         // Read the incarnation last, because a read-only node keeps running through a restore.
         let incarnation = self.incarnation().await?;
         check_cursor(after, incarnation)?;
-        let updates: Vec<_> = updates
-            .map(|u| self.to_api_update(u, incarnation))
-            .collect();
+        let read = move |node: &Self| {
+            updates
+                .map(|it| node.to_api_update(it, incarnation))
+                .collect()
+        };
+        let updates: Vec<_> = self.with_apps(read).await?;
         let cursor = updates.last().map(|last| last.cursor);
         Ok(cursor.map(|cursor| api::VaultUpdates { cursor, updates }))
     }
@@ -329,17 +346,20 @@ impl Operations<Caller> for Queries {
     }
 
     async fn registered_flows(&self, _: &Caller) -> RpcResult<Vec<api::RegisteredFlow>> {
-        let registry = &self.applications.registry;
-        let flows = self.applications.owners.iter().map(|(name, app)| {
-            let parties = registry.legal_names(name).into_iter();
-            api::RegisteredFlow {
-                name: name.clone(),
-                app: app.clone(),
-                parties: parties.collect(),
-                schema: registry.arguments_schema(name),
-            }
-        });
-        Ok(flows.collect())
+        self.with_apps(|node| {
+            let registry = &node.applications.registry;
+            let flows = node.applications.owners.iter().map(|(name, app)| {
+                let parties = registry.legal_names(name).into_iter();
+                api::RegisteredFlow {
+                    name: name.clone(),
+                    app: app.clone(),
+                    parties: parties.collect(),
+                    schema: registry.arguments_schema(name),
+                }
+            });
+            flows.collect()
+        })
+        .await
     }
 
     async fn startable_flows(&self, caller: &Caller) -> RpcResult<Vec<api::RegisteredFlow>> {
@@ -369,16 +389,18 @@ impl Operations<Caller> for Queries {
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
         let page = self.store.vault_query(&query).await.map_err(query_error)?;
         self.cover_reads().await?;
-        let states = page.states.into_iter().map(|row| {
-            let content = self.applications.read_state(&row.state.state);
-            api::VaultState::new(row, content)
+        let states = self.with_apps(|node| {
+            Vec::from_iter(page.states.into_iter().map(|row| {
+                let content = node.applications.read_state(&row.state.state);
+                api::VaultState::new(row, content)
+            }))
         });
         Ok(api::VaultPage {
             total: page.total,
             number: page.number,
             size: page.size,
             next: page.next,
-            states: states.collect(),
+            states: states.await?,
         })
     }
 
@@ -395,12 +417,15 @@ impl Operations<Caller> for Queries {
         let stored = stored.remove(&id).ok_or_else(|| {
             RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;
-        Ok(api::Transaction::new(
-            stored.transaction,
-            stored.is_final,
-            Some(stored.recorded_at),
-            |state| self.applications.read_state(state),
-        ))
+        self.with_apps(move |node| {
+            api::Transaction::new(
+                stored.transaction,
+                stored.is_final,
+                Some(stored.recorded_at),
+                |state| node.applications.read_state(state),
+            )
+        })
+        .await
     }
 
     async fn scheduled_flows(&self, _: &Caller) -> RpcResult<Vec<api::ScheduledFlow>> {

@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use quorate_flow::standard::UpgradeRequest;
 use quorate_flow::{FlowError, HostError, SideEffect};
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::contract_policy::{ContractPolicy, Retirement};
+use quorate_ledger::contract_policy::{ContractPolicy, PLATFORM_APP, Retirement};
 use quorate_ledger::{ContractRef, ContractRegistry, LedgerTransaction, SignedTransaction};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, Writer};
@@ -29,9 +29,6 @@ use super::verification::{
 };
 use crate::network::map::NetworkSnapshot;
 use crate::network::peer_queries::PeerClient;
-
-/// The application name of the node's own contract, which only probes of notaries use.
-const PLATFORM_APP: &str = "quorate";
 
 /// Whether a transaction can be older than the current rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +75,13 @@ impl Contracts {
             store,
             runner: Arc::new(ContractRunner::new()),
         }
+    }
+
+    /// Returns whether any contract module is installed or trusted.
+    pub(crate) fn may_run_modules(&self) -> bool {
+        let network = self.network.borrow();
+        let policies = [&self.policy, &network.parameters().contracts];
+        !self.packaged.is_empty() || policies.iter().any(|it| !it.trusted.is_empty())
     }
 
     /// Returns the codes that the operator or the network has retired.

@@ -27,10 +27,11 @@ use quorate_storage::{
     CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, SelectionError,
     Selector, Store, UnitOfWork, Writer,
 };
-use tokio::sync::{Semaphore, broadcast, watch};
+use tokio::sync::{broadcast, watch};
 
 use super::contracts::{Age, Contracts};
 use super::load_budget::{LoadBudget, MAX_LOAD_BYTES};
+use super::permits::CategoryPermits;
 use super::verification::{ResolvedReferences, check_network_rules, verify_signatures};
 use crate::network::agreement::SeenParameters;
 use crate::network::map::NetworkSnapshot;
@@ -58,20 +59,6 @@ pub(crate) enum FlowCategory {
     Responder,
     /// The node's own health check flows, both initiators and responders.
     System,
-}
-
-struct CategoryPermits {
-    requests: Semaphore,
-    effects: Semaphore,
-}
-
-impl CategoryPermits {
-    fn new(requests: usize, effects: usize) -> Self {
-        Self {
-            requests: Semaphore::new(requests),
-            effects: Semaphore::new(effects),
-        }
-    }
 }
 
 /// The maximum number of verified transactions cached in memory. Their outputs are likely to be
@@ -276,17 +263,8 @@ impl FlowHost {
             FlowCategory::Responder => &self.responder_permits,
             FlowCategory::System => &self.system_permits,
         };
-        let permits = match &request {
-            HostRequest::SideEffect { .. } => Some(&category.effects),
-            // A selection may wait for flows that need a permit to finish. The selector has its own
-            // limits.
-            HostRequest::Select(_) => None,
-            _ => Some(&category.requests),
-        };
-        let _permit = match permits {
-            Some(permits) => Some(permits.acquire().await.map_err(|_| stopping_error())?),
-            None => None,
-        };
+        let runs_modules = self.contracts.may_run_modules();
+        let _permits = category.acquire(&request, runs_modules).await;
         match request {
             HostRequest::Sign { id, by } => self.sign(id, &by).await,
             HostRequest::SignNotarisation { request } => self.sign_notarisation(request).await,

@@ -21,6 +21,7 @@ pub(crate) mod node_info_exchange;
 pub(crate) mod notary_availability;
 pub(crate) mod notary_evidence;
 pub(crate) mod notary_status;
+mod permits;
 pub(crate) mod scheduler;
 pub(crate) mod system;
 pub(crate) mod verification;

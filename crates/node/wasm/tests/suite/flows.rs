@@ -355,6 +355,71 @@ fn declared_names_are_confined() {
     assert!(std::ptr::eq(name(), name()));
 }
 
+#[test]
+fn work_for_one_state_is_bounded() {
+    let mut script = script([]);
+    let mut state = issue("Alice").wire().outputs()[0].clone();
+    state.state_type = "evil.A".to_owned();
+    // Returns a row with one text of 60,000 bytes.
+    script.on_query = "(i64.store (i32.const 9000) (i64.const 0xea60000000000101))
+        (call $output (i32.const 9000) (i32.const 60010)) return";
+    script.description.schemas = schema("evil", "evil", "evil.A");
+    let schemas = script.load().unwrap().schemas();
+    assert_error(schemas[0].map.apply(&state), "output has 60010 bytes");
+
+    for (count, types, is_valid) in [(64, 8, true), (9, 1, false), (65, 65, false)] {
+        let schemas = (0..count).flat_map(|index| {
+            let name = format!("evil_{index}");
+            let text = schema(&name, &name, &format!("evil.{}", index % types));
+            serde_json::from_str::<Vec<Value>>(&text).unwrap()
+        });
+        script.description.schemas = Value::from_iter(schemas).to_string();
+        assert_eq!(script.load().is_ok(), is_valid, "{count} schemas");
+    }
+}
+
+#[test]
+#[ignore = "full tier: assembles modules of several megabytes"]
+fn large_json_is_not_parsed() {
+    let text = |bytes| json!("a".repeat(bytes));
+    let flow = Call::StandardFlow(FLOW.to_owned(), Json(text(1 << 20)));
+    let effect = Call::SideEffect(FLOW.to_owned(), text(3 << 20).to_string());
+    for call in [flow, effect] {
+        assert_error(run(&mut network(&script([call]))), "bytes of JSON");
+    }
+}
+
+#[test]
+fn conversions_have_a_total_size_limit() {
+    use quorate_ledger::{ContractRegistry, ContractViolation, LedgerTransaction, UpgradedState};
+
+    struct Inflating;
+    impl Contract for Inflating {
+        fn name(&self) -> &str {
+            CashContract.name()
+        }
+        fn verify(&self, _: &LedgerTransaction) -> Result<(), ContractViolation> {
+            Ok(())
+        }
+        fn predecessors(&self) -> Vec<quorate_identity::SecureHash> {
+            vec![CashContract.code()]
+        }
+        fn upgrade(&self, state: &TransactionState) -> Result<UpgradedState, ContractViolation> {
+            let mut converted = UpgradedState::unchanged(state);
+            converted.data = vec![0; 4 << 20];
+            Ok(converted)
+        }
+    }
+    let mut installed = ContractRegistry::new();
+    installed.register(Arc::new(Inflating)).unwrap();
+    let to = json!({ "name": Inflating.name(), "code": Inflating.code() });
+    let states = vec![issue("Alice").wire().outputs()[0].clone(); 2];
+    let request: quorate_flow::standard::UpgradeRequest =
+        serde_json::from_value(json!({ "to": to, "states": states })).unwrap();
+    let result = request.perform(&installed).unwrap();
+    assert!(result[0]["Converted"].is_object() && result[1]["Refused"].is_string());
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 

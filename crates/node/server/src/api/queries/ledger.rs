@@ -37,11 +37,19 @@ pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
         let mut identities = network.own().identities.iter();
         identities.any(|identity| identity.party().owning_key == holding.owner)
     };
+    let pools = node.with_apps(|node| {
+        let read = |state: &_| node.applications.read_holding(state);
+        Vec::from_iter(
+            pools
+                .into_iter()
+                .map(|it| (it.sample.as_ref().and_then(read), it)),
+        )
+    });
     // An asset has one pool for each notary.
     let mut sums = BTreeMap::new();
-    for pool in pools {
+    for (holding, pool) in pools.await? {
         if let Some(state) = pool.sample
-            && let Some(holding) = node.applications.read_holding(&state).filter(is_own)
+            && let Some(holding) = holding.filter(is_own)
         {
             let Holding {
                 unit,
@@ -101,11 +109,12 @@ pub(super) async fn details(
         states.extend(page.map_while(|index| wire.output(index)));
     }
     node.cover_reads().await?;
+    let read = |node: &Queries| states.into_iter().map(|it| node.to_api_state(it)).collect();
     Ok(api::TransactionDetails {
         status,
         recorded_at,
         signed,
-        states: states.into_iter().map(|it| node.to_api_state(it)).collect(),
+        states: node.with_apps(read).await?,
     })
 }
 
@@ -181,12 +190,13 @@ impl<'a> Loader<'a> {
         let mut summaries = Vec::new();
         for id in ids {
             let entry = entries.get(id);
-            let signed = entry.and_then(|entry| entry.transaction.as_ref());
+            let signed = entry.and_then(|entry| entry.transaction.clone());
+            let read = |node: &Queries| signed.map(|signed| outline(node, signed.wire()));
             summaries.push(TransactionSummary {
                 id: *id,
                 status: self.status(*id, entry).await?,
                 recorded_at: entry.map(|entry| entry.recorded_at),
-                outline: signed.map(|signed| outline(self.node, signed.wire())),
+                outline: self.node.with_apps(read).await?,
             });
         }
         Ok(summaries)

@@ -3,8 +3,8 @@
 //! A module is compiled, stored and returned only against a [`Trust`]. The database shares modules
 //! between instances, and each instance caches those that it has compiled.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, Weak};
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_identity::{SecureHash, X500Name};
@@ -18,6 +18,7 @@ use quorate_wasm::sandbox::SandboxError;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use super::transfer::download;
+use crate::flows::permits::KeyedSemaphore;
 use crate::network::peer_queries::{PeerClient, QueryError};
 
 /// The maximum number of compiled modules in memory, and the maximum total size of their packages.
@@ -143,7 +144,7 @@ pub(super) struct FetchedModules {
     /// Held while a module is loaded from the database, so that concurrent flows compile it once.
     loading: AsyncMutex<()>,
     /// One lock for each peer with a download. A slow peer then delays only its own transactions.
-    downloading: Mutex<BTreeMap<X500Name, Weak<AsyncMutex<()>>>>,
+    downloading: KeyedSemaphore<X500Name>,
     downloads: Semaphore,
 }
 
@@ -155,7 +156,7 @@ impl FetchedModules {
             peers,
             cache: Mutex::new(Cache(VecDeque::new())),
             loading: AsyncMutex::default(),
-            downloading: Mutex::default(),
+            downloading: KeyedSemaphore::new(1),
             downloads: Semaphore::new(MAX_DOWNLOADS),
         }
     }
@@ -192,8 +193,7 @@ impl FetchedModules {
     }
 
     async fn fetch_in_turn(&self, trust: &Trust<'_>, peer: &X500Name) -> Result<(), ModuleError> {
-        let peer_lock = self.peer_lock(peer);
-        let _turn = peer_lock.lock().await;
+        let _turn = self.downloading.acquire(peer).await;
         if self.load(trust).await?.is_some() {
             return Ok(());
         }
@@ -210,17 +210,6 @@ impl FetchedModules {
         lock(&self.cache).insert(*code, size, compiled);
         tracing::info!(app = app_of(name), %code, %peer, "fetched a trusted contract module");
         Ok(())
-    }
-
-    fn peer_lock(&self, peer: &X500Name) -> Arc<AsyncMutex<()>> {
-        let mut downloading = lock(&self.downloading);
-        downloading.retain(|_, it| it.strong_count() > 0);
-        let peer_lock = downloading
-            .get(peer)
-            .and_then(Weak::upgrade)
-            .unwrap_or_default();
-        downloading.insert(peer.clone(), Arc::downgrade(&peer_lock));
-        peer_lock
     }
 
     async fn load(&self, trust: &Trust<'_>) -> Result<Option<Arc<Compiled>>, ModuleError> {
