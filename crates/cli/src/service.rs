@@ -20,10 +20,11 @@ pub(crate) const PASSPHRASE_VARIABLE: &str = "CONFIG_OBFUSCATION_PASSPHRASE";
 
 /// Environment variables that the binary uses for other purposes than overriding configuration
 /// keys.
-pub(crate) const RESERVED_VARIABLES: [&str; 8] = [
+pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
     SEED_VARIABLE,
     PASSPHRASE_VARIABLE,
     "QUORATE_BINARY",
+    "QUORATE_DEV_BASE_PORT",
     "QUORATE_PROFILE",
     "QUORATE_REVISION",
     "QUORATE_RPC_ADDRESS",
@@ -112,5 +113,26 @@ pub(crate) async fn or_pending<F: Future>(future: Option<F>) -> F::Output {
     match future {
         Some(future) => future.await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory as _;
+
+    use super::RESERVED_VARIABLES;
+
+    #[test]
+    fn variables_of_options_are_not_configuration_keys() {
+        let mut commands = vec![crate::Arguments::command()];
+        while let Some(command) = commands.pop() {
+            let names = command
+                .get_arguments()
+                .filter_map(|it| it.get_env()?.to_str());
+            for name in names.filter(|name| name.starts_with("QUORATE_")) {
+                assert!(RESERVED_VARIABLES.contains(&name), "{name}");
+            }
+            commands.extend(command.get_subcommands().cloned());
+        }
     }
 }
