@@ -59,6 +59,9 @@ impl Context {
     /// Returns the section `apps.<app>` of `node.conf` or the file `cordapps/config/<app>.conf`, or
     /// an empty object if there is neither, decoded as `T`. The flow's journal stores the settings,
     /// so a replay returns the same ones even if the configuration has changed.
+    ///
+    /// # Errors
+    /// Fails if the settings do not decode as `T`, or if a package names another application.
     pub async fn settings<T: DeserializeOwned>(&self, app: &str) -> Result<T, FlowError> {
         let json = self.settings_json(app).await?;
         serde_json::from_str(&json)

@@ -35,9 +35,12 @@ pub trait SideEffect: Send + Sync {
 }
 
 /// An application that a node can install, consisting of contracts, schemas, flows and side
-/// effects.
+/// effects. Pass it to [`export_app!`](crate::export_app) to build a package.
 pub trait App: Send + Sync {
     /// Returns the name of the application, such as `cash`.
+    ///
+    /// A package's name has up to 24 lower-case letters and digits. It is the prefix of the names of
+    /// its flows, contracts and state types (`cash.`), and of its schemas (`cash_`).
     fn name(&self) -> &str;
     /// Returns the version of the application, which must increase with each release.
     fn version(&self) -> u32;
@@ -69,11 +72,15 @@ pub trait App: Send + Sync {
         None
     }
     /// Validates the section `apps.<name>` of the node's configuration, if there is one. An error
-    /// prevents the node from starting. Flows read the section with [`Context::settings`].
+    /// prevents a built-in application's node from starting, and a package from being installed.
+    ///
+    /// The default rejects all settings. Flows read the section with [`Context::settings`].
     fn check_settings(&self, _settings: &serde_json::Value) -> Result<(), serde_json::Error> {
         Err(serde::de::Error::custom("this application has no settings"))
     }
     /// Returns the named actions outside the ledger that the application's flows can trigger.
+    ///
+    /// Only a built-in application can have them. A package uses [`Context::http`] instead.
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         Vec::new()
     }
@@ -233,7 +240,7 @@ impl FlowRegistry {
         finished.conflict.map_or(Ok(()), Err)
     }
 
-    /// Registers all flows of a loaded package. Call it in `App::register_flows`.
+    /// Registers all flows of a loaded package. The node calls this method; applications do not.
     pub fn package(&mut self, package: Arc<dyn FlowPackage>) {
         let hash = package.hash();
         // Listing the flows may compile the package, which a superseded one rarely needs.

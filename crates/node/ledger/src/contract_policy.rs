@@ -11,6 +11,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ledger_transaction::LedgerTransaction, state::ContractRef, time::Timestamp};
 
+/// The application name of the node's own flows and contracts. No package can have it.
+pub const PLATFORM_APP: &str = "quorate";
+
 /// Maximum number of retired codes in one policy.
 const MAX_RETIRED: usize = 256;
 
@@ -135,7 +138,7 @@ impl ContractPolicy {
     pub fn validate(&self) -> Result<(), PolicyError> {
         let mut count = 0;
         for (app, trusted) in &self.trusted {
-            if app.is_empty() || app.contains('.') || app == "quorate" {
+            if app.is_empty() || app.contains('.') || app == PLATFORM_APP {
                 return Err(PolicyError::AppName(app.clone()));
             }
             match trusted.codes.len() + trusted.signers.len() {

@@ -72,7 +72,6 @@ impl ContractModule {
     fn call<T: BorshDeserialize>(
         &self,
         request: &impl BorshSerialize,
-
         max_fuel: u64,
     ) -> Result<T, SandboxError> {
         // Resolved input states have no total size limit, so measure before copying them.

@@ -14,6 +14,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, PublicKey, SecureHash, Signature, SignatureError};
 use quorate_ledger::canonical::encode;
 use quorate_ledger::contract_abi::ContractDescription;
+use quorate_ledger::contract_policy::PLATFORM_APP;
 use quorate_ledger::limits::MAX_TYPE_NAME_BYTES;
 
 use crate::sandbox::{ABI_VERSION, ModuleKind};
@@ -329,7 +330,7 @@ pub fn check_name(name: &str) -> Result<(), PackageError> {
     let is_valid = name.len() <= MAX_NAME_BYTES
         && name.starts_with(|c: char| c.is_ascii_lowercase())
         && name.bytes().all(|c| matches!(c, b'a'..=b'z' | b'0'..=b'9'))
-        && name != "quorate";
+        && name != PLATFORM_APP;
     if !is_valid {
         return Err(PackageError::InvalidName(shorten(name)));
     }

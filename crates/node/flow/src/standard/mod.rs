@@ -14,6 +14,9 @@
 //!
 //! [`StandardApp`] is installed on every node. It provides notary changes, contract upgrades, the
 //! system flows and the responder of a validating notary.
+//!
+//! A package can use the functions in the table, [`parties_of`], and the flows [`ChangeNotary`] and
+//! [`UpgradeContract`]. The other functions and flows exist only in a native build.
 
 mod backchain;
 mod contract_upgrade;
