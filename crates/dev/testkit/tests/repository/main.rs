@@ -21,7 +21,9 @@ fn workspace_root() -> PathBuf {
 /// Returns the directory of every workspace crate, keyed by its package name without `quorate-`.
 fn crate_dirs() -> BTreeMap<String, PathBuf> {
     let mut found = BTreeMap::new();
-    let mut dirs = Vec::from(["crates", "apps", "examples"].map(|dir| workspace_root().join(dir)));
+    let mut dirs = Vec::from(
+        ["crates", "apps", "examples", "tests/apps"].map(|dir| workspace_root().join(dir)),
+    );
     while let Some(dir) = dirs.pop() {
         if let Ok(manifest) = fs::read_to_string(dir.join("Cargo.toml")) {
             let (_, rest) = manifest.split_once("name = \"").unwrap();
