@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(3);
 pub(crate) struct AppSet {
     pub(crate) applications: Arc<Applications>,
     loaded: LoadedPackages,
-    /// The stored packages that are left out.
+    /// The stored packages that are left out, or that reject their settings.
     failures: Vec<RejectedPackage>,
 }
 
@@ -102,7 +102,11 @@ impl AppLoader {
             }
         }
         let (linked, store) = (self.linked.clone(), store.clone());
-        let combine = move || AppSet::combine(&linked, &catalog, &store, loaded, failures);
+        let configuration = self.configuration.clone();
+        let combine = move || {
+            let set = AppSet::combine(&linked, &catalog, &store, loaded, failures);
+            set.map(|set| set.report_invalid_settings(&configuration))
+        };
         let set = blocking("load applications", combine).await??;
         *lock(&self.latest) = set.clone();
         Ok(set)
@@ -255,6 +259,25 @@ impl AppLoader {
 }
 
 impl AppSet {
+    /// Invalid settings must not stop the node. They may be meant for the next version, and a
+    /// retirement or another instance can change the current version at any time.
+    fn report_invalid_settings(mut self, configuration: &NodeConfiguration) -> Self {
+        for app in self.applications.current() {
+            let file = format!("the settings of {} {}", app.name(), app.version());
+            let package = app.package();
+            if let Err(error) = configuration.check_app_settings(&[app]) {
+                let reason = error_chain(&error);
+                tracing::error!(reason, "flows that read {file} may fail");
+                self.failures.push(RejectedPackage {
+                    file,
+                    package,
+                    reason,
+                });
+            }
+        }
+        self
+    }
+
     /// Leaves out packages that conflict with the binary, which may have changed since their
     /// installation.
     fn combine(

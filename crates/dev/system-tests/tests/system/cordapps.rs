@@ -160,6 +160,68 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
     network.finish().await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: compiles the notes application"]
+async fn manual_standby_still_waits_after_an_installation() -> Result<()> {
+    let (app, instances) = (notes(1), ["", "whenHeld = MANUAL"]);
+    let mut network = network_of(Engine::Postgres, NodeSpec::hot_cold("PartyB", &instances))?;
+    network.start().await?;
+    network.node("PartyB-2").signal(Signal::STOP)?;
+    let active = network.node("PartyB-1");
+    app.write_to(active.directory.join("cordapps"));
+    wait_for_version(&active.client().await?, 1).await?;
+    active.signal(Signal::TERM)?;
+    active.wait_for_exit().await?;
+
+    let standby = network.node("PartyB-2");
+    standby.signal(Signal::CONT)?;
+    let is_waiting = within(TIMEOUT, "the standby asks for a promotion", async || {
+        ensure_contains(&standby.readiness().await?.1.to_string(), &["node promote"])
+    });
+    is_waiting.await?;
+    standby.run(&["promote"])?;
+    standby.wait_until_active().await?;
+    assert_eq!(write(&standby.client().await?, "promoted").await?, 1);
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: compiles the notes application"]
+async fn graceful_shutdown_outlasts_a_retirement() -> Result<()> {
+    let mut network = network_of(Engine::Sqlite, NodeSpec::single("PartyA"))?;
+    let node = network.node("PartyA");
+    notes(1).write_to(node.directory.join("cordapps"));
+    node.start().await?;
+    let client = node.client().await?;
+    client
+        .start_flow("notes.Await", json!({ "text": "never" }))
+        .await?;
+    client.graceful_shutdown(true).await?;
+    app_command(node, RPC_USER, &["retire", "notes", "1"])?;
+    let flow = client.flows().await?.remove(0).flow_id;
+    // The node may exit before it responds.
+    tokio::spawn(async move { client.kill_flow(flow).await });
+    assert!(node.wait_for_exit().await?.success());
+    network.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: compiles the notes application"]
+async fn node_starts_with_settings_for_later_versions() -> Result<()> {
+    let mut network = network_of(Engine::Sqlite, NodeSpec::single("PartyA"))?;
+    let node = network.node("PartyA");
+    notes(1).write_to(node.directory.join("cordapps"));
+    node.start().await?;
+    node.kill()?;
+    let settings = "apps { notes.size = 1, cash.size = 1 }, cordapps.replaceBuiltIn = [cash]";
+    node.configure(&format!("{}\n{settings}", node.configuration))?;
+    node.start().await?;
+    let client = node.client().await?;
+    wait_for_rejection(&client, "apps.notes is invalid").await?;
+    assert_eq!(write(&client, "still available").await?, 1);
+    network.finish().await
+}
+
 /// Only the first instance ever has the files. It is killed after the upgrade.
 async fn upgrade_and_fail_over(engine: Engine, bank: NodeSpec) -> Result<()> {
     let (first, second, mode) = (notes(1), notes(2), bank.mode);
@@ -379,7 +441,7 @@ async fn retirement_is_audited_and_survives_a_restore() -> Result<()> {
     }
     ensure_contains(
         &app_command(node, RPC_USER, &["retire", "notes", "2"])?,
-        &["New flows use version 1"],
+        &["New flows use version 1", "version 2 cannot be spent"],
     )?;
     assert_eq!(write(&client, "go").await?, 1);
     assert_eq!(running.result(TIMEOUT).await?, 2);

@@ -12,7 +12,7 @@ use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Shutdown, ShutdownReason};
 use quorate_storage::{CommitError, NewAttachment, Topic, UnitOfWork, Writer};
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::stopping_error;
@@ -52,6 +52,8 @@ pub(crate) struct ActiveOperations {
     pub(crate) audit: Option<Arc<RpcAudit>>,
     /// The signal through which an RPC call shuts down the whole process.
     pub(crate) shutdown: Shutdown,
+    /// Whether the process exits once all flows have finished.
+    pub(crate) stop_when_drained: watch::Sender<bool>,
 }
 
 impl ActiveOperations {
@@ -187,7 +189,7 @@ impl ActiveOperations {
 
     /// Shuts this instance down once the flows of all instances have finished, unless draining mode
     /// is turned off first.
-    async fn stop_when_drained(self) {
+    pub(crate) async fn stop_when_drained(self) {
         let (mut draining, mut logged) = (self.cluster.draining(), None);
         let mut is_cancelled = false;
         loop {
@@ -198,7 +200,7 @@ impl ActiveOperations {
                 break;
             }
             if is_cancelled {
-                self.flows.stop_when_drained().send_replace(false);
+                self.stop_when_drained.send_replace(false);
                 tracing::info!("draining mode was turned off, so the shutdown is cancelled");
                 return;
             }
@@ -560,7 +562,7 @@ impl Operations<Caller> for ActiveOperations {
 
     async fn diagnostics(&self, _: &Caller) -> RpcResult<api::Diagnostics> {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
-        diagnostics.stops_when_drained = *self.flows.stop_when_drained().borrow();
+        diagnostics.stops_when_drained = *self.stop_when_drained.borrow();
         let counts = self.cluster.counts().await.map_err(store_error)?;
         for (status, count) in counts {
             let state = to_api_flow_state(status);
@@ -599,7 +601,7 @@ impl Operations<Caller> for ActiveOperations {
             return Ok(());
         }
         self.set_flows_draining_mode(caller, true).await?;
-        self.flows.stop_when_drained().send_replace(true);
+        self.stop_when_drained.send_replace(true);
         self.flows
             .tasks()
             .spawn("drain", self.clone().stop_when_drained());

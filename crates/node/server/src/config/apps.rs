@@ -20,13 +20,16 @@ pub enum AppSettingsError {
 
 impl NodeConfiguration {
     /// Checks that each of the `installed` applications accepts its entry of the `apps` section. Other
-    /// entries are allowed, because their packages may be installed later.
+    /// entries are allowed, because their packages may be installed later. The entry of an application
+    /// in `cordapps.replaceBuiltIn` belongs to its package.
     ///
     /// # Errors
     /// Returns the problem of the first entry that has one.
     pub fn check_app_settings(&self, installed: &[Arc<dyn App>]) -> Result<(), AppSettingsError> {
         for (name, settings) in &self.app_settings {
             let named = installed.iter().filter(|app| app.name() == name);
+            let is_replaced = self.cordapps.replace_built_in.contains(name);
+            let named = named.filter(|app| app.package().is_some() || !is_replaced);
             if let Some(app) = named.max_by_key(|app| app.version()) {
                 app.check_settings(settings)
                     .map_err(|source| AppSettingsError::Invalid(name.clone(), source))?;

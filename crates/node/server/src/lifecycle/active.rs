@@ -217,11 +217,10 @@ impl<'a> ActiveNode<'a> {
             host,
             audit,
             shutdown: tasks.shutdown().root(),
+            stop_when_drained: prepared.stop_when_drained.clone(),
         });
-        let (retired, is_stopping) = (
-            operations.app_retired.clone(),
-            flows.stop_when_drained().subscribe(),
-        );
+        let resumed_stop =
+            (prepared.stop_when_drained.borrow()).then(|| ActiveOperations::clone(&operations));
         let status = ServiceStatus {
             services: services.clone(),
             cluster: Arc::clone(&operations.cluster),
@@ -235,12 +234,16 @@ impl<'a> ActiveNode<'a> {
             keys: KeyHealth::start(&prepared.p2p_keys(), &prepared.clock, &services.core),
             notary_worker: startup.notary_worker.get().map(|it| it.status()),
             draining: draining_rx,
-            apps_changed: app_watcher.spawn(retired, is_stopping, &services.core),
+            apps_changed: app_watcher.spawn(operations.app_retired.clone(), &services.core),
         };
         let granted = writer.partitions();
         let api = &services.api;
         let mut ownership = Ownership::new(startup, operations, settings, router.clone(), api, p2p);
         ownership.adopt(granted).await?;
+        // The flows count as unfinished only after their adoption.
+        if let Some(operations) = resumed_stop {
+            services.core.spawn("drain", operations.stop_when_drained());
+        }
         Ok(Self {
             messaging,
             router,

@@ -31,7 +31,6 @@ pub(super) async fn open(
     loader.load(store).await?;
     loop {
         let applications = loader.switch();
-        configuration.check_app_settings(&applications.current())?;
         let store = store.with_schemas(applications.schemas.clone())?;
         let Err(error) = prepare_schema(configuration, &store).await else {
             return Ok((store, applications));
@@ -126,7 +125,7 @@ impl AppWatcher {
             settings: writer.changes(Topic::Settings),
             interval: configuration.cordapps.poll_interval,
         };
-        match watcher.poll(true).await {
+        match watcher.poll().await {
             // The polling task repeats the attempt and logs the error.
             Err(NodeError::Commit(CommitError::Rejected(_))) => {}
             polled => polled?,
@@ -140,15 +139,8 @@ impl AppWatcher {
     }
 
     /// Spawns the polling task. The result is notified once, when new applications are loaded.
-    ///
-    /// `wake` makes it poll at once. It installs nothing while `is_stopping`, because the next term
-    /// would forget the request to stop.
-    pub(super) fn spawn(
-        mut self,
-        wake: Arc<Notify>,
-        is_stopping: watch::Receiver<bool>,
-        tasks: &Tasks,
-    ) -> Arc<Notify> {
+    /// `wake` makes it poll at once.
+    pub(super) fn spawn(mut self, wake: Arc<Notify>, tasks: &Tasks) -> Arc<Notify> {
         let changed = Arc::new(Notify::new());
         let (signal, shutdown) = (Arc::clone(&changed), tasks.shutdown().clone());
         let watch = async move {
@@ -158,8 +150,7 @@ impl AppWatcher {
                     () = wake.notified() => {}
                     Ok(()) = self.settings.changed() => {}
                 }
-                let installs = !*is_stopping.borrow();
-                match self.poll(installs).await {
+                match self.poll().await {
                     Err(NodeError::AppsChanged) => return signal.notify_one(),
                     Err(error) if !error.can_clear() => {
                         let error = error_chain(&error);
@@ -176,12 +167,9 @@ impl AppWatcher {
         changed
     }
 
-    async fn poll(&self, installs: bool) -> Result<(), NodeError> {
-        let mut installed = Ok(());
-        if installs {
-            let prepare = |store| self.prepare_database(store);
-            installed = Box::pin(self.loader.install(&self.store, &self.writer, prepare)).await;
-        }
+    async fn poll(&self) -> Result<(), NodeError> {
+        let prepare = |store| self.prepare_database(store);
+        let installed = Box::pin(self.loader.install(&self.store, &self.writer, prepare)).await;
         // Check after a failure too, because other instances may be waiting for this one to switch.
         check(&self.loader, &self.store, &self.running).await?;
         installed

@@ -120,6 +120,7 @@ impl Node {
         let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
         let started_at = Timestamp::from_micros(clock.now_micros());
         let app_loader = AppLoader::new(&configuration, &options.apps)?;
+        configuration.check_app_settings(&options.apps)?;
         let (configuration, keys, bridge_link, (rpc_tls, rpc_tls_expiry), map) = {
             let clock = clock.clone();
             blocking("read keys and network map", move || {
@@ -231,6 +232,7 @@ impl Node {
         let node = Self {
             prepared: PreparedNode {
                 pause_flows: AtomicBool::new(configuration.pause_all_flows),
+                stop_when_drained: tokio::sync::watch::Sender::new(false),
                 configuration,
                 keys,
                 bridge_link,

@@ -75,6 +75,9 @@ pub(crate) struct PreparedNode {
     /// paused only the first time this process becomes active, because an operator may have resumed
     /// some of them since.
     pub(crate) pause_flows: AtomicBool,
+    /// Whether the process exits once all flows have finished. The request outlasts a switch to
+    /// other applications, and ends when the instance becomes a standby.
+    pub(super) stop_when_drained: watch::Sender<bool>,
 }
 
 impl PreparedNode {

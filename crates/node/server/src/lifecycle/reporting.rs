@@ -139,7 +139,7 @@ impl Reporter {
         if *status.draining.borrow() {
             report = report.with_detail("draining", true);
         }
-        if *status.flows.stop_when_drained().borrow() {
+        if *prepared.stop_when_drained.borrow() {
             report = report.with_detail("stopsWhenDrained", true);
         }
         self.publish(report);

@@ -30,7 +30,7 @@ use super::quarantine::{CHECK_INTERVAL, CHECK_TIMEOUT};
 use super::renewal::renew_until_lost;
 use super::reporting::{LifecycleEvent, READINESS_INTERVAL, Reporter};
 use super::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
-use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, poll_interval};
+use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
 use super::startup::STOP_TIMEOUT;
 use crate::api::read_only::ReadOnlyOperations;
 use crate::config::{Mode, MutualExclusion};
@@ -144,14 +144,15 @@ async fn run_roles(
     membership: &mut Membership,
     on_event: &mut impl FnMut(LifecycleEvent),
 ) -> Result<(), NodeError> {
-    let mut held = None;
+    let (mut held, mut standby) = (None, StandbyState::default());
     loop {
         let roles = Roles {
             prepared,
             reporter,
             tasks,
         };
-        held = match roles.alternate(membership, held, on_event).await {
+        let exit = roles.alternate(membership, held, &mut standby, on_event);
+        held = match exit.await {
             Ok(Exit::Shutdown) => return Ok(()),
             Ok(Exit::Reload(held)) => Some(held),
             Err(NodeError::AppsChanged) => None,
@@ -238,6 +239,7 @@ impl Roles<'_> {
         &self,
         membership: &mut Membership,
         held: Option<Fence>,
+        standby: &mut StandbyState,
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Exit, NodeError> {
         let (configuration, shutdown) = (&self.prepared.configuration, self.tasks.shutdown());
@@ -245,7 +247,6 @@ impl Roles<'_> {
             return Err(NodeError::PauseInHotHot);
         }
         let exits_when_lost = configuration.mutual_exclusion.exits_when_lost();
-        let mut released = None;
         let mut next = match held {
             Some(held) => self.next_term(membership, &held).await,
             None => None,
@@ -253,23 +254,27 @@ impl Roles<'_> {
         loop {
             if next.is_none() {
                 self.prepared.app_loader.stop_scanning();
-                let standby =
-                    Standby::new(self.prepared, self.reporter, membership, released.take());
+                self.prepared.stop_when_drained.send_replace(false);
+                let standby = Standby::new(self.prepared, self.reporter, membership, standby);
                 next = standby.wait_for_lease(shutdown, on_event).await?;
             }
             let Some(fence) = next.take() else {
                 return Ok(Exit::Shutdown);
             };
-            let backoff = |delay, failure| ReleasedLease {
-                generation: fence.generation(),
-                until: Instant::now() + delay,
-                failure,
+            *standby = StandbyState::default();
+            let backoff = |delay, failure| {
+                let released = ReleasedLease {
+                    generation: fence.generation(),
+                    until: Instant::now() + delay,
+                    failure,
+                };
+                StandbyState::after(released, &configuration.mutual_exclusion)
             };
             if let Some(reset) = self.reset_worker(&fence).await {
                 if let Err(failure) = reset {
                     let reason = failure.message_with_code();
                     tracing::warn!(reason, "cannot reset the worker's database; retrying");
-                    released = Some(backoff(FAILURE_BACKOFF, Some(Arc::new(failure))));
+                    *standby = backoff(FAILURE_BACKOFF, Some(Arc::new(failure)));
                 }
                 continue;
             }
@@ -279,13 +284,13 @@ impl Roles<'_> {
                 StopReason::Placement if fence.is_shared() => "it is drained".into(),
                 StopReason::Placement => "it is drained, or another instance is preferred".into(),
                 StopReason::HandOver => {
-                    released = Some(backoff(HANDOVER_BACKOFF, None));
+                    *standby = backoff(HANDOVER_BACKOFF, None);
                     "an operator requested a handover".into()
                 }
                 // After an outage, the standby finds out whether the lease was really lost.
                 StopReason::Failed(failure) if !exits_when_lost || failure.is_outage() => {
                     let reason = error_chain(failure.as_ref());
-                    released = Some(backoff(FAILURE_BACKOFF, Some(failure)));
+                    *standby = backoff(FAILURE_BACKOFF, Some(failure));
                     reason
                 }
                 StopReason::Failed(failure) => {
@@ -457,7 +462,7 @@ impl Roles<'_> {
         let (mut addresses, mut partitions) =
             (active.ownership.addresses(), status.flows.partitions());
         let mut draining = status.draining.clone();
-        let mut stop_when_drained = status.flows.stop_when_drained().subscribe();
+        let mut stop_when_drained = prepared.stop_when_drained.subscribe();
         let mut placing = pin!(follow_placement(
             &prepared.configuration.mutual_exclusion,
             fence,

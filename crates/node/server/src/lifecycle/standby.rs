@@ -76,21 +76,39 @@ enum Poll {
     BackingOff,
 }
 
-/// One period in which an instance is a standby.
+/// What restricts a takeover during one standby period. It outlasts a switch to other applications.
+#[derive(Default)]
+pub(super) struct StandbyState {
+    released: Option<ReleasedLease>,
+    /// The generation that this instance gave up during an outage, if losing it ends the process.
+    interrupted: Option<u64>,
+    reported_generation: Option<u64>,
+}
+
+impl StandbyState {
+    /// Returns the state of an instance that has just stepped down.
+    pub(super) fn after(released: ReleasedLease, settings: &MutualExclusion) -> Self {
+        let is_interrupted = released.failure.is_some() && settings.exits_when_lost();
+        Self {
+            interrupted: is_interrupted.then_some(released.generation),
+            released: Some(released),
+            reported_generation: None,
+        }
+    }
+}
+
+/// An instance that is a standby, with one set of applications.
 pub(super) struct Standby<'a> {
     prepared: &'a PreparedNode,
     settings: &'a MutualExclusion,
     reporter: &'a Reporter,
     membership: &'a mut Membership,
-    released: Option<ReleasedLease>,
-    /// The generation that this instance gave up during an outage, if losing it ends the process.
-    interrupted: Option<u64>,
+    state: &'a mut StandbyState,
     /// When the databases last passed their checks.
     checked_at: Option<Instant>,
     heartbeat_at: Option<Instant>,
     /// Since when the lease has been left to a better standby.
     deferring_since: Option<Instant>,
-    reported_generation: Option<u64>,
 }
 
 impl<'a> Standby<'a> {
@@ -98,23 +116,17 @@ impl<'a> Standby<'a> {
         prepared: &'a PreparedNode,
         reporter: &'a Reporter,
         membership: &'a mut Membership,
-        released: Option<ReleasedLease>,
+        state: &'a mut StandbyState,
     ) -> Self {
-        let settings = &prepared.configuration.mutual_exclusion;
-        let interrupted = (released.as_ref())
-            .filter(|released| released.failure.is_some() && settings.exits_when_lost())
-            .map(|released| released.generation);
         Self {
             prepared,
-            settings,
+            settings: &prepared.configuration.mutual_exclusion,
             reporter,
             membership,
-            released,
-            interrupted,
+            state,
             checked_at: None,
             heartbeat_at: None,
             deferring_since: None,
-            reported_generation: None,
         }
     }
 
@@ -126,7 +138,8 @@ impl<'a> Standby<'a> {
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Option<Fence>, NodeError> {
         let reporter = self.reporter;
-        if let Some(failure) = self.released.as_ref().and_then(|it| it.failure.as_ref()) {
+        let released = self.state.released.as_ref();
+        if let Some(failure) = released.and_then(|it| it.failure.as_ref()) {
             reporter.publish_failure("standby", failure);
         }
         let interval = poll_interval(self.settings);
@@ -146,7 +159,7 @@ impl<'a> Standby<'a> {
             } else if last_failure.take().is_some() {
                 tracing::info!("the standby's failure has cleared");
                 // Report the lease holder again after the failure. No holder has generation 0.
-                self.reported_generation = self.reported_generation.map(|_| 0);
+                self.state.reported_generation = self.state.reported_generation.map(|_| 0);
             }
             let delay = match polled {
                 Ok(Poll::Acquired(fence)) => return Ok(Some(fence)),
@@ -164,7 +177,7 @@ impl<'a> Standby<'a> {
                 }
                 Ok(Poll::BackingOff) => {
                     let report = reporter.report(false, "standby");
-                    reporter.publish(match &self.released {
+                    reporter.publish(match &self.state.released {
                         Some(released) => released.annotate(report),
                         None => report,
                     });
@@ -172,7 +185,7 @@ impl<'a> Standby<'a> {
                 }
                 Err(error) if error.is_quarantine() => {
                     // The recovery will take the lease, which is no reason to exit.
-                    self.interrupted = None;
+                    self.state.interrupted = None;
                     last_failure = Some(error.message_with_code());
                     reporter.publish_quarantine(error, on_event);
                     POLL_INTERVAL
@@ -253,14 +266,14 @@ impl<'a> Standby<'a> {
         match prepared.verify_databases().await {
             Err(error) if error.is_quarantine() && self.may_reset().await? => {
                 // The reset takes a new lease term, which is no reason to exit.
-                self.interrupted = None;
+                self.state.interrupted = None;
             }
             verified => verified?,
         }
         if let Some(spent) = prepared.spent_states() {
             spent.check_bound().await?;
         }
-        if let Some(generation) = self.interrupted {
+        if let Some(generation) = self.state.interrupted {
             self.check_not_taken(generation).await?;
         }
         if let Some(check) = ReplicationCheck::new(prepared) {
@@ -307,16 +320,16 @@ impl<'a> Standby<'a> {
     /// Returns whether this instance still leaves the lease that it released to others. An
     /// exclusive lease needs that only until another instance has taken it.
     async fn is_backing_off(&mut self) -> Result<bool, NodeError> {
-        let Some(released) = &self.released else {
+        let Some(released) = &self.state.released else {
             return Ok(false);
         };
         let latest = lease::current(&self.prepared.store, LEASE_RESOURCE).await?;
         let is_free = self.settings.mode == Mode::HotHot
             || latest.is_some_and(|lease| lease.generation == released.generation);
         if !is_free || Instant::now() >= released.until {
-            self.released = None;
+            self.state.released = None;
         }
-        Ok(self.released.is_some())
+        Ok(self.state.released.is_some())
     }
 
     /// Returns `None` if this instance should try to acquire the lease now.
@@ -332,7 +345,7 @@ impl<'a> Standby<'a> {
         // In manual mode, an instance that has been a standby waits even after a release.
         if self.waits_for_promotion()
             && let Some(Member { lease, expires_in }) = latest
-            && (self.reported_generation.is_some() || !lease.released)
+            && (self.state.reported_generation.is_some() || !lease.released)
         {
             let expires_in = if lease.released {
                 Duration::ZERO
@@ -379,7 +392,7 @@ impl<'a> Standby<'a> {
             report = report.with_detail(FAILURE_KEY, reason);
         }
         self.reporter.publish(report);
-        if self.reported_generation.replace(lease.generation) == Some(lease.generation) {
+        if self.state.reported_generation.replace(lease.generation) == Some(lease.generation) {
             return Ok(());
         }
         if self.settings.when_held == WhenHeld::Exit {

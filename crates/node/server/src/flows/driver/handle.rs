@@ -123,7 +123,6 @@ pub(crate) struct DriverHandle {
     running: watch::Receiver<usize>,
     restoration: watch::Receiver<Restoration>,
     partitions: watch::Receiver<PartitionSet>,
-    stop_when_drained: watch::Sender<bool>,
     tasks: Tasks,
 }
 
@@ -374,12 +373,6 @@ impl DriverHandle {
     pub(crate) fn running(&self) -> watch::Receiver<usize> {
         self.running.clone()
     }
-
-    /// Returns the flag that shows whether the node will stop once all flows have finished. The
-    /// shutdown operation sets it, and status reports show it to operators.
-    pub(crate) fn stop_when_drained(&self) -> &watch::Sender<bool> {
-        &self.stop_when_drained
-    }
 }
 
 /// The receiving end of the channel from [`DriverHandle`] to the [`FlowDriver`](super::FlowDriver).
@@ -409,7 +402,6 @@ pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, Co
         running: running_watch,
         restoration: restoration.subscribe(),
         partitions: partitions.subscribe(),
-        stop_when_drained: watch::Sender::new(false),
         tasks: tasks.clone(),
     };
     let channel = CommandChannel {
