@@ -3,11 +3,12 @@
 //! In WebAssembly, the files in `guest/` replace the crate's `context` and `standard` modules.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::task::{self, Poll, Waker};
 
 pub use quorate_guest::export;
 use quorate_ledger::canonical::encode;
+use quorate_ledger::schema::MappedSchema;
 
 use crate::abi::{Call, Description, Input, Json, SessionHandle, Start, Step};
 use crate::context::{CALL, Context, PROGRESS, RESPONSE, Session};
@@ -25,15 +26,19 @@ pub fn run_contracts(app: &impl App, input: &[u8]) -> Vec<u8> {
 
 /// Handles a call of the flow module. Static dispatch keeps the contracts out of that module.
 pub fn run_flows(app: &impl App, input: &[u8]) -> Vec<u8> {
-    let registry = || {
+    // The node reuses one instance for all calls outside flows.
+    static REGISTRY: OnceLock<FlowRegistry> = OnceLock::new();
+    static SCHEMAS: OnceLock<Vec<MappedSchema>> = OnceLock::new();
+    let register = || {
         let mut registry = FlowRegistry::new();
         let installed = registry.install_version(app, false);
         installed.expect("an application must register each name once");
         registry
     };
+    let registry = || REGISTRY.get_or_init(register);
     match borsh::from_slice(input).expect("the node follows the ABI") {
-        Input::Describe => encode(&describe(app, &registry())),
-        Input::Start(start) => advance(create(&registry(), start)),
+        Input::Describe => encode(&describe(app, registry())),
+        Input::Start(start) => advance(create(registry(), start)),
         Input::Resume(response) => {
             RESPONSE.set(Some(response));
             advance(FLOW.take().expect("the node resumes only a suspended flow"))
@@ -47,7 +52,8 @@ pub fn run_flows(app: &impl App, input: &[u8]) -> Vec<u8> {
         Input::ReadState(state) => encode(&Json(app.read_state(&state))),
         Input::ReadHolding(state) => encode(&app.read_holding(&state)),
         Input::MapState(schema, state) => {
-            let row = app.schemas()[schema as usize].map.apply(&state);
+            let schemas = SCHEMAS.get_or_init(|| app.schemas());
+            let row = schemas[schema as usize].map.apply(&state);
             encode(&row.expect("cannot map the state"))
         }
     }

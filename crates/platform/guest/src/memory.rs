@@ -7,15 +7,20 @@ use std::ptr::null_mut;
 
 /// The smallest block size, which is also the alignment of every block.
 const MIN_BLOCK_BYTES: usize = 8;
-const MAX_BLOCK_BYTES: usize = 1024;
+const MAX_BLOCK_BYTES: usize = 16 << 10;
 const SIZE_CLASSES: usize = MAX_BLOCK_BYTES.ilog2() as usize + 1;
-const CHUNK: Layout = Layout::new::<[u64; 2048]>();
+const CHUNK_WORDS: usize = (60 << 10) / size_of::<u64>();
+const CHUNK: Layout = Layout::new::<[u64; CHUNK_WORDS]>();
+
+/// Part of the initial memory, so that a typical call needs no more. To grow a guest's memory, the
+/// node has to copy all of it.
+static mut FIRST_CHUNK: [u64; CHUNK_WORDS] = [0; CHUNK_WORDS];
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator {
     free: [const { Cell::new(null_mut()) }; SIZE_CLASSES],
-    chunk: Cell::new(null_mut()),
-    unused: Cell::new(0),
+    chunk: Cell::new((&raw mut FIRST_CHUNK).cast()),
+    unused: Cell::new(CHUNK.size()),
 };
 
 /// Segregated free lists for small blocks. The standard allocator serves all other requests.
