@@ -79,7 +79,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let notary_signs = cash::issue_command(&token(&notary_party));
     let missing_state = StateRef::new(own.id(), 1);
     let gift = coin(&forger, &victim, 100);
-    let unknown_contract = TransactionState {
+    let imitation = TransactionState {
         contract: ContractRef {
             name: "forger.Paper".to_owned(),
             code: SecureHash::ZERO,
@@ -113,6 +113,10 @@ async fn forged_transactions_are_rejected_and_not_stored() {
             .add_command(debtor_signs.clone())
             .add_attachment(file),
     );
+    let unknown_contract = TransactionState {
+        state_type: "forger.Paper.State".to_owned(),
+        ..imitation.clone()
+    };
     for (forged, reason) in [
         (with_file, "lacks the signatures"),
         (forger_notary_spend, "is not a notary of the network"),
@@ -126,8 +130,12 @@ async fn forged_transactions_are_rejected_and_not_stored() {
         ),
         (spend(missing_state, gift.clone()), "unknown states"),
         (
-            issuance(unknown_contract, forger_signs),
+            issuance(unknown_contract, forger_signs.clone()),
             "forger.Paper is not installed on this node",
+        ),
+        (
+            issuance(imitation, forger_signs),
+            "forger.Paper cannot have a state of type cash.Cash.State",
         ),
         (spend(moved_coin, gift), not_notarised.as_str()),
     ] {
