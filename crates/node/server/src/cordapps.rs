@@ -52,26 +52,26 @@ struct Scan {
 /// Loads and installs the packages of one process. All methods are cancellation-safe.
 pub(crate) struct AppLoader {
     configuration: NodeConfiguration,
-    linked: Vec<Arc<dyn App>>,
+    built_in: Vec<Arc<dyn App>>,
     latest: Mutex<AppSet>,
     running: Mutex<AppSet>,
     scan: Mutex<Scan>,
 }
 
 impl AppLoader {
-    /// Creates a loader that has only the applications that are `linked` into the binary.
+    /// Creates a loader that has only the applications that are built in.
     pub(crate) fn new(
         configuration: &NodeConfiguration,
-        linked: &[Arc<dyn App>],
+        built_in: &[Arc<dyn App>],
     ) -> Result<Arc<Self>, NodeError> {
         let set = AppSet {
-            applications: Arc::new(Applications::install(linked)?),
+            applications: Arc::new(Applications::install(built_in)?),
             loaded: LoadedPackages::new(),
             failures: Vec::new(),
         };
         Ok(Arc::new(Self {
             configuration: configuration.clone(),
-            linked: linked.to_vec(),
+            built_in: built_in.to_vec(),
             latest: Mutex::new(set.clone()),
             running: Mutex::new(set),
             scan: Mutex::default(),
@@ -101,10 +101,10 @@ impl AppLoader {
                 Err(refusal) => failures.push(load_failure(entry, &refusal)),
             }
         }
-        let (linked, store) = (self.linked.clone(), store.clone());
+        let (built_in, store) = (self.built_in.clone(), store.clone());
         let configuration = self.configuration.clone();
         let combine = move || {
-            let set = AppSet::combine(&linked, &catalog, &store, loaded, failures);
+            let set = AppSet::combine(&built_in, &catalog, &store, loaded, failures);
             set.map(|set| set.report_invalid_settings(&configuration))
         };
         let set = blocking("load applications", combine).await??;
@@ -192,7 +192,7 @@ impl AppLoader {
         let (set, files) = (self.load(store).await?, self.files().await?);
         let (plan, _) = self.admit(set, store, files, |_| async { Ok(()) }).await?;
         Ok(Applications::with_packages(
-            &self.linked,
+            &self.built_in,
             &plan.catalog,
             &plan.loaded,
         )?)
@@ -232,7 +232,7 @@ impl AppLoader {
                 continue;
             }
             let (this, before) = (Arc::clone(self), plan.clone());
-            let add = move || before.add(read?, &this.linked, &this.configuration);
+            let add = move || before.add(read?, &this.built_in, &this.configuration);
             let admitted = async {
                 let next = blocking("validate a package", add).await??;
                 prepare(store.with_schemas(next.schemas.clone())?).await?;
@@ -281,14 +281,14 @@ impl AppSet {
     /// Leaves out packages that conflict with the binary, which may have changed since their
     /// installation.
     fn combine(
-        linked: &[Arc<dyn App>],
+        built_in: &[Arc<dyn App>],
         catalog: &Catalog,
         store: &Store,
         mut loaded: LoadedPackages,
         mut failures: Vec<RejectedPackage>,
     ) -> Result<Self, NodeError> {
         let check = |loaded: &LoadedPackages| {
-            let applications = Applications::with_packages(linked, catalog, loaded)?;
+            let applications = Applications::with_packages(built_in, catalog, loaded)?;
             store.with_schemas(applications.schemas.clone())?;
             Ok::<_, Refusal>(applications)
         };
@@ -301,7 +301,7 @@ impl AppSet {
                     failures.push(load_failure(entry, &refusal));
                 }
             }
-            Applications::with_packages(linked, catalog, &loaded)
+            Applications::with_packages(built_in, catalog, &loaded)
         });
         Ok(Self {
             applications: Arc::new(applications?),
@@ -352,7 +352,7 @@ pub async fn has_package(store: &Store, name: &str) -> Result<bool, NodeError> {
 
 /// The application schemas that a node needs.
 pub struct RequiredSchemas {
-    /// The schemas of the linked applications, the stored packages and the acceptable files.
+    /// The schemas of the built-in applications, the stored packages and the acceptable files.
     pub schemas: Vec<MappedSchema>,
     /// Whether any of those files is not installed yet.
     pub has_new_packages: bool,
@@ -360,14 +360,14 @@ pub struct RequiredSchemas {
     pub rejected: Vec<RejectedPackage>,
 }
 
-/// Determines the schemas for a migration command, without writing anything. `linked` are the
+/// Determines the schemas for a migration command, without writing anything. `built_in` are the
 /// applications that the node takes from the binary.
 pub async fn required_schemas(
     configuration: &NodeConfiguration,
-    linked: &[Arc<dyn App>],
+    built_in: &[Arc<dyn App>],
     store: &Store,
 ) -> Result<RequiredSchemas, NodeError> {
-    let loader = AppLoader::new(configuration, linked)?;
+    let loader = AppLoader::new(configuration, built_in)?;
     let (set, files) = (loader.load(store).await?, loader.files().await?);
     let failures = set.failures.clone();
     // A file that contradicts the applied migrations must not prevent the others.

@@ -105,11 +105,11 @@ impl Plan {
         }
     }
 
-    /// Adds a package if the node can run with it. `linked` are the applications in the binary.
+    /// Adds a package if the node can run with it. `built_in` are the applications in the binary.
     pub(super) fn add(
         mut self,
         package: Package,
-        linked: &[Arc<dyn App>],
+        built_in: &[Arc<dyn App>],
         configuration: &NodeConfiguration,
     ) -> Result<Self, Refusal> {
         let entry = Entry {
@@ -130,7 +130,7 @@ impl Plan {
             Some(newest) if !newest.signers.iter().any(|it| entry.signers.contains(it)) => {
                 return Err(Refusal::OtherSigner(newest.version));
             }
-            None if linked.iter().any(|app| app.name() == entry.name)
+            None if built_in.iter().any(|app| app.name() == entry.name)
                 && !configuration
                     .cordapps
                     .replace_built_in
@@ -147,7 +147,7 @@ impl Plan {
             configuration.check_app_settings(&[loaded.app.clone() as Arc<dyn App>])?;
         }
         self.loaded.insert(entry.package, loaded.clone());
-        let schemas = Applications::with_packages(linked, &self.catalog, &self.loaded)?.schemas;
+        let schemas = Applications::with_packages(built_in, &self.catalog, &self.loaded)?.schemas;
         // The flows of every version query the tables of the newest one.
         for needed in self.schemas.iter().chain(&loaded.app.schemas()) {
             if !schemas.iter().any(|schema| extends(schema, needed)) {

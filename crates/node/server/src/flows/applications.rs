@@ -77,36 +77,36 @@ pub(crate) struct Applications {
     pub retired_codes: BTreeSet<SecureHash>,
     /// The installed packages, including any that could not be loaded.
     pub catalog: Catalog,
-    /// The applications that are linked into the binary, including replaced ones.
-    pub linked: Vec<Arc<dyn App>>,
+    /// The applications that are built in, including replaced ones.
+    pub built_in: Vec<Arc<dyn App>>,
     /// The loaded packages, with higher versions first.
     loaded: Vec<(Entry, LoadedPackage)>,
 }
 
 impl Applications {
-    /// Installs the node's standard flows as an application, followed by `linked`.
-    pub(crate) fn install(linked: &[Arc<dyn App>]) -> Result<Self, AppError> {
-        Self::with_packages(linked, &Catalog::default(), &LoadedPackages::new())
+    /// Installs the node's standard flows as an application, followed by `built_in`.
+    pub(crate) fn install(built_in: &[Arc<dyn App>]) -> Result<Self, AppError> {
+        Self::with_packages(built_in, &Catalog::default(), &LoadedPackages::new())
     }
 
     /// Like [`Self::install`], and adds those packages of `catalog` that are in `loaded`. They
-    /// supersede a linked application of the same name.
+    /// supersede a built-in application of the same name.
     pub(crate) fn with_packages(
-        linked: &[Arc<dyn App>],
+        built_in: &[Arc<dyn App>],
         catalog: &Catalog,
         loaded: &LoadedPackages,
     ) -> Result<Self, AppError> {
         let mut this = Self::default();
         let (mut registry, mut contracts) = (FlowRegistry::new(), ContractRegistry::new());
         let standard: Arc<dyn App> = Arc::new(StandardApp);
-        for app in std::iter::once(&standard).chain(linked) {
+        for app in std::iter::once(&standard).chain(built_in) {
             let is_current = catalog.newest(app.name()).is_none();
             this.add_flows(&mut registry, app.as_ref(), is_current)?;
             add_contracts(&mut contracts, app.as_ref())?;
             if is_current {
                 this.add_schemas(app.as_ref())?;
             }
-            this.linked.push(Arc::clone(app));
+            this.built_in.push(Arc::clone(app));
         }
         let mut registered = BTreeSet::new();
         for entry in catalog.entries().iter().rev() {
@@ -198,13 +198,13 @@ impl Applications {
 
     /// Returns the version of each application that new flows use.
     pub(crate) fn current(&self) -> Vec<Arc<dyn App>> {
-        let linked = self
-            .linked
+        let built_in = self
+            .built_in
             .iter()
             .filter(|app| self.catalog.newest(app.name()).is_none());
         let loaded = self.loaded.iter();
         let loaded = loaded.filter(|(entry, _)| self.catalog.status(entry) == AppStatus::Current);
-        linked
+        built_in
             .cloned()
             .chain(loaded.map(|(_, it)| it.app.clone() as _))
             .collect()
@@ -212,7 +212,7 @@ impl Applications {
 
     /// Lists every version for operators.
     pub(crate) fn list(&self) -> Vec<InstalledApp> {
-        let linked = self.linked.iter().map(|app| InstalledApp {
+        let built_in = self.built_in.iter().map(|app| InstalledApp {
             name: app.name().to_owned(),
             version: app.version(),
             status: match self.catalog.newest(app.name()) {
@@ -231,7 +231,7 @@ impl Applications {
             contract_code: entry.contract_code,
             signers: entry.signers.clone(),
         });
-        linked.chain(loaded).collect()
+        built_in.chain(loaded).collect()
     }
 
     /// Decodes a state into JSON fields. Returns `None` if no installed application recognises the
@@ -262,7 +262,7 @@ impl Applications {
             .find(|(entry, _)| Some(&*entry.name) == owner);
         // The state may come from a counterparty. If application code panics on it, show it without
         // fields.
-        let mut apps = self.linked.iter();
+        let mut apps = self.built_in.iter();
         apps.find_map(|app| catch_unwind(AssertUnwindSafe(|| read(app.as_ref()))).ok()?)
             .or_else(|| read(newest?.1.app.as_ref()))
     }

@@ -44,7 +44,7 @@ impl Compatibility {
             let (identity, channel) = (describe_identity(identity), channel.unwrap_or_default());
             format!("the {kind} notary {identity}{channel}")
         });
-        let linked = applications.linked.iter();
+        let built_in = applications.built_in.iter();
         let schemas = applications.schemas.iter();
         let schemas = schemas.map(|schema| (schema.name.to_owned(), schema.versions.len()));
         Self {
@@ -52,7 +52,7 @@ impl Compatibility {
             mode: prepared.configuration.mode().to_string(),
             identity: describe_identity(keys.legal_identity()),
             notary,
-            apps: linked
+            apps: built_in
                 .map(|app| (app.name().to_owned(), app.version()))
                 .collect(),
             schemas: schemas.collect(),
