@@ -14,11 +14,28 @@ use crate::{ledger_transaction::LedgerTransaction, state::ContractRef, time::Tim
 /// The application name of the node's own flows and contracts. No package can have it.
 pub const PLATFORM_APP: &str = "quorate";
 
+/// Maximum length of a package's application name, in bytes.
+pub const MAX_APP_NAME_BYTES: usize = 24;
+
 /// Maximum number of retired codes in one policy.
 const MAX_RETIRED: usize = 256;
 
 /// Maximum total number of trusted codes and signers in one policy.
 const MAX_TRUSTED: usize = 4_096;
+
+/// Returns whether a package can have this application name.
+pub fn is_valid_app_name(name: &str) -> bool {
+    name.len() <= MAX_APP_NAME_BYTES
+        && name.starts_with(|c: char| c.is_ascii_lowercase())
+        && name.bytes().all(|c| matches!(c, b'a'..=b'z' | b'0'..=b'9'))
+        && name != PLATFORM_APP
+}
+
+/// Returns the application that owns the name of a contract, state type or flow, such as `cash` for
+/// `cash.Payment`. Returns an empty string for a name without a dot.
+pub fn app_of(name: &str) -> &str {
+    name.split_once('.').map_or("", |(app, _)| app)
+}
 
 /// Lists of trusted and retired contract code.
 #[derive(
@@ -97,7 +114,10 @@ pub enum PolicyError {
     )]
     TooLong,
     /// A key of `trusted` cannot be the name of a package.
-    #[error("{0:?} cannot be trusted: name an application, such as `cash`, other than `quorate`")]
+    #[error(
+        "{0:?} cannot be trusted: no package can have this name; use the lower-case name that \
+         `quorate app inspect` shows"
+    )]
     AppName(String),
     /// An entry of `trusted` is empty. Holds the application's name.
     #[error("the trusted application {0:?} needs `codes` or `signers`")]
@@ -138,7 +158,7 @@ impl ContractPolicy {
     pub fn validate(&self) -> Result<(), PolicyError> {
         let mut count = 0;
         for (app, trusted) in &self.trusted {
-            if app.is_empty() || app.contains('.') || app == PLATFORM_APP {
+            if !is_valid_app_name(app) {
                 return Err(PolicyError::AppName(app.clone()));
             }
             match trusted.codes.len() + trusted.signers.len() {

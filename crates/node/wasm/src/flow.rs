@@ -18,7 +18,7 @@ use quorate_flow::{
 };
 use quorate_identity::X500Name;
 use quorate_ledger::canonical::encode;
-use quorate_ledger::contract_policy::PLATFORM_APP;
+use quorate_ledger::contract_policy::{PLATFORM_APP, app_of};
 use quorate_ledger::limits::MAX_TRANSACTION_BYTES;
 use quorate_ledger::{ContractRef, SignedTransaction};
 use serde_json::Value;
@@ -347,8 +347,8 @@ impl GuestFlow<'_> {
         flow: &str,
     ) -> Result<(SessionHandle, X500Name), FlowError> {
         // Another application's name is allowed, because its flows can be linked in as sub-flows.
-        let (app, _) = flow.split_once('.').unwrap_or_default();
-        if app == PLATFORM_APP || !is_own_name(app, flow) {
+        let app = app_of(flow);
+        if matches!(app, "" | PLATFORM_APP) || !is_own_name(app, flow) {
             return Err(self.forbid(format!("open a session for the flow '{flow}'")));
         }
         let session = self.ctx.session_for(peer, flow).await?;
@@ -416,9 +416,7 @@ impl GuestFlow<'_> {
 pub(crate) fn is_own_name(app: &str, name: &str) -> bool {
     name.len() <= MAX_NAME_BYTES
         && name.bytes().all(|byte| byte.is_ascii_graphic())
-        && name
-            .split_once('.')
-            .is_some_and(|(prefix, _)| prefix == app)
+        && app_of(name) == app
 }
 
 /// Decodes the output of a guest.

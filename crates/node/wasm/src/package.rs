@@ -14,7 +14,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{KeyPair, PublicKey, SecureHash, Signature, SignatureError};
 use quorate_ledger::canonical::encode;
 use quorate_ledger::contract_abi::ContractDescription;
-use quorate_ledger::contract_policy::PLATFORM_APP;
+use quorate_ledger::contract_policy::{MAX_APP_NAME_BYTES, is_valid_app_name};
 use quorate_ledger::limits::MAX_TYPE_NAME_BYTES;
 
 use crate::sandbox::{ABI_VERSION, ModuleKind};
@@ -31,7 +31,6 @@ pub const MAX_PACKAGE_BYTES: usize = MAX_HEADER_BYTES
 const MAX_HEADER_BYTES: usize = 4096;
 const MAX_SECTION_BYTES: usize = 256 * 1024;
 const MAX_SIGNERS: usize = 16;
-const MAX_NAME_BYTES: usize = 24;
 
 /// The start of a package file. The last byte is the format version.
 const MAGIC: &[u8] = b"QAPP\x01";
@@ -66,7 +65,7 @@ pub enum PackageError {
     UnsupportedAbi(u32),
     /// The application's name is invalid or reserved.
     #[error(
-        "{0:?} is not a valid application name; use 1 to {MAX_NAME_BYTES} lower-case letters and \
+        "{0:?} is not a valid application name; use 1 to {MAX_APP_NAME_BYTES} lower-case letters and \
          digits, starting with a letter (`quorate` is reserved)"
     )]
     InvalidName(String),
@@ -327,11 +326,7 @@ impl fmt::Debug for Package {
 /// # Errors
 /// Returns [`PackageError::InvalidName`], which states the rules.
 pub fn check_name(name: &str) -> Result<(), PackageError> {
-    let is_valid = name.len() <= MAX_NAME_BYTES
-        && name.starts_with(|c: char| c.is_ascii_lowercase())
-        && name.bytes().all(|c| matches!(c, b'a'..=b'z' | b'0'..=b'9'))
-        && name != PLATFORM_APP;
-    if !is_valid {
+    if !is_valid_app_name(name) {
         return Err(PackageError::InvalidName(shorten(name)));
     }
     Ok(())

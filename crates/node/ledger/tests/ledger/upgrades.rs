@@ -193,7 +193,9 @@ fn parameters_with_a_contract_policy_use_version_3() {
         NetworkParameters::decode(&parameters.encode()).unwrap(),
         parameters
     );
-    parameters.contracts = policy("quorate");
-    let error = NetworkParameters::decode(&parameters.encode()).unwrap_err();
-    assert!(error.to_string().contains("cannot be trusted"), "{error}");
+    for impossible in ["quorate", "", "Cash", "my-app", "cash.Cash"] {
+        parameters.contracts = policy(impossible);
+        let error = NetworkParameters::decode(&parameters.encode()).unwrap_err();
+        assert!(error.to_string().contains("cannot be trusted"), "{error}");
+    }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use quorate_flow::standard::StandardApp;
 use quorate_flow::{App, FlowRegistry, Holding, RegistryError, SideEffect};
 use quorate_identity::SecureHash;
+use quorate_ledger::contract_policy::app_of;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{ContractRegistry, DuplicateContractError, TransactionState};
 use quorate_rpc::api::{AppStatus, InstalledApp};
@@ -255,11 +256,8 @@ impl Applications {
         if let Some((_, exact)) = loaded.find(|(entry, _)| entry.contract_code == code) {
             return read(exact.app.as_ref());
         }
-        let owner = state.state_type.split('.').next();
-        let newest = self
-            .loaded
-            .iter()
-            .find(|(entry, _)| Some(&*entry.name) == owner);
+        let owner = app_of(&state.state_type);
+        let newest = self.loaded.iter().find(|(entry, _)| entry.name == owner);
         // The state may come from a counterparty. If application code panics on it, show it without
         // fields.
         let mut apps = self.built_in.iter();

@@ -15,14 +15,14 @@ use futures::future::BoxFuture;
 use quorate_flow::standard::UpgradeRequest;
 use quorate_flow::{FlowError, HostError, SideEffect};
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::contract_policy::{ContractPolicy, PLATFORM_APP, Retirement};
+use quorate_ledger::contract_policy::{ContractPolicy, PLATFORM_APP, Retirement, app_of};
 use quorate_ledger::{ContractRef, ContractRegistry, LedgerTransaction, SignedTransaction};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, Writer};
 use serde_json::Value;
 use tokio::sync::watch;
 
-use self::modules::{FetchedModules, ModuleError, Trust, app_of};
+use self::modules::{FetchedModules, ModuleError, Trust};
 use super::applications::Applications;
 use super::verification::{
     ContractRunner, InvalidTransaction, ResolvedReferences, resolve, run_contracts,

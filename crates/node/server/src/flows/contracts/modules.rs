@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::contract_policy::ContractPolicy;
+use quorate_ledger::contract_policy::{ContractPolicy, app_of};
 use quorate_ledger::{Contract, ContractRef};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{Store, UnitOfWork, Writer};
@@ -30,11 +30,6 @@ const MAX_DOWNLOADS: usize = 16;
 
 /// The time for one attempt to fetch a module, including the wait for other downloads.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Returns the application that a contract name or a state type belongs to.
-pub(super) fn app_of(name: &str) -> &str {
-    name.split_once('.').map_or("", |(app, _)| app)
-}
 
 /// The condition under which the module of one contract may run.
 pub(super) struct Trust<'a> {
