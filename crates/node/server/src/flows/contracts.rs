@@ -183,7 +183,7 @@ impl Contracts {
         for state in tx.outputs() {
             let contract = &state.contract;
             if app_of(&state.state_type) != app_of(&contract.name)
-                && (!self.is_built_in(contract) || (is_new && is_platform(contract)))
+                && (!self.is_built_in(contract) || is_platform(contract))
             {
                 let (contract, state_type) = (contract.name.clone(), state.state_type.clone());
                 return Err(InvalidTransaction::ForeignType {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_cash::{Cash, CashContract, cash};
 use quorate_flow::standard::{UpgradeResult, send_transaction};
-use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry};
+use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, SignaturePolicy};
 use quorate_identity::SecureHash;
 use quorate_ledger::vault::VaultQuery;
 use quorate_ledger::{
@@ -304,6 +304,30 @@ impl Flow for Relabel {
     }
 }
 
+/// Verifies a final transaction in which the permissive probe contract creates a cash state.
+#[derive(Serialize, Deserialize)]
+struct ForgeWithProbe {
+    coin: StateRef,
+}
+
+impl Flow for ForgeWithProbe {
+    const NAME: &'static str = "hostile.ForgeWithProbe";
+    type Output = ();
+
+    async fn call(self, ctx: Context) -> Result<(), FlowError> {
+        let mut output = ctx.states(vec![self.coin]).await?.remove(0).state;
+        output.contract = ctx.contract("quorate.Probe").await?;
+        let me = ctx.me().owning_key;
+        let builder = TransactionBuilder::new(output.notary.clone())
+            .add_output(output)
+            .add_command(Command::new("quorate.Probe", [me.clone()]));
+        let wire = builder.build(ctx.entropy().await?).unwrap();
+        let signatures = ctx.sign(wire.id(), vec![me]).await?;
+        let transaction = SignedTransaction::new(wire, signatures).unwrap();
+        ctx.verify(&transaction, SignaturePolicy::All).await
+    }
+}
+
 struct HostileApp;
 
 impl App for HostileApp {
@@ -321,7 +345,22 @@ impl App for HostileApp {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<Relabel>();
+        registry.flow::<ForgeWithProbe>();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn probe_contract_cannot_create_cash_in_a_final_transaction() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let (mut apps, directory) = (world.apps("PartyA"), world.directory("PartyA"));
+    apps.push(Arc::new(HostileApp));
+    let node = world.launch("PartyA", &directory, apps).await.unwrap();
+    let node = node.wait_until_active().await.unwrap();
+    let client = node.client().await;
+    let coin = StateRef::new(issue(&client, "5").await, 0);
+    let error = run_err(&client, ForgeWithProbe::NAME, json!({ "coin": coin })).await;
+    assert_contains(&error, "of another application");
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
