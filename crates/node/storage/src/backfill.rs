@@ -11,7 +11,7 @@ use quorate_ledger::TransactionState;
 use quorate_ledger::schema::SchemaError;
 use tracing::warn;
 
-use crate::error::Error;
+use crate::error::{Error, ErrorContext};
 use crate::lease::NODE_RESOURCE;
 use crate::schemas::{Schemas, component_name};
 use crate::selection_index::IndexEntry;
@@ -187,6 +187,9 @@ pub(crate) async fn backfill_table(
     connection: &mut Connection,
     schema: usize,
 ) -> Result<(), Error> {
+    // After a restore, the table can have rows of states that are no longer in the vault.
+    let sql = format!("DELETE FROM \"{}\"", schemas.mapped[schema].table.name);
+    connection.script(&sql).await.context(OPERATION)?;
     let mut scan = TableScan::new(schema);
     loop {
         let page = scan.next_page(schemas, connection).await?;

@@ -7,7 +7,7 @@ use proptest::prelude::{ProptestConfig, proptest};
 use quorate_flow::PartitionSet;
 use quorate_ledger::vault::VaultQuery;
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{DumpError, Engine, RestoreConditions, Store, lease};
+use quorate_storage::{DumpError, Engine, RestoreConditions, Store, lease, migrate};
 use quorate_testkit::{hostile, tier};
 use rstest::rstest;
 
@@ -151,6 +151,31 @@ async fn restore_needs_all_instances_stopped(#[values(Sqlite, Postgres)] engine:
             .all(|it| it.released && it.partitions.is_empty())
     );
     assert_eq!(take_lease(&store, "c").await.generation(), 3);
+}
+
+/// A package's schema is known only after the restore, because the package is in the dump.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn backfill_after_a_restore_removes_rows_of_lost_states(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let db = database(engine).await;
+    let node = node(&db).await;
+    node.issue("GBP", &[1]).await;
+    let (bytes, kept) = (
+        dump(&node.store).await,
+        rows(&node.store, coins().table).await,
+    );
+    node.issue("GBP", &[2]).await;
+    lease::release(&node.store, node.writer.fence())
+        .await
+        .unwrap();
+
+    let without_schemas = db.store_with(Vec::new()).await;
+    restore(&without_schemas, &bytes, OVERWRITE).await.unwrap();
+    let store = db.empty_store().await;
+    migrate::execute(&store).await.unwrap();
+    assert_eq!(rows(&store, coins().table).await, kept);
 }
 
 /// Each line of the golden file has a label and a part of the dump in hexadecimal. A new schema
