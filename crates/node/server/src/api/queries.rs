@@ -3,6 +3,7 @@
 
 mod flows;
 mod ledger;
+mod state_reader;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,6 +19,7 @@ use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_storage::{AttachmentFilter, FlowRecord, Store};
 use tokio::sync::watch;
 
+use self::state_reader::StateReader;
 use super::Caller;
 use crate::flows::applications::Applications;
 use crate::flows::cluster::is_draining;
@@ -76,11 +78,6 @@ impl Queries {
         result.map_err(|failure| RpcError::internal(failure.to_string()))
     }
 
-    fn to_api_state(&self, state: StateAndRef) -> api::State {
-        let content = self.applications.read_state(&state.state);
-        api::State::new(state, content)
-    }
-
     /// Looks up the flow with this client id in the database. The flow may have finished or be
     /// running on another instance. If `user` is set, only that user's flows are considered.
     pub(crate) async fn find_by_client_id(
@@ -107,9 +104,13 @@ impl Queries {
         self.store.cover_reads().await.map_err(store_error)
     }
 
-    fn to_api_update(&self, update: VaultUpdate, incarnation: u64) -> api::VaultUpdate {
+    fn to_api_update(
+        reader: &StateReader<'_>,
+        update: VaultUpdate,
+        incarnation: u64,
+    ) -> api::VaultUpdate {
         let states =
-            |states: Vec<StateAndRef>| states.into_iter().map(|s| self.to_api_state(s)).collect();
+            |states: Vec<StateAndRef>| states.into_iter().map(|s| reader.to_api_state(s)).collect();
         api::VaultUpdate {
             cursor: api::VaultCursor::new(incarnation, update.cursor.0),
             tx: update.tx,
@@ -135,8 +136,10 @@ impl Queries {
         let incarnation = self.incarnation().await?;
         check_cursor(after, incarnation)?;
         let read = move |node: &Self| {
+            let reader = StateReader::new(&node.applications);
             updates
-                .map(|it| node.to_api_update(it, incarnation))
+                .take_while(|_| !reader.should_end_page())
+                .map(|it| Self::to_api_update(&reader, it, incarnation))
                 .collect()
         };
         let updates: Vec<_> = self.with_apps(read).await?;
@@ -390,8 +393,9 @@ impl Operations<Caller> for Queries {
         let page = self.store.vault_query(&query).await.map_err(query_error)?;
         self.cover_reads().await?;
         let states = self.with_apps(|node| {
+            let reader = StateReader::new(&node.applications);
             Vec::from_iter(page.states.into_iter().map(|row| {
-                let content = node.applications.read_state(&row.state.state);
+                let content = reader.content(&row.state.state);
                 api::VaultState::new(row, content)
             }))
         });
@@ -418,11 +422,12 @@ impl Operations<Caller> for Queries {
             RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;
         self.with_apps(move |node| {
+            let reader = StateReader::new(&node.applications);
             api::Transaction::new(
                 stored.transaction,
                 stored.is_final,
                 Some(stored.recorded_at),
-                |state| node.applications.read_state(state),
+                |state| reader.content(state),
             )
         })
         .await

@@ -9,6 +9,7 @@ use quorate_rpc::api::{TransactionStatus, TransactionSummary};
 use quorate_rpc::{RpcError, RpcResult, api};
 use quorate_storage::TransactionEntry;
 
+use super::state_reader::StateReader;
 use super::{Queries, store_error};
 
 /// A query loads no further transaction once it has loaded this many bytes.
@@ -109,7 +110,13 @@ pub(super) async fn details(
         states.extend(page.map_while(|index| wire.output(index)));
     }
     node.cover_reads().await?;
-    let read = |node: &Queries| states.into_iter().map(|it| node.to_api_state(it)).collect();
+    let read = |node: &Queries| {
+        let reader = StateReader::new(&node.applications);
+        states
+            .into_iter()
+            .map(|it| reader.to_api_state(it))
+            .collect()
+    };
     Ok(api::TransactionDetails {
         status,
         recorded_at,

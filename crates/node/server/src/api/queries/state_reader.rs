@@ -1,0 +1,90 @@
+//! Converts states to JSON for one response, within a memory budget.
+//!
+//! An application chooses the JSON of its states. The limit for one state does not bound a
+//! response, which can have thousands of states, and parsed JSON is far larger than its text.
+
+use std::cell::Cell;
+
+use quorate_ledger::{StateAndRef, TransactionState};
+use quorate_rpc::api;
+use serde_json::Value;
+
+use crate::flows::applications::Applications;
+
+/// The memory for the parsed JSON of one response, in bytes.
+const BUDGET_BYTES: usize = 256 << 20;
+/// The approximate size of a map with few entries, in bytes.
+const MAP_BYTES: usize = 640;
+
+/// Reads the states of one response.
+pub(super) struct StateReader<'a> {
+    applications: &'a Applications,
+    used_bytes: Cell<usize>,
+}
+
+impl<'a> StateReader<'a> {
+    pub(super) fn new(applications: &'a Applications) -> Self {
+        let used_bytes = Cell::new(0);
+        Self {
+            applications,
+            used_bytes,
+        }
+    }
+
+    /// Returns the state's fields, unless no application recognises it or the budget is used up.
+    pub(super) fn content(&self, state: &TransactionState) -> Option<Value> {
+        self.within_budget(|| self.applications.read_state(state))
+    }
+
+    pub(super) fn to_api_state(&self, state: StateAndRef) -> api::State {
+        let content = self.content(&state.state);
+        api::State::new(state, content)
+    }
+
+    /// Returns whether a response with a cursor should end here, so that no state lacks its fields.
+    pub(super) fn should_end_page(&self) -> bool {
+        self.used_bytes.get() > BUDGET_BYTES / 4
+    }
+
+    fn within_budget(&self, read: impl FnOnce() -> Option<Value>) -> Option<Value> {
+        if self.used_bytes.get() >= BUDGET_BYTES {
+            return None;
+        }
+        read().inspect(|content| self.used_bytes.update(|used| used + memory_bytes(content)))
+    }
+}
+
+/// Estimates the memory that `value` occupies.
+fn memory_bytes(value: &Value) -> usize {
+    let entry_bytes =
+        |(key, value): (&String, _)| size_of::<String>() + key.len() + memory_bytes(value);
+    let heap_bytes = match value {
+        Value::Null | Value::Bool(_) | Value::Number(_) => 0,
+        Value::String(text) => text.len(),
+        Value::Array(items) => {
+            let unused = (items.capacity() - items.len()) * size_of::<Value>();
+            unused + items.iter().map(memory_bytes).sum::<usize>()
+        }
+        Value::Object(entries) => MAP_BYTES + entries.iter().map(entry_bytes).sum::<usize>(),
+    };
+    size_of::<Value>() + heap_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn budget_counts_parsed_size_and_stops_reading() {
+        let applications = Applications::default();
+        let reader = StateReader::new(&applications);
+        assert!(!reader.should_end_page());
+        // 70 KB as text, and about 7 MB in memory.
+        let read = || Some(Value::Array(vec![json!({ "": 0 }); 10_000]));
+        let returned = (0..50).filter_map(|_| reader.within_budget(read)).count();
+        assert!((25..45).contains(&returned), "{returned}");
+        assert!(reader.should_end_page());
+    }
+}
