@@ -154,3 +154,18 @@ fn only_runtime_spawns_tasks() {
         }
     }
 }
+
+/// An application that passes its native tests must also compile to WebAssembly.
+#[test]
+fn flow_context_has_the_same_methods_in_webassembly() {
+    let methods = |file: &str| -> BTreeSet<String> {
+        let text = fs::read_to_string(crate_dirs()["flow"].join(file)).unwrap();
+        text.lines()
+            .filter(|line| line.starts_with("    pub ") && line.contains(" fn "))
+            .map(|line| line.split(['(', '<']).next().unwrap().to_owned())
+            .collect()
+    };
+    let native = methods("src/context.rs");
+    assert!(!native.is_empty());
+    assert_eq!(native, methods("src/guest/context.rs"));
+}
