@@ -299,8 +299,8 @@ pub enum Action {
 pub enum FlowStartError {
     /// No flow with this name can be started by clients.
     #[error(
-        "no installed application has a flow '{class}' that clients may start; available \
-         flows: {known}"
+        "no installed application has a flow '{class}' that clients may start, or its \
+         application is retired; available flows: {known}"
     )]
     UnknownFlow {
         /// The requested flow name.
