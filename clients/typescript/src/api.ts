@@ -23,12 +23,22 @@ export interface ActivitySample {
 
 /** A function that summarises a group of states. As in SQL, all functions except `Count` ignore
 nulls, and return null if no value is left. */
-export type Aggregate =
-  | "count"
-  | { sum: Field }
-  | { min: Field }
-  | { max: Field }
-  | { avg: Field };
+export type Aggregate = "count" | AggregateSum | AggregateMin | AggregateMax | AggregateAvg;
+
+/** The mean of an integer column, rounded to six decimal places. */
+export interface AggregateAvg {
+  avg: Field;
+}
+
+/** The largest integer, or the last text in code point order. */
+export interface AggregateMax {
+  max: Field;
+}
+
+/** The smallest integer, or the first text in code point order. */
+export interface AggregateMin {
+  min: Field;
+}
 
 /** A query that divides the matching states into groups and summarises each group. */
 export interface AggregateQuery {
@@ -37,14 +47,39 @@ export interface AggregateQuery {
   groupBy?: Array<Field>;
 }
 
+/** The exact sum of an integer column. It may exceed 64 bits. */
+export interface AggregateSum {
+  sum: Field;
+}
+
 /** A value in the result of an aggregate query. In JSON, numbers are strings, because many parsers
 round large numbers. */
 export type AggregateValue =
-  | { integer: string }
-  | { decimal: string }
-  | { text: string }
-  | { bytes: string }
+  | AggregateValueInteger
+  | AggregateValueDecimal
+  | AggregateValueText
+  | AggregateValueBytes
   | "null";
+
+/** A byte string. */
+export interface AggregateValueBytes {
+  bytes: string;
+}
+
+/** An average, such as `-12.500000`. */
+export interface AggregateValueDecimal {
+  decimal: string;
+}
+
+/** A count, a sum, or a value of an integer column. */
+export interface AggregateValueInteger {
+  integer: string;
+}
+
+/** A text value. */
+export interface AggregateValueText {
+  text: string;
+}
 
 /** An application that the node has loaded. */
 export interface AppInfo {
@@ -111,7 +146,22 @@ export type Cmp =
 
 /** A value in a column of an application's table. The JSON forms are `{"text": "…"}`, `{"bigInt":
 1}`, `{"bytes": "<base64>"}` and `"null"`. */
-export type ColumnValue = { text: string } | { bigInt: Int64 } | { bytes: string } | "null";
+export type ColumnValue = ColumnValueText | ColumnValueBigInt | ColumnValueBytes | "null";
+
+/** A signed 64-bit integer. */
+export interface ColumnValueBigInt {
+  bigInt: Int64;
+}
+
+/** A byte string. */
+export interface ColumnValueBytes {
+  bytes: string;
+}
+
+/** A text value. */
+export interface ColumnValueText {
+  text: string;
+}
 
 /** Lists of trusted and retired contract code. */
 export interface ContractPolicy {
@@ -128,21 +178,96 @@ export interface ContractRef {
 /** A filter that selects vault states. */
 export type Criteria =
   | "all"
-  | { status: StateStatus }
-  | { stateTypes: Array<string> }
-  | { contracts: Array<string> }
-  | { contractCodes: Array<Hash> }
-  | { refs: Array<StateRef> }
-  | { notaries: Array<Name> }
-  | { recordedBetween: { from?: Time | null; until?: Time | null } }
-  | { softLocked: SoftLockFilter }
-  | { participants: Array<Key> }
-  | { column: { schema: string; column: string; op: Cmp; value: ColumnValue } }
-  | { and: Array<Criteria> }
-  | { or: Array<Criteria> }
-  | { not: Criteria }
-  | { linearIds: Array<UniqueId> }
-  | { externalIds: Array<string> };
+  | CriteriaStatus
+  | CriteriaStateTypes
+  | CriteriaContracts
+  | CriteriaContractCodes
+  | CriteriaRefs
+  | CriteriaNotaries
+  | CriteriaRecordedBetween
+  | CriteriaSoftLocked
+  | CriteriaParticipants
+  | CriteriaColumn
+  | CriteriaAnd
+  | CriteriaOr
+  | CriteriaNot
+  | CriteriaLinearIds
+  | CriteriaExternalIds;
+
+/** Matches states that satisfy all of the criteria. An empty list matches every state. */
+export interface CriteriaAnd {
+  and: Array<Criteria>;
+}
+
+/** Matches states by comparing a column of an application's table with a value. */
+export interface CriteriaColumn {
+  column: { schema: string; column: string; op: Cmp; value: ColumnValue };
+}
+
+/** Matches states whose contract has one of these code hashes. */
+export interface CriteriaContractCodes {
+  contractCodes: Array<Hash>;
+}
+
+/** Matches states of any of these contracts, such as `cash.Cash`. */
+export interface CriteriaContracts {
+  contracts: Array<string>;
+}
+
+/** Matches linear states that have any of these external IDs. */
+export interface CriteriaExternalIds {
+  externalIds: Array<string>;
+}
+
+/** Matches linear states that have any of these linear IDs. */
+export interface CriteriaLinearIds {
+  linearIds: Array<UniqueId>;
+}
+
+/** Matches states that do not satisfy the criteria. */
+export interface CriteriaNot {
+  not: Criteria;
+}
+
+/** Matches states whose notary has one of these names. */
+export interface CriteriaNotaries {
+  notaries: Array<Name>;
+}
+
+/** Matches states that satisfy any of the criteria. An empty list matches no state. */
+export interface CriteriaOr {
+  or: Array<Criteria>;
+}
+
+/** Matches states that have any of these keys as a participant. */
+export interface CriteriaParticipants {
+  participants: Array<Key>;
+}
+
+/** Matches states that this node recorded within a time range. */
+export interface CriteriaRecordedBetween {
+  recordedBetween: { from?: Time | null; until?: Time | null };
+}
+
+/** Matches exactly the states with these references. */
+export interface CriteriaRefs {
+  refs: Array<StateRef>;
+}
+
+/** Matches states by their soft lock. */
+export interface CriteriaSoftLocked {
+  softLocked: SoftLockFilter;
+}
+
+/** Matches states of any of these types, such as `cash.Cash.State`. */
+export interface CriteriaStateTypes {
+  stateTypes: Array<string>;
+}
+
+/** Matches states with this consumption status. */
+export interface CriteriaStatus {
+  status: StateStatus;
+}
 
 /** A database and its replication. */
 export interface DatabaseOverview {
@@ -640,8 +765,18 @@ export type SignedTransaction = string;
 export type SoftLockFilter =
   | "unlocked"
   | "locked"
-  | { lockedBy: UniqueId }
-  | { unlockedOr: UniqueId };
+  | SoftLockFilterLockedBy
+  | SoftLockFilterUnlockedOr;
+
+/** Matches states that are soft-locked by this holder. A flow uses its flow ID as the holder. */
+export interface SoftLockFilterLockedBy {
+  lockedBy: UniqueId;
+}
+
+/** Matches states that are unlocked or are soft-locked by this holder. */
+export interface SoftLockFilterUnlockedOr {
+  unlockedOr: UniqueId;
+}
 
 /** A sort key and its direction. */
 export interface Sort {
@@ -650,12 +785,12 @@ export interface Sort {
 }
 
 /** The attribute by which vault states are sorted. */
-export type SortKey =
-  | "recorded"
-  | "consumedAt"
-  | "stateType"
-  | "reference"
-  | { column: { schema: string; column: string } };
+export type SortKey = "recorded" | "consumedAt" | "stateType" | "reference" | SortKeyColumn;
+
+/** Sorts by a column of an application's table, with states that have no row last. */
+export interface SortKeyColumn {
+  column: { schema: string; column: string };
+}
 
 /** A request to start a flow. */
 export interface StartFlow {

@@ -213,7 +213,7 @@ pub struct StartFlow {
     pub flow: String,
     /// The flow's arguments, as a JSON object.
     #[serde(default = "empty_arguments")]
-    #[schemars(extend("type" = ["object", "null"]))]
+    #[schemars(extend("type" = ["object", "null"], "additionalProperties" = true))]
     pub arguments: Value,
     /// In a retry, the incarnation that the node's database had before the first attempt. The
     /// client libraries set it for their automatic retries, so applications normally leave it out.

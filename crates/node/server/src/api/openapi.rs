@@ -56,6 +56,8 @@ pub(super) fn has_response_body(method: Method) -> bool {
 /// Returns the OpenAPI document of the HTTP API. `release` is the software version to state in it.
 pub(super) fn description(release: &str) -> Value {
     let settings = SchemaSettings::draft2020_12()
+        // Some client generators reject all but the first `const` of a union.
+        .with_transform(schemars::transform::ReplaceConstValue::default())
         .with(|settings| settings.definitions_path = SCHEMAS_PATH.into());
     let mut builder = PathsBuilder {
         paths: json!({}),
@@ -93,11 +95,36 @@ pub(super) fn description(release: &str) -> Value {
                 "basic": { "type": "http", "scheme": "basic" },
                 "bearer": { "type": "http", "scheme": "bearer", "bearerFormat": "JWT" },
             },
-            "schemas": builder.generator.definitions(),
+            "schemas": schemas_for_generators(builder.generator),
         },
     });
     add_integer_limits(&mut document);
     document
+}
+
+/// Returns the named schemas without two constructs for which `openapi-python-client` omits whole
+/// operations: unnamed object variants of a union, and an object as a default value.
+fn schemas_for_generators(mut generator: SchemaGenerator) -> Value {
+    let definitions = generator.take_definitions(true);
+    let mut schemas = Value::Object(definitions.clone());
+    for (union, schema) in &definitions {
+        for (index, variant) in schema["oneOf"].as_array().into_iter().flatten().enumerate() {
+            let tag = variant["required"][0].as_str();
+            let Some((initial, rest)) = tag.and_then(|tag| tag.split_at_checked(1)) else {
+                continue;
+            };
+            let name = format!("{union}{}{rest}", initial.to_uppercase());
+            if schemas.get(&name).is_none() {
+                schemas[union]["oneOf"][index] =
+                    json!({ "$ref": format!("#/components/schemas/{name}") });
+                schemas[name] = variant.clone();
+            }
+        }
+    }
+    if let Value::Object(arguments) = &mut schemas["StartFlow"]["properties"]["arguments"] {
+        arguments.remove("default");
+    }
+    schemas
 }
 
 /// States the range of each integer, because JSON Schema gives an integer's `format` no meaning.
