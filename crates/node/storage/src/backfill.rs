@@ -11,7 +11,7 @@ use quorate_ledger::TransactionState;
 use quorate_ledger::schema::SchemaError;
 use tracing::warn;
 
-use crate::error::{Error, ErrorContext};
+use crate::error::Error;
 use crate::lease::NODE_RESOURCE;
 use crate::schemas::{Schemas, component_name};
 use crate::selection_index::IndexEntry;
@@ -36,6 +36,8 @@ pub(crate) struct BackfillPage {
     schema: usize,
     /// The keys of this page's vault states, whose existing application table rows are replaced.
     state_keys: Vec<Value>,
+    /// The inclusive range of transaction IDs that this page covers. The pages leave no gaps.
+    tx_range: (Vec<u8>, Vec<u8>),
     rows: Vec<Value>,
     /// The rows for [`INDEX_STATES`], if the schema has a selection index.
     index_entries: Vec<Value>,
@@ -57,6 +59,15 @@ impl BackfillPage {
         connection: &mut Connection,
     ) -> Result<u64, Error> {
         let mapped = &schemas.mapped[self.schema];
+        // After a restore, the table can have rows of states that are no longer in the vault.
+        let sql = format!(
+            "DELETE FROM \"{}\" AS a WHERE a.tx_id BETWEEN $1 AND $2 AND NOT EXISTS
+                (SELECT 1 FROM vault_states v
+                 WHERE v.tx_id BETWEEN $1 AND $2 AND v.tx_id = a.tx_id AND v.idx = a.idx)",
+            mapped.table.name
+        );
+        let range = values![self.tx_range.0.as_slice(), self.tx_range.1.as_slice()];
+        connection.fetch_dynamic(OPERATION, sql, range).await?;
         let removed = connection
             .execute_batch(OPERATION, &mapped.remove, &[], self.state_keys.clone())
             .await?;
@@ -117,6 +128,7 @@ impl TableScan {
         let mut page = BackfillPage {
             schema: self.schema,
             state_keys: Vec::new(),
+            tx_range: (self.after.0.clone(), vec![u8::MAX; 32]),
             rows: Vec::new(),
             index_entries: Vec::new(),
             schedules: Vec::new(),
@@ -158,6 +170,9 @@ impl TableScan {
             }
             page.state_keys.extend(key);
         }
+        if !page.is_last {
+            page.tx_range.1.clone_from(&self.after.0);
+        }
         if page.is_last
             && let Some(error) = self.first_mapping_error.take()
         {
@@ -187,9 +202,6 @@ pub(crate) async fn backfill_table(
     connection: &mut Connection,
     schema: usize,
 ) -> Result<(), Error> {
-    // After a restore, the table can have rows of states that are no longer in the vault.
-    let sql = format!("DELETE FROM \"{}\"", schemas.mapped[schema].table.name);
-    connection.script(&sql).await.context(OPERATION)?;
     let mut scan = TableScan::new(schema);
     loop {
         let page = scan.next_page(schemas, connection).await?;

@@ -221,7 +221,8 @@ impl Store {
         if !input.fill_buf()?.is_empty() {
             return Err(DumpError::Invalid("data follows the last table"));
         }
-        for index in 0..self.schemas().mapped.len() {
+        for (index, mapped) in self.schemas().mapped.iter().enumerate() {
+            delete_all(connection, mapped.table.name).await?;
             backfill::backfill_table(self.schemas(), connection, index).await?;
         }
         Ok(self.schemas().mark_others_incomplete(connection).await?)

@@ -161,12 +161,15 @@ async fn backfill_after_a_restore_removes_rows_of_lost_states(
 ) {
     let db = database(engine).await;
     let node = node(&db).await;
-    node.issue("GBP", &[1]).await;
+    // More than one page of the backfill.
+    node.issue("GBP", &[1; 600]).await;
     let (bytes, kept) = (
         dump(&node.store).await,
         rows(&node.store, coins().table).await,
     );
-    node.issue("GBP", &[2]).await;
+    for amount in 2..12 {
+        node.issue("GBP", &[amount]).await;
+    }
     lease::release(&node.store, node.writer.fence())
         .await
         .unwrap();
