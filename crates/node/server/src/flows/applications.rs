@@ -211,6 +211,20 @@ impl Applications {
             .collect()
     }
 
+    /// Returns the names of the contracts of all versions of each application, by application name.
+    pub(crate) fn contracts_by_app(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let packaged = self
+            .loaded
+            .iter()
+            .map(|(_, it)| it.app.as_ref() as &dyn App);
+        let mut by_app = BTreeMap::<String, BTreeSet<String>>::new();
+        for app in self.built_in.iter().map(Arc::as_ref).chain(packaged) {
+            let names = by_app.entry(app.name().to_owned()).or_default();
+            names.extend(app.contracts().iter().map(|it| it.name().to_owned()));
+        }
+        by_app
+    }
+
     /// Lists every version for operators.
     pub(crate) fn list(&self) -> Vec<InstalledApp> {
         let built_in = self.built_in.iter().map(|app| InstalledApp {

@@ -8,7 +8,7 @@
 mod modules;
 pub(crate) mod transfer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
@@ -46,6 +46,8 @@ pub(crate) struct Contracts {
     installed: Arc<ContractRegistry>,
     /// The installed codes that are modules. The others are built in.
     packaged: BTreeSet<SecureHash>,
+    /// The names of the contracts of each built-in or installed application, by application name.
+    contracts_by_app: BTreeMap<String, BTreeSet<String>>,
     /// The operator's policy, including the codes of retired packages.
     policy: ContractPolicy,
     network: watch::Receiver<Arc<NetworkSnapshot>>,
@@ -67,6 +69,7 @@ impl Contracts {
         policy.retired.extend(retired.map(Retirement::new));
         let packages = applications.packages();
         Self {
+            contracts_by_app: applications.contracts_by_app(),
             installed: Arc::clone(&applications.contracts),
             packaged: packages.filter_map(|it| it.contract_code()).collect(),
             policy,
@@ -182,9 +185,7 @@ impl Contracts {
         // Vault queries and schemas select states by their type alone.
         for state in tx.outputs() {
             let contract = &state.contract;
-            if app_of(&state.state_type) != app_of(&contract.name)
-                && (!self.is_built_in(contract) || is_platform(contract))
-            {
+            if !self.may_create(contract, &state.state_type) {
                 let (contract, state_type) = (contract.name.clone(), state.state_type.clone());
                 return Err(InvalidTransaction::ForeignType {
                     contract,
@@ -202,6 +203,19 @@ impl Contracts {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether `contract` may have an output of `state_type`. Contracts cannot be relied on
+    /// to check this, because they usually skip the types that they do not know.
+    fn may_create(&self, contract: &ContractRef, state_type: &str) -> bool {
+        let (app, owner) = (app_of(&contract.name), app_of(state_type));
+        if app == owner {
+            return true;
+        }
+        // The names of an embedded application need no prefix, but must not use that of another.
+        let is_embedded = self.is_built_in(contract) && app != PLATFORM_APP;
+        let owners_contracts = self.contracts_by_app.get(owner);
+        is_embedded && owners_contracts.is_none_or(|names| names.contains(&contract.name))
     }
 
     fn is_built_in(&self, contract: &ContractRef) -> bool {

@@ -9,8 +9,8 @@ use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, SignaturePolicy}
 use quorate_identity::SecureHash;
 use quorate_ledger::vault::VaultQuery;
 use quorate_ledger::{
-    Command, Contract, ContractState, SignedTransaction, StateRef, TimeWindow, Timestamp,
-    TransactionBuilder, TransactionState,
+    Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
+    StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState,
 };
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions};
 use quorate_node::config::{Mode, read_contract_policy};
@@ -304,27 +304,44 @@ impl Flow for Relabel {
     }
 }
 
-/// Verifies a final transaction in which the permissive probe contract creates a cash state.
+/// Verifies a final transaction in which `contract` creates a cash state.
 #[derive(Serialize, Deserialize)]
-struct ForgeWithProbe {
+struct ForgeCash {
+    contract: String,
     coin: StateRef,
 }
 
-impl Flow for ForgeWithProbe {
-    const NAME: &'static str = "hostile.ForgeWithProbe";
+impl Flow for ForgeCash {
+    const NAME: &'static str = "hostile.ForgeCash";
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let mut output = ctx.states(vec![self.coin]).await?.remove(0).state;
-        output.contract = ctx.contract("quorate.Probe").await?;
+        output.contract = ctx.contract(&self.contract).await?;
         let me = ctx.me().owning_key;
         let builder = TransactionBuilder::new(output.notary.clone())
             .add_output(output)
-            .add_command(Command::new("quorate.Probe", [me.clone()]));
+            .add_command(Command::new(self.contract, [me.clone()]));
         let wire = builder.build(ctx.entropy().await?).unwrap();
         let signatures = ctx.sign(wire.id(), vec![me]).await?;
         let transaction = SignedTransaction::new(wire, signatures).unwrap();
         ctx.verify(&transaction, SignaturePolicy::All).await
+    }
+}
+
+struct AcceptAll;
+
+impl Contract for AcceptAll {
+    fn name(&self) -> &str {
+        "hostile.AcceptAll"
+    }
+
+    fn code(&self) -> SecureHash {
+        SecureHash::sha256(b"accepts everything")
+    }
+
+    fn verify(&self, _: &LedgerTransaction) -> Result<(), ContractViolation> {
+        Ok(())
     }
 }
 
@@ -340,17 +357,17 @@ impl App for HostileApp {
     }
 
     fn contracts(&self) -> Vec<Arc<dyn Contract>> {
-        Vec::new()
+        vec![Arc::new(AcceptAll)]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         registry.flow::<Relabel>();
-        registry.flow::<ForgeWithProbe>();
+        registry.flow::<ForgeCash>();
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn probe_contract_cannot_create_cash_in_a_final_transaction() {
+async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let (mut apps, directory) = (world.apps("PartyA"), world.directory("PartyA"));
     apps.push(Arc::new(HostileApp));
@@ -358,8 +375,11 @@ async fn probe_contract_cannot_create_cash_in_a_final_transaction() {
     let node = node.wait_until_active().await.unwrap();
     let client = node.client().await;
     let coin = StateRef::new(issue(&client, "5").await, 0);
-    let error = run_err(&client, ForgeWithProbe::NAME, json!({ "coin": coin })).await;
-    assert_contains(&error, "of another application");
+    for contract in ["quorate.Probe", AcceptAll.name()] {
+        let arguments = json!({ "coin": coin, "contract": contract });
+        let error = run_err(&client, ForgeCash::NAME, arguments).await;
+        assert_contains(&error, "of another application");
+    }
     node.stop().await;
 }
 
