@@ -394,17 +394,22 @@ impl Operations<Caller> for Queries {
         self.cover_reads().await?;
         let states = self.with_apps(|node| {
             let reader = StateReader::new(&node.applications);
-            Vec::from_iter(page.states.into_iter().map(|row| {
+            let states = Vec::from_iter(page.states.into_iter().map(|row| {
                 let content = reader.content(&row.state.state);
                 api::VaultState::new(row, content)
-            }))
+            }));
+            if reader.is_exhausted() {
+                let message = "the JSON of the page's states is too large; use a smaller page size";
+                return Err(RpcError::new(ErrorCode::TooLarge, message));
+            }
+            Ok(states)
         });
         Ok(api::VaultPage {
             total: page.total,
             number: page.number,
             size: page.size,
             next: page.next,
-            states: states.await?,
+            states: states.await??,
         })
     }
 

@@ -41,16 +41,29 @@ impl<'a> StateReader<'a> {
         api::State::new(state, content)
     }
 
-    /// Returns whether a response with a cursor should end here, so that no state lacks its fields.
+    /// Returns whether a response with a cursor should end here, to leave room for a large update.
     pub(super) fn should_end_page(&self) -> bool {
         self.used_bytes.get() > BUDGET_BYTES / 4
     }
 
+    /// Returns whether further states are returned without their fields.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.used_bytes.get() >= BUDGET_BYTES
+    }
+
     fn within_budget(&self, read: impl FnOnce() -> Option<Value>) -> Option<Value> {
-        if self.used_bytes.get() >= BUDGET_BYTES {
+        if self.is_exhausted() {
             return None;
         }
-        read().inspect(|content| self.used_bytes.update(|used| used + memory_bytes(content)))
+        let content = read()?;
+        self.used_bytes.update(|used| used + memory_bytes(&content));
+        if self.is_exhausted() {
+            tracing::warn!(
+                limit_bytes = BUDGET_BYTES,
+                "the JSON of the states in an RPC response is too large; omitting the rest"
+            );
+        }
+        Some(content)
     }
 }
 
