@@ -306,6 +306,7 @@ async fn native_features(engine: Engine) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn features_work_natively_on_sqlite() -> Result<()> {
     native_features(Engine::Sqlite).await
 }

@@ -99,6 +99,7 @@ async fn flows_are_controlled_from_another_instance_on_sqlite() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn flows_are_controlled_from_another_instance_on_postgres() {
     flows_are_controlled_from_another_instance(hot_hot().on_postgres()).await;
 }

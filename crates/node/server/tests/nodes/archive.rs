@@ -284,6 +284,7 @@ async fn interrupted_pruning_keeps_backchains(on_postgres: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn interrupted_pruning_keeps_backchains_on_sqlite() {
     Box::pin(interrupted_pruning_keeps_backchains(false)).await;
 }

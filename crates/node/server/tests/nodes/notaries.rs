@@ -106,6 +106,7 @@ async fn concurrent_payments_gather_cash_in_a_configured_currency() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn states_change_their_notary() {
     let plans = vec![
         node_spec("PartyA"),

@@ -58,6 +58,7 @@ async fn pay_while_workers_are_silent(validating: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn payments_fail_over_from_silent_worker() {
     pay_while_workers_are_silent(false).await;
 }

@@ -366,6 +366,7 @@ fn tear_off(wire: &WireTransaction) -> FilteredTransaction {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn forged_evidence_spends_nothing() {
     let lost = LostPayment::new().await;
     let (wire, (genuine, signature)) = (lost.payment.wire(), lost.proof());

@@ -129,6 +129,7 @@ fn with_timeout(timeout: &str) -> Vec<NodeSpec> {
 
 /// The recipient is offline at first, so the first payment keeps the coin while the others arrive.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn parallel_payments_from_one_coin_all_succeed() {
     // The large size exceeds the number of requests that the node serves at once.
     let count = tier::scale(10, 300);

@@ -516,6 +516,7 @@ async fn message_size_is_limited_in_both_directions() {
 }
 
 #[tokio::test]
+#[ignore = "full tier: takes several seconds"]
 async fn flow_lists_may_exceed_message_limit() {
     let instance = Instance::start(&FakeDatabase::new());
     let client = connect(&[instance.rpc], "ops").await;

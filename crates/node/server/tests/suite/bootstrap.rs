@@ -451,6 +451,7 @@ fn production_network_has_own_ca() {
 }
 
 #[test]
+#[ignore = "full tier: takes several seconds"]
 fn added_notaries_do_not_replace_the_default() {
     let fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();

@@ -48,6 +48,7 @@ async fn act(console: &ConsoleClient, name: &str, effect: &str) -> Result<String
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn hot_warm_switches_are_listed_and_stale_requests_change_nothing() -> Result<()> {
     let node = NodeSpec::in_mode("PartyB", Mode::HotWarm, 2).with_config(VIEWER);
     let node = node.with_config("highAvailability.failbackDelay = 1");

@@ -36,6 +36,7 @@ async fn shows(console: &ConsoleClient, page: &str, texts: &[&str]) -> Result<St
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> {
     let nodes = ["Notary", "PartyA", "PartyB"].map(|it| NodeSpec::single(it).with_config(TELLER));
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;

@@ -106,6 +106,7 @@ pub(crate) fn key_store_config(dir: &Path, owner: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn payments_pass_through_firewalls() -> Result<()> {
     let _machine = machine::shared();
     let (_keys, network, firewalls) = start_network(Engine::Sqlite).await?;

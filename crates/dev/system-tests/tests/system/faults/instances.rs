@@ -342,6 +342,7 @@ fn hot_hot_pair(organisation: &'static str) -> NodeSpec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn hot_hot_notary_survives_instance_failures() -> Result<()> {
     let _machine = machine::shared();
     let parties = ["PartyA", "PartyB"].map(NodeSpec::single);

@@ -64,6 +64,7 @@ async fn wait_interval_must_exceed_update_interval() -> Result<()> {
 /// An instance is identified by machine name and base directory, so a second process with the same
 /// pair is not a new instance.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn second_process_in_same_directory_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::launch(Engine::Sqlite, &[party_b_pair()]).await?;

@@ -245,6 +245,7 @@ async fn standby_takes_over_when_lease_expires() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full tier: takes several seconds"]
 async fn fast_clock_does_not_affect_lease() -> Result<()> {
     check_clock_skew("+1h", 3_600).await
 }

@@ -29,6 +29,7 @@ async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, D
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: takes several seconds"]
 async fn certificates_rotate_under_load() {
     // With Fabric's tick interval, an election is distinguishable from delays on a loaded host.
     let settings = ChannelSpec {

@@ -90,6 +90,7 @@ async fn channel_grows_and_shrinks_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full tier: takes several seconds"]
 async fn unsafe_membership_changes_are_rejected() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let leader = network.leader(&[0, 1, 2]).await;
