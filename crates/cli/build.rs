@@ -49,10 +49,7 @@ fn list_project_files() -> io::Result<()> {
     }
     entries.sort();
     let out = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
-    fs::write(
-        out.join("project_files.rs"),
-        format!("[{}]", entries.concat()),
-    )
+    fs::write(out.join("project_files.rs"), format!("[{}]", entries.concat()))
 }
 
 /// Adds the file `source`, or the Rust files and templates below it.
@@ -90,11 +87,8 @@ fn watch_head() -> Option<()> {
     // In a linked worktree, `HEAD` is in the first directory and the branches are in the second.
     let git_dir = PathBuf::from(git(&["rev-parse", "--absolute-git-dir"])?);
     let common_dir = workspace_root()?.join(git(&["rev-parse", "--git-common-dir"])?);
-    let mut paths = vec![
-        git_dir.join("HEAD"),
-        git_dir.join("reftable"),
-        common_dir.join("reftable"),
-    ];
+    let mut paths =
+        vec![git_dir.join("HEAD"), git_dir.join("reftable"), common_dir.join("reftable")];
     if let Some(branch) = git(&["symbolic-ref", "--quiet", "HEAD"]) {
         // A packed branch has no file until it moves. Watch the directory in which the file will
         // appear.
@@ -115,11 +109,8 @@ fn workspace_root() -> Option<PathBuf> {
 
 /// Runs git in the workspace root. Returns its output, or `None` if git is missing or fails.
 fn git(arguments: &[&str]) -> Option<String> {
-    let output = Command::new("git")
-        .args(arguments)
-        .current_dir(workspace_root()?)
-        .output()
-        .ok()?;
+    let output =
+        Command::new("git").args(arguments).current_dir(workspace_root()?).output().ok()?;
     let text = String::from_utf8(output.stdout).ok()?;
     output.status.success().then(|| text.trim_end().to_owned())
 }

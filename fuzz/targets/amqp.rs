@@ -41,9 +41,8 @@ fn raw_bytes(input: &[u8]) {
     let mut bytes = input.to_vec();
     let at_once = fuzzing::guard(false, MAX_MESSAGE_BYTES)(&mut bytes);
     let mut guard = fuzzing::guard(false, MAX_MESSAGE_BYTES);
-    let bytewise = (0..=bytes.len()).try_fold(0, |checked, end| {
-        Some(checked + guard(&mut bytes[checked..end])?)
-    });
+    let bytewise = (0..=bytes.len())
+        .try_fold(0, |checked, end| Some(checked + guard(&mut bytes[checked..end])?));
     assert_eq!(at_once, bytewise);
 }
 
@@ -77,11 +76,7 @@ fn connection(mode: u8, input: &[u8]) -> usize {
     });
     let mut messages = 0;
     let link = async {
-        if sending {
-            send(ours, &mut messages).await
-        } else {
-            receive(ours, &mut messages).await
-        }
+        if sending { send(ours, &mut messages).await } else { receive(ours, &mut messages).await }
     };
     runtime.block_on(async {
         let _ = timeout(Duration::from_secs(1), link).await;
@@ -118,9 +113,7 @@ async fn receive(stream: DuplexStream, messages: &mut usize) -> Option<()> {
         .build();
     let mut connection = acceptor.accept(stream).await.ok()?;
     let mut session = SessionAcceptor::new().accept(&mut connection).await.ok()?;
-    let acceptor = LinkAcceptor::builder()
-        .max_message_size(MAX_MESSAGE_BYTES)
-        .build();
+    let acceptor = LinkAcceptor::builder().max_message_size(MAX_MESSAGE_BYTES).build();
     let LinkEndpoint::Receiver(mut receiver) = acceptor.accept(&mut session).await.ok()? else {
         return None;
     };

@@ -38,12 +38,7 @@ fn ledger(input: &[u8]) -> Option<u64> {
     let root = std::env::temp_dir().join(format!("quorate-fuzz-{}", std::process::id()));
     let directory = root.join("chains").join(CHANNEL);
     fs::create_dir_all(&directory).unwrap();
-    let names = [
-        "blockfile_000000",
-        "blockfile_000001",
-        "index.quorate",
-        "base.quorate",
-    ];
+    let names = ["blockfile_000000", "blockfile_000001", "index.quorate", "base.quorate"];
     for (name, part) in names.into_iter().zip(parts(input)) {
         let mut bytes = part.to_vec();
         match name {

@@ -108,10 +108,7 @@ fn request_or_crl(bytes: &[u8]) {
         check_name(request.name());
     }
     let doorman = NETWORK_CA.doorman().path().certificates().to_vec();
-    for crl in [Crl::new(bytes, doorman), Crl::from_pem(bytes)]
-        .into_iter()
-        .flatten()
-    {
+    for crl in [Crl::new(bytes, doorman), Crl::from_pem(bytes)].into_iter().flatten() {
         assert_eq!(Crl::from_pem(crl.to_pem().as_bytes()).unwrap(), crl);
         let _ = NETWORK_CA.trust().add_crl(&crl, NOW);
     }

@@ -38,12 +38,9 @@ fuzz_target!(|input: &[u8]| {
     };
     let _ = ChannelId::new(&header.channel_id);
     match checks::classify(&header) {
-        Ok(RequestClass::Normal) => drop(checks::validate_normal(
-            &CONFIG,
-            &envelope,
-            &ValidationRules::default(),
-            NOW,
-        )),
+        Ok(RequestClass::Normal) => {
+            drop(checks::validate_normal(&CONFIG, &envelope, &ValidationRules::default(), NOW))
+        }
         Ok(RequestClass::ConfigUpdate) => drop(CONFIG.propose_update(&envelope)),
         Err(_) => drop(checks::extract_config(&envelope)),
     }

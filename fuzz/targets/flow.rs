@@ -53,11 +53,7 @@ fn messages(parts: &[&[u8]]) {
         } else if let Ok(reply) = serde_json::from_slice(part)
             && let Some((flow, sequence)) = node.request.take()
         {
-            node.handle(Event::HostResult {
-                flow,
-                sequence,
-                result: Ok(reply),
-            });
+            node.handle(Event::HostResult { flow, sequence, result: Ok(reply) });
         }
     }
     node.finish();
@@ -76,10 +72,7 @@ fn journal(parts: &[&[u8]]) {
         damage: None,
     };
     let mut node = Node::new();
-    node.handle(Event::Restore {
-        checkpoint: Box::new(checkpoint),
-        seed: SEED,
-    });
+    node.handle(Event::Restore { checkpoint: Box::new(checkpoint), seed: SEED });
     node.finish();
 }
 
@@ -95,10 +88,7 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let owner = Owner {
-            instance: "fuzz".to_owned(),
-            generation: 1,
-        };
+        let owner = Owner { instance: "fuzz".to_owned(), generation: 1 };
         let (registry, network) = (REGISTRY.clone(), NETWORK.clone());
         let (limits, retries) = Default::default();
         Self {
@@ -134,11 +124,7 @@ impl Node {
                         }
                         events.push_back(Event::Committed { flow: step.flow });
                     }
-                    Action::Execute {
-                        flow,
-                        sequence,
-                        request,
-                    } => match &mut self.host {
+                    Action::Execute { flow, sequence, request } => match &mut self.host {
                         Some(host) => events.push_back(Event::HostResult {
                             flow,
                             sequence,
@@ -151,10 +137,8 @@ impl Node {
                         result: Ok(self.inbox[&inbox].clone()),
                         inbox,
                     }),
-                    Action::Load { flow } => events.push_back(Event::NotRestored {
-                        flow,
-                        reason: "not stored".to_owned(),
-                    }),
+                    Action::Load { flow } => events
+                        .push_back(Event::NotRestored { flow, reason: "not stored".to_owned() }),
                     _ => {}
                 }
             }

@@ -18,12 +18,7 @@ fuzz_target!(|bytes: &[u8]| {
         match result {
             Ok(package) => {
                 let prefix = format!("{}.", package.name());
-                assert!(
-                    package
-                        .contracts()
-                        .iter()
-                        .all(|it| it.name.starts_with(&prefix))
-                );
+                assert!(package.contracts().iter().all(|it| it.name.starts_with(&prefix)));
                 let for_peer = Package::decode(&package.encode_without_flows()).unwrap();
                 assert_eq!(for_peer.hash(), package.hash());
             }

@@ -16,9 +16,8 @@ fuzz_target!(|input: &[u8]| {
     let log = Wal::in_memory();
     let entries = Arc::new(log.clone());
     let members = [1, 2, 3].map(RaftId);
-    let mut group = Group::create(GroupId([1; 16]), raft_options(), &members, entries)
-        .unwrap()
-        .with_seed(1);
+    let mut group =
+        Group::create(GroupId([1; 16]), raft_options(), &members, entries).unwrap().with_seed(1);
     for part in parts(input) {
         if !drive(&mut group, &log) {
             return;

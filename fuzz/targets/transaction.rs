@@ -130,10 +130,7 @@ fn transaction(wire: WireTransaction) {
     }
     if let Ok(payload) = NotarisationPayload::filtered(&wire) {
         payload.check_complete().unwrap();
-        assert_eq!(
-            payload.request(),
-            NotarisationRequest::for_transaction(&wire)
-        );
+        assert_eq!(payload.request(), NotarisationRequest::for_transaction(&wire));
     }
 
     let state = wire.outputs().first().cloned();

@@ -42,9 +42,7 @@ fn recover(input: &[u8]) -> usize {
 
     for recovered in again {
         let entries = Arc::new(log.clone());
-        let applied = recovered
-            .snapshot()
-            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let applied = recovered.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let Ok(group) = Group::recover(recovered, raft_options(), applied, entries) else {
             continue;
         };

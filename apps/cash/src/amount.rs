@@ -125,10 +125,7 @@ impl Currency {
     }
 
     fn from_bytes(bytes: [u8; 3]) -> Option<Self> {
-        bytes
-            .iter()
-            .all(u8::is_ascii_uppercase)
-            .then_some(Self(bytes))
+        bytes.iter().all(u8::is_ascii_uppercase).then_some(Self(bytes))
     }
 }
 
@@ -303,11 +300,7 @@ fn minor_units(decimal: &str, currency: Currency) -> Result<i64, AmountError> {
     let fraction = fraction.trim_end_matches('0');
     let digits = currency.digits();
     if fraction.len() > digits as usize {
-        return Err(AmountError::TooManyDecimals {
-            decimal: decimal.to_owned(),
-            currency,
-            digits,
-        });
+        return Err(AmountError::TooManyDecimals { decimal: decimal.to_owned(), currency, digits });
     }
     // The string contains only digits, so a parse error means overflow.
     let minor = format!("{whole}{fraction:0<width$}", width = digits as usize);

@@ -76,10 +76,7 @@ fn by_currency(criteria: Criteria) -> AggregateQuery {
     AggregateQuery {
         criteria,
         group_by: vec![Field::column(SCHEMA, CURRENCY), Field::SoftLock],
-        aggregates: vec![
-            Aggregate::Sum(Field::column(SCHEMA, AMOUNT)),
-            Aggregate::Count,
-        ],
+        aggregates: vec![Aggregate::Sum(Field::column(SCHEMA, AMOUNT)), Aggregate::Count],
     }
 }
 
@@ -119,9 +116,7 @@ mod tests {
     #[test]
     fn locked_and_unlocked_groups_add_up_beyond_64_bits() {
         let group = |lock: &str, sum, count| Group {
-            key: ["GBP", lock]
-                .map(|text| AggregateValue::Text(text.into()))
-                .into(),
+            key: ["GBP", lock].map(|text| AggregateValue::Text(text.into())).into(),
             values: [sum, count].map(AggregateValue::Integer).into(),
         };
         let groups = [group("locked", 5, 1), group("unlocked", 1 << 64, 3)];

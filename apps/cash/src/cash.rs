@@ -69,12 +69,7 @@ pub struct Cash {
 /// variants when decoding.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum VersionedCash {
-    V1 {
-        amount: Amount,
-        issuer: Party,
-        reference: IssuanceReference,
-        owner: Party,
-    },
+    V1 { amount: Amount, issuer: Party, reference: IssuanceReference, owner: Party },
 }
 
 impl BorshSerialize for Cash {
@@ -91,18 +86,9 @@ impl BorshSerialize for Cash {
 
 impl BorshDeserialize for Cash {
     fn deserialize_reader<R: Read>(reader: &mut R) -> std::io::Result<Self> {
-        let VersionedCash::V1 {
-            amount,
-            issuer,
-            reference,
-            owner,
-        } = VersionedCash::deserialize_reader(reader)?;
-        Ok(Self {
-            amount,
-            issuer,
-            reference,
-            owner,
-        })
+        let VersionedCash::V1 { amount, issuer, reference, owner } =
+            VersionedCash::deserialize_reader(reader)?;
+        Ok(Self { amount, issuer, reference, owner })
     }
 }
 
@@ -223,11 +209,7 @@ impl Token {
 
 impl fmt::Display for Token {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} issued by {} under reference {}",
-            self.currency, self.issuer, self.reference
-        )
+        write!(f, "{} issued by {} under reference {}", self.currency, self.issuer, self.reference)
     }
 }
 
@@ -255,9 +237,7 @@ pub enum ExitData {
 
 /// Creates the command that issues cash of the kind `token`. The issuer must sign it.
 pub fn issue_command(token: &Token) -> Command {
-    let data = IssueData::V1 {
-        token: token.clone(),
-    };
+    let data = IssueData::V1 { token: token.clone() };
     Command::new(ISSUE, [token.issuer.owning_key.clone()]).with_data(&data)
 }
 
@@ -273,10 +253,7 @@ pub fn exit_command(
     quantity: i64,
     owners: impl IntoIterator<Item = PublicKey>,
 ) -> Command {
-    let data = ExitData::V1 {
-        token: token.clone(),
-        quantity,
-    };
+    let data = ExitData::V1 { token: token.clone(), quantity };
     let issuer = token.issuer.owning_key.clone();
     Command::new(EXIT, owners.into_iter().chain([issuer])).with_data(&data)
 }
@@ -538,10 +515,7 @@ pub fn schema() -> MappedSchema {
                     text("reference"),
                 ],
             },
-            SchemaChange::AddIndex {
-                name: "by_owner",
-                columns: vec![OWNER_KEY, CURRENCY],
-            },
+            SchemaChange::AddIndex { name: "by_owner", columns: vec![OWNER_KEY, CURRENCY] },
             SchemaChange::SetSelectionIndex(SelectionIndex {
                 amount: AMOUNT,
                 pool: vec![OWNER_KEY, CURRENCY],

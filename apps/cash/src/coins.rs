@@ -250,11 +250,7 @@ impl Coins {
         let code = self.output_code(ctx).await?;
         let mut builder = TransactionBuilder::new(notary.clone())
             .add_command(cash::move_command([me.owning_key]));
-        for coin in self
-            .states
-            .iter()
-            .filter(|coin| coin.reference.tx == parent)
-        {
+        for coin in self.states.iter().filter(|coin| coin.reference.tx == parent) {
             let output = TransactionState::new(&coin.cash, code, notary.clone());
             builder = builder.add_input(coin.reference).add_output(output);
         }
@@ -283,9 +279,7 @@ impl Coins {
         }
         let notary = self.notary.name.clone();
         let filter = CoinFilter {
-            notary: (!self.states.is_empty())
-                .then_some(&notary)
-                .or(filter.notary),
+            notary: (!self.states.is_empty()).then_some(&notary).or(filter.notary),
             may_change_notary: filter.notary.is_none(),
             ..filter
         };
@@ -305,12 +299,7 @@ impl Coins {
             })
         });
         let states = decoded.collect::<Result<_, FlowError>>()?;
-        Ok(Self {
-            notary,
-            states,
-            extra_change: 0,
-            dust: Vec::new(),
-        })
+        Ok(Self { notary, states, extra_change: 0, dust: Vec::new() })
     }
 
     /// Divides the value of the selected cash states into `amount`, which is spent, and the change.
@@ -320,10 +309,7 @@ impl Coins {
         let (mut spent, mut remainder) = (BTreeMap::new(), BTreeMap::new());
         let (mut shortfall, mut change) = (amount.quantity, 0_i64);
         let mut inputs = Vec::new();
-        for Coin {
-            reference, cash, ..
-        } in self.needed(amount)
-        {
+        for Coin { reference, cash, .. } in self.needed(amount) {
             inputs.push(*reference);
             let part = cash.amount.quantity.min(shortfall);
             let left = cash.amount.quantity - part;
@@ -337,19 +323,12 @@ impl Coins {
             }
         }
         if shortfall > 0 {
-            let shortage = Shortage {
-                available: amount.quantity - shortfall,
-                ..Shortage::default()
-            };
+            let shortage =
+                Shortage { available: amount.quantity - shortfall, ..Shortage::default() };
             return Err(CoinFilter::default().insufficient_error(amount, &shortage));
         }
         let change = (change > 0).then(|| Amount::new(change, amount.currency));
-        Ok(Split {
-            inputs,
-            spent,
-            remainder,
-            change,
-        })
+        Ok(Split { inputs, spent, remainder, change })
     }
 
     /// Adds a payment of `amount` to `payee` to a transaction, and also returns the change that
@@ -398,8 +377,7 @@ impl CoinFilter<'_> {
             .and(Criteria::Notaries(names.collect()));
         let issued_by = |issuers: &[Party]| {
             let keys = issuers.iter().map(|issuer| issuer.owning_key.to_string());
-            keys.map(|key| equals(cash::ISSUER_KEY, key))
-                .reduce(Criteria::or)
+            keys.map(|key| equals(cash::ISSUER_KEY, key)).reduce(Criteria::or)
         };
         if let Some(trusted) = issued_by(self.issuers) {
             criteria = criteria.and(trusted);
@@ -561,22 +539,11 @@ mod tests {
         let amount = Amount::new(500, "GBP".parse().unwrap());
         for (available, expected) in [
             (499, "not enough cash in the vault: 5.00 GBP requested"),
-            (
-                500,
-                "5.00 GBP of cash from the vault: 5.00 GBP is available",
-            ),
-            (
-                501,
-                "5.00 GBP of cash from the vault: 5.01 GBP is available",
-            ),
+            (500, "5.00 GBP of cash from the vault: 5.00 GBP is available"),
+            (501, "5.00 GBP of cash from the vault: 5.01 GBP is available"),
         ] {
-            let shortage = Shortage {
-                available,
-                ..Shortage::default()
-            };
-            let error = CoinFilter::default()
-                .insufficient_error(amount, &shortage)
-                .to_string();
+            let shortage = Shortage { available, ..Shortage::default() };
+            let error = CoinFilter::default().insufficient_error(amount, &shortage).to_string();
             assert!(error.contains(expected), "{error}");
         }
     }

@@ -62,11 +62,8 @@ impl Flow for Issue {
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
         let notary = coins::notary(&ctx, self.notary.as_ref()).await?;
-        let token = Token {
-            currency: amount.currency,
-            issuer: me.clone(),
-            reference: self.reference,
-        };
+        let token =
+            Token { currency: amount.currency, issuer: me.clone(), reference: self.reference };
         let code = coins::contract_code::<Cash>(&ctx).await?;
         let cash = token.held_by(&me, amount.quantity);
         let builder = TransactionBuilder::new(notary.clone())
@@ -160,10 +157,7 @@ impl Flow for Payment {
                 }
                 _ => return Err(error),
             };
-            let filter = CoinFilter {
-                rejected_issuers: &rejected_issuers,
-                ..filter
-            };
+            let filter = CoinFilter { rejected_issuers: &rejected_issuers, ..filter };
             match coins.top_up(&ctx, amount, filter).await {
                 Err(FlowError::Internal(_)) if rejected.is_some() => return Err(error),
                 Err(FlowError::Internal(shortfall)) => {
@@ -201,12 +195,7 @@ async fn pay(
     }
     let tx = finalise(ctx, &signed, &sessions).await?.id();
     coins.merge_dust(ctx).await;
-    Ok(PaymentResult {
-        tx,
-        amount,
-        recipient: recipient.name.clone(),
-        change,
-    })
+    Ok(PaymentResult { tx, amount, recipient: recipient.name.clone(), change })
 }
 
 /// The responder that the recipient runs for [`Payment`] and [`IssueAndPay`].
@@ -231,9 +220,7 @@ async fn check_payment(ctx: &Context, wire: &WireTransaction) -> Result<(), Flow
     check_output_contracts(wire, &[Cash::CONTRACT])?;
     let mut commands = wire.commands().iter();
     if commands.any(|command| command.kind != cash::MOVE) {
-        return Err(failed(
-            "a payment must have no command other than cash.Move",
-        ));
+        return Err(failed("a payment must have no command other than cash.Move"));
     }
     let incoming = check_received_cash(ctx, wire).await?;
     let currencies: BTreeSet<Currency> = incoming.iter().map(|cash| cash.amount.currency).collect();
@@ -338,10 +325,7 @@ impl Flow for IssueAndPay {
         let coins = match Coins::lock_exact(&ctx, &notary, vec![issued.state]).await? {
             Some(coins) => coins,
             None => {
-                let filter = CoinFilter {
-                    notary: Some(&notary.name),
-                    ..CoinFilter::default()
-                };
+                let filter = CoinFilter { notary: Some(&notary.name), ..CoinFilter::default() };
                 Coins::select(&ctx, amount, filter).await?
             }
         };
@@ -382,10 +366,7 @@ impl Flow for Exit {
         currencies::check_spendable(&ctx, self.currency).await?;
         let amount = self.amount.to_amount(self.currency).map_err(failed)?;
         let me = ctx.me();
-        let filter = CoinFilter {
-            issuers: std::slice::from_ref(&me),
-            ..CoinFilter::default()
-        };
+        let filter = CoinFilter { issuers: std::slice::from_ref(&me), ..CoinFilter::default() };
         let coins = Coins::select(&ctx, amount, filter).await?;
         let split = coins.split(amount)?;
         let code = coins.output_code(&ctx).await?;

@@ -63,14 +63,7 @@ pub struct Iou {
 /// variants when decoding.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum VersionedIou {
-    V1 {
-        id: UniqueId,
-        lender: Party,
-        borrower: Party,
-        amount: Amount,
-        paid: Amount,
-        issuer: Party,
-    },
+    V1 { id: UniqueId, lender: Party, borrower: Party, amount: Amount, paid: Amount, issuer: Party },
 }
 
 impl BorshSerialize for Iou {
@@ -89,22 +82,9 @@ impl BorshSerialize for Iou {
 
 impl BorshDeserialize for Iou {
     fn deserialize_reader<R: Read>(reader: &mut R) -> std::io::Result<Self> {
-        let VersionedIou::V1 {
-            id,
-            lender,
-            borrower,
-            amount,
-            paid,
-            issuer,
-        } = VersionedIou::deserialize_reader(reader)?;
-        Ok(Self {
-            id,
-            lender,
-            borrower,
-            amount,
-            paid,
-            issuer,
-        })
+        let VersionedIou::V1 { id, lender, borrower, amount, paid, issuer } =
+            VersionedIou::deserialize_reader(reader)?;
+        Ok(Self { id, lender, borrower, amount, paid, issuer })
     }
 }
 
@@ -113,10 +93,7 @@ impl ContractState for Iou {
     const CONTRACT: &'static str = "cash.IOU";
 
     fn participants(&self) -> Vec<PublicKey> {
-        vec![
-            self.lender.owning_key.clone(),
-            self.borrower.owning_key.clone(),
-        ]
+        vec![self.lender.owning_key.clone(), self.borrower.owning_key.clone()]
     }
 }
 
@@ -133,18 +110,12 @@ impl Iou {
     /// Returns a copy of the IOU with a different lender.
     #[must_use]
     pub fn with_lender(&self, lender: &Party) -> Self {
-        Self {
-            lender: lender.clone(),
-            ..self.clone()
-        }
+        Self { lender: lender.clone(), ..self.clone() }
     }
 
     fn verify(&self) -> Result<(), ContractViolation> {
         let currency = self.amount.currency;
-        ContractViolation::require(
-            self.amount.quantity > 0,
-            "an IOU must have a positive amount",
-        )?;
+        ContractViolation::require(self.amount.quantity > 0, "an IOU must have a positive amount")?;
         ContractViolation::require(
             self.paid.currency == currency
                 && (0..self.amount.quantity).contains(&self.paid.quantity),
@@ -291,10 +262,7 @@ fn verify_settle(
     let Some(new) = new else {
         return Ok(old.amount.quantity - old.paid.quantity);
     };
-    let expected = Iou {
-        paid: new.paid,
-        ..old.clone()
-    };
+    let expected = Iou { paid: new.paid, ..old.clone() };
     ContractViolation::require(
         *new == expected && new.paid.quantity > old.paid.quantity,
         "a settlement of an IOU must increase its paid amount and change nothing else",
@@ -303,15 +271,12 @@ fn verify_settle(
 }
 
 fn require_signers(command: &Command, parties: &[&Party]) -> Result<(), ContractViolation> {
-    let missing = parties
-        .iter()
-        .find(|party| !command.signers.contains(&party.owning_key));
+    let missing = parties.iter().find(|party| !command.signers.contains(&party.owning_key));
     match missing {
         None => Ok(()),
-        Some(party) => Err(ContractViolation::new(format!(
-            "{party} must sign the {}",
-            command.kind
-        ))),
+        Some(party) => {
+            Err(ContractViolation::new(format!("{party} must sign the {}", command.kind)))
+        }
     }
 }
 
@@ -347,9 +312,7 @@ impl SettlementTotals {
                         && cash.amount.currency == *currency
                         && cash.issuer.owning_key == *issuer
                 });
-                lender_cash
-                    .map(|cash| i128::from(cash.amount.quantity))
-                    .sum()
+                lender_cash.map(|cash| i128::from(cash.amount.quantity)).sum()
             };
             let gained = sum(&outputs) - sum(&inputs);
             if gained < i128::from(*due) {
@@ -383,10 +346,7 @@ pub fn schema() -> MappedSchema {
                     number("paid"),
                 ],
             },
-            SchemaChange::AddIndex {
-                name: "by_id",
-                columns: vec![ID],
-            },
+            SchemaChange::AddIndex { name: "by_id", columns: vec![ID] },
         ],
         state_types: vec![Iou::TYPE],
         map: Mapper::new(to_row),

@@ -185,10 +185,7 @@ impl Flow for SettleIou {
             .add_command(iou::settle_command(&iou));
         if outstanding.quantity > 0 {
             let paid = iou.paid.checked_add(amount).map_err(failed)?;
-            let rest = Iou {
-                paid,
-                ..iou.clone()
-            };
+            let rest = Iou { paid, ..iou.clone() };
             builder = builder.add_output(successor(&ctx, &input, &rest).await?);
         }
         let signed = sign_with_payment(&ctx, builder, &iou, amount, &lender, &input).await?;
@@ -196,12 +193,7 @@ impl Flow for SettleIou {
         sessions[0].send(&self.iou).await?;
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
-        Ok(SettleIouResult {
-            tx,
-            iou: iou.id,
-            amount,
-            outstanding,
-        })
+        Ok(SettleIouResult { tx, iou: iou.id, amount, outstanding })
     }
 }
 
@@ -236,9 +228,7 @@ async fn check_settlement(
     check_only_signed_command(wire, &ctx.me(), iou::SETTLE, id)?;
     let ious = wire.outputs_of::<Iou>().map_err(failed)?;
     if ious.iter().any(|iou| iou.id != id) {
-        return Err(failed(format!(
-            "the transaction produces an IOU other than {id}"
-        )));
+        return Err(failed(format!("the transaction produces an IOU other than {id}")));
     }
     check_received_cash(ctx, wire).await?;
     Ok(())
@@ -300,10 +290,7 @@ impl Flow for Swap {
         to_seller.send(&SwapMessage::Buy { iou, price }).await?;
         let (input, iou) = receive_iou(&ctx, &to_seller, &seller, iou).await?;
         if iou.amount.currency != price.currency {
-            return Err(failed(format!(
-                "IOU {} is not denominated in {}",
-                iou.id, price.currency
-            )));
+            return Err(failed(format!("IOU {} is not denominated in {}", iou.id, price.currency)));
         }
         // Check these parties first, because only this check reports an unknown party to the
         // seller.
@@ -320,16 +307,10 @@ impl Flow for Swap {
         let mut sessions = vec![to_seller];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let to_borrower = ctx.session(&borrower.name).await?;
-        to_borrower
-            .send(&SwapMessage::Inform { iou: iou.id })
-            .await?;
+        to_borrower.send(&SwapMessage::Inform { iou: iou.id }).await?;
         sessions.push(to_borrower);
         let tx = finalise(&ctx, &signed, &sessions).await?.id();
-        Ok(SwapResult {
-            tx,
-            iou: iou.id,
-            price,
-        })
+        Ok(SwapResult { tx, iou: iou.id, price })
     }
 }
 
@@ -349,15 +330,12 @@ async fn receive_iou(
         let problem = "the transaction does not produce the referenced state";
         return Err(session.malformed("the IOU", problem));
     };
-    let iou: Iou = state
-        .read()
-        .map_err(|error| session.malformed("the IOU", error))?;
+    let iou: Iou = state.read().map_err(|error| session.malformed("the IOU", error))?;
     if iou.id != id || iou.lender != *seller {
         return Err(session.malformed("the IOU", "the state has a different id or lender"));
     }
     // The swap transaction consumes an output of this transaction.
-    ctx.record(vec![transaction], StatesToRecord::None, Finality::Final)
-        .await?;
+    ctx.record(vec![transaction], StatesToRecord::None, Finality::Final).await?;
     Ok((state, iou))
 }
 
@@ -426,9 +404,7 @@ async fn check_sale(
     // The seller signs no cash.Move, so the transaction cannot spend the seller's cash.
     check_only_signed_command(wire, &ctx.me(), iou::TRANSFER, sold.id)?;
     if !wire.inputs().contains(&input) {
-        return Err(failed(
-            "the transaction does not consume the IOU that is being sold",
-        ));
+        return Err(failed("the transaction does not consume the IOU that is being sold"));
     }
     check_only_output(&wire.outputs_of::<Iou>().map_err(failed)?, sold)?;
     let mut paid = Amount::new(0, price.currency);
@@ -539,9 +515,7 @@ async fn sign_with_payment(
 async fn resolve_counterparty(ctx: &Context, name: &X500Name) -> Result<Party, FlowError> {
     let party = ctx.party(name).await?;
     if party == ctx.me() {
-        return Err(failed(format!(
-            "{name} is this node; the counterparty must be another party"
-        )));
+        return Err(failed(format!("{name} is this node; the counterparty must be another party")));
     }
     Ok(party)
 }
@@ -555,9 +529,8 @@ fn check_only_signed_command(
     id: UniqueId,
 ) -> Result<(), FlowError> {
     let to_sign = wire.commands().iter();
-    let to_sign: Vec<_> = to_sign
-        .filter(|command| command.signers.contains(&me.owning_key))
-        .collect();
+    let to_sign: Vec<_> =
+        to_sign.filter(|command| command.signers.contains(&me.owning_key)).collect();
     let is_expected = match to_sign.as_slice() {
         [command] if command.kind == kind => {
             command.read::<IouData>().map_err(failed)? == IouData::V1 { id }
@@ -576,9 +549,6 @@ fn check_only_signed_command(
 fn check_only_output(produced: &[Iou], expected: &Iou) -> Result<(), FlowError> {
     match produced {
         [iou] if iou == expected => Ok(()),
-        _ => Err(failed(format!(
-            "the transaction does not produce IOU {} as agreed",
-            expected.id
-        ))),
+        _ => Err(failed(format!("the transaction does not produce IOU {} as agreed", expected.id))),
     }
 }

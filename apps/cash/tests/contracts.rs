@@ -144,10 +144,7 @@ fn alice_moves_ten() -> Tx {
 fn cash_issue_rules() {
     let tx = Tx::default;
     let other_reference = token("Bank", 2, "GBP");
-    let mallory_as_bank = Token {
-        issuer: Party::new(party("Bank").name, key("Mallory")),
-        ..gbp()
-    };
+    let mallory_as_bank = Token { issuer: Party::new(party("Bank").name, key("Mallory")), ..gbp() };
     let signed_by_alice = signed_only_by("Alice", cash::issue_command(&gbp()));
 
     let to_self = gbp_issue().output(&alice(5));
@@ -171,27 +168,19 @@ fn cash_issue_rules() {
     partly_negative.assert_rejected("must have a positive amount");
     let overflowing = gbp_issue().output(&alice(i64::MAX)).output(&bob(1));
     overflowing.assert_rejected("larger than the ledger can represent");
-    let no_cash_command = tx()
-        .output(&alice(5))
-        .command(Command::new("other.Issue", [key("Bank")]));
+    let no_cash_command =
+        tx().output(&alice(5)).command(Command::new("other.Issue", [key("Bank")]));
     no_cash_command.assert_rejected("no command covers");
-    let wrong_reference = tx()
-        .output(&alice(5))
-        .command(cash::issue_command(&other_reference));
+    let wrong_reference = tx().output(&alice(5)).command(cash::issue_command(&other_reference));
     wrong_reference.assert_rejected("no command covers");
-    let absent_token = gbp_issue()
-        .output(&alice(5))
-        .command(cash::issue_command(&other_reference));
+    let absent_token = gbp_issue().output(&alice(5)).command(cash::issue_command(&other_reference));
     absent_token.assert_rejected("has no such cash");
-    let duplicate_command = gbp_issue()
-        .output(&alice(5))
-        .command(cash::issue_command(&gbp()));
+    let duplicate_command = gbp_issue().output(&alice(5)).command(cash::issue_command(&gbp()));
     duplicate_command.assert_rejected("a second cash.Issue");
     // The bank's name with another key is a different token, which that key must sign for.
     let signed_by_bank = signed_only_by("Bank", cash::issue_command(&mallory_as_bank));
-    let not_signed_by_token_key = tx()
-        .output(&mallory_as_bank.held_by(&party("Alice"), 5))
-        .command(signed_by_bank);
+    let not_signed_by_token_key =
+        tx().output(&mallory_as_bank.held_by(&party("Alice"), 5)).command(signed_by_bank);
     not_signed_by_token_key.assert_rejected("the issuer must sign");
 }
 
@@ -215,30 +204,18 @@ fn cash_move_rules() {
         .output(&usd.held_by(&party("Bob"), 1))
         .command(cash::issue_command(&usd));
     next_to_issue.assert_accepted();
-    let creating = tx()
-        .input(&alice(10))
-        .output(&bob(11))
-        .command(move_by(&["Alice", "Bank"]));
+    let creating = tx().input(&alice(10)).output(&bob(11)).command(move_by(&["Alice", "Bank"]));
     creating.assert_rejected("neither create nor destroy");
-    let destroying = tx()
-        .input(&alice(10))
-        .output(&bob(9))
-        .command(move_by(&["Alice", "Bank"]));
+    let destroying = tx().input(&alice(10)).output(&bob(9)).command(move_by(&["Alice", "Bank"]));
     destroying.assert_rejected("neither create nor destroy");
     let no_outputs = alice_moves_ten();
     no_outputs.assert_rejected("neither create nor destroy");
     let no_inputs = tx().output(&bob(9)).command(move_by(&["Bob"]));
     no_inputs.assert_rejected("neither create nor destroy");
-    let not_signed_by_owner = tx()
-        .input(&alice(10))
-        .output(&bob(10))
-        .command(move_by(&["Bob"]));
+    let not_signed_by_owner = tx().input(&alice(10)).output(&bob(10)).command(move_by(&["Bob"]));
     not_signed_by_owner.assert_rejected("every owner");
-    let one_of_two_owners = tx()
-        .input(&alice(10))
-        .input(&bob(1))
-        .output(&bob(11))
-        .command(move_by(&["Bob"]));
+    let one_of_two_owners =
+        tx().input(&alice(10)).input(&bob(1)).output(&bob(11)).command(move_by(&["Bob"]));
     one_of_two_owners.assert_rejected("every owner");
     let changing_currency = alice_moves_ten().output(&usd.held_by(&party("Bob"), 10));
     changing_currency.assert_rejected("neither create nor destroy");
@@ -258,27 +235,18 @@ fn cash_move_rules() {
         .output(&bob(i64::MAX))
         .command(move_by(&["Alice"]));
     overflowing.assert_rejected("larger than the ledger can represent");
-    let no_cash_command = tx()
-        .input(&alice(10))
-        .output(&bob(10))
-        .command(Command::new("x.Y", [key("Alice")]));
+    let no_cash_command =
+        tx().input(&alice(10)).output(&bob(10)).command(Command::new("x.Y", [key("Alice")]));
     no_cash_command.assert_rejected("no command covers");
-    let two_commands = alice_moves_ten()
-        .input(&bob(1))
-        .output(&bob(11))
-        .command(move_by(&["Bob"]));
+    let two_commands = alice_moves_ten().input(&bob(1)).output(&bob(11)).command(move_by(&["Bob"]));
     two_commands.assert_rejected("a second cash.Move");
     let empty_move = gbp_issue().output(&alice(5)).command(move_by(&["Alice"]));
     empty_move.assert_rejected("must cover at least one cash state");
-    let with_data = tx()
-        .input(&alice(1))
-        .output(&bob(1))
-        .command(move_by(&["Alice"]).with_data(&1_u8));
+    let with_data =
+        tx().input(&alice(1)).output(&bob(1)).command(move_by(&["Alice"]).with_data(&1_u8));
     with_data.assert_rejected("must have no data");
-    let unknown_command = tx()
-        .input(&alice(1))
-        .output(&bob(1))
-        .command(Command::new("cash.Give", [key("Alice")]));
+    let unknown_command =
+        tx().input(&alice(1)).output(&bob(1)).command(Command::new("cash.Give", [key("Alice")]));
     unknown_command.assert_rejected("not a command of the cash contract");
 }
 
@@ -298,26 +266,18 @@ fn cash_exit_rules() {
     understated.assert_rejected("must be positive and equal the inputs");
     let zero = tx().input(&alice(10)).output(&bob(10)).command(by_alice(0));
     zero.assert_rejected("must be positive and equal the inputs");
-    let negative = tx()
-        .input(&alice(10))
-        .output(&bob(12))
-        .command(by_alice(-2));
+    let negative = tx().input(&alice(10)).output(&bob(12)).command(by_alice(-2));
     negative.assert_rejected("must be positive and equal the inputs");
-    let not_signed_by_issuer = tx()
-        .input(&alice(10))
-        .command(signed_only_by("Alice", by_alice(10)));
+    let not_signed_by_issuer =
+        tx().input(&alice(10)).command(signed_only_by("Alice", by_alice(10)));
     not_signed_by_issuer.assert_rejected("the issuer must sign");
-    let not_signed_by_owner = tx()
-        .input(&alice(10))
-        .command(signed_only_by("Bank", by_alice(10)));
+    let not_signed_by_owner = tx().input(&alice(10)).command(signed_only_by("Bank", by_alice(10)));
     not_signed_by_owner.assert_rejected("every owner");
     let exit = cash::exit_command(&token("Bank", 9, "GBP"), 1, [key("Alice")]);
     let absent_token = alice_moves_ten().output(&bob(10)).command(exit);
     absent_token.assert_rejected("has no such cash");
-    let next_to_issue = tx()
-        .input(&alice(10))
-        .command(by_alice(10))
-        .command(cash::issue_command(&gbp()));
+    let next_to_issue =
+        tx().input(&alice(10)).command(by_alice(10)).command(cash::issue_command(&gbp()));
     next_to_issue.assert_rejected("must not be issued and exited");
 }
 
@@ -337,10 +297,7 @@ fn malformed_states_are_rejected() {
         (hidden, "differ from those recorded on the ledger"),
         (other_code, "is not installed on this node"),
     ] {
-        let tx = Tx {
-            outputs: vec![state],
-            ..gbp_issue()
-        };
+        let tx = Tx { outputs: vec![state], ..gbp_issue() };
         tx.assert_rejected(expected);
     }
 }
@@ -366,10 +323,7 @@ fn lenders_cash(quantity: i64) -> Cash {
 }
 
 fn signed_only_by(name: &str, command: Command) -> Command {
-    Command {
-        signers: vec![key(name)],
-        ..command
-    }
+    Command { signers: vec![key(name)], ..command }
 }
 
 fn iou_issue(iou: &Iou) -> Tx {
@@ -379,46 +333,27 @@ fn iou_issue(iou: &Iou) -> Tx {
 #[test]
 fn iou_issue_rules() {
     let tx = Tx::default;
-    let to_self = Iou {
-        borrower: party("Lender"),
-        ..debt(0)
-    };
-    let zero_amount = Iou {
-        amount: Amount::new(0, "GBP".parse().unwrap()),
-        ..debt(0)
-    };
-    let other_currency = Iou {
-        paid: Amount::new(0, "USD".parse().unwrap()),
-        ..debt(0)
-    };
+    let to_self = Iou { borrower: party("Lender"), ..debt(0) };
+    let zero_amount = Iou { amount: Amount::new(0, "GBP".parse().unwrap()), ..debt(0) };
+    let other_currency = Iou { paid: Amount::new(0, "USD".parse().unwrap()), ..debt(0) };
 
     iou_issue(&debt(0)).assert_accepted();
-    let lender_only = tx()
-        .output(&debt(0))
-        .command(signed_only_by("Lender", iou::issue_command(&debt(0))));
+    let lender_only =
+        tx().output(&debt(0)).command(signed_only_by("Lender", iou::issue_command(&debt(0))));
     lender_only.assert_rejected("Borrower, L=London, C=GB must sign");
-    let borrower_only = tx()
-        .output(&debt(0))
-        .command(signed_only_by("Borrower", iou::issue_command(&debt(0))));
+    let borrower_only =
+        tx().output(&debt(0)).command(signed_only_by("Borrower", iou::issue_command(&debt(0))));
     borrower_only.assert_rejected("Lender, L=London, C=GB must sign");
     iou_issue(&debt(50)).assert_rejected("must have a paid amount of zero");
     iou_issue(&debt(100)).assert_rejected("less than its total");
     iou_issue(&zero_amount).assert_rejected("must have a positive amount");
     iou_issue(&to_self).assert_rejected("must differ");
     iou_issue(&other_currency).assert_rejected("in its currency");
-    let no_iou_command = tx()
-        .output(&debt(0))
-        .command(Command::new("x.Y", [key("Lender")]));
+    let no_iou_command = tx().output(&debt(0)).command(Command::new("x.Y", [key("Lender")]));
     no_iou_command.assert_rejected("no command covers");
-    let existing = tx()
-        .input(&debt(0))
-        .output(&debt(0))
-        .command(iou::issue_command(&debt(0)));
+    let existing = tx().input(&debt(0)).output(&debt(0)).command(iou::issue_command(&debt(0)));
     existing.assert_rejected("does not match its states");
-    let twice = tx()
-        .output(&debt(0))
-        .output(&debt(0))
-        .command(iou::issue_command(&debt(0)));
+    let twice = tx().output(&debt(0)).output(&debt(0)).command(iou::issue_command(&debt(0)));
     twice.assert_rejected("appears twice");
 }
 
@@ -426,14 +361,8 @@ fn iou_issue_rules() {
 fn iou_transfer_rules() {
     let tx = Tx::default;
     let to_carol = debt(30).with_lender(&party("Carol"));
-    let reduced = Iou {
-        amount: Amount::new(50, "GBP".parse().unwrap()),
-        ..to_carol.clone()
-    };
-    let other_borrower = Iou {
-        borrower: party("Dave"),
-        ..to_carol.clone()
-    };
+    let reduced = Iou { amount: Amount::new(50, "GBP".parse().unwrap()), ..to_carol.clone() };
+    let other_borrower = Iou { borrower: party("Dave"), ..to_carol.clone() };
     let transfer = || iou::transfer_command(&debt(30));
     let change_to = |output: &Iou| tx().input(&debt(30)).output(output);
 
@@ -453,10 +382,8 @@ fn iou_transfer_rules() {
     no_output.assert_rejected("does not match its states");
     let two_commands = change_to(&to_carol).command(transfer()).command(transfer());
     two_commands.assert_rejected("does not match its states");
-    let unknown_command = change_to(&to_carol).command(Command {
-        kind: "iou.Sell".to_owned(),
-        ..transfer()
-    });
+    let unknown_command =
+        change_to(&to_carol).command(Command { kind: "iou.Sell".to_owned(), ..transfer() });
     unknown_command.assert_rejected("not a command of the IOU contract");
 }
 
@@ -470,10 +397,7 @@ fn iou_settlement_rules() {
             .command(move_by(&["Borrower"]))
     };
     let own_token = token("Borrower", 1, "GBP");
-    let second = Iou {
-        id: UniqueId::from_bytes([2; 16]),
-        ..debt(30)
-    };
+    let second = Iou { id: UniqueId::from_bytes([2; 16]), ..debt(30) };
 
     let in_part = pay(20).input(&debt(30)).output(&debt(50)).command(settle());
     in_part.assert_accepted();
@@ -516,16 +440,13 @@ fn iou_settlement_rules() {
         .command(settle())
         .command(iou::settle_command(&second));
     two_with_cash_for_both.assert_accepted();
-    let not_signed_by_lender = pay(70)
-        .input(&debt(30))
-        .command(signed_only_by("Borrower", settle()));
+    let not_signed_by_lender =
+        pay(70).input(&debt(30)).command(signed_only_by("Borrower", settle()));
     not_signed_by_lender.assert_rejected("Lender, L=London, C=GB must sign");
     let backwards = pay(20).input(&debt(30)).output(&debt(10)).command(settle());
     backwards.assert_rejected("must increase its paid amount");
-    let changing_lender = pay(20)
-        .input(&debt(30))
-        .output(&debt(50).with_lender(&party("Carol")))
-        .command(settle());
+    let changing_lender =
+        pay(20).input(&debt(30)).output(&debt(50).with_lender(&party("Carol"))).command(settle());
     changing_lender.assert_rejected("change nothing else");
     let no_iou_command = pay(70).input(&debt(30));
     no_iou_command.assert_rejected("no command covers");
@@ -629,14 +550,8 @@ fn state_encoding_is_stable() {
     let cash = on_ledger(&alice(10_050));
     let debt = on_ledger(&debt(30));
     let hash = |state: &TransactionState| SecureHash::sha256(&state.data).to_string();
-    assert_eq!(
-        hash(&cash),
-        "AE5D36FD40D5AA32C5F7ED2C0CAE6BB3B482D106338C7046E14C1CADC56289FE"
-    );
-    assert_eq!(
-        hash(&debt),
-        "CA84785F0A91090E6B97BC7BF08C12DA7DF223F8EF81B88769B41BA64EB0649C"
-    );
+    assert_eq!(hash(&cash), "AE5D36FD40D5AA32C5F7ED2C0CAE6BB3B482D106338C7046E14C1CADC56289FE");
+    assert_eq!(hash(&debt), "CA84785F0A91090E6B97BC7BF08C12DA7DF223F8EF81B88769B41BA64EB0649C");
     assert_eq!(cash.read::<Cash>().unwrap(), alice(10_050));
     assert_eq!(
         code("cash.Cash").to_string(),
@@ -652,18 +567,8 @@ fn state_encoding_is_stable() {
 fn schemas_are_sound_and_map_the_states() {
     let schemas = CashApp.schemas();
     for (state, values) in [
-        (
-            on_ledger(&alice(5)),
-            ["GBP", "O=Alice, L=London, C=GB", "O=Bank, L=London, C=GB"],
-        ),
-        (
-            on_ledger(&debt(5)),
-            [
-                "GBP",
-                "O=Lender, L=London, C=GB",
-                "O=Borrower, L=London, C=GB",
-            ],
-        ),
+        (on_ledger(&alice(5)), ["GBP", "O=Alice, L=London, C=GB", "O=Bank, L=London, C=GB"]),
+        (on_ledger(&debt(5)), ["GBP", "O=Lender, L=London, C=GB", "O=Borrower, L=London, C=GB"]),
     ] {
         let rows = schemas.iter().filter_map(|schema| {
             let table = schema.describe().unwrap();

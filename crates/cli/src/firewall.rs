@@ -136,10 +136,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     })?;
     print_banner();
     show!("Logs can be found in              : {}", log_file.display());
-    show!(
-        "Connections are recorded in       : {}",
-        audit_file.display()
-    );
+    show!("Connections are recorded in       : {}", audit_file.display());
     service::report_warnings(&configuration.findings);
 
     let tasks = Tasks::new("");
@@ -181,10 +178,7 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     }
     let reporter = handle.clone();
     readiness.set_reporter(move || reporter.readiness());
-    show!(
-        "Firewall as {mode} started up in {:.2} sec",
-        started.elapsed().as_secs_f64()
-    );
+    show!("Firewall as {mode} started up in {:.2} sec", started.elapsed().as_secs_f64());
     spawn_status_reporter(handle, &tasks);
 
     let shutdown = tasks.shutdown().clone();
@@ -206,12 +200,7 @@ fn spawn_status_reporter(handle: FirewallHandle, tasks: &Tasks) {
         let mut reported = None;
         while !shutdown.is_requested() {
             let status = handle.status();
-            let summary = Some((
-                status.listening,
-                status.nodes,
-                status.floats,
-                status.bridges,
-            ));
+            let summary = Some((status.listening, status.nodes, status.floats, status.bridges));
             if reported != summary {
                 let report = handle.readiness();
                 let text = match status.listening {
@@ -285,10 +274,7 @@ fn generate_tunnel_keys(arguments: &KeysArguments, base: &Path) -> Result<ExitCo
     let files = KeyFiles::new(arguments, base, "tunnel")?;
     files.check_not_existing(&SIDES)?;
     let subject = &arguments.subject;
-    let names = [
-        subject.with_common_name(SIDES[0])?,
-        subject.with_common_name(SIDES[1])?,
-    ];
+    let names = [subject.with_common_name(SIDES[0])?, subject.with_common_name(SIDES[1])?];
     let parties = link_keys::generate(&subject.with_common_name("tunnel")?, &names, crate::now())?;
     for (name, party) in SIDES.iter().zip(&parties) {
         files.save(name, party)?;

@@ -154,11 +154,8 @@ fn list(store: &KeyStore) {
 fn import(arguments: &ImportArguments) -> Result<()> {
     let ImportArguments { target, alias, .. } = arguments;
     let source_password = password_file::read_or_empty(arguments.pkcs12_password_file.as_deref())?;
-    let mut entry = key_file::read(
-        &arguments.from,
-        &source_password,
-        arguments.source_alias.as_deref(),
-    )?;
+    let mut entry =
+        key_file::read(&arguments.from, &source_password, arguments.source_alias.as_deref())?;
     let (path, _lock) = lock(&target.store)?;
     let password = if path.exists() {
         password_file::read(&target.password_file)?
@@ -187,9 +184,7 @@ fn import(arguments: &ImportArguments) -> Result<()> {
 }
 
 fn export(arguments: &ExportArguments) -> Result<()> {
-    let ExportArguments {
-        source, alias, to, ..
-    } = arguments;
+    let ExportArguments { source, alias, to, .. } = arguments;
     let mut entry = source.read()?.entry(alias).cloned().with_context(|| {
         let store = source.store.display();
         format!("{store} has no entry \"{alias}\"; `quorate keys list` shows the aliases")

@@ -74,11 +74,7 @@ struct ServiceLocation {
 impl ServiceLocation {
     fn load(&self) -> Result<Configuration> {
         let base = crate::canonical_base_directory(&self.base_directory)?;
-        Ok(Configuration::load(
-            &base,
-            self.config_file.as_deref(),
-            &load_options(),
-        )?)
+        Ok(Configuration::load(&base, self.config_file.as_deref(), &load_options())?)
     }
 
     async fn open(&self) -> Result<Registry> {
@@ -125,11 +121,7 @@ fn read_document(path: &Path) -> Result<Vec<u8>> {
     let file = std::fs::File::open(path);
     let read = file.and_then(|file| file.take(limit as u64 + 1).read_to_end(&mut bytes));
     read.with_context(|| format!("cannot read {}", path.display()))?;
-    ensure!(
-        bytes.len() <= limit,
-        "{} exceeds {limit} bytes",
-        path.display()
-    );
+    ensure!(bytes.len() <= limit, "{} exceeds {limit} bytes", path.display());
     Ok(bytes)
 }
 

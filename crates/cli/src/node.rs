@@ -251,10 +251,8 @@ async fn serve(
     if checked.is_err_and(|error| is_running(&error)) {
         let timeout = in_use::TIMEOUT;
         let message = "another node is using this directory";
-        let _ = writeln!(
-            io::stderr(),
-            "quorate: {message}; waiting up to {timeout:?} for it to exit"
-        );
+        let _ =
+            writeln!(io::stderr(), "quorate: {message}; waiting up to {timeout:?} for it to exit");
     }
     in_use::retry(is_running, check_not_running).await?;
     let host = host::host_name().unwrap_or_else(|_| "localhost".to_owned());
@@ -262,20 +260,14 @@ async fn serve(
     let log_file = log_directory.join(format!("node-{host}.log"));
     let logging = &configuration.logging;
     let logs = telemetry::init(&telemetry::Options {
-        spec: arguments
-            .logging_level
-            .unwrap_or_else(|| logging.spec.clone()),
+        spec: arguments.logging_level.unwrap_or_else(|| logging.spec.clone()),
         console: arguments.log_to_console.then_some(telemetry::Level::Info),
         file: Some(FileOptions {
             path: log_file.clone(),
             max_bytes: logging.max_file_bytes,
             max_rotated_files: logging.kept_files,
         }),
-        layout: if logging.json {
-            telemetry::Layout::Json
-        } else {
-            telemetry::Layout::Corda
-        },
+        layout: if logging.json { telemetry::Layout::Json } else { telemetry::Layout::Corda },
         metrics: None,
     })?;
 
@@ -440,11 +432,7 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
                  `quorate node drain --off`"
             );
         }
-        LifecycleEvent::Standby {
-            holder,
-            expires_in,
-            waits_for_promotion,
-        } => {
+        LifecycleEvent::Standby { holder, expires_in, waits_for_promotion } => {
             service::notify_ready(&format!("standby: {holder} holds the lease"));
             show!(
                 "Node for \"{organisation}\" is on standby: {holder} holds the lease, \
@@ -471,15 +459,9 @@ fn report_event(event: LifecycleEvent, organisation: &str, starting: &mut Option
             service::notify_ready(&format!("standby: {reason}"));
             show!("Node for \"{organisation}\" is no longer active: {reason}");
         }
-        LifecycleEvent::Active {
-            addresses,
-            generation,
-            startup_time: elapsed,
-        } => {
+        LifecycleEvent::Active { addresses, generation, startup_time: elapsed } => {
             let elapsed = starting.map_or(elapsed, |started| started.elapsed());
-            let rpc = addresses
-                .rpc
-                .map_or_else(|| "none".to_owned(), |it| it.to_string());
+            let rpc = addresses.rpc.map_or_else(|| "none".to_owned(), |it| it.to_string());
             service::notify_ready(&format!(
                 "active in generation {generation}: P2P {}, RPC {rpc}",
                 addresses.p2p

@@ -139,10 +139,7 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let tasks = Tasks::new("");
     let starting = Orderer::start(OrdererContext {
         options: loaded.options,
-        version: Version {
-            version: crate::RELEASE.to_owned(),
-            commit: crate::REVISION.to_owned(),
-        },
+        version: Version { version: crate::RELEASE.to_owned(), commit: crate::REVISION.to_owned() },
         logs,
         metrics,
         clock: Clock::system(),
@@ -195,12 +192,7 @@ struct LedgerSelection {
     #[arg(long, value_name = "DIR")]
     ledger: Option<PathBuf>,
     /// Channel name. Can be repeated [default: all channels]
-    #[arg(
-        short = 'c',
-        long = "channelID",
-        visible_alias = "channel-id",
-        value_name = "NAME"
-    )]
+    #[arg(short = 'c', long = "channelID", visible_alias = "channel-id", value_name = "NAME")]
     channels: Vec<String>,
 }
 

@@ -14,9 +14,7 @@ pub(crate) fn read(file: &Path) -> Result<Zeroizing<String>> {
     let text = fs::read_to_string(file)
         .map(Zeroizing::new)
         .with_context(|| format!("cannot read the password file {}", file.display()))?;
-    Ok(Zeroizing::new(
-        text.lines().next().unwrap_or_default().to_owned(),
-    ))
+    Ok(Zeroizing::new(text.lines().next().unwrap_or_default().to_owned()))
 }
 
 /// Like [`read`], but returns an empty password if no file is given.

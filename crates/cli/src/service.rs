@@ -37,10 +37,7 @@ pub(crate) const RESERVED_VARIABLES: [&str; 9] = [
 pub(crate) fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
-        let raised = Rlimit {
-            current: limit.maximum,
-            ..limit
-        };
+        let raised = Rlimit { current: limit.maximum, ..limit };
         if let Err(reason) = setrlimit(Resource::Nofile, raised) {
             tracing::warn!("Cannot raise the open file limit: {reason}");
         }
@@ -126,9 +123,7 @@ mod tests {
     fn variables_of_options_are_not_configuration_keys() {
         let mut commands = vec![crate::Arguments::command()];
         while let Some(command) = commands.pop() {
-            let names = command
-                .get_arguments()
-                .filter_map(|it| it.get_env()?.to_str());
+            let names = command.get_arguments().filter_map(|it| it.get_env()?.to_str());
             for name in names.filter(|name| name.starts_with("QUORATE_")) {
                 assert!(RESERVED_VARIABLES.contains(&name), "{name}");
             }

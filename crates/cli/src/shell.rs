@@ -266,9 +266,7 @@ async fn next_line() -> anyhow::Result<Option<String>> {
     if line.len() > MAX_LINE_BYTES {
         bail!("an input line is longer than {MAX_LINE_BYTES} bytes");
     }
-    String::from_utf8(line)
-        .map(Some)
-        .context("the input is not valid UTF-8")
+    String::from_utf8(line).map(Some).context("the input is not valid UTF-8")
 }
 
 async fn interactive(
@@ -279,9 +277,7 @@ async fn interactive(
     session.interactive = std::io::stdout().is_terminal();
     let mut events = session.client.events();
     let connected = session.client.connected_to();
-    let organisation = connected
-        .as_ref()
-        .map_or("quorate", |(_, name)| name.organisation());
+    let organisation = connected.as_ref().map_or("quorate", |(_, name)| name.organisation());
     if let Some((address, name)) = &connected {
         let greeting = format!(
             "Connected to {name} at {address}. Type 'help' to list the commands or 'bye' \

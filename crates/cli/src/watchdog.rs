@@ -189,9 +189,10 @@ async fn supervise(
                     },
                     Action::Check => {
                         let (base, check_timeout) = (base.to_owned(), arguments.check_timeout);
-                        check = Some(Box::pin(async move {
-                            NodeHealth::check(&base, check_timeout).await
-                        }));
+                        check =
+                            Some(Box::pin(
+                                async move { NodeHealth::check(&base, check_timeout).await },
+                            ));
                     }
                     Action::Terminate => send_signal(child.as_ref(), Signal::TERM),
                     Action::Kill => send_signal(child.as_ref(), Signal::KILL),
@@ -204,19 +205,13 @@ async fn supervise(
 }
 
 fn spawn_child(command: &[String]) -> Result<Child> {
-    let (program, arguments) = command
-        .split_first()
-        .context("there is no command to run")?;
+    let (program, arguments) = command.split_first().context("there is no command to run")?;
     let child = Command::new(program)
         .args(arguments)
         .stdin(Stdio::null())
         .spawn()
         .with_context(|| format!("cannot start `{program}`"))?;
-    log(&format!(
-        "started `{}` as process {}",
-        command.join(" "),
-        child.id().unwrap_or_default()
-    ));
+    log(&format!("started `{}` as process {}", command.join(" "), child.id().unwrap_or_default()));
     Ok(child)
 }
 
@@ -228,10 +223,8 @@ fn child_exit(status: ExitStatus) -> ChildExit {
 }
 
 fn send_signal(child: Option<&Child>, signal: Signal) {
-    let pid = child
-        .and_then(Child::id)
-        .and_then(|id| i32::try_from(id).ok())
-        .and_then(Pid::from_raw);
+    let pid =
+        child.and_then(Child::id).and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw);
     // The child has not been reaped, so its process id cannot have been reused.
     if let Some(pid) = pid
         && let Err(error) = kill_process(pid, signal)
@@ -242,9 +235,7 @@ fn send_signal(child: Option<&Child>, signal: Signal) {
 
 /// Writes a timestamped line to standard error, which is shared with the supervised node process.
 fn log(text: &str) {
-    let now = OffsetDateTime::now_utc()
-        .format(&Rfc3339)
-        .unwrap_or_default();
+    let now = OffsetDateTime::now_utc().format(&Rfc3339).unwrap_or_default();
     // Supervision must continue even if standard error is closed.
     let _ = writeln!(io::stderr(), "{now} quorate watchdog: {text}");
 }

@@ -33,16 +33,8 @@ static NAVIGATION: [NavItem; 6] = [
         url: "failover",
         icon: "M4 8h15M15 4l4 4-4 4M20 16H5M9 12l-4 4 4 4",
     },
-    NavItem {
-        label: "Flows",
-        url: "flows",
-        icon: "M3 12h4l3-7 4 14 3-7h4",
-    },
-    NavItem {
-        label: "Ledger",
-        url: "ledger",
-        icon: "M5 3h14v18H5zM9 8h6M9 12h6M9 16h3",
-    },
+    NavItem { label: "Flows", url: "flows", icon: "M3 12h4l3-7 4 14 3-7h4" },
+    NavItem { label: "Ledger", url: "ledger", icon: "M5 3h14v18H5zM9 8h6M9 12h6M9 16h3" },
     NavItem {
         label: "Network",
         url: "network",

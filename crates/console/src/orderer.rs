@@ -24,11 +24,7 @@ use crate::{format, site};
 const MAX_ADDRESS_CHARS: usize = 260;
 
 static NAVIGATION: [NavItem; 3] = [
-    NavItem {
-        label: "Channels",
-        url: "./",
-        icon: "M12 3l9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5",
-    },
+    NavItem { label: "Channels", url: "./", icon: "M12 3l9 5-9 5-9-5zM3 12l9 5 9-5M3 16l9 5 9-5" },
     NavItem {
         label: "Leader changes",
         url: "leaders",
@@ -52,10 +48,7 @@ pub fn router(orderer: OrdererView) -> Router {
         .route("/block", get(blocks::block))
         .route("/transaction", get(blocks::transaction))
         .fallback(async || PageError::no_such_page())
-        .layer(middleware::from_fn_with_state(
-            orderer.clone(),
-            authorise_and_frame,
-        ))
+        .layer(middleware::from_fn_with_state(orderer.clone(), authorise_and_frame))
         .with_state(orderer);
     site::mount(pages)
 }
@@ -66,10 +59,7 @@ async fn authorise_and_frame(
     request: Request,
     next: Next,
 ) -> Response {
-    let mut frame = Frame {
-        server: "Orderer",
-        ..Frame::default()
-    };
+    let mut frame = Frame { server: "Orderer", ..Frame::default() };
     match &client {
         Client::Anonymous => return frame.wrap(access::refuse(&client)).await,
         Client::Monitor { .. } => {}

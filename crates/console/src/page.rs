@@ -27,11 +27,7 @@ impl Page {
         title: impl Into<String>,
         content: &impl Template,
     ) -> Result<Self, PageError> {
-        Ok(Self {
-            section,
-            title: title.into(),
-            html: content.render()?,
-        })
+        Ok(Self { section, title: title.into(), html: content.render()? })
     }
 }
 
@@ -53,11 +49,7 @@ pub(crate) struct PageError {
 
 impl PageError {
     pub(crate) fn new(status: StatusCode, message: impl std::fmt::Display) -> Self {
-        Self {
-            status,
-            message: format::truncate(message, MAX_ERROR_CHARS),
-            remedy: None,
-        }
+        Self { status, message: format::truncate(message, MAX_ERROR_CHARS), remedy: None }
     }
 
     pub(crate) fn invalid(message: impl std::fmt::Display) -> Self {
@@ -89,11 +81,7 @@ impl PageError {
     }
 
     fn to_page(&self) -> Page {
-        Page {
-            section: "",
-            title: self.title().to_owned(),
-            html: self.to_string(),
-        }
+        Page { section: "", title: self.title().to_owned(), html: self.to_string() }
     }
 }
 
@@ -161,11 +149,7 @@ impl Frame {
             }
             None => return Response::from_parts(parts, body),
         };
-        let document = Document {
-            frame: self,
-            page,
-            assets_version: site::assets_version(),
-        };
+        let document = Document { frame: self, page, assets_version: site::assets_version() };
         let html = HeaderValue::from_static("text/html; charset=utf-8");
         parts.headers.insert(CONTENT_TYPE, html);
         parts.headers.remove(CONTENT_LENGTH);

@@ -54,18 +54,12 @@ pub(crate) fn assets_version() -> &'static str {
 /// Returns a router that serves `pages`, such as `/flows`, below `/console`.
 pub(crate) fn mount(pages: Router) -> Router {
     let asset = |content_type: &'static str, content: &'static str| {
-        let headers = [
-            (CONTENT_TYPE, content_type),
-            (CACHE_CONTROL, "max-age=3600"),
-        ];
+        let headers = [(CONTENT_TYPE, content_type), (CACHE_CONTROL, "max-age=3600")];
         get(move || std::future::ready((headers.clone(), content)))
     };
     let pages = pages
         .route("/console.css", asset("text/css; charset=utf-8", STYLES))
-        .route(
-            "/console.js",
-            asset("text/javascript; charset=utf-8", SCRIPT),
-        )
+        .route("/console.js", asset("text/javascript; charset=utf-8", SCRIPT))
         .route("/icon.svg", asset("image/svg+xml", ICON))
         .layer(middleware::map_response(add_headers))
         // Builds each route once, instead of for every request.

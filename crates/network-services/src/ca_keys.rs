@@ -72,18 +72,11 @@ impl<'a> CaKeys<'a> {
     pub(crate) fn read(options: &'a SignerOptions, file: &str) -> Result<Self, CaKeysError> {
         let path = options.directory.join(file);
         let store = KeyStore::read_or_new(&path, options.password.expose())?;
-        Ok(Self {
-            options,
-            path,
-            store,
-            hsm: None,
-        })
+        Ok(Self { options, path, store, hsm: None })
     }
 
     pub(crate) fn save(&self) -> Result<(), CaKeysError> {
-        Ok(self
-            .store
-            .write(&self.path, self.options.password.expose())?)
+        Ok(self.store.write(&self.path, self.options.password.expose())?)
     }
 
     pub(crate) fn aliases(&self) -> impl Iterator<Item = &str> {
@@ -106,10 +99,8 @@ impl<'a> CaKeys<'a> {
             Some(hsm) => hsm.signing_key(alias, &hsm.generate(alias, scheme)?)?,
             None => KeyPair::generate(scheme).into(),
         };
-        let entry = Entry {
-            certificates: Vec::new(),
-            private_key: key.pair().map(KeyPair::to_pkcs8),
-        };
+        let entry =
+            Entry { certificates: Vec::new(), private_key: key.pair().map(KeyPair::to_pkcs8) };
         self.store.insert_entry(alias, entry);
         Ok(key)
     }
@@ -137,17 +128,10 @@ impl<'a> CaKeys<'a> {
 
     /// Returns an entry's certificates, or `None` if its key is not certified yet.
     pub(crate) fn certificates(&self, alias: &str) -> Result<Option<CertificatePath>, CaKeysError> {
-        let ders = self
-            .store
-            .certificates(alias)
-            .filter(|ders| !ders.is_empty());
+        let ders = self.store.certificates(alias).filter(|ders| !ders.is_empty());
         let (path, alias) = (self.path.clone(), alias.to_owned());
         let parsed = ders.map(CertificatePath::from_ders).transpose();
-        Ok(parsed.map_err(|source| KeyStoreError::Certificate {
-            path,
-            alias,
-            source,
-        })?)
+        Ok(parsed.map_err(|source| KeyStoreError::Certificate { path, alias, source })?)
     }
 
     /// Combines an entry's key with its certificates.
@@ -158,11 +142,7 @@ impl<'a> CaKeys<'a> {
     ) -> Result<Identity, CaKeysError> {
         let identity = Identity::new(self.key(alias)?, certificates);
         let (path, alias) = (self.path.clone(), alias.to_owned());
-        Ok(identity.map_err(|source| KeyStoreError::Mismatch {
-            path,
-            alias,
-            source,
-        })?)
+        Ok(identity.map_err(|source| KeyStoreError::Mismatch { path, alias, source })?)
     }
 
     pub(crate) fn set_certificates(&mut self, alias: &str, path: &CertificatePath) {

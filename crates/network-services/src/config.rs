@@ -85,18 +85,12 @@ impl Configuration {
         let path = file.map_or_else(|| base.join(FILE_NAME), Path::to_owned);
         let environment = &options.environment;
         let tree = hocon::parse_file(&path, &substitution_variables(environment, base))?;
-        let (mut tree, report) = (
-            expand_dotted_keys(tree),
-            Report::new(options.on_unknown_keys),
-        );
+        let (mut tree, report) = (expand_dotted_keys(tree), Report::new(options.on_unknown_keys));
         apply_environment(&mut tree, environment, &options.reserved_variables, &report);
         let decoded = decode(&Section::root(&tree, &report), &report, base, options);
         let findings = report.finish()?;
         let decoded = decoded.expect("a configuration without problems is complete");
-        Ok(Self {
-            findings,
-            ..decoded
-        })
+        Ok(Self { findings, ..decoded })
     }
 
     /// Returns where the signing keys are stored.
@@ -104,11 +98,8 @@ impl Configuration {
     /// # Errors
     /// Returns an error if `keyStorePassword` is not set.
     pub fn signer_options(&self) -> Result<SignerOptions, Error> {
-        let missing = || {
-            Error::Invalid(format!(
-                "keyStorePassword is missing; set it in {FILE_NAME}"
-            ))
-        };
+        let missing =
+            || Error::Invalid(format!("keyStorePassword is missing; set it in {FILE_NAME}"));
         Ok(SignerOptions {
             directory: self.certificates_directory.clone(),
             password: self.key_store_password.clone().ok_or_else(missing)?,
@@ -124,10 +115,7 @@ fn decode(
     options: &LoadOptions,
 ) -> Option<Configuration> {
     if !root.has("address") {
-        root.report_problem(
-            "address",
-            "is missing; set it, for example to \"0.0.0.0:10000\"",
-        );
+        root.report_problem("address", "is missing; set it, for example to \"0.0.0.0:10000\"");
     }
     let address = listen_address(root);
     let ssl = root.section("ssl");

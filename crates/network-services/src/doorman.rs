@@ -85,12 +85,7 @@ pub async fn submit(registry: &Registry, csr: &[u8], client: &str) -> Result<Str
     }
     session.put_request(&request).await?;
     session.commit().await?;
-    tracing::info!(
-        client,
-        "received the certificate request {} for {}",
-        request.id,
-        request.name
-    );
+    tracing::info!(client, "received the certificate request {} for {}", request.id, request.name);
     Ok(request.id)
 }
 
@@ -137,9 +132,7 @@ fn own_names(registry: &Registry) -> Vec<X500Name> {
     let signers = registry.signers();
     let identities = signers.doormen().chain([signers.network_map()]);
     let certificates = identities.flat_map(|it| it.path().certificates());
-    certificates
-        .filter_map(|it| it.subject().legal_name().cloned())
-        .collect()
+    certificates.filter_map(|it| it.subject().legal_name().cloned()).collect()
 }
 
 /// Checks that the name, key and role of `request` may be certified.
@@ -148,9 +141,7 @@ pub(crate) async fn classify(
     session: &mut Session,
     request: &Request,
 ) -> Result<Kind, Error> {
-    let Request {
-        name, role, key, ..
-    } = request;
+    let Request { name, role, key, .. } = request;
     if !matches!(role, CertRole::NodeCa | CertRole::ServiceIdentity) {
         return Err(Error::Invalid(format!(
             "the doorman does not issue certificates with the role {role}; request the role node \
@@ -230,9 +221,7 @@ impl KnownNames {
     }
 
     fn similar_to(&self, name: &X500Name) -> Vec<X500Name> {
-        let similar = skeletons(name.organisation())
-            .into_iter()
-            .filter_map(|it| self.0.get(&it));
+        let similar = skeletons(name.organisation()).into_iter().filter_map(|it| self.0.get(&it));
         let similar = BTreeSet::from_iter(similar.flatten()).into_iter();
         similar.filter(|other| *other != name).cloned().collect()
     }
@@ -252,9 +241,7 @@ pub async fn list(registry: &Registry) -> Result<Vec<Review>, Error> {
     let mut session = registry.read().await?;
     let requests = session.requests(Filter::All).await?;
     let (known, mut reviews) = (KnownNames::new(registry, &requests), Vec::new());
-    let revoked = requests
-        .iter()
-        .filter(|it| matches!(it.status, Status::Revoked(_)));
+    let revoked = requests.iter().filter(|it| matches!(it.status, Status::Revoked(_)));
     let revoked = BTreeSet::from_iter(revoked.map(|it| it.name.clone()));
     for request in requests {
         let kind = match request.status {
@@ -287,13 +274,8 @@ pub(crate) async fn by_id(session: &mut Session, id: &str) -> Result<Request, Er
 }
 
 fn wrong_status(request: &Request) -> Error {
-    let Request {
-        id, name, status, ..
-    } = request;
-    Error::Conflict(format!(
-        "the request {id} for {name} is {}",
-        status.as_str()
-    ))
+    let Request { id, name, status, .. } = request;
+    Error::Conflict(format!("the request {id} for {name} is {}", status.as_str()))
 }
 
 async fn find_pending(session: &mut Session, id_or_name: &str) -> Result<Request, Error> {

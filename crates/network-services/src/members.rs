@@ -54,11 +54,7 @@ pub async fn list(registry: &Registry) -> Result<Vec<Member>, Error> {
             None => None,
         };
         let is_listed = node.as_ref().is_some_and(|(it, _)| published.lists(it));
-        members.push(Member {
-            request,
-            node,
-            is_listed,
-        });
+        members.push(Member { request, node, is_listed });
     }
     Ok(members)
 }
@@ -73,9 +69,7 @@ pub(crate) async fn publish(
     // Check without the write turn first, so that only a member's own changes delay other writers.
     let (published, now) = (registry.published().await?, registry.now());
     registry.check_signers(&published)?;
-    let info = signed
-        .verify(&published.trust, now.into())
-        .map_err(Error::forbidden)?;
+    let info = signed.verify(&published.trust, now.into()).map_err(Error::forbidden)?;
     for identity in &info.identities {
         revoke_if_missed(registry, &published, issued_path(identity.path())?).await?;
     }
@@ -93,11 +87,7 @@ pub(crate) async fn publish(
     check_certified(registry, &mut change, signed).await?;
     let stored = change.session.node(name).await?;
     check_newer(&info, stored.as_ref())?;
-    let expiry = info
-        .identities
-        .iter()
-        .map(|it| it.path().expires_at())
-        .min();
+    let expiry = info.identities.iter().map(|it| it.path().expires_at()).min();
     let node = Node {
         name: name.clone(),
         hash: signed.hash(),
@@ -135,9 +125,7 @@ async fn revoke_if_missed(
     change.renew_signatures();
     change.commit().await?;
     tracing::warn!("revoked an unrecorded certificate of {name}, because its key is revoked");
-    Err(Error::Forbidden(format!(
-        "the certificate of {name} is revoked"
-    )))
+    Err(Error::Forbidden(format!("the certificate of {name} is revoked")))
 }
 
 fn check_newer(info: &NodeInfo, stored: Option<&(Node, SignedNodeInfo)>) -> Result<(), Error> {
@@ -191,10 +179,7 @@ pub(crate) async fn check_certified(
         }
         // A restored backup lacks the certificates issued since. The doorman's signature proves the
         // approval. Without a record, the name would be free and the certificate irrevocable.
-        let role = path
-            .leaf()
-            .role()
-            .filter(|_| change.before.can_revoke(&path));
+        let role = path.leaf().role().filter(|_| change.before.can_revoke(&path));
         let request = Request {
             id: new_id(),
             name: name.clone(),
@@ -294,17 +279,11 @@ pub async fn revoke(registry: &Registry, name: &X500Name, force: bool) -> Result
     change.session.delete_node(name).await?;
     change.renew_signatures();
     change.commit().await?;
-    let (trust, now) = (
-        registry.published().await?.trust.clone(),
-        registry.now().into(),
-    );
+    let (trust, now) = (registry.published().await?.trust.clone(), registry.now().into());
     let is_accepted = |path: &&CertificatePath| {
         path.expires_at() >= now && trust.check_revocation(path, now).is_ok()
     };
-    Ok(Revoked {
-        certificates: paths.len(),
-        without_crl: paths.iter().filter(is_accepted).count(),
-    })
+    Ok(Revoked { certificates: paths.len(), without_crl: paths.iter().filter(is_accepted).count() })
 }
 
 async fn provides_notary(change: &mut Change<'_>, name: &X500Name) -> Result<bool, Error> {

@@ -181,12 +181,8 @@ pub async fn propose(
         description: description.to_owned(),
         update_deadline: deadline,
     };
-    let update = registry.sign(move |signers| {
-        Ok(SignedParametersUpdate::sign(
-            &update,
-            signers.network_map(),
-        )?)
-    });
+    let update = registry
+        .sign(move |signers| Ok(SignedParametersUpdate::sign(&update, signers.network_map())?));
     parameters.update = Some(update.await?);
     change.set_parameters(parameters).await?;
     change.commit().await?;
@@ -210,9 +206,7 @@ pub async fn flag_day(registry: &Registry) -> Result<Proposal, Error> {
     let mut change = registry.change().await?;
     let mut parameters = change.parameters().ok_or_else(not_set)?.clone();
     let proposal = proposal(&change.before, &mut change.session).await?;
-    let (proposal, update) = proposal
-        .zip(parameters.update.take())
-        .ok_or_else(no_proposal)?;
+    let (proposal, update) = proposal.zip(parameters.update.take()).ok_or_else(no_proposal)?;
     if change.now < proposal.deadline {
         return Err(Error::Conflict(format!(
             "members may accept the proposal until its deadline, {}; run the flag day after that",
@@ -230,12 +224,7 @@ async fn sign(
     content: NetworkParameters,
 ) -> Result<SignedNetworkParameters, Error> {
     registry
-        .sign(move |signers| {
-            Ok(SignedNetworkParameters::sign(
-                &content,
-                signers.network_map(),
-            )?)
-        })
+        .sign(move |signers| Ok(SignedNetworkParameters::sign(&content, signers.network_map())?))
         .await
 }
 
@@ -255,30 +244,21 @@ async fn apply(
     for (notary, validating) in &changes.notaries {
         let identity = resolve(registry, change, notary).await?;
         notaries.retain(|notary| notary.identity.name != identity.name);
-        notaries.push(NotaryInfo {
-            identity,
-            validating: *validating,
-        });
+        notaries.push(NotaryInfo { identity, validating: *validating });
     }
     let mut new = NetworkParameters {
         minimum_platform_version: changes
             .minimum_platform_version
             .unwrap_or(old.minimum_platform_version),
         max_message_size: changes.max_message_size.unwrap_or(old.max_message_size),
-        max_transaction_size: changes
-            .max_transaction_size
-            .unwrap_or(old.max_transaction_size),
+        max_transaction_size: changes.max_transaction_size.unwrap_or(old.max_transaction_size),
         event_horizon_days: changes.event_horizon_days.unwrap_or(old.event_horizon_days),
         contracts: changes.contracts.as_ref().unwrap_or(&old.contracts).clone(),
         ..old.clone()
     };
     replace_notaries(&mut new, notaries, &changes.distrusted_notaries);
     for name in &changes.distrusted_notaries {
-        let mut trusted = old
-            .notaries
-            .iter()
-            .map(|it| &it.identity)
-            .chain(&old.former_notaries);
+        let mut trusted = old.notaries.iter().map(|it| &it.identity).chain(&old.former_notaries);
         if !trusted.any(|it| it.name == *name && !new.is_or_was_notary(it)) {
             return Err(Error::Invalid(format!(
                 "{name} is not a former notary; to distrust a current notary, also remove it"
@@ -316,8 +296,5 @@ async fn resolve(
         }
     };
     let info = check_certified(registry, change, &signed).await?;
-    Ok(info
-        .parties()
-        .last()
-        .expect("a valid node info has an identity"))
+    Ok(info.parties().last().expect("a valid node info has an identity"))
 }

@@ -72,10 +72,7 @@ impl Published {
     pub(crate) fn crl_expiry(&self) -> Option<UnixTime> {
         let issuers = self.state.crls.iter().map(Crl::issuer);
         let active = issuers.filter(|issuer| !is_retired(&self.state, issuer));
-        active
-            .filter_map(|it| self.crl_of(it))
-            .map(Crl::next_update)
-            .min()
+        active.filter_map(|it| self.crl_of(it)).map(Crl::next_update).min()
     }
 
     /// Returns whether the issuer of `path` is a doorman that still signs CRLs.
@@ -111,10 +108,7 @@ impl Registry {
     /// # Errors
     /// Fails if either is unavailable, or if a migration is pending and `runMigration` is not set.
     pub async fn open(configuration: &Configuration, clock: Clock) -> Result<Self, Error> {
-        let (options, now) = (
-            configuration.signer_options()?,
-            UnixTime(clock.now_seconds()),
-        );
+        let (options, now) = (configuration.signer_options()?, UnixTime(clock.now_seconds()));
         let signers = blocking("load signers", move || Signers::load(&options, now)).await??;
         Self::with_signers(configuration, signers, clock).await
     }
@@ -162,9 +156,7 @@ impl Registry {
         let crl = self.signers.read_crl(file)?;
         let mut change = self.change().await?;
         let trust = change.state.trust(&self.signers, change.now.into());
-        trust
-            .add_crl(&crl, change.now.into())
-            .map_err(Error::invalid)?;
+        trust.add_crl(&crl, change.now.into()).map_err(Error::invalid)?;
         if change.state.crls.iter().any(|known| known.covers(&crl)) {
             return Ok(false);
         }
@@ -209,10 +201,7 @@ impl Registry {
 
     /// Fails if this process may no longer change the published state.
     pub(crate) fn check_signers(&self, published: &Published) -> Result<(), Error> {
-        published
-            .state
-            .signers
-            .check(&self.signers, self.now().into())
+        published.state.signers.check(&self.signers, self.now().into())
     }
 
     pub(crate) async fn read(&self) -> Result<Session, Error> {
@@ -239,10 +228,7 @@ impl Registry {
         let state = bytes.as_deref().map(State::decode).transpose()?;
         let state = state.unwrap_or_default();
         let map = match &state.map {
-            Some(map) => Some((
-                map.clone().into(),
-                SignedNetworkMap::decode(map)?.unverified()?,
-            )),
+            Some(map) => Some((map.clone().into(), SignedNetworkMap::decode(map)?.unverified()?)),
             None => None,
         };
         let published = Arc::new(Published {
@@ -405,10 +391,7 @@ impl Change<'_> {
 
     /// Signs a new map if its members have changed or a signature is due. Returns whether it did.
     async fn sign_map(&mut self) -> Result<bool, Error> {
-        let Some(Parameters {
-            current, update, ..
-        }) = self.state.parameters.clone()
-        else {
+        let Some(Parameters { current, update, .. }) = self.state.parameters.clone() else {
             return Ok(false);
         };
         let (now, configuration) = (self.now, &self.registry.configuration);
@@ -428,9 +411,8 @@ impl Change<'_> {
         if is_unchanged && Some(now) < self.state.map_due {
             return Ok(false);
         }
-        let known = previous
-            .iter()
-            .flat_map(|map| map.node_infos.keys().chain(&map.former_members));
+        let known =
+            previous.iter().flat_map(|map| map.node_infos.keys().chain(&map.former_members));
         let former = known.filter(|name| !node_infos.contains_key(name));
         let content = NetworkMapContent {
             former_members: former.take(MAX_FORMER_MEMBERS).cloned().collect(),

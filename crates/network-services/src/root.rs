@@ -80,11 +80,7 @@ impl Root {
         // The key store comes last, so that an interrupted command can be repeated.
         write_public(&directory.join(CERTIFICATE_FILE), &identity.path().to_pem())?;
         keys.save()?;
-        Ok(Self {
-            identity,
-            directory,
-            _lock: lock,
-        })
+        Ok(Self { identity, directory, _lock: lock })
     }
 
     /// Opens a root that [`Root::create`] wrote.
@@ -144,10 +140,7 @@ impl Root {
                 revoked.push(Revocation { serial, time: now });
             }
         }
-        let number = previous
-            .and_then(|crl| crl.number())
-            .unwrap_or(0)
-            .saturating_add(1);
+        let number = previous.and_then(|crl| crl.number()).unwrap_or(0).saturating_add(1);
         let crl = Crl::issue(&self.identity, &revoked, number, now, next_update)?;
         write_public(&self.directory.join(CRL_FILE), &crl.to_pem())?;
         Ok(crl)

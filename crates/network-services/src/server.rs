@@ -60,10 +60,7 @@ pub async fn start(
     let configuration = registry.configuration();
     let tls = match &configuration.tls_files {
         Some(files) => {
-            let (identity, clock) = (
-                RpcIdentity::load_files(files, "")?,
-                registry.clock().clone(),
-            );
+            let (identity, clock) = (RpcIdentity::load_files(files, "")?, registry.clock().clone());
             let clock = Arc::new(move || UnixTime(clock.now_seconds()));
             Some(rpc_server_config(&identity, &[b"http/1.1"], clock)?.into())
         }
@@ -84,9 +81,7 @@ pub async fn start(
     let shutdown = tasks.shutdown().clone();
     tasks.spawn_essential("refresh", async move {
         shutdown.run(refresh(&registry, &monitoring)).await;
-        monitoring
-            .readiness
-            .set(ReadinessReport::new(false, "stopping"));
+        monitoring.readiness.set(ReadinessReport::new(false, "stopping"));
     });
     Ok(address)
 }
@@ -107,10 +102,7 @@ fn listen(
     http::serve_with(listener, tasks, move |mut tcp| {
         let (tls, router) = (tls.clone(), router.clone());
         let peer = tcp.peer_addr().ok().and_then(|peer| {
-            Some(Peer {
-                address: peer.ip(),
-                _permit: connections.admit(client(peer.ip()), limit)?,
-            })
+            Some(Peer { address: peer.ip(), _permit: connections.admit(client(peer.ip()), limit)? })
         });
         async move {
             let Some(peer) = peer else {
@@ -120,12 +112,9 @@ fn listen(
                 return None;
             };
             let stream = match tls {
-                Some(tls) => Either::Left(
-                    timeout(HANDSHAKE_TIMEOUT, tls.accept(tcp))
-                        .await
-                        .ok()?
-                        .ok()?,
-                ),
+                Some(tls) => {
+                    Either::Left(timeout(HANDSHAKE_TIMEOUT, tls.accept(tcp)).await.ok()?.ok()?)
+                }
                 None => Either::Right(tcp),
             };
             Some((stream, router.layer(Extension(Arc::new(peer)))))
@@ -152,10 +141,7 @@ fn register_checks(registry: &Arc<Registry>, health: &Health) {
 
 /// Re-signs what is due and reports the instance's state, until the future is dropped.
 async fn refresh(registry: &Registry, monitoring: &Monitoring) {
-    let interval = registry
-        .configuration()
-        .polling_interval
-        .min(MAX_REFRESH_INTERVAL);
+    let interval = registry.configuration().polling_interval.min(MAX_REFRESH_INTERVAL);
     let failures = monitoring.metrics.counter(
         "quorate_network_services_refresh_failures_total",
         "The failed periodic attempts to re-sign the map and the CRLs.",

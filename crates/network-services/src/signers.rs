@@ -168,12 +168,7 @@ impl Signers {
         let all = [&doorman, &network_map].into_iter().chain(&former_doormen);
         let roots = all.filter_map(|signer| signer.path().certificates().last());
         let trust = TrustStore::new(roots.cloned().collect())?;
-        Ok(Self {
-            doorman,
-            former_doormen,
-            network_map,
-            trust,
-        })
+        Ok(Self { doorman, former_doormen, network_map, trust })
     }
 
     /// Loads the current signers and the unexpired former doormen. Writes nothing.
@@ -288,9 +283,7 @@ pub fn request(
         (Role::NetworkMap, CertRole::NetworkMap, "Network Map"),
     ] {
         let name = name.with_common_name(common_name)?;
-        let pending = existing
-            .iter()
-            .find(|it| it.role == role && it.state == State::Pending);
+        let pending = existing.iter().find(|it| it.role == role && it.state == State::Pending);
         let key = match pending {
             Some(pending) if pending.in_hsm || options.hsm.is_none() => keys.key(&pending.id)?,
             _ => {
@@ -327,12 +320,8 @@ pub fn import(
         let mut signers = existing.iter().filter(|signer| signer.role == role);
         let newest = signers.next().ok_or(SignersError::NoCertificate(role))?;
         let key = keys.key(&newest.id)?;
-        let mut leaves = certificates
-            .iter()
-            .filter(|it| it.public_key() == Some(key.public()));
-        let leaf = leaves
-            .next()
-            .filter(|leaf| leaves.all(|other| other == *leaf));
+        let mut leaves = certificates.iter().filter(|it| it.public_key() == Some(key.public()));
+        let leaf = leaves.next().filter(|leaf| leaves.all(|other| other == *leaf));
         let path = build_path(leaf.ok_or(SignersError::NoCertificate(role))?, certificates)?;
         if path.certificates().len() > MAX_CAS_ABOVE + 1 {
             return Err(SignersError::TooDeep);
@@ -357,9 +346,7 @@ fn build_path(
     candidates: &[Certificate],
 ) -> Result<CertificatePath, CertificateError> {
     let path = std::iter::successors(Some(leaf), |last| {
-        candidates
-            .iter()
-            .find(|ca| ca.key_hash() != last.key_hash() && last.is_issued_by(ca))
+        candidates.iter().find(|ca| ca.key_hash() != last.key_hash() && last.is_issued_by(ca))
     });
     CertificatePath::new(path.take(MAX_PATH_CERTIFICATES).cloned().collect())
 }

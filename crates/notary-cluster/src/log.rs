@@ -45,11 +45,7 @@ struct SettingError {
 
 impl SettingError {
     fn for_file(key: &'static str, path: &Path, cause: &dyn Error) -> Self {
-        Self {
-            key,
-            value: path.display().to_string(),
-            reason: error_chain(cause),
-        }
+        Self { key, value: path.display().to_string(), reason: error_chain(cause) }
     }
 }
 
@@ -146,10 +142,9 @@ impl Log for ChannelLog {
 
     fn follow(&self, after: Option<LogPosition>) -> BoxStream<'static, Result<LogBlock, LogError>> {
         // Block 0 is unsigned, so it comes from the configured file and never from an orderer.
-        let genesis = after.is_none().then(|| LogBlock {
-            position: self.genesis.clone(),
-            records: Vec::new(),
-        });
+        let genesis = after
+            .is_none()
+            .then(|| LogBlock { position: self.genesis.clone(), records: Vec::new() });
         let position = after.unwrap_or_else(|| self.genesis.clone());
         let chain = if position.block == 0 && position.hash != self.genesis.hash {
             Err(LogError::Fork { block: 0 })
@@ -157,9 +152,9 @@ impl Log for ChannelLog {
             Chain::resume(position, &self.channel.name, &self.msp_id)
         };
         match chain {
-            Ok(chain) => stream::iter(genesis.map(Ok))
-                .chain(deliver::follow(&self.channel, chain))
-                .boxed(),
+            Ok(chain) => {
+                stream::iter(genesis.map(Ok)).chain(deliver::follow(&self.channel, chain)).boxed()
+            }
             Err(error) => stream::iter([Err(error)]).boxed(),
         }
     }

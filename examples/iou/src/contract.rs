@@ -45,10 +45,7 @@ impl ContractState for Iou {
     const CONTRACT: &'static str = "iou.Iou";
 
     fn participants(&self) -> Vec<PublicKey> {
-        vec![
-            self.borrower.owning_key.clone(),
-            self.lender.owning_key.clone(),
-        ]
+        vec![self.borrower.owning_key.clone(), self.lender.owning_key.clone()]
     }
 }
 
@@ -116,9 +113,7 @@ impl Contract for IouContract {
                 expected.overdue = true;
                 require(*after == expected, "only the overdue flag may change")
             }
-            _ => Err(ContractViolation::new(
-                "the command does not fit the states",
-            )),
+            _ => Err(ContractViolation::new("the command does not fit the states")),
         }
     }
 }

@@ -79,10 +79,7 @@ fn transferred_iou_is_settled_by_its_new_lender() {
         .input("Bob's")
         .command(TRANSFER, ["Bob"])
         .tweak(|tx| tx.fails_with("does not fit"))
-        .tweak(|tx| {
-            tx.output("more", &carols(101))
-                .fails_with("only the lender")
-        })
+        .tweak(|tx| tx.output("more", &carols(101)).fails_with("only the lender"))
         .output("Carol's", &carols(100))
         .verifies();
     ledger
@@ -127,11 +124,7 @@ fn network() -> (MockNetwork, UniqueId) {
     let mut net = MockNetwork::new(Arc::new(IouApp), &["Alice", "Bob", "Carol"]);
     net.crash_at_every_commit();
     net.crash_before_every_commit();
-    let issue = Issue {
-        lender: party("Bob").name,
-        amount: 100,
-        due: net.now() + WEEK,
-    };
+    let issue = Issue { lender: party("Bob").name, amount: 100, due: net.now() + WEEK };
     let id = net.run("Alice", issue).unwrap();
     (net, id)
 }

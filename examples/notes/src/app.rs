@@ -72,10 +72,7 @@ impl Flow for Write {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let note = Note {
-            author: ctx.me(),
-            text: self.text,
-        };
+        let note = Note { author: ctx.me(), text: self.text };
         let notaries = ctx.notaries().await?;
         let notary = notaries
             .first()

@@ -59,32 +59,18 @@ fn note_is_written_through_the_shell() {
     let started_at = Instant::now();
     while !fs::read_to_string(&log).unwrap().contains("started up") {
         assert_eq!(node.0.try_wait().unwrap(), None, "the node has exited");
-        assert!(
-            started_at.elapsed() < START_TIMEOUT,
-            "the node is not ready"
-        );
+        assert!(started_at.elapsed() < START_TIMEOUT, "the node is not ready");
         std::thread::sleep(Duration::from_millis(20));
     }
 
     let check = |line: &str, success: bool, expected: &str| {
         let mut shell = notes(dir, &["shell", "-a", &address, "-u", "me", line]);
-        let output = shell
-            .env("QUORATE_RPC_PASSWORD", "secret")
-            .output()
-            .unwrap();
+        let output = shell.env("QUORATE_RPC_PASSWORD", "secret").output().unwrap();
         let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         assert_eq!(output.status.success(), success, "{line}: {text}");
         assert!(text.contains(expected), "{line}: {text}");
     };
     check(r#"flow start notes.Write text: "buy milk""#, true, "");
-    check(
-        "run vaultQuery contractStateType: notes.Note.State",
-        true,
-        "buy milk",
-    );
-    check(
-        r#"flow start notes.Write text: """#,
-        false,
-        "a note must not be empty",
-    );
+    check("run vaultQuery contractStateType: notes.Note.State", true, "buy milk");
+    check(r#"flow start notes.Write text: """#, false, "a note must not be empty");
 }

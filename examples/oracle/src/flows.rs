@@ -125,11 +125,7 @@ async fn fetch_rate(ctx: &Context, pair: String) -> Result<Rate, FlowError> {
     }
     let request = HttpRequest::get("latest").query("pair", &pair);
     let quote: Quote = ctx.http("oracle.rates", &request).await?.json()?;
-    Ok(Rate {
-        pair,
-        millionths: quote.millionths,
-        at: ctx.now().await?,
-    })
+    Ok(Rate { pair, millionths: quote.millionths, at: ctx.now().await? })
 }
 
 /// Lists the members of the network that offer to quote a currency pair.

@@ -23,11 +23,7 @@ fn attest(rate: &Rate, signer: &str) -> Command {
 
 #[test]
 fn conversion_follows_the_attested_rate() {
-    let rate = |millionths| Rate {
-        pair: "GBPUSD".to_owned(),
-        millionths,
-        at: Timestamp::EPOCH,
-    };
+    let rate = |millionths| Rate { pair: "GBPUSD".to_owned(), millionths, at: Timestamp::EPOCH };
     let conversion = |converted| Conversion {
         owner: party("Alice"),
         oracle: party("Oracle"),

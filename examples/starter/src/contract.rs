@@ -34,10 +34,7 @@ impl ContractState for Promise {
     const CONTRACT: &'static str = "starter.Promise";
 
     fn participants(&self) -> Vec<PublicKey> {
-        vec![
-            self.maker.owning_key.clone(),
-            self.receiver.owning_key.clone(),
-        ]
+        vec![self.maker.owning_key.clone(), self.receiver.owning_key.clone()]
     }
 }
 
@@ -63,9 +60,7 @@ impl Contract for PromiseContract {
                 tx.signers_of(KEEP).contains(&promise.receiver.owning_key),
                 "the receiver must sign",
             ),
-            _ => Err(ContractViolation::new(
-                "a transaction must make or keep exactly one promise",
-            )),
+            _ => Err(ContractViolation::new("a transaction must make or keep exactly one promise")),
         }
     }
 }

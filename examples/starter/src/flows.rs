@@ -67,11 +67,7 @@ impl Flow for Make {
         let sessions = [ctx.session(&self.receiver).await?];
         let signed = collect_signatures(&ctx, &signed, &sessions).await?;
         let notarised = finalise(&ctx, &signed, &sessions).await?;
-        Ok(Made {
-            id: promise.id,
-            tx: notarised.id(),
-            message: "Promise recorded".to_owned(),
-        })
+        Ok(Made { id: promise.id, tx: notarised.id(), message: "Promise recorded".to_owned() })
     }
 }
 

@@ -40,10 +40,7 @@ fn promise_is_made_and_kept_despite_crashes() {
     let mut network = MockNetwork::new(Arc::new(Application), &["Alice", "Bob"]);
     network.crash_at_every_commit();
 
-    let make = Make {
-        receiver: party("Bob").name,
-        text: "dinner".to_owned(),
-    };
+    let make = Make { receiver: party("Bob").name, text: "dinner".to_owned() };
     let id = network.run("Alice", make).unwrap().id;
     assert_eq!(network.node("Bob").states::<Promise>()[0].text, "dinner");
 

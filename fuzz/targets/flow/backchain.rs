@@ -39,10 +39,7 @@ static HISTORY: LazyLock<Vec<SignedTransaction>> = LazyLock::new(|| {
     let (me, notary) = (&NETWORK.me, &NETWORK.parties[&name("Other")]);
     let state = TransactionState {
         state_type: "fuzz.State".to_owned(),
-        contract: ContractRef {
-            name: "fuzz.Contract".to_owned(),
-            code: SecureHash::ZERO,
-        },
+        contract: ContractRef { name: "fuzz.Contract".to_owned(), code: SecureHash::ZERO },
         notary: notary.clone(),
         participants: vec![me.owning_key.clone()],
         data: vec![0; 2_000],
@@ -68,15 +65,9 @@ static HISTORY: LazyLock<Vec<SignedTransaction>> = LazyLock::new(|| {
 pub(super) fn transfer(flow: &str, parts: &[&[u8]]) {
     let mut node = Node::new();
     node.host = Some(Host::default());
-    let initiate = SessionMessage::Initiate {
-        flow: flow.to_owned(),
-        app_version: 1,
-        first: None,
-    };
-    let data = parts.iter().map(|part| SessionMessage::Data {
-        payload: payload(part),
-        last: false,
-    });
+    let initiate = SessionMessage::Initiate { flow: flow.to_owned(), app_version: 1, first: None };
+    let data =
+        parts.iter().map(|part| SessionMessage::Data { payload: payload(part), last: false });
     for (sequence, body) in (0..).zip([initiate].into_iter().chain(data)) {
         let (end, owner) = ((SessionId::from_bytes([6; 16]), true), Owner::anonymous(1));
         let envelope = Envelope::new(name("You"), name("Me"), end, sequence, owner, body);
@@ -133,11 +124,7 @@ impl Host {
             }
             HostRequest::MissingAttachments { ids } => Reply::Attachments(ids),
             HostRequest::Attachment { .. } => Reply::Payload(ATTACHMENT.to_vec()),
-            HostRequest::Verify {
-                transaction,
-                dependencies,
-                ..
-            } => {
+            HostRequest::Verify { transaction, dependencies, .. } => {
                 for transaction in dependencies.iter().chain([&transaction]) {
                     assert!(dependencies_of(transaction).is_subset(&self.verified));
                     self.verified.insert(transaction.id());

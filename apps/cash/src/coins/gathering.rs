@@ -108,9 +108,7 @@ impl Coins {
             if named.is_none() && coins.states.is_empty() {
                 let value = |notary: &&Party| {
                     let states = parts.get(&notary.name).into_iter().flatten();
-                    states
-                        .map(|coin| i128::from(coin.cash.amount.quantity))
-                        .sum::<i128>()
+                    states.map(|coin| i128::from(coin.cash.amount.quantity)).sum::<i128>()
                 };
                 // The last maximum wins, so a tie goes to the oldest notary.
                 let richest = notaries.iter().rev().max_by_key(value);

@@ -45,8 +45,7 @@ impl Coins {
         let reason = match ctx.sub_flow(upgrade).await {
             Ok(result) => {
                 let upgraded = Self::lock_exact(ctx, &self.notary, result.upgraded).await?;
-                self.states
-                    .extend(upgraded.into_iter().flat_map(|it| it.states));
+                self.states.extend(upgraded.into_iter().flat_map(|it| it.states));
                 if self.restrict_to(ctx, installed, amount, filter).await? {
                     return Ok(());
                 }
@@ -75,10 +74,7 @@ impl Coins {
         let held = held.map(|coin| coin.cash.amount.quantity);
         let missing = held.fold(amount.quantity, i64::saturating_sub);
         if missing > 0 {
-            let filter = CoinFilter {
-                code: Some(code),
-                ..filter
-            };
+            let filter = CoinFilter { code: Some(code), ..filter };
             let missing = Amount::new(missing, amount.currency);
             let notaries = std::slice::from_ref(&self.notary);
             match Self::try_select(ctx, missing, filter, notaries, false).await? {

@@ -98,8 +98,7 @@ fn size(transactions: &[SignedTransaction]) -> usize {
 #[test]
 fn ordinary_payments_need_no_request_for_history() {
     let mut net = net();
-    net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob")))
-        .unwrap();
+    net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob"))).unwrap();
     assert_eq!(traffic(&mut net).0, 4);
     issue(&mut net, "Alice", "100");
     for recipient in ["Carol", "Carol", "Carol", "Bob"] {
@@ -300,12 +299,7 @@ fn hostile_sender_gets_nothing_recorded() {
     let pages = |length: usize| Vec::from_iter(all.chunks(length).map(<[TxId]>::to_vec));
     for (ancestors, pages, max_transactions, reason) in [
         (vec![unrelated_id], vec![], 1_000, "was not requested"),
-        (
-            vec![],
-            vec![vec![parent, unrelated_id]],
-            1_000,
-            "not requested",
-        ),
+        (vec![], vec![vec![parent, unrelated_id]], 1_000, "not requested"),
         (vec![], vec![vec![parent, parent]], 1_000, "not requested"),
         (vec![], vec![vec![parent]; 2], 1_000, "was not requested"),
         (vec![], vec![vec![]], 1_000, "does not have transaction"),

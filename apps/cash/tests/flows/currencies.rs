@@ -18,11 +18,7 @@ fn debt() -> Value {
 }
 
 fn list(net: &mut MockNetwork, organisation: &str, codes: &[&str]) {
-    net.configure(
-        organisation,
-        "cash",
-        json!({ "additionalCurrencies": codes }),
-    );
+    net.configure(organisation, "cash", json!({ "additionalCurrencies": codes }));
 }
 
 #[test]
@@ -68,10 +64,8 @@ fn existing_states_stay_usable_without_the_setting() {
     }
     let paid = net.run("Carol", parse::<Payment>(in_xyz(payment("7", "Alice"))));
     assert_eq!(paid.unwrap().amount.to_string(), "7.00 XYZ");
-    net.run("Carol", parse::<Swap>(in_xyz(swap(iou, "5", "Bob"))))
-        .unwrap();
-    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou })))
-        .unwrap();
+    net.run("Carol", parse::<Swap>(in_xyz(swap(iou, "5", "Bob")))).unwrap();
+    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou }))).unwrap();
     net.run("Carol", parse::<Exit>(xyz(13))).unwrap();
     let balances = parties.map(|organisation| balance(&net, organisation));
     assert_eq!(balances, ["2.00 XYZ", "5.00 XYZ", ""]);

@@ -37,10 +37,7 @@ impl ContractState for Promise {
     const CONTRACT: &'static str = "promise.Promise";
 
     fn participants(&self) -> Vec<PublicKey> {
-        vec![
-            self.maker.owning_key.clone(),
-            self.receiver.owning_key.clone(),
-        ]
+        vec![self.maker.owning_key.clone(), self.receiver.owning_key.clone()]
     }
 }
 
@@ -128,17 +125,12 @@ impl Flow for Make {
     async fn call(self, ctx: Context) -> Result<Made, FlowError> {
         let maker = ctx.me();
         let receiver = ctx.party(&self.receiver).await?;
-        let promise = Promise {
-            id: ctx.unique_id().await?,
-            maker: maker.clone(),
-            receiver,
-            text: self.text,
-        };
+        let promise =
+            Promise { id: ctx.unique_id().await?, maker: maker.clone(), receiver, text: self.text };
 
         let notaries = ctx.notaries().await?;
-        let notary = notaries
-            .first()
-            .ok_or_else(|| FlowError::failed("this network has no notary"))?;
+        let notary =
+            notaries.first().ok_or_else(|| FlowError::failed("this network has no notary"))?;
         let notary = notary.identity.clone();
         let code = ctx.contract(Promise::CONTRACT).await?.code;
         let wire = TransactionBuilder::new(notary.clone())
@@ -170,9 +162,7 @@ impl Responder for Agree {
             let promises = transaction.wire().outputs_of::<Promise>();
             match promises.as_deref() {
                 Ok([promise]) if promise.maker == maker && promise.receiver == me => Ok(()),
-                _ => Err(FlowError::failed(
-                    "expected one promise from the initiator to this node",
-                )),
+                _ => Err(FlowError::failed("expected one promise from the initiator to this node")),
             }
         })
         .await?;
@@ -197,9 +187,8 @@ impl Flow for Keep {
         let this = Criteria::column("promise", "linear_id", Cmp::Equal, self.id.to_string());
         let criteria = Criteria::unconsumed().and(this);
         let states = ctx.lock_states(criteria, LockTarget::Count(1), 1).await?;
-        let promise: Promise = states[0]
-            .read()
-            .map_err(|error| FlowError::failed(error.to_string()))?;
+        let promise: Promise =
+            states[0].read().map_err(|error| FlowError::failed(error.to_string()))?;
 
         let me = ctx.me().owning_key;
         let wire = TransactionBuilder::new(states[0].state.notary.clone())

@@ -57,13 +57,10 @@ fn in_flight(net: &MockNetwork, node: &str) -> usize {
 
 /// Returns the error messages that failed flows have sent to their counterparties.
 fn errors_sent(net: &mut MockNetwork) -> Vec<String> {
-    let errors = net
-        .take_messages()
-        .into_iter()
-        .filter_map(|sent| match sent.body {
-            SessionMessage::Error { message } => Some(message),
-            _ => None,
-        });
+    let errors = net.take_messages().into_iter().filter_map(|sent| match sent.body {
+        SessionMessage::Error { message } => Some(message),
+        _ => None,
+    });
     errors.collect()
 }
 
@@ -102,8 +99,7 @@ fn payment(amount: &str, recipient: &str) -> Value {
 }
 
 fn pay(net: &mut MockNetwork, payer: &str, amount: &str, recipient: &str) {
-    net.run(payer, parse::<Payment>(payment(amount, recipient)))
-        .unwrap();
+    net.run(payer, parse::<Payment>(payment(amount, recipient))).unwrap();
 }
 
 fn ious(node: &MockNode) -> Vec<Iou> {
@@ -117,16 +113,10 @@ fn failure<T: std::fmt::Debug>(result: Result<T, FlowError>) -> String {
 #[test]
 fn payment_with_change() {
     let mut net = net();
-    let issued = net
-        .run(
-            "Alice",
-            parse::<Issue>(json!({ "amount": 100.50, "currency": "GBP" })),
-        )
-        .unwrap();
+    let issued =
+        net.run("Alice", parse::<Issue>(json!({ "amount": 100.50, "currency": "GBP" }))).unwrap();
     assert_eq!(issued.amount.to_string(), "100.50 GBP");
-    let paid = net
-        .run("Alice", parse::<Payment>(payment("30.25", "Bob")))
-        .unwrap();
+    let paid = net.run("Alice", parse::<Payment>(payment("30.25", "Bob"))).unwrap();
     assert_eq!(paid.amount.to_string(), "30.25 GBP");
     assert_eq!(paid.change.unwrap().to_string(), "70.25 GBP");
     assert_eq!(balance(&net, "Alice"), "70.25 GBP");
@@ -146,8 +136,7 @@ fn payment_with_change() {
 #[test]
 fn issue_and_pay_takes_three_steps_at_the_payer() {
     for mut net in [net(), crashing_net()] {
-        net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob")))
-            .unwrap();
+        net.run("Alice", parse::<IssueAndPay>(payment("5", "Bob"))).unwrap();
         // The offer, the notarisation request and the result.
         assert_eq!(net.node("Alice").statistics().commits, 3);
         assert_eq!(balance(&net, "Bob"), "5.00 GBP");
@@ -230,10 +219,8 @@ fn insufficient_funds_change_nothing() {
 fn missing_notary_is_reported() {
     let mut net = MockNetwork::empty();
     net.add_node("Alice", vec![Arc::new(CashApp)]);
-    let error = failure(net.run(
-        "Alice",
-        parse::<Issue>(json!({ "amount": 1, "currency": "GBP" })),
-    ));
+    let error =
+        failure(net.run("Alice", parse::<Issue>(json!({ "amount": 1, "currency": "GBP" }))));
     assert_eq!(error, "this network has no notary");
 }
 
@@ -243,10 +230,7 @@ fn invalid_arguments_are_explained() {
     issue(&mut net, "Alice", "10");
     for (arguments, reason) in [
         (payment("1.001", "Bob"), "GBP has 2 decimals"),
-        (
-            payment("1", "Nobody"),
-            "O=Nobody, L=London, C=GB' (no node info is available",
-        ),
+        (payment("1", "Nobody"), "O=Nobody, L=London, C=GB' (no node info is available"),
         (payment("92233720368547758.08", "Bob"), "larger than"),
     ] {
         let error = failure(net.run("Alice", parse::<Payment>(arguments)));
@@ -264,26 +248,14 @@ fn notary_rejects_double_spend() {
     let mut net = net();
     issue(&mut net, "Alice", "10");
     let backup = net.back_up_vault("Alice");
-    let first = net
-        .run("Alice", parse::<Payment>(payment("10", "Bob")))
-        .unwrap();
+    let first = net.run("Alice", parse::<Payment>(payment("10", "Bob"))).unwrap();
     // Alice restores an old backup and pays with the same state again.
     net.restore_vault("Alice", backup);
-    let error = net
-        .run("Alice", parse::<Payment>(payment("10", "Carol")))
-        .unwrap_err();
-    let FlowError::Notary {
-        error: NotaryError::Conflict { consumed, .. },
-        ..
-    } = &error
-    else {
+    let error = net.run("Alice", parse::<Payment>(payment("10", "Carol"))).unwrap_err();
+    let FlowError::Notary { error: NotaryError::Conflict { consumed, .. }, .. } = &error else {
         panic!("{error:?}");
     };
-    assert!(
-        consumed
-            .values()
-            .all(|by| by.tx_hash == quorate_ledger::HashedTxId::of(&first.tx))
-    );
+    assert!(consumed.values().all(|by| by.tx_hash == quorate_ledger::HashedTxId::of(&first.tx)));
     // Neither party keeps an in-flight transaction that can never be notarised.
     assert_eq!((in_flight(&net, "Alice"), in_flight(&net, "Carol")), (0, 0));
     assert_eq!(balance(&net, "Bob"), "10.00 GBP");
@@ -367,9 +339,7 @@ fn killed_iou_issue_is_recorded_by_both() {
 fn issue_and_pay() {
     let mut net = net();
     issue(&mut net, "Alice", "1");
-    let done = net
-        .run("Alice", parse::<IssueAndPay>(payment("25", "Bob")))
-        .unwrap();
+    let done = net.run("Alice", parse::<IssueAndPay>(payment("25", "Bob"))).unwrap();
     assert_eq!(done.paid.change, None);
     let payment_tx = net.node("Bob").transaction(done.paid.tx).unwrap();
     assert_eq!(payment_tx.wire().inputs(), [done.issued.state]);
@@ -414,9 +384,7 @@ fn swap(iou: UniqueId, price: &str, seller: &str) -> Value {
 fn swap_delivers_versus_payment() {
     let mut net = net();
     let iou = set_up_iou(&mut net);
-    let swapped = net
-        .run("Carol", parse::<Swap>(swap(iou, "55", "Bob")))
-        .unwrap();
+    let swapped = net.run("Carol", parse::<Swap>(swap(iou, "55", "Bob"))).unwrap();
     assert_eq!(swapped.price.to_string(), "55.00 GBP");
     assert_eq!(balance(&net, "Bob"), "55.00 GBP");
     assert_eq!(balance(&net, "Carol"), "45.00 GBP");
@@ -427,16 +395,10 @@ fn swap_delivers_versus_payment() {
         assert_eq!((known[0].id, &known[0].lender), (iou, &party("Carol")));
     }
     // The borrower pays the new lender, in two parts.
-    let settled = net
-        .run(
-            "Alice",
-            parse::<SettleIou>(json!({ "iou": iou, "amount": 20 })),
-        )
-        .unwrap();
+    let settled =
+        net.run("Alice", parse::<SettleIou>(json!({ "iou": iou, "amount": 20 }))).unwrap();
     assert_eq!(settled.outstanding.to_string(), "30.00 GBP");
-    let settled = net
-        .run("Alice", parse::<SettleIou>(json!({ "iou": iou })))
-        .unwrap();
+    let settled = net.run("Alice", parse::<SettleIou>(json!({ "iou": iou }))).unwrap();
     assert_eq!(settled.outstanding.to_string(), "0.00 GBP");
     assert_eq!(balance(&net, "Carol"), "95.00 GBP");
     assert_eq!(balance(&net, "Alice"), "50.00 GBP");
@@ -463,10 +425,7 @@ fn swaps_and_settlements_without_agreement_change_nothing() {
         let error = failure(net.run(buyer, parse::<Swap>(swap(iou, price, seller))));
         assert_contains(&error, reason);
     }
-    let error = failure(net.run(
-        "Alice",
-        parse::<SettleIou>(json!({ "iou": iou, "amount": 51 })),
-    ));
+    let error = failure(net.run("Alice", parse::<SettleIou>(json!({ "iou": iou, "amount": 51 }))));
     assert_contains(&error, "more than the 50.00 GBP");
     let error = failure(net.run("Bob", parse::<SettleIou>(json!({ "iou": iou }))));
     assert_contains(&error, not_in_vault);
@@ -483,10 +442,7 @@ fn buyer_balance_is_not_disclosed() {
     let buying = net.start("Carol", parse::<Swap>(swap(iou, "5000", "Bob")));
     net.settle();
     let error = failure(net.result(&buying));
-    assert!(
-        error.ends_with("5000.00 GBP requested, 100.00 GBP available"),
-        "{error}"
-    );
+    assert!(error.ends_with("5000.00 GBP requested, 100.00 GBP available"), "{error}");
     let expected = format!(
         "flow {} failed with an internal error; ask the operator of its node for \
          details",
@@ -517,14 +473,9 @@ fn cash_of_another_issuer_does_not_pay_a_debt() {
     let error = failure(net.run("Alice", parse::<SettleIou>(json!({ "iou": iou }))));
     let expected = format!("not enough cash issued by {} under notary", name("Bob"));
     assert!(error.starts_with(&expected), "{error}");
-    assert!(
-        error.ends_with("10.00 GBP requested, 0.00 GBP available"),
-        "{error}"
-    );
-    net.run("Bob", parse::<IssueAndPay>(payment("10", "Alice")))
-        .unwrap();
-    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou })))
-        .unwrap();
+    assert!(error.ends_with("10.00 GBP requested, 0.00 GBP available"), "{error}");
+    net.run("Bob", parse::<IssueAndPay>(payment("10", "Alice"))).unwrap();
+    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou }))).unwrap();
     assert_eq!(balance(&net, "Bob"), "10.00 GBP");
 }
 
@@ -532,17 +483,10 @@ fn cash_of_another_issuer_does_not_pay_a_debt() {
 fn every_flow_survives_a_crash_after_every_commit() {
     let mut net = crashing_net();
     let iou = set_up_iou(&mut net);
-    net.run("Carol", parse::<Swap>(swap(iou, "50", "Bob")))
-        .unwrap();
-    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou })))
-        .unwrap();
-    net.run("Bob", parse::<IssueAndPay>(payment("7", "Alice")))
-        .unwrap();
-    net.run(
-        "Carol",
-        parse::<Exit>(json!({ "amount": 40, "currency": "GBP" })),
-    )
-    .unwrap();
+    net.run("Carol", parse::<Swap>(swap(iou, "50", "Bob"))).unwrap();
+    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou }))).unwrap();
+    net.run("Bob", parse::<IssueAndPay>(payment("7", "Alice"))).unwrap();
+    net.run("Carol", parse::<Exit>(json!({ "amount": 40, "currency": "GBP" }))).unwrap();
     assert_eq!(balance(&net, "Alice"), "57.00 GBP");
     assert_eq!(balance(&net, "Bob"), "50.00 GBP");
     assert_eq!(balance(&net, "Carol"), "60.00 GBP");

@@ -169,18 +169,9 @@ fn malicious_payments_are_rejected() {
         ("not to us", "does not pay O=Bob"),
         ("two currencies", "in one currency"),
         ("false issuer", "does not match the key of O=Alice"),
-        (
-            "unknown issuer",
-            "O=Nobody, L=London, C=GB' (no node info is available",
-        ),
-        (
-            "false issuer under another name",
-            "does not match the key of O=Alice",
-        ),
-        (
-            "unknown contract",
-            "contract mischief.Anything is not installed",
-        ),
+        ("unknown issuer", "O=Nobody, L=London, C=GB' (no node info is available"),
+        ("false issuer under another name", "does not match the key of O=Alice"),
+        ("unknown contract", "contract mischief.Anything is not installed"),
         ("another command", "no command other than cash.Move"),
         ("no transaction", "expected a transaction exchange message"),
     ] {
@@ -195,10 +186,7 @@ fn malicious_payments_are_rejected() {
         let message = rejection(result);
         assert!(message.contains(reason), "{oddity}: {message}");
         let bob = net.node("Bob");
-        assert!(
-            bob.unconsumed().is_empty() && bob.in_flight().is_empty(),
-            "{oddity}"
-        );
+        assert!(bob.unconsumed().is_empty() && bob.in_flight().is_empty(), "{oddity}");
     }
 }
 
@@ -253,8 +241,7 @@ impl Flow for MaliciousSwap {
         let received = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
         let transaction = received.transaction;
         let input = transaction.wire().output(reference.index).unwrap();
-        ctx.record(vec![transaction], StatesToRecord::None, Finality::Final)
-            .await?;
+        ctx.record(vec![transaction], StatesToRecord::None, Finality::Final).await?;
         let iou: Iou = input.read().unwrap();
         let notary = input.state.notary.clone();
         let cash_code = code::<Cash>(&ctx).await?;
@@ -280,10 +267,7 @@ impl Flow for MaliciousSwap {
                 builder = builder.add_output(state(&token, &me, 1));
             }
             "other cash" => {
-                let own = Token {
-                    issuer: me.clone(),
-                    ..token.clone()
-                };
+                let own = Token { issuer: me.clone(), ..token.clone() };
                 builder = builder.add_output(state(&token, &me, 5_000));
                 builder = builder.add_output(state(&own, &seller, 5_000));
                 builder = builder.add_command(cash::issue_command(&own));
@@ -322,10 +306,7 @@ fn malicious_swaps_are_not_signed() {
         ("to another", "does not produce IOU"),
         ("too little", "pays 49.99 GBP"),
         ("other cash", "pays 0.00 GBP"),
-        (
-            "seller's cash",
-            "the only command that this node is asked to sign",
-        ),
+        ("seller's cash", "the only command that this node is asked to sign"),
     ] {
         let mut net = network_with_mallory();
         // Alice owes Bob, payable in Carol's cash; Mallory has some of it.
@@ -520,9 +501,8 @@ impl Flow for MisdirectedIou {
             issuer: lender,
         };
         let state = TransactionState::new(&iou, code::<Iou>(&ctx).await?, notary.clone());
-        let builder = TransactionBuilder::new(notary)
-            .add_output(state)
-            .add_command(iou::issue_command(&iou));
+        let builder =
+            TransactionBuilder::new(notary).add_output(state).add_command(iou::issue_command(&iou));
         let signed = sign(&ctx, builder).await?;
         let sessions = [
             ctx.session_for(&self.bystander, Payment::NAME).await?,

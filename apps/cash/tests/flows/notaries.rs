@@ -33,12 +33,9 @@ fn payment_moves_cash_to_the_notary_with_the_most_despite_crashes() {
     for notary in ["NotaryA", "NotaryB", "NotaryC"] {
         net.add_notary(notary);
     }
-    for (amount, notary) in [
-        ("4", "NotaryA"),
-        ("5", "NotaryA"),
-        ("15", "NotaryB"),
-        ("6", "NotaryC"),
-    ] {
+    for (amount, notary) in
+        [("4", "NotaryA"), ("5", "NotaryA"), ("15", "NotaryB"), ("6", "NotaryC")]
+    {
         issue_under(&mut net, "Alice", amount, notary);
     }
     net.crash_at_every_commit();
@@ -84,11 +81,7 @@ fn one_of_two_competing_payments_gets_the_split_cash() {
 #[test]
 fn exit_gathers_cash() {
     let mut net = split_net();
-    net.run(
-        "Alice",
-        parse::<Exit>(json!({ "amount": 24, "currency": "GBP" })),
-    )
-    .unwrap();
+    net.run("Alice", parse::<Exit>(json!({ "amount": 24, "currency": "GBP" }))).unwrap();
     assert_eq!(balance(&net, "Alice"), "1.00 GBP");
 }
 
@@ -101,10 +94,8 @@ fn swap_and_settlement_move_cash_to_the_notary_of_the_iou() {
         "amount": 50, "currency": "GBP", "lender": name("Bob"), "issuer": name("Carol"),
     });
     let iou = net.run("Alice", parse::<IssueIou>(debt)).unwrap().iou;
-    net.run("Carol", parse::<Swap>(swap(iou, "50", "Bob")))
-        .unwrap();
-    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou })))
-        .unwrap();
+    net.run("Carol", parse::<Swap>(swap(iou, "50", "Bob"))).unwrap();
+    net.run("Alice", parse::<SettleIou>(json!({ "iou": iou }))).unwrap();
     assert_eq!(balance(&net, "Carol"), "100.00 GBP");
     assert_eq!(notaries(&net, "Alice"), ["Notary"]);
 }

@@ -137,10 +137,9 @@ fn payment_uses_only_trusted_issuers_and_no_excluded_coins() {
     issue(&mut net, "Bob", "100");
     // Without the options, this coin would be the best fit.
     let planted = plant(&mut net, &issuance(1_000, 0));
-    for (option, value) in [
-        ("issuers", json!([name("Carol"), name("Bob")])),
-        ("exclude", json!([planted])),
-    ] {
+    for (option, value) in
+        [("issuers", json!([name("Carol"), name("Bob")])), ("exclude", json!([planted]))]
+    {
         let with_option = |amount| {
             let mut arguments = payment(amount, "Carol");
             arguments[option] = value.clone();

@@ -49,11 +49,8 @@ pub(super) fn run(arguments: Arguments, apps: &[Arc<dyn App>]) -> Result<ExitCod
             Contracts::Compiled(compiler.compile(ModuleKind::Contract)?.wasm, earlier)
         }
     };
-    let release = Release {
-        contracts,
-        flow_module: compiler.compile(ModuleKind::Flow)?.wasm,
-        version: None,
-    };
+    let release =
+        Release { contracts, flow_module: compiler.compile(ModuleKind::Flow)?.wasm, version: None };
     let package = release.package(&sign::development_key(&compiler.directory)?)?;
 
     let out = arguments.out.unwrap_or(compiler.directory.join("dist"));
@@ -97,10 +94,7 @@ fn warn_about_missing_upgrade(new: &Package, out: &Path) -> Result<()> {
     if let Some((old, path)) = previous
         && let Some(code) = old.contract_code()
         && new.contract_code() != Some(code)
-        && !new
-            .contracts()
-            .iter()
-            .any(|it| it.predecessors.contains(&code))
+        && !new.contracts().iter().any(|it| it.predecessors.contains(&code))
     {
         let path = path.display();
         eprintln!(

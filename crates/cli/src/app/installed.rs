@@ -75,30 +75,20 @@ pub(super) async fn retire(args: RetireArgs) -> Result<ExitCode> {
         loop {
             let mut apps = client.installed_apps().await?.apps;
             apps.retain(|app| app.name == name);
-            if apps
-                .iter()
-                .filter(is_target)
-                .all(|app| app.status == AppStatus::Retired)
-            {
+            if apps.iter().filter(is_target).all(|app| app.status == AppStatus::Retired) {
                 return anyhow::Ok(apps);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let pending = "the retirement is stored, but the node has not applied it yet; see its log";
-    let apps = tokio::time::timeout(timeout, applied)
-        .await
-        .context(pending)?
-        .context(pending)?;
+    let apps = tokio::time::timeout(timeout, applied).await.context(pending)?.context(pending)?;
     show!("Retired version {version} of {name}.");
     match apps.iter().find(|app| app.status == AppStatus::Current) {
         Some(current) => show!("New flows use version {}.", current.version),
         None => show!("No new flows of {name} start until you install another version."),
     }
-    let code = apps
-        .iter()
-        .find(is_target)
-        .and_then(|app| app.contract_code);
+    let code = apps.iter().find(is_target).and_then(|app| app.contract_code);
     if code.is_some() {
         let mut usable = apps.iter().filter(|app| app.status != AppStatus::Retired);
         match usable.find(|app| app.contract_code == code) {

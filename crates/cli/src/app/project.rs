@@ -39,9 +39,9 @@ fn write(directory: &Path, name: &str) -> io::Result<()> {
     for &(path, text) in FILES {
         let text = match path.strip_prefix("sdk/") {
             Some(file) if file.ends_with("Cargo.toml") => sdk_manifest(text),
-            None if path != "Cargo.lock" => text
-                .replace("starter", name)
-                .replace("SDK_VERSION", crate::RELEASE),
+            None if path != "Cargo.lock" => {
+                text.replace("starter", name).replace("SDK_VERSION", crate::RELEASE)
+            }
             _ => text.to_owned(),
         };
         let path = directory.join(path);

@@ -63,10 +63,7 @@ pub(super) fn development_key(project: &Path) -> Result<KeyPair> {
         let text = Zeroizing::new(pem::encode(PKCS8_LABEL, &key.to_pkcs8()));
         quorate_atomic_file::create_new(&path, text.as_bytes(), SECRET_MODE)
             .with_context(|| format!("cannot create {}", path.display()))?;
-        eprintln!(
-            "Created the signing key {}. Do not commit it.",
-            path.display()
-        );
+        eprintln!("Created the signing key {}. Do not commit it.", path.display());
     }
     read_key(&path, "", None)
 }

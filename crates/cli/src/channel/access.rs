@@ -31,12 +31,7 @@ pub(super) struct ChannelAccess {
     #[arg(short = 'o', long, required = true, value_name = "HOST:PORT")]
     orderer: Vec<String>,
     /// Channel name. The `consenter` commands accept a comma-separated list
-    #[arg(
-        short = 'c',
-        long = "channelID",
-        visible_alias = "channel-id",
-        value_name = "NAME"
-    )]
+    #[arg(short = 'c', long = "channelID", visible_alias = "channel-id", value_name = "NAME")]
     pub(super) channel: String,
     /// CA certificates (PEM) for verifying the orderers' TLS certificates. Without this option,
     /// connections are not encrypted
@@ -51,12 +46,7 @@ pub(super) struct ChannelAccess {
     )]
     pub(super) client_cert: Option<PathBuf>,
     /// Private key (PEM) of the client TLS certificate
-    #[arg(
-        long,
-        visible_alias = "keyfile",
-        requires = "client_cert",
-        value_name = "FILE"
-    )]
+    #[arg(long, visible_alias = "keyfile", requires = "client_cert", value_name = "FILE")]
     client_key: Option<PathBuf>,
     #[command(flatten)]
     identity: SignerArgs,
@@ -119,10 +109,10 @@ impl ChannelAccess {
 
     /// Returns one copy of these options for each channel in the comma-separated channel list.
     pub(super) fn per_channel(&self) -> Vec<Self> {
-        let accesses = self.channel.split(',').map(|channel| Self {
-            channel: channel.to_owned(),
-            ..self.clone()
-        });
+        let accesses = self
+            .channel
+            .split(',')
+            .map(|channel| Self { channel: channel.to_owned(), ..self.clone() });
         accesses.collect()
     }
 

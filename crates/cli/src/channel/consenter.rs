@@ -156,15 +156,7 @@ impl Command {
         let mut next_step = None;
         let change = async |channel: &Reconfiguration<'_>| -> Result<Outcome> {
             Ok(match self {
-                Self::Add {
-                    address,
-                    certificates,
-                    endpoint,
-                    org,
-                    no_endpoint,
-                    join,
-                    ..
-                } => {
+                Self::Add { address, certificates, endpoint, org, no_endpoint, join, .. } => {
                     let endpoint = endpoint.as_ref().unwrap_or(address);
                     let new = NewConsenter {
                         address: address.clone(),
@@ -187,21 +179,11 @@ impl Command {
                         }
                     }
                 }
-                Self::Remove {
-                    address, endpoint, ..
-                } => {
-                    channel
-                        .remove_consenter(address, endpoint.as_deref())
-                        .await?
+                Self::Remove { address, endpoint, .. } => {
+                    channel.remove_consenter(address, endpoint.as_deref()).await?
                 }
-                Self::Rotate {
-                    address,
-                    certificates,
-                    ..
-                } => {
-                    channel
-                        .rotate_consenter(address, &certificates.file_names())
-                        .await?
+                Self::Rotate { address, certificates, .. } => {
+                    channel.rotate_consenter(address, &certificates.file_names()).await?
                 }
             })
         };

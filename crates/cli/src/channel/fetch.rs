@@ -78,10 +78,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     let block = match fetched {
         Ok((_, block)) => block,
         Err(errors) => {
-            let errors: Vec<String> = errors
-                .iter()
-                .map(|error| explain_error(error, arguments, &msp))
-                .collect();
+            let errors: Vec<String> =
+                errors.iter().map(|error| explain_error(error, arguments, &msp)).collect();
             bail!("{}", errors.join("\n"));
         }
     };
@@ -141,10 +139,7 @@ mod tests {
             ("oldest", BlockSelector::Oldest),
             ("config", BlockSelector::Config),
             ("0", BlockSelector::Number(BlockNumber::ZERO)),
-            (
-                "18446744073709551615",
-                BlockSelector::Number(BlockNumber::MAX),
-            ),
+            ("18446744073709551615", BlockSelector::Number(BlockNumber::MAX)),
         ] {
             let selector: BlockArgument = text.parse().expect(text);
             assert_eq!(selector.0, which);

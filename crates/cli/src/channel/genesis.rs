@@ -28,12 +28,7 @@ pub(super) struct Arguments {
     #[arg(long)]
     profile: String,
     /// Channel name
-    #[arg(
-        short = 'c',
-        long = "channelID",
-        visible_alias = "channel-id",
-        value_name = "NAME"
-    )]
+    #[arg(short = 'c', long = "channelID", visible_alias = "channel-id", value_name = "NAME")]
     channel: String,
     /// Output file for the genesis block
     #[arg(long, visible_alias = "outputBlock", value_name = "FILE")]
@@ -75,11 +70,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
     }
 
     let path = &arguments.output_block;
-    let if_exists = if arguments.force {
-        IfExists::Replace
-    } else {
-        IfExists::Fail
-    };
+    let if_exists = if arguments.force { IfExists::Replace } else { IfExists::Fail };
     match write_atomically(path, block.encoded(), if_exists) {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => bail!(
             "{} already exists, and orderers that join with different genesis blocks cannot \
@@ -89,10 +80,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
         ),
         result => result.with_context(|| format!("cannot write {}", path.display()))?,
     }
-    show!(
-        "genesis block of channel {channel} written to {}",
-        path.display()
-    );
+    show!("genesis block of channel {channel} written to {}", path.display());
     for consenter in &config.raft_metadata().consenters {
         show!("  consenter {}:{}", consenter.host, consenter.port);
     }
@@ -104,20 +92,15 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 fn load_profile(arguments: &Arguments) -> Result<(Profile, PathBuf)> {
     let paths: Vec<PathBuf> = match &arguments.config_path {
         Some(path) => vec![path.clone()],
-        None => (env::var_os("FABRIC_CFG_PATH")
-            .into_iter()
-            .map(PathBuf::from))
-        .chain(DEFAULT_DIRS.map(PathBuf::from))
-        .collect(),
+        None => (env::var_os("FABRIC_CFG_PATH").into_iter().map(PathBuf::from))
+            .chain(DEFAULT_DIRS.map(PathBuf::from))
+            .collect(),
     };
     // A path may also name the file itself.
     let file = paths
         .iter()
         .flat_map(|path| {
-            CONFIGTX_FILES
-                .map(|name| path.join(name))
-                .into_iter()
-                .chain([path.clone()])
+            CONFIGTX_FILES.map(|name| path.join(name)).into_iter().chain([path.clone()])
         })
         .find(|file| file.is_file())
         .unwrap_or_else(|| paths[0].join(CONFIGTX_FILES[0]));

@@ -92,11 +92,8 @@ fn load_document(path: &Path) -> Result<Document> {
 }
 
 fn read_input(path: &Path) -> io::Result<Vec<u8>> {
-    let source: &mut dyn Read = if path == Path::new("-") {
-        &mut io::stdin().lock()
-    } else {
-        &mut File::open(path)?
-    };
+    let source: &mut dyn Read =
+        if path == Path::new("-") { &mut io::stdin().lock() } else { &mut File::open(path)? };
     let mut bytes = Vec::new();
     source.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
@@ -112,10 +109,7 @@ fn read_input(path: &Path) -> io::Result<Vec<u8>> {
 /// result is the verdict. The outer error means that verification could not be performed.
 fn verify(document: &Document, config_block: &Path) -> Result<Result<Evidence>> {
     let Document::Block(block_to_verify) = document else {
-        bail!(
-            "only blocks can be verified; this file contains: {}",
-            document.kind()
-        );
+        bail!("only blocks can be verified; this file contains: {}", document.kind());
     };
     let name = || config_block.display().to_string();
     let Document::Block(config_source) = load_document(config_block)? else {
@@ -143,9 +137,7 @@ fn verify(document: &Document, config_block: &Path) -> Result<Result<Evidence>> 
                 )));
             }
             Err(error) => {
-                return Ok(Err(anyhow!(
-                    "the block contains a corrupt envelope: {error}"
-                )));
+                return Ok(Err(anyhow!("the block contains a corrupt envelope: {error}")));
             }
         }
     }

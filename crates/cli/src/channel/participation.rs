@@ -94,10 +94,7 @@ impl AdminArgs {
 
 pub(super) async fn run(command: Command) -> Result<ExitCode> {
     match command {
-        Command::Join {
-            orderer,
-            config_block,
-        } => {
+        Command::Join { orderer, config_block } => {
             let block = read_file(&config_block)?;
             if block.is_empty() {
                 bail!("{} is empty", config_block.display());
@@ -138,9 +135,5 @@ fn format_channel_list(channels: &ChannelListResponse) -> String {
     let others = channels.channels.iter().flatten();
     let others = others.map(|channel| channel.name.clone());
     let names: Vec<_> = system.chain(others).collect();
-    if names.is_empty() {
-        "this orderer has no channels".to_owned()
-    } else {
-        names.join("\n")
-    }
+    if names.is_empty() { "this orderer has no channels".to_owned() } else { names.join("\n") }
 }

@@ -74,9 +74,7 @@ impl UpdateOptions {
         let mode = match (self.dry_run, &self.output) {
             (true, _) => UpdateMode::DryRun,
             (false, Some(_)) => UpdateMode::Prepare,
-            (false, None) => UpdateMode::Submit {
-                wait_for_all: self.wait,
-            },
+            (false, None) => UpdateMode::Submit { wait_for_all: self.wait },
         };
         let cosigners = self.sign_as.iter().filter(|_| !self.dry_run);
         let warnings = Mutex::default();
@@ -93,9 +91,7 @@ impl UpdateOptions {
         .await;
         session.close().await;
         let outcome = result.map_err(|error| {
-            let message = error
-                .downcast_ref()
-                .and_then(|error| explain(error, access, &msp));
+            let message = error.downcast_ref().and_then(|error| explain(error, access, &msp));
             message.map_or(error, |message| anyhow!(message))
         })?;
         match (outcome, &self.output) {
@@ -165,11 +161,7 @@ fn print_event(
         Event::JoinsThroughSystemChannel { address } => {
             show!("{address} has a system channel and will join this channel automatically");
         }
-        Event::CatchingUp {
-            address,
-            info,
-            last,
-        } => {
+        Event::CatchingUp { address, info, last } => {
             let progress = format_progress(info, last.0);
             let (relation, status) = (&info.consensus_relation, &info.status);
             show!("{address}: {relation}, {status}, {progress}");
@@ -199,10 +191,7 @@ fn explain(error: &ReconfigureError, access: &ChannelAccess, msp: &LocalMsp) -> 
             } else {
                 ""
             };
-            let errors: Vec<_> = errors
-                .iter()
-                .map(|error| access.explain(error, msp))
-                .collect();
+            let errors: Vec<_> = errors.iter().map(|error| access.explain(error, msp)).collect();
             format!(
                 "cannot fetch the current configuration from any orderer{hint}:\n{}",
                 errors.join("\n")
@@ -224,10 +213,9 @@ fn explain(error: &ReconfigureError, access: &ChannelAccess, msp: &LocalMsp) -> 
             "{text}; pass its client certificate with --client-tls-cert, even if that \
              certificate does not change"
         ),
-        E::OrganisationRequired { known } => format!(
-            "specify the consenter's organisation with --org: {}",
-            known.join(", ")
-        ),
+        E::OrganisationRequired { known } => {
+            format!("specify the consenter's organisation with --org: {}", known.join(", "))
+        }
         E::SeveralConsenters { .. } => format!("{text}, or use --force"),
         E::DangerousRaftOptions { .. } => format!("{text}; use --force to proceed anyway"),
         E::Unsafe(UnsafeChange::UnhealthyConsenters(_)) => format!(
@@ -263,18 +251,9 @@ fn explain(error: &ReconfigureError, access: &ChannelAccess, msp: &LocalMsp) -> 
             "{text}. Check their logs and fix the cause, or undo the change with `quorate \
              channel consenter remove {address}`"
         ),
-        E::CatchingUp {
-            address,
-            is_consenter,
-            timeout,
-            height,
-            target,
-        } => {
-            let membership = if *is_consenter {
-                "is a consenter"
-            } else {
-                "is not a consenter yet"
-            };
+        E::CatchingUp { address, is_consenter, timeout, height, target } => {
+            let membership =
+                if *is_consenter { "is a consenter" } else { "is not a consenter yet" };
             format!(
                 "{address} {membership} and is still catching up after {timeout:?} (--timeout): \
                  {height} of {target} blocks. Its client endpoint has not been published yet; \
@@ -402,12 +381,8 @@ mod tests {
             replication: None,
         };
         assert_eq!(format_progress(&info, 999), "120 of 1000 blocks");
-        let mut progress = Progress {
-            height: 100,
-            target: 1000,
-            blocks_per_second: 0,
-            seconds_left: None,
-        };
+        let mut progress =
+            Progress { height: 100, target: 1000, blocks_per_second: 0, seconds_left: None };
         info.replication = Some(progress);
         assert_eq!(format_progress(&info, 999), "120 of 1000 blocks");
         progress.blocks_per_second = 10;

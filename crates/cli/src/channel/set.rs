@@ -68,18 +68,10 @@ struct Settings {
     remove_acl: Vec<String>,
     /// Enable a capability, such as application=V2_5. channel=V3_0 requires an endpoint for every
     /// orderer organisation (--endpoint), and no global addresses (--remove-global-addresses)
-    #[arg(
-        long,
-        group = "settings",
-        value_name = "channel|orderer|application=NAME"
-    )]
+    #[arg(long, group = "settings", value_name = "channel|orderer|application=NAME")]
     capability: Vec<String>,
     /// Disable a capability
-    #[arg(
-        long,
-        group = "settings",
-        value_name = "channel|orderer|application=NAME"
-    )]
+    #[arg(long, group = "settings", value_name = "channel|orderer|application=NAME")]
     remove_capability: Vec<String>,
     /// Add an organisation, such as application/Org3, or replace its MSP definition. Requires
     /// --org-msp-dir
@@ -146,9 +138,7 @@ impl Settings {
                     State::Normal => DesiredState::Normal,
                     State::Maintenance => DesiredState::Maintenance,
                 }),
-                addresses: self
-                    .remove_global_addresses
-                    .then(|| ListChange::Replace(Vec::new())),
+                addresses: self.remove_global_addresses.then(|| ListChange::Replace(Vec::new())),
                 batch_timeout: self.batch_timeout.clone(),
                 batch_size: DesiredBatchSize {
                     max_message_count: self.max_message_count.clone(),
@@ -263,10 +253,6 @@ fn edit_list(list: &mut Option<ListChange>, element: &str, is_addition: bool) {
     else {
         return;
     };
-    let elements = if is_addition {
-        &mut edit.add
-    } else {
-        &mut edit.remove
-    };
+    let elements = if is_addition { &mut edit.add } else { &mut edit.remove };
     elements.push(element.to_owned());
 }

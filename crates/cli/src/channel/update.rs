@@ -211,10 +211,7 @@ fn print_update(
         Some(current) => {
             let review = current.review(update).with_context(|| {
                 let path = arguments.config_block.as_deref().unwrap_or(Path::new(""));
-                format!(
-                    "the update does not apply to the configuration in {}",
-                    path.display()
-                )
+                format!("the update does not apply to the configuration in {}", path.display())
             })?;
             let mut text = config_difference(current.proto(), review.next.proto());
             text.push_str("required policies (+ satisfied, - not yet)\n");

@@ -63,10 +63,7 @@ pub(super) struct Arguments {
 
 pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     let notaries = arguments.notary.into_iter().map(|name| (name, false));
-    let validating = arguments
-        .validating_notary
-        .into_iter()
-        .map(|name| (name, true));
+    let validating = arguments.validating_notary.into_iter().map(|name| (name, true));
     let options = BootstrapOptions {
         production: arguments.production,
         notaries: notaries.chain(validating).collect(),
@@ -76,18 +73,12 @@ pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
         max_message_size: arguments.max_message_size,
         max_transaction_size: arguments.max_transaction_size,
         event_horizon_days: arguments.event_horizon,
-        contracts: arguments
-            .contracts
-            .as_deref()
-            .map(read_contract_policy)
-            .transpose()?,
+        contracts: arguments.contracts.as_deref().map(read_contract_policy).transpose()?,
         distrusted_notaries: arguments.distrust_notary,
-        proposal: arguments
-            .propose_until
-            .map(|update_deadline| ProposalOptions {
-                description: arguments.description,
-                update_deadline,
-            }),
+        proposal: arguments.propose_until.map(|update_deadline| ProposalOptions {
+            description: arguments.description,
+            update_deadline,
+        }),
         load: crate::node::configuration::load_options(),
     };
     let report = bootstrap(&options, &Clock::system(), &Entropy::system())?;

@@ -48,10 +48,7 @@ pub(super) async fn list(arguments: ListArguments) -> Result<ExitCode> {
         if arguments.json {
             return crate::print_json(&rows);
         }
-        print_table(
-            &["name", "status", "published", "expires", "doorman"],
-            &rows,
-        )
+        print_table(&["name", "status", "published", "expires", "doorman"], &rows)
     };
     arguments.location.run(command).await
 }
@@ -82,11 +79,7 @@ fn describe(member: &Member, registry: &Registry) -> Value {
 }
 
 pub(super) async fn revoke(arguments: RevokeArguments) -> Result<ExitCode> {
-    let RevokeArguments {
-        location,
-        name,
-        force,
-    } = arguments;
+    let RevokeArguments { location, name, force } = arguments;
     let command = async |registry: &Registry| {
         let revoked = members::revoke(registry, &name, force).await?;
         show!("Revoked {name} (certificates: {})", revoked.certificates);

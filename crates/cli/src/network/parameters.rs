@@ -97,11 +97,7 @@ impl Values {
             max_message_size: self.max_message_size,
             max_transaction_size: self.max_transaction_size,
             event_horizon_days: self.event_horizon,
-            contracts: self
-                .contracts
-                .as_deref()
-                .map(read_contract_policy)
-                .transpose()?,
+            contracts: self.contracts.as_deref().map(read_contract_policy).transpose()?,
             ..Changes::default()
         })
     }
@@ -132,13 +128,7 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
         Command::Set(values) => {
             report("Set", &parameters::set(registry, &values.changes()?).await?)
         }
-        Command::Propose {
-            values,
-            remove_notary,
-            distrust_notary,
-            description,
-            deadline,
-        } => {
+        Command::Propose { values, remove_notary, distrust_notary, description, deadline } => {
             let changes = Changes {
                 removed_notaries: remove_notary,
                 distrusted_notaries: distrust_notary,

@@ -79,21 +79,13 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
 async fn execute(registry: &Registry, command: Command) -> Result<()> {
     match command {
         Command::List { all, json } => list(registry, all, json).await?,
-        Command::Approve {
-            requests,
-            allow_similar_name,
-        } => {
+        Command::Approve { requests, allow_similar_name } => {
             for request in requests {
                 let request = doorman::approve(registry, &request, allow_similar_name).await?;
                 show!("Approved {} (request {})", request.name, request.id);
             }
         }
-        Command::Reject {
-            requests,
-            client,
-            all,
-            reason,
-        } => {
+        Command::Reject { requests, client, all, reason } => {
             let mut selections = Vec::from_iter(requests.iter().map(|it| Selection::One(it)));
             selections.extend(client.as_deref().map(Selection::Client));
             selections.extend(all.then_some(Selection::All));
@@ -115,11 +107,7 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
             let path = doorman::certificates(registry, &request).await?;
             let written = std::fs::write(&out, path.to_pem());
             written.with_context(|| format!("cannot write {}", out.display()))?;
-            show!(
-                "Wrote the certificates of {} to {}",
-                path.name(),
-                out.display()
-            );
+            show!("Wrote the certificates of {} to {}", path.name(), out.display());
         }
     }
     Ok(())
@@ -127,12 +115,8 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
 
 async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
     let (mut rows, mut notes) = (Vec::new(), Vec::new());
-    for Review {
-        request,
-        kind,
-        similar_names,
-        reuses_revoked_name,
-    } in doorman::list(registry).await?
+    for Review { request, kind, similar_names, reuses_revoked_name } in
+        doorman::list(registry).await?
     {
         let kind = match kind {
             None if !all => continue,
@@ -151,10 +135,7 @@ async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
             ));
         }
         for other in &similar_names {
-            notes.push(format!(
-                "{} is similar to the certified name {other}",
-                request.name
-            ));
+            notes.push(format!("{} is similar to the certified name {other}", request.name));
         }
         rows.push(json!({
             "id": request.id,
@@ -174,9 +155,7 @@ async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
         return crate::print_json(&rows);
     }
     print_table(
-        &[
-            "id", "name", "role", "kind", "key", "status", "since", "client", "email",
-        ],
+        &["id", "name", "role", "kind", "key", "status", "since", "client", "email"],
         &rows,
     )?;
     for note in notes {

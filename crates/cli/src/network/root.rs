@@ -95,18 +95,12 @@ pub(super) fn run(command: Command) -> Result<ExitCode> {
                     .with_context(|| format!("cannot sign {}", file.display()))?;
             }
         }
-        Command::Revoke {
-            location,
-            days,
-            certificates,
-        } => {
+        Command::Revoke { location, days, certificates } => {
             let mut revoked = Vec::new();
             for file in &certificates {
                 revoked.extend(read_certificates(file)?.into_iter().next());
             }
-            let crl = location
-                .open()?
-                .revoke(&revoked, now, now.plus_days(days))?;
+            let crl = location.open()?.revoke(&revoked, now, now.plus_days(days))?;
             for entry in crl.revocations() {
                 show!("Serial {} was revoked at {}.", entry.serial, entry.time);
             }
@@ -123,16 +117,9 @@ pub(super) fn run(command: Command) -> Result<ExitCode> {
 fn sign(root: &Root, file: &Path, now: UnixTime) -> Result<()> {
     let request = Csr::parse(&read_document(file)?)?;
     let reply = file.with_extension("pem");
-    ensure!(
-        reply != file,
-        "the certificate would replace the CSR; rename the CSR to end in .csr"
-    );
+    ensure!(reply != file, "the certificate would replace the CSR; rename the CSR to end in .csr");
     write_public(&reply, &root.sign(&request, now)?.to_pem())?;
-    show!(
-        "Wrote {} for {}",
-        reply.display(),
-        describe_request(&request)
-    );
+    show!("Wrote {} for {}", reply.display(), describe_request(&request));
     Ok(())
 }
 

@@ -51,10 +51,8 @@ enum Command {
 pub(super) fn run(arguments: Arguments) -> Result<ExitCode> {
     let options = arguments.location.load()?.signer_options()?;
     let store = options.directory.join(KEY_STORE);
-    let next_step = format!(
-        "Copy {} to every instance, and start or restart them.",
-        store.display()
-    );
+    let next_step =
+        format!("Copy {} to every instance, and start or restart them.", store.display());
     match arguments.command {
         Command::Request { name, out } => {
             std::fs::create_dir_all(&out)
@@ -62,11 +60,7 @@ pub(super) fn run(arguments: Arguments) -> Result<ExitCode> {
             for (role, request) in signers::request(&options, &name, now())? {
                 let file = out.join(role.as_str()).with_extension("csr");
                 write_public(&file, &request.to_pem())?;
-                show!(
-                    "Wrote {} for {}",
-                    file.display(),
-                    describe_request(&request)
-                );
+                show!("Wrote {} for {}", file.display(), describe_request(&request));
             }
         }
         Command::Import { certificates } => {
@@ -95,10 +89,7 @@ fn print(signer: &SignerInfo) {
         State::Former(path) => ("former", Some(path)),
     };
     show!("{} {} {state}", signer.id, signer.role.as_str());
-    show!(
-        "  key in:  {}",
-        if signer.in_hsm { "HSM" } else { KEY_STORE }
-    );
+    show!("  key in:  {}", if signer.in_hsm { "HSM" } else { KEY_STORE });
     if let Some(path) = path {
         show!("  name:    {}", path.name());
         show!("  serial:  {}", path.leaf().serial());

@@ -155,11 +155,7 @@ fn print_summary(label: &str, summary: &ArchiveSummary, cutoff: Timestamp) {
 }
 
 fn print_file(file: &VerifiedArchive) {
-    show!(
-        "Verified {} ({})",
-        file.path.display(),
-        HumanBytes(file.size)
-    );
+    show!("Verified {} ({})", file.path.display(), HumanBytes(file.size));
     show!(
         "  {} transaction(s) and {} attachment(s) of {} from before {}",
         file.transactions,

@@ -78,10 +78,7 @@ pub(crate) fn load_options() -> LoadOptions {
     LoadOptions {
         environment: crate::environment(),
         reserved_variables: RESERVED_VARIABLES.to_vec(),
-        built_in_apps: apps::built_in()
-            .iter()
-            .map(|app| app.name().to_owned())
-            .collect(),
+        built_in_apps: apps::built_in().iter().map(|app| app.name().to_owned()).collect(),
         machine_name: host::host_name().ok(),
         ..LoadOptions::default()
     }

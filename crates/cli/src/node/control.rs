@@ -51,14 +51,7 @@ pub(super) async fn status(location: &NodeLocation) -> Result<ExitCode> {
 }
 
 fn instance_table(instances: &[InstanceStatus]) -> String {
-    let heading = [
-        "INSTANCE",
-        "ROLE",
-        "RELEASE",
-        "LEASE",
-        "RENEWED",
-        "PARTITIONS",
-    ];
+    let heading = ["INSTANCE", "ROLE", "RELEASE", "LEASE", "RENEWED", "PARTITIONS"];
     let mut rows = vec![heading.map(str::to_owned)];
     for status in instances {
         let preferred = if status.preferred { ", preferred" } else { "" };
@@ -67,9 +60,7 @@ fn instance_table(instances: &[InstanceStatus]) -> String {
             status.instance.clone(),
             format!("{}{preferred}{drained}", status.role),
             status.release.clone().unwrap_or_else(|| "-".to_owned()),
-            status
-                .generation
-                .map_or_else(|| "-".to_owned(), |it| it.to_string()),
+            status.generation.map_or_else(|| "-".to_owned(), |it| it.to_string()),
             format!("{:.1} s ago", status.renewed_millis_ago as f64 / 1e3),
             match status.partitions.len() {
                 0 => "0".to_owned(),

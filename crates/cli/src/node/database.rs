@@ -143,11 +143,7 @@ const CORRUPT: u8 = 3;
 const PAGE_SIZE: u32 = 1_000;
 
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
-    if let Command::CreateMigrationSql {
-        application,
-        engine,
-    } = &arguments.command
-    {
+    if let Command::CreateMigrationSql { application, engine } = &arguments.command {
         return print_application_sql(&arguments, application.as_deref(), *engine, apps);
     }
     if let Command::Restored = arguments.command {
@@ -182,10 +178,7 @@ fn print_application_sql(
         apps.extend(apps::built_in_except(&apps));
         let Some(app) = apps.iter().find(|app| app.name() == name) else {
             let names: Vec<&str> = apps.iter().map(|app| app.name()).collect();
-            bail!(
-                "this binary has no application '{name}'; it has: {}",
-                names.join(", ")
-            );
+            bail!("this binary has no application '{name}'; it has: {}", names.join(", "));
         };
         apps = vec![app.clone()];
     }
@@ -299,9 +292,7 @@ async fn print_status(store: &Store) -> Result<ExitCode> {
     show!("Database: {}", store.name());
     print_table(&migrations);
     let states = || migrations.iter().map(|migration| &migration.state);
-    let pending = states()
-        .filter(|state| **state == MigrationState::Pending)
-        .count();
+    let pending = states().filter(|state| **state == MigrationState::Pending).count();
     if let Err(error) = migrate::check_current(store).await {
         if pending == 0 {
             return Err(error.into());
@@ -458,11 +449,7 @@ fn audit_json(record: &RpcAuditRecord) -> serde_json::Value {
 }
 
 fn format_audit_record(record: &RpcAuditRecord) -> String {
-    let allowed = if record.allowed {
-        "allowed"
-    } else {
-        "REJECTED"
-    };
+    let allowed = if record.allowed { "allowed" } else { "REJECTED" };
     let id = call_id(record);
     format!(
         "{}  {id}  {allowed}  {}  {}  {}({})",
@@ -476,9 +463,7 @@ fn call_id(record: &RpcAuditRecord) -> String {
 }
 
 fn load_configuration(arguments: &Arguments) -> Result<NodeConfiguration> {
-    arguments
-        .location
-        .load_configuration(OnUnknownKeys::default())
+    arguments.location.load_configuration(OnUnknownKeys::default())
 }
 
 /// Returns the configuration of the node's or the notary's shared database, as `mode` selects.
@@ -489,12 +474,10 @@ fn select_database(
     let notary = configuration.notary.as_ref();
     match mode {
         Mode::Node => Ok(&configuration.database),
-        Mode::Notary => notary
-            .and_then(|notary| notary.shared_database.as_ref())
-            .context(
-                "the configuration has no notary.jpa.dataSourceProperties; omit --mode to \
+        Mode::Notary => notary.and_then(|notary| notary.shared_database.as_ref()).context(
+            "the configuration has no notary.jpa.dataSourceProperties; omit --mode to \
                  use the node's own database",
-            ),
+        ),
     }
 }
 
@@ -515,10 +498,8 @@ async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<(S
         options.password = Some(Secret::new(password.as_str()));
     }
     let store = Store::connect(options, Vec::new()).await?;
-    let is_migration = matches!(
-        arguments.command,
-        Command::Status | Command::DryRun | Command::ExecuteMigration
-    );
+    let is_migration =
+        matches!(arguments.command, Command::Status | Command::DryRun | Command::ExecuteMigration);
     // The shared notary database has no application tables.
     if arguments.mode == Mode::Notary || !is_migration {
         return Ok((store, false));
@@ -526,15 +507,9 @@ async fn open_store(arguments: &Arguments, apps: Vec<Arc<dyn App>>) -> Result<(S
     let linked = apps::installed(&configuration, apps);
     let required = required_schemas(&configuration, &linked, &store).await?;
     for package in required.rejected {
-        eprintln!(
-            "{}",
-            escape_controls(&format!("Ignoring {}: {}", package.file, package.reason))
-        );
+        eprintln!("{}", escape_controls(&format!("Ignoring {}: {}", package.file, package.reason)));
     }
-    Ok((
-        store.with_schemas(required.schemas)?,
-        required.has_new_packages,
-    ))
+    Ok((store.with_schemas(required.schemas)?, required.has_new_packages))
 }
 
 fn schemas(apps: &[Arc<dyn App>]) -> Vec<MappedSchema> {

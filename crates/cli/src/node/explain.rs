@@ -59,10 +59,7 @@ pub(crate) fn run(arguments: &Arguments) -> Result<ExitCode> {
             Some(text) => show!("{text}"),
             None => {
                 let known: Vec<_> = sections().map(|(code, _)| code).collect();
-                bail!(
-                    "unknown error code '{code}'; the known codes are {}",
-                    known.join(", ")
-                );
+                bail!("unknown error code '{code}'; the known codes are {}", known.join(", "));
             }
         },
     }
@@ -101,40 +98,21 @@ mod tests {
         let why = "no space left".to_owned();
         for (failure, code) in [
             (NodeError::Renewal(fenced()), "lease-lost"),
-            (
-                NodeError::Commit(CommitError::Fenced(Arc::new(fenced()))),
-                "lease-lost",
-            ),
+            (NodeError::Commit(CommitError::Fenced(Arc::new(fenced()))), "lease-lost"),
             (NodeError::ProcessStalled(silent), "lease-lost"),
-            (
-                NodeError::LeaseNotRenewed {
-                    elapsed: silent,
-                    reason: why,
-                },
-                "database",
-            ),
-            (
-                NodeError::ServiceStopped("the flow driver stopped".to_owned()),
-                "other",
-            ),
+            (NodeError::LeaseNotRenewed { elapsed: silent, reason: why }, "database"),
+            (NodeError::ServiceStopped("the flow driver stopped".to_owned()), "other"),
         ] {
             let error = anyhow::Error::new(Arc::new(failure));
-            assert_eq!(
-                classify(&error),
-                FailureReason::transient(code),
-                "{error:#}"
-            );
+            assert_eq!(classify(&error), FailureReason::transient(code), "{error:#}");
         }
     }
 
     #[test]
     fn every_code_is_explained() {
         let this_file = include_str!("explain.rs").split("#[cfg(test)]").next();
-        let source = [
-            include_str!("../../../node/server/src/error.rs"),
-            this_file.unwrap(),
-        ]
-        .concat();
+        let source =
+            [include_str!("../../../node/server/src/error.rs"), this_file.unwrap()].concat();
         let codes: Vec<_> = ["transient(\"", "permanent(\"", "code: \""]
             .iter()
             .flat_map(|before| source.split(before).skip(1))
@@ -145,10 +123,7 @@ mod tests {
             assert!(section(code).is_some_and(|text| text.len() > 50), "{code}");
         }
         for (code, _) in sections() {
-            assert!(
-                codes.contains(&code),
-                "the guide documents {code}, but no error uses it"
-            );
+            assert!(codes.contains(&code), "the guide documents {code}, but no error uses it");
         }
         assert_eq!(section("nonsense"), None);
     }

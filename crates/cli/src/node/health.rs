@@ -113,10 +113,9 @@ fn display_name(
         let configuration = location.load_configuration(OnUnknownKeys::Ignore).ok()?;
         Some(configuration.my_legal_name)
     };
-    reported.or_else(configured).map_or_else(
-        || base.display().to_string(),
-        |name: X500Name| name.organisation().to_owned(),
-    )
+    reported
+        .or_else(configured)
+        .map_or_else(|| base.display().to_string(), |name: X500Name| name.organisation().to_owned())
 }
 
 fn is_permission_denied(error: &anyhow::Error) -> bool {

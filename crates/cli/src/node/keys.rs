@@ -67,11 +67,7 @@ pub(super) fn run_hsm_command(
             Some(KeyPurpose::Tls) => "TLS",
             None => "not used by this node",
         };
-        let suffix = if entry.generated {
-            ", newly generated"
-        } else {
-            ""
-        };
+        let suffix = if entry.generated { ", newly generated" } else { "" };
         let (token, label, public) = (&entry.token, &entry.key.label, &entry.key.public);
         show!("{token}  {label}  {public}  ({purpose}{suffix})");
     }

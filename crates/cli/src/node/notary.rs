@@ -85,18 +85,13 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             return cluster::run(command, arguments.location.dev_mode).await;
         }
     };
-    let configuration = arguments
-        .location
-        .load_configuration(OnUnknownKeys::default())?;
+    let configuration = arguments.location.load_configuration(OnUnknownKeys::default())?;
     with_node_options(configuration, apps, async |node| match command {
         Command::Init => {
             let unasked = notary::initialise(node, false).await?;
             for member in &unasked {
                 let reason = member.failure.as_deref().unwrap_or_default();
-                show!(
-                    "{} could not be asked about this notary: {reason}",
-                    member.name
-                );
+                show!("{} could not be asked about this notary: {reason}", member.name);
             }
             show!("The notary's database is initialised.");
             if !unasked.is_empty() {
@@ -119,18 +114,12 @@ pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
             accept_missing_members: missing_members,
             accept_double_spends: double_spends,
         } => {
-            let accepted = Acceptance {
-                missing_members,
-                double_spends,
-            };
+            let accepted = Acceptance { missing_members, double_spends };
             let resumed = notary::resume(node, accepted).await;
             if let Err(NotaryCommandError::NotAccepted(report, _)) = &resumed {
                 show!("{report}");
             }
-            show!(
-                "{}\nThe quarantine is lifted, and the notary may sign again.",
-                resumed?
-            );
+            show!("{}\nThe quarantine is lifted, and the notary may sign again.", resumed?);
             Ok(ExitCode::SUCCESS)
         }
     })

@@ -33,9 +33,7 @@ pub(super) fn run(arguments: Arguments, location: &NodeLocation) -> Result<ExitC
     let text = Zeroizing::new(
         fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))?,
     );
-    let (obfuscated, count) = key
-        .obfuscate(&text)
-        .with_context(|| file.display().to_string())?;
+    let (obfuscated, count) = key.obfuscate(&text).with_context(|| file.display().to_string())?;
     let Some(target) = &arguments.write else {
         print!("{obfuscated}");
         return Ok(ExitCode::SUCCESS);

@@ -45,10 +45,7 @@ pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> ExitCo
 }
 
 async fn request(arguments: Arguments, location: &NodeLocation) -> Result<Vec<PingResult>> {
-    let request = ControlRequest::Ping {
-        name: arguments.name,
-        notaries: arguments.notary,
-    };
+    let request = ControlRequest::Ping { name: arguments.name, notaries: arguments.notary };
     let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
     ensure!(response.ok, "{}", response.message);
     Ok(response.pings)

@@ -129,9 +129,7 @@ fn print_member(member: &MemberReport, dry_run: bool) {
     }
     if member.unrecovered.count > 0 {
         show!("  {} could not be recorded:", member.unrecovered.count);
-        print_examples(&member.unrecovered, |(tx, reason)| {
-            format!("{tx}: {reason}")
-        });
+        print_examples(&member.unrecovered, |(tx, reason)| format!("{tx}: {reason}"));
     }
     if member.archived > 0 {
         show!(
@@ -178,10 +176,7 @@ fn print_summary(report: &RecoveryReport) {
         notaries.voided,
         notaries.in_flight
     );
-    show!(
-        "Flows ended with an unknown outcome: {}",
-        report.ended_flows
-    );
+    show!("Flows ended with an unknown outcome: {}", report.ended_flows);
     if notaries.spent_elsewhere.count > 0 {
         show!(
             "No member returned the transactions that spent {} state(s), which are marked as \

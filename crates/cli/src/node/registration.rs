@@ -76,9 +76,7 @@ pub(super) async fn run(
         doorman = Some(DoormanClient::new(services)?);
     }
     let roots = arguments.network_root_truststore.as_deref();
-    let roots = roots
-        .map(|file| arguments.root_password.read_roots(file))
-        .transpose()?;
+    let roots = roots.map(|file| arguments.root_password.read_roots(file)).transpose()?;
     if let Some(roots) = &roots {
         refuse_development_root(roots, configuration.dev_mode)?;
         for root in roots.roots() {
@@ -92,9 +90,7 @@ pub(super) async fn run(
         );
     }
     let password = password_file::read_or_empty(arguments.notary_key_password_file.as_deref())?;
-    let notary_key = arguments
-        .notary_key
-        .map(|file| key_file::read(&[file], &password, None));
+    let notary_key = arguments.notary_key.map(|file| key_file::read(&[file], &password, None));
     let options = configuration.key_options();
     let mut registration =
         Registration::open(&options, mode, roots, notary_key.transpose()?, crate::now())?;
@@ -108,10 +104,7 @@ pub(super) async fn run(
         let key = request.public_key().to_string_short();
         show!("The {} key of {} is {key}.", request.role, request.name);
     }
-    let email = configuration
-        .email_address
-        .as_deref()
-        .filter(|it| !it.is_empty());
+    let email = configuration.email_address.as_deref().filter(|it| !it.is_empty());
     if let Some(directory) = arguments.csr_out.filter(|_| !outstanding.is_empty()) {
         write_csrs(&registration, email, &directory)?;
         return Ok(ExitCode::SUCCESS);
@@ -153,10 +146,7 @@ fn write_csrs(
         fs::create_dir_all(directory)
             .and_then(|()| quorate_atomic_file::replace(&file, pem.as_bytes(), 0o644))
             .with_context(|| format!("cannot write {}", file.display()))?;
-        show!(
-            "Wrote {}. Send it to the network's operator.",
-            file.display()
-        );
+        show!("Wrote {}. Send it to the network's operator.", file.display());
     }
     show!("Then repeat this command with --certificates FILE for each reply, without --csr-out.");
     Ok(())
@@ -170,10 +160,7 @@ fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Resu
         show!("{name} is already registered. To change that, pass --renew or --replace-keys.");
         return Ok(());
     }
-    show!(
-        "Registered {name} under the root {}.",
-        describe(keys.root())
-    );
+    show!("Registered {name} under the root {}.", describe(keys.root()));
     show!("The earliest certificate expiry is {}.", keys.expires_at());
     show!("Back up {directory}, and copy it to the node's other instances, if it has any.");
     if mode != Mode::Initial {
@@ -211,9 +198,7 @@ impl Exchange<'_> {
                         let role = request.role;
                         let has_role = reply.leaf().role() == Some(role);
                         ensure!(has_role, "{}: its role is not {role}", refused());
-                        registration
-                            .accept(reply, crate::now())
-                            .with_context(refused)?;
+                        registration.accept(reply, crate::now()).with_context(refused)?;
                     }
                     RequestStatus::Pending(interval) => {
                         delay = Some(interval);
@@ -280,8 +265,7 @@ impl Exchange<'_> {
                  networkServices.caCertificatesPath. Run the command again to resume."
             );
             let delay = RETRY_BACKOFF.delay(retries);
-            self.progress
-                .print(&format!("Retrying in {delay:?}: {reason}"));
+            self.progress.print(&format!("Retrying in {delay:?}: {reason}"));
             tokio::time::sleep(delay).await;
             retries += 1;
         }

@@ -34,10 +34,7 @@ pub(super) fn run(arguments: &Arguments, base_directory: &Path) -> Result<ExitCo
     let trust = base_directory.join(TRUST_FILE);
     for path in [&key_store, &trust] {
         if path.exists() {
-            bail!(
-                "{} already exists; remove it to generate a new one",
-                path.display()
-            );
+            bail!("{} already exists; remove it to generate a new one", path.display());
         }
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir)

@@ -99,11 +99,7 @@ impl RootPassword {
 
 pub(super) fn refuse_development_root(trust: &TrustStore, dev_mode: bool) -> Result<()> {
     ensure!(
-        dev_mode
-            || !trust
-                .roots()
-                .iter()
-                .any(CertificateAuthority::is_development_root),
+        dev_mode || !trust.roots().iter().any(CertificateAuthority::is_development_root),
         "anyone can issue certificates under the development root, so it requires devMode = true; \
          get the root from the network's operator"
     );
@@ -131,11 +127,7 @@ impl Stores {
         load: impl FnOnce() -> Result<NodeConfiguration>,
     ) -> Result<Self> {
         let key_password = arguments.key_store_password_file.as_deref();
-        match (
-            &arguments.store,
-            &arguments.password_file,
-            &arguments.key_store,
-        ) {
+        match (&arguments.store, &arguments.password_file, &arguments.key_store) {
             (Some(store), Some(password), key_store) => Ok(Self {
                 trust_store: store.clone(),
                 trust_store_password: password_file::read(password)?,
@@ -175,16 +167,8 @@ impl Stores {
         let trust = read_trust_store(&self.trust_store, &self.trust_store_password)?;
         let in_use = self.roots_in_use(&trust)?;
         for root in trust.roots() {
-            let usage = if in_use.contains(root) {
-                ", in use"
-            } else {
-                ""
-            };
-            show!(
-                "{}, expires {}{usage}",
-                describe(root),
-                root.validity().not_after
-            );
+            let usage = if in_use.contains(root) { ", in use" } else { "" };
+            show!("{}, expires {}{usage}", describe(root), root.validity().not_after);
         }
         Ok(())
     }
@@ -232,10 +216,7 @@ fn fingerprint_prefix(selector: &str) -> Result<String> {
     if digits.len() >= MIN_FINGERPRINT_DIGITS && digits.chars().all(|c| c.is_ascii_hexdigit()) {
         return Ok(digits);
     }
-    match RootPassword::default()
-        .read_roots(Path::new(selector))?
-        .roots()
-    {
+    match RootPassword::default().read_roots(Path::new(selector))?.roots() {
         [root] => Ok(root.fingerprint().to_string()),
         _ => bail!("{selector} contains several roots; pass the fingerprint of one"),
     }

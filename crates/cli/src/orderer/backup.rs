@@ -37,12 +37,7 @@ pub(super) struct RestoreArguments {
     #[arg(long, value_name = "DIR")]
     from: PathBuf,
     /// Channel to restore. Can be repeated [default: all channels in the backup]
-    #[arg(
-        short = 'c',
-        long = "channelID",
-        visible_alias = "channel-id",
-        value_name = "NAME"
-    )]
+    #[arg(short = 'c', long = "channelID", visible_alias = "channel-id", value_name = "NAME")]
     channels: Vec<String>,
     /// Compare the backup with another backup or with the ledgers of a stopped orderer. Can be
     /// repeated
@@ -90,10 +85,7 @@ pub(super) fn back_up(
     // A failed channel is reported and not listed, because its earlier backup may be needed soon.
     backup::set_unfinished(&arguments.to, &unfinished)?;
     if !failed.is_empty() {
-        bail!(
-            "the backup failed for {}; all other channels are up to date",
-            failed.join(", ")
-        );
+        bail!("the backup failed for {}; all other channels are up to date", failed.join(", "));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -114,10 +106,7 @@ pub(super) async fn restore(
     environment: &BTreeMap<String, String>,
 ) -> Result<ExitCode> {
     let options = config::load(environment)?.options;
-    let selection = super::LedgerSelection {
-        ledger: None,
-        channels: arguments.channels.clone(),
-    };
+    let selection = super::LedgerSelection { ledger: None, channels: arguments.channels.clone() };
     backup::check_finished(&arguments.from, &arguments.channels)?;
     for channel in selection.channels(&arguments.from)? {
         restore_channel(arguments, &options, &channel)
@@ -134,10 +123,7 @@ async fn restore_channel(
 ) -> Result<()> {
     let report = audit_chain(&arguments.from, channel)?;
     if !report.is_intact() {
-        bail!(
-            "the backup is damaged, so nothing was restored\n{}",
-            format_report(&report)
-        );
+        bail!("the backup is damaged, so nothing was restored\n{}", format_report(&report));
     }
     let candidate = ChainOnDisk {
         channel: channel.to_owned(),
@@ -209,13 +195,7 @@ async fn restore_channel(
     }
     let location = &options.file_ledger.location;
     let restored = Progress::of_bytes(&format!("restoring {channel}"), |progress| {
-        restore::restore(
-            &arguments.from,
-            options,
-            channel,
-            &Entropy::system(),
-            progress,
-        )
+        restore::restore(&arguments.from, options, channel, &Entropy::system(), progress)
     });
     let restored = match restored {
         Ok(restored) => restored,

@@ -45,12 +45,8 @@ pub(super) fn export(
     let progress = Progress::new();
     progress.update("opening the WAL", 0, 1);
     let mut update = |done, total| progress.update("exporting channels", done, total);
-    let exported = service::export(
-        &loaded.options,
-        &Clock::system(),
-        &Entropy::system(),
-        &mut update,
-    )?;
+    let exported =
+        service::export(&loaded.options, &Clock::system(), &Entropy::system(), &mut update)?;
     drop(progress);
     if exported.is_none() {
         show!("nothing to export: the directories are already in Fabric's format");
@@ -60,19 +56,12 @@ pub(super) fn export(
             Some((term, index)) => format!("Raft term {term}, last index {index}"),
             None => "no Raft state".to_owned(),
         };
-        show!(
-            "channel {}: exported; {} block(s), {raft}",
-            channel.name,
-            channel.height
-        );
+        show!("channel {}: exported; {} block(s), {raft}", channel.name, channel.height);
     }
     if loaded.fabric_conflicts.is_empty() {
         show!("Fabric's orderer can now start on these directories");
     } else {
-        show!(
-            "Before you start Fabric's orderer, edit {}:",
-            loaded.file.display()
-        );
+        show!("Before you start Fabric's orderer, edit {}:", loaded.file.display());
     }
     for conflict in &loaded.fabric_conflicts {
         show!("  {conflict}");
@@ -99,9 +88,7 @@ pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCo
     drop(progress);
     let registry = Metrics::new();
     if let Err(error) = config::logging_options(options, environment, &registry, false) {
-        report
-            .problems
-            .push(format!("configuration: {}", error_chain(&error)));
+        report.problems.push(format!("configuration: {}", error_chain(&error)));
     }
     for note in &report.notes {
         show!("{note}");
@@ -116,11 +103,7 @@ pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCo
     }
     // Only a warning, because the check may run on a read-only mount.
     let consensus = &options.consensus;
-    for dir in [
-        &options.file_ledger.location,
-        &consensus.wal_dir,
-        &consensus.snap_dir,
-    ] {
+    for dir in [&options.file_ledger.location, &consensus.wal_dir, &consensus.snap_dir] {
         if dir.exists() && access(dir, Access::WRITE_OK).is_err() {
             show!("warning: this user cannot write to {}", dir.display());
         }
@@ -132,9 +115,6 @@ pub(super) fn preflight(environment: &BTreeMap<String, String>) -> Result<ExitCo
         show!("Quorate can take over from this orderer");
         return Ok(ExitCode::SUCCESS);
     }
-    show!(
-        "{} problem(s) found; nothing was changed",
-        report.problems.len()
-    );
+    show!("{} problem(s) found; nothing was changed", report.problems.len());
     Ok(ExitCode::FAILURE)
 }

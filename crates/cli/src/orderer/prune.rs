@@ -24,12 +24,7 @@ const PRUNE_TIMEOUT: Duration = Duration::from_secs(60);
 #[command(group = ArgGroup::new("extent").required(true).args(["keep_blocks", "below"]))]
 pub(super) struct Arguments {
     /// Channel name
-    #[arg(
-        short = 'c',
-        long = "channelID",
-        visible_alias = "channel-id",
-        value_name = "NAME"
-    )]
+    #[arg(short = 'c', long = "channelID", visible_alias = "channel-id", value_name = "NAME")]
     channel: String,
     /// Archive directory. An existing archive is extended
     #[arg(long, value_name = "DIR")]

@@ -33,12 +33,7 @@ pub(super) struct Arguments {
     #[command(flatten)]
     tls: super::EndpointTls,
     /// Show only this channel. Can be repeated
-    #[arg(
-        short = 'c',
-        long = "channelID",
-        visible_alias = "channel-id",
-        value_name = "NAME"
-    )]
+    #[arg(short = 'c', long = "channelID", visible_alias = "channel-id", value_name = "NAME")]
     channels: Vec<String>,
     /// Show every channel in full. By default, if there are more than 20, only those that need
     /// attention are shown
@@ -75,9 +70,7 @@ pub(super) async fn run(
         }
     }
     if !arguments.channels.is_empty() {
-        overview
-            .channels
-            .retain(|name, _| arguments.channels.contains(name));
+        overview.channels.retain(|name, _| arguments.channels.contains(name));
     }
     if arguments.json {
         crate::print_json(&overview)?;
@@ -204,17 +197,7 @@ fn format_channel(name: &str, channel: &ChannelOverview, now: i64) -> String {
 }
 
 fn format_raft(raft: &RaftOverview, now: i64) -> String {
-    let RaftOverview {
-        id,
-        leader,
-        role,
-        term,
-        commit,
-        votes,
-        active,
-        consenters,
-        ..
-    } = raft;
+    let RaftOverview { id, leader, role, term, commit, votes, active, consenters, .. } = raft;
     let leadership = match consenters.iter().find(|consenter| consenter.id == *leader) {
         _ if leader == id => "this orderer is the leader".to_owned(),
         Some(consenter) => format!("led by {leader} ({})", consenter.address),
@@ -223,10 +206,7 @@ fn format_raft(raft: &RaftOverview, now: i64) -> String {
     let mut out = format!(
         "  consenter {id}, {role}, {leadership}, term {term}, entry {commit}; {} of {} \
          consenters are active\n",
-        consenters
-            .iter()
-            .filter(|consenter| active.contains(&consenter.id))
-            .count(),
+        consenters.iter().filter(|consenter| active.contains(&consenter.id)).count(),
         consenters.len()
     );
     if !consenters.iter().any(|consenter| consenter.id == *id) {
@@ -357,17 +337,12 @@ mod tests {
         let mut overview = overview;
         let mut healthy = overview.channels["books"].clone();
         healthy.advice = None;
-        let raft = healthy
-            .raft
-            .as_mut()
-            .expect("the channel has a Raft status");
+        let raft = healthy.raft.as_mut().expect("the channel has a Raft status");
         raft.active.push(3);
         raft.consenters[0].rotated = false;
         raft.consenters[2].certificate_expires = Some(now + 3 * DAY);
         for number in 0..SUMMARY_THRESHOLD {
-            overview
-                .channels
-                .insert(format!("channel{number}"), healthy.clone());
+            overview.channels.insert(format!("channel{number}"), healthy.clone());
         }
         let text = format_overview("localhost:8443", &overview, false, now);
         assert!(text.contains("21 channels, 21 led by this orderer; 1 MAY NEED ATTENTION"));

@@ -82,29 +82,13 @@ pub(super) fn audit_chain(location: &std::path::Path, channel: &str) -> Result<R
 
 /// Formats the result of verifying a channel's blocks as human-readable text.
 pub(super) fn format_report(report: &Report) -> String {
-    let Report {
-        channel,
-        first,
-        height,
-        configurations,
-        head,
-        unreported,
-        ..
-    } = report;
-    let verdict = if report.is_intact() {
-        "intact"
-    } else {
-        "DAMAGED"
-    };
+    let Report { channel, first, height, configurations, head, unreported, .. } = report;
+    let verdict = if report.is_intact() { "intact" } else { "DAMAGED" };
     let blocks = match height.checked_sub(1) {
         Some(last) if height > first => format!("blocks {first} to {last}"),
         _ => "no blocks".to_owned(),
     };
-    let pruned = if *first > 0 {
-        " (older blocks were pruned)"
-    } else {
-        ""
-    };
+    let pruned = if *first > 0 { " (older blocks were pruned)" } else { "" };
     let head = head.as_deref().unwrap_or("none");
     let mut text = format!(
         "channel {channel}: {verdict}; {blocks}{pruned}, {configurations} configuration(s), \

@@ -36,11 +36,7 @@ impl ParseError {
         let after = text[at..].chars().take(CONTEXT_CHARS).map(printable);
         let line: String = before.iter().rev().copied().chain(after).collect();
         let excerpt = format!("  {line}\n  {}^", " ".repeat(before.len()));
-        Self {
-            at,
-            message: message.into(),
-            excerpt,
-        }
+        Self { at, message: message.into(), excerpt }
     }
 }
 
@@ -198,9 +194,9 @@ impl Parser<'_> {
         self.skip_space();
         let start = self.at;
         let Some(depth) = depth.checked_sub(1) else {
-            return Err(self.error(format!(
-                "the arguments are nested more than {MAX_DEPTH} levels deep"
-            )));
+            return Err(
+                self.error(format!("the arguments are nested more than {MAX_DEPTH} levels deep"))
+            );
         };
         match self.peek() {
             Some('{') => {
@@ -361,10 +357,7 @@ mod tests {
     #[test]
     fn printed_legal_name_needs_no_further_quotes() {
         let name = r#"O="Miller's \"Best\", note: Inc.", L=Oslo, C=NO"#;
-        assert_eq!(
-            parse(&format!("to: {name}, amount: 1")).unwrap()["to"],
-            name
-        );
+        assert_eq!(parse(&format!("to: {name}, amount: 1")).unwrap()["to"], name);
         assert!(parse("to: O=\"Unclosed, amount: 1").is_err());
     }
 
@@ -374,18 +367,12 @@ mod tests {
             ("", json!({})),
             ("   ", json!({})),
             ("amount: 100", json!({ "amount": 100 })),
-            (
-                "a: 1, b: two words, c: true,",
-                json!({ "a": 1, "b": "two words", "c": true }),
-            ),
+            ("a: 1, b: two words, c: true,", json!({ "a": 1, "b": "two words", "c": true })),
             (
                 "to: O=PartyB, L=Osaka, C=JP, amount: 5",
                 json!({ "to": "O=PartyB, L=Osaka, C=JP", "amount": 5 }),
             ),
-            (
-                "to: \"O=PartyB, L=Osaka, C=JP\"",
-                json!({ "to": "O=PartyB, L=Osaka, C=JP" }),
-            ),
+            ("to: \"O=PartyB, L=Osaka, C=JP\"", json!({ "to": "O=PartyB, L=Osaka, C=JP" })),
             ("say: 'it''s, {so}'", json!({ "say": "it's, {so}" })),
             (
                 "at: 2026-01-31T09:30:00+01:00, url: http://host:1/x",
@@ -395,10 +382,7 @@ mod tests {
                 "a: [1, two, {b: c, d: e, f}, []]",
                 json!({ "a": [1, "two", { "b": "c", "d": "e, f" }, []] }),
             ),
-            (
-                "{\"a\": {\"b\": [null, -1.5e3]}}",
-                json!({ "a": { "b": [null, -1500.0] } }),
-            ),
+            ("{\"a\": {\"b\": [null, -1.5e3]}}", json!({ "a": { "b": [null, -1500.0] } })),
             (
                 "amount: $100.00, id: 007, n: 18446744073709551615",
                 json!({ "amount": "$100.00", "id": "007", "n": u64::MAX }),

@@ -145,48 +145,20 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
     ),
     ("flow list", "", "List the running flows"),
     ("flow watch", "", "Stream flow status changes until Ctrl-C"),
-    (
-        "flow status",
-        "<flow id or client id>",
-        "Show the status of a flow",
-    ),
-    (
-        "flow result",
-        "<flow id or client id>",
-        "Wait for the result of a flow",
-    ),
+    ("flow status", "<flow id or client id>", "Show the status of a flow"),
+    ("flow result", "<flow id or client id>", "Wait for the result of a flow"),
     (
         "flow kill",
         "[--force] <flow id>",
         "Kill a flow; with --force, even if its transaction may take effect",
     ),
-    (
-        "flow pause",
-        "<flow id>",
-        "Pause a flow until it is retried",
-    ),
-    (
-        "flow retry",
-        "<flow id>",
-        "Resume a paused or hospitalised flow",
-    ),
+    ("flow pause", "<flow id>", "Pause a flow until it is retried"),
+    ("flow retry", "<flow id>", "Resume a paused or hospitalised flow"),
     ("flow pauseAll", "", "Pause every flow"),
-    (
-        "flow pauseAllHospitalized",
-        "",
-        "Pause every flow in the hospital",
-    ),
+    ("flow pauseAllHospitalized", "", "Pause every flow in the hospital"),
     ("flow retryAllPaused", "", "Resume every paused flow"),
-    (
-        "flow retryAllPausedHospitalized",
-        "",
-        "Resume every flow that was paused in the hospital",
-    ),
-    (
-        "flow hospital",
-        "",
-        "List the hospitalised flows and their errors",
-    ),
+    ("flow retryAllPausedHospitalized", "", "Resume every flow that was paused in the hospital"),
+    ("flow hospital", "", "List the hospitalised flows and their errors"),
     (
         "flow recoverFinalityByTxnId",
         "[--force-recover] <transaction id>",
@@ -197,57 +169,17 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
         "[--force-recover]",
         "Recover all transactions that have been in flight for a long time",
     ),
-    (
-        "flow checkNotary",
-        "<legal name>",
-        "Check a notary by having it sign a dummy transaction",
-    ),
-    (
-        "checkpoints dump",
-        "",
-        "Print all checkpoints in readable form",
-    ),
-    (
-        "attachments upload",
-        "<file>",
-        "Store a file as an attachment",
-    ),
-    (
-        "attachments trustInfo",
-        "",
-        "Explain why attachments need no trust settings",
-    ),
-    (
-        "attachments exists",
-        "<hash>",
-        "Check whether an attachment exists",
-    ),
-    (
-        "attachments save",
-        "<hash> <file>",
-        "Save an attachment to a file",
-    ),
-    (
-        "hashLookup",
-        "<transaction id>",
-        "Check whether the node has recorded a transaction",
-    ),
-    (
-        "run",
-        "<operation> key: value, …",
-        "Call an RPC operation; 'run' alone lists them",
-    ),
-    (
-        "jdbc",
-        "",
-        "Explain how to query the node's database with SQL",
-    ),
+    ("flow checkNotary", "<legal name>", "Check a notary by having it sign a dummy transaction"),
+    ("checkpoints dump", "", "Print all checkpoints in readable form"),
+    ("attachments upload", "<file>", "Store a file as an attachment"),
+    ("attachments trustInfo", "", "Explain why attachments need no trust settings"),
+    ("attachments exists", "<hash>", "Check whether an attachment exists"),
+    ("attachments save", "<hash> <file>", "Save an attachment to a file"),
+    ("hashLookup", "<transaction id>", "Check whether the node has recorded a transaction"),
+    ("run", "<operation> key: value, …", "Call an RPC operation; 'run' alone lists them"),
+    ("jdbc", "", "Explain how to query the node's database with SQL"),
     ("output-format get", "", "Show the output format"),
-    (
-        "output-format set",
-        "json|yaml|text",
-        "Set the output format",
-    ),
+    ("output-format set", "json|yaml|text", "Set the output format"),
     ("start", "<class> key: value, …", "Alias for 'flow start'"),
     ("help", "", "Show this list"),
     ("bye", "", "End the session"),
@@ -455,14 +387,11 @@ impl ShellSession {
                 fields.insert("flow".to_owned(), flow.into());
             }
         } else {
-            self.resolve_parties(&mut fields, &names::PARTY_FIELDS, true)
-                .await?;
+            self.resolve_parties(&mut fields, &names::PARTY_FIELDS, true).await?;
         }
         if method == Method::NetworkMapFeed && self.is_interactive() {
             let sink = &mut WithoutCertificates(sink);
-            return invoke(&self.client, name, method, fields, sink)
-                .await
-                .map(drop);
+            return invoke(&self.client, name, method, fields, sink).await.map(drop);
         }
         let Some(mut response) = invoke(&self.client, name, method, fields, sink).await? else {
             return Ok(());
@@ -526,14 +455,12 @@ impl ShellSession {
                 let (force, rest) = parse_force_flag(rest);
                 let id = single_argument(rest, "a transaction id")?;
                 let arguments = json!({ "transaction": id, "force": force });
-                self.run_flow("quorate.RecoverFinality", arguments, sink)
-                    .await
+                self.run_flow("quorate.RecoverFinality", arguments, sink).await
             }
             "recoverAllFinality" => {
                 let (force, rest) = parse_force_flag(rest);
                 expect_no_arguments(rest)?;
-                self.run_flow("quorate.RecoverFinality", json!({ "force": force }), sink)
-                    .await
+                self.run_flow("quorate.RecoverFinality", json!({ "force": force }), sink).await
             }
             "checkNotary" => {
                 let name = rest.trim().trim_matches('"');
@@ -543,10 +470,8 @@ impl ShellSession {
                     return Err(CommandError::Usage(why.to_owned()));
                 }
                 let mut arguments = string_fields(&[("notary", name)]);
-                self.resolve_parties(&mut arguments, &["notary"], false)
-                    .await?;
-                self.run_flow("quorate.CheckNotary", arguments.into(), sink)
-                    .await
+                self.resolve_parties(&mut arguments, &["notary"], false).await?;
+                self.run_flow("quorate.CheckNotary", arguments.into(), sink).await
             }
             "status" => {
                 let key = parse_flow_key(rest)?;
@@ -571,17 +496,12 @@ impl ShellSession {
                     None => Ok(()),
                 }
             }
-            "kill" => {
-                self.control_flow("killed", rest, |id| self.client.kill_flow(id), sink)
-                    .await
-            }
+            "kill" => self.control_flow("killed", rest, |id| self.client.kill_flow(id), sink).await,
             "pause" => {
-                self.control_flow("paused", rest, |id| self.client.pause_flow(id), sink)
-                    .await
+                self.control_flow("paused", rest, |id| self.client.pause_flow(id), sink).await
             }
             "retry" => {
-                self.control_flow("retried", rest, |id| self.client.retry_flow(id), sink)
-                    .await
+                self.control_flow("retried", rest, |id| self.client.retry_flow(id), sink).await
             }
             other => Err(unknown_subcommand("flow", other)),
         }
@@ -654,12 +574,8 @@ impl ShellSession {
         arguments: Value,
         sink: &mut dyn Sink,
     ) -> Result<(), CommandError> {
-        let request = StartFlow {
-            client_id: None,
-            flow: flow.to_owned(),
-            arguments,
-            incarnation: None,
-        };
+        let request =
+            StartFlow { client_id: None, flow: flow.to_owned(), arguments, incarnation: None };
         self.start_and_wait(request, sink).await
     }
 
@@ -852,10 +768,7 @@ fn unknown_subcommand(group: &str, command: &str) -> CommandError {
         "" => format!("'{group}' requires a subcommand"),
         command => format!("unknown command '{group} {command}'"),
     };
-    CommandError::Usage(format!(
-        "{problem}; expected one of: {}",
-        subcommands.join(", ")
-    ))
+    CommandError::Usage(format!("{problem}; expected one of: {}", subcommands.join(", ")))
 }
 
 fn help() -> String {

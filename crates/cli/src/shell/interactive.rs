@@ -41,9 +41,7 @@ pub(super) fn prompt_password(user: &str) -> anyhow::Result<Password> {
     let mut hidden = before.clone();
     // Make Ctrl-C end the line instead of raising SIGINT, which would kill the process and leave
     // echo disabled.
-    hidden
-        .local_modes
-        .remove(LocalModes::ECHO | LocalModes::ISIG);
+    hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
     hidden.special_codes[SpecialCodeIndex::VEOL] = CTRL_C;
     tcsetattr(&stdin, OptionalActions::Flush, &hidden)?;
     let mut stderr = std::io::stderr().lock();
@@ -55,9 +53,7 @@ pub(super) fn prompt_password(user: &str) -> anyhow::Result<Password> {
     match typed[..length?].split_last() {
         Some((b'\n', password)) => {
             let password = std::str::from_utf8(password);
-            Ok(Password::new(
-                password.context("the password is not valid UTF-8")?,
-            ))
+            Ok(Password::new(password.context("the password is not valid UTF-8")?))
         }
         _ => bail!("no password was entered"),
     }
@@ -117,10 +113,7 @@ impl Prompt {
                 }
             })
             .context("cannot start the prompt thread")?;
-        Ok(Self {
-            request_tx,
-            input_rx,
-        })
+        Ok(Self { request_tx, input_rx })
     }
 
     /// Shows the prompt and waits for a line.
@@ -206,9 +199,7 @@ impl ShellCompleter {
             let operations = operations().map(|(name, _, summary)| (name.to_owned(), summary));
             return ("run ".len(), operations.collect());
         }
-        let commands = COMMANDS
-            .iter()
-            .map(|(name, _, summary)| ((*name).to_owned(), *summary));
+        let commands = COMMANDS.iter().map(|(name, _, summary)| ((*name).to_owned(), *summary));
         (0, commands.collect())
     }
 }
@@ -238,15 +229,10 @@ mod tests {
     use super::*;
 
     fn completions(line: &str) -> Vec<String> {
-        let mut completer = ShellCompleter {
-            flows: vec!["cash.Issue".into(), "cash.Payment".into()],
-        };
+        let mut completer =
+            ShellCompleter { flows: vec!["cash.Issue".into(), "cash.Payment".into()] };
         let result = completer.complete(line, line.len());
-        result
-            .suggestions()
-            .iter()
-            .map(|word| word.value.clone())
-            .collect()
+        result.suggestions().iter().map(|word| word.value.clone()).collect()
     }
 
     #[test]

@@ -42,37 +42,17 @@ const TRACK_BY_SYNTAX: &str = "criteria?: {contractStateTypes}, contractStateTyp
 /// The name, argument syntax and description of each Corda operation that maps to a Quorate RPC
 /// method with different arguments. An entry also applies to longer names that start with its name.
 static CORDA_VARIANTS: [(&str, &str, &str); 8] = [
-    (
-        NOTARY_BY_NAME,
-        "x500Name: \"O=…, L=…, C=…\"",
-        "Find a notary by its legal name",
-    ),
+    (NOTARY_BY_NAME, "x500Name: \"O=…, L=…, C=…\"", "Find a notary by its legal name"),
     (
         PARTIES_BY_TEXT,
         "query: <text>, exactMatch: true|false",
         "Find the parties whose names match a string",
     ),
     (PARTY_BY_KEY, "key: <key>", "Find the party that owns a key"),
-    (
-        NODE_BY_PARTY,
-        "party: \"O=…, L=…, C=…\"",
-        "Find the network map entry of a party",
-    ),
-    (
-        "vaultQueryBy",
-        QUERY_BY_SYNTAX,
-        "Query vault states with Corda's arguments",
-    ),
-    (
-        "vaultTrackBy",
-        TRACK_BY_SYNTAX,
-        "Stream vault updates with Corda's arguments",
-    ),
-    (
-        "gracefulShutdown",
-        "",
-        "Stop the node after its flows have finished",
-    ),
+    (NODE_BY_PARTY, "party: \"O=…, L=…, C=…\"", "Find the network map entry of a party"),
+    ("vaultQueryBy", QUERY_BY_SYNTAX, "Query vault states with Corda's arguments"),
+    ("vaultTrackBy", TRACK_BY_SYNTAX, "Stream vault updates with Corda's arguments"),
+    ("gracefulShutdown", "", "Stop the node after its flows have finished"),
     ("shutdown", "", "Stop the node"),
 ];
 
@@ -98,15 +78,9 @@ struct OperationArguments {
 
 impl OperationArguments {
     fn new(operation: &str, method: Method, fields: Map<String, Value>) -> Self {
-        let variant = CORDA_VARIANTS
-            .iter()
-            .find(|(name, ..)| operation.starts_with(*name));
+        let variant = CORDA_VARIANTS.iter().find(|(name, ..)| operation.starts_with(*name));
         let syntax = variant.map_or(method.spec().usage, |&(_, syntax, _)| syntax);
-        Self {
-            fields,
-            operation: operation.to_owned(),
-            syntax,
-        }
+        Self { fields, operation: operation.to_owned(), syntax }
     }
 
     fn usage_error(&self, problem: String) -> CommandError {
@@ -128,8 +102,7 @@ impl OperationArguments {
     }
 
     fn required<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, CommandError> {
-        self.optional(name)?
-            .ok_or_else(|| self.usage_error(format!("'{name}' is missing")))
+        self.optional(name)?.ok_or_else(|| self.usage_error(format!("'{name}' is missing")))
     }
 
     /// Moves the fields of the object argument `name` to the top level. Corda nests some arguments
@@ -322,9 +295,8 @@ pub(super) async fn invoke(
             let nodes = client.network_map_snapshot().await?;
             let found = nodes.iter().flat_map(parties);
             // Deduplicate, because several nodes may share one notary identity.
-            let found: BTreeSet<&Party> = found
-                .filter(|party| name_matches(&party.name, &query, exact))
-                .collect();
+            let found: BTreeSet<&Party> =
+                found.filter(|party| name_matches(&party.name, &query, exact)).collect();
             to_result(found)
         }
         Method::NetworkMapSnapshot if operation == PARTY_BY_KEY => {
@@ -365,18 +337,11 @@ pub(super) async fn invoke(
             })
         }
         _ => {
-            let mut table_call = TableCall {
-                client,
-                method,
-                arguments,
-                response: None,
-            };
+            let mut table_call = TableCall { client, method, arguments, response: None };
             methods::visit_all(&mut table_call);
             match table_call.response {
                 Some(response) => response.await,
-                None => Err(CommandError::Failed(format!(
-                    "the shell cannot call {method}"
-                ))),
+                None => Err(CommandError::Failed(format!("the shell cannot call {method}"))),
             }
         }
     }
@@ -515,15 +480,9 @@ mod tests {
         assert_eq!(query(&corda_query).unwrap(), query(&native_query).unwrap());
 
         for (text, expected) in [
-            (
-                "criteria: {timeCondition: x}",
-                "unknown argument 'timeCondition'",
-            ),
+            ("criteria: {timeCondition: x}", "unknown argument 'timeCondition'"),
             ("criteria: {and: []}", "query: {criteria, sort, page}"),
-            (
-                "criteria: {status: ALL}, status: ALL",
-                "'status' is given twice",
-            ),
+            ("criteria: {status: ALL}, status: ALL", "'status' is given twice"),
             ("sorting: {columns: []}", "sorting: invalid type"),
         ] {
             let error = query(text).unwrap_err();

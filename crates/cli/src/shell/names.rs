@@ -31,10 +31,7 @@ pub(super) fn resolve_flow<'a>(
     match (&unqualified_matches[..], &candidates[..]) {
         (&[flow], _) | (_, &[flow]) => Ok(Some(flow)),
         (_, []) => Ok(None),
-        _ => Err(ambiguous_name(
-            input,
-            candidates.iter().map(|flow| &flow.name),
-        )),
+        _ => Err(ambiguous_name(input, candidates.iter().map(|flow| &flow.name))),
     }
 }
 
@@ -47,9 +44,7 @@ pub(super) fn resolve_party<'a>(
 ) -> Result<&'a X500Name, CommandError> {
     let names = nodes.iter().flat_map(parties).map(|party| &party.name);
     // Deduplicate, because several nodes may share one notary identity.
-    let candidates: BTreeSet<_> = names
-        .filter(|name| name_matches(name, input, false))
-        .collect();
+    let candidates: BTreeSet<_> = names.filter(|name| name_matches(name, input, false)).collect();
     let organisation = input.to_lowercase();
     let is_organisation = |name: &&X500Name| name.organisation().to_lowercase() == organisation;
     let exact_matches: Vec<_> = candidates.iter().copied().filter(is_organisation).collect();

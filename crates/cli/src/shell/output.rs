@@ -147,10 +147,7 @@ odd:
     #[test]
     fn text_shows_flat_lists_as_tables() {
         let value = json!([{ "a": 1, "b": "x" }, { "a": 100, "c": true }]);
-        assert_eq!(
-            OutputFormat::Text.render(&value),
-            "a    b  c\n1    x\n100     true"
-        );
+        assert_eq!(OutputFormat::Text.render(&value), "a    b  c\n1    x\n100     true");
         assert_eq!(OutputFormat::Text.render(&json!("yes")), "yes");
         assert_eq!(OutputFormat::Text.render(&json!({ "a": "b" })), "a: b");
         assert_eq!(OutputFormat::Text.render(&json!([])), "[]");
@@ -167,10 +164,7 @@ odd:
                 [OutputFormat::Yaml, OutputFormat::Text].map(|format| format.render(&value));
             for text in [json, yaml, text] {
                 assert!(text.contains("2J"), "{text:?}");
-                assert!(
-                    !text.contains(|c: char| c.is_control() && c != '\n'),
-                    "{text:?}"
-                );
+                assert!(!text.contains(|c: char| c.is_control() && c != '\n'), "{text:?}");
             }
         }
     }

@@ -78,10 +78,7 @@ async fn assert_fails(session: &mut ShellSession, line: &str, code: u8, expected
 
 /// Runs a command and stops its stream after `max_items` items.
 async fn capture(session: &mut ShellSession, line: &str, max_items: usize) -> CapturedOutput {
-    let mut output = CapturedOutput {
-        max_items,
-        ..CapturedOutput::default()
-    };
+    let mut output = CapturedOutput { max_items, ..CapturedOutput::default() };
     session.execute(line, &mut output).await.unwrap();
     output
 }
@@ -108,10 +105,7 @@ async fn corda_shell_commands_work() {
     let handle = run_ok(&mut shell, line).await;
     let id = handle["flowId"].as_str().unwrap().to_owned();
     let flows = run_ok(&mut shell, "flow list").await;
-    assert_eq!(
-        flows[0]["progress"],
-        r#"{"amount":5,"to":"O=B, L=X, C=JP"}"#
-    );
+    assert_eq!(flows[0]["progress"], r#"{"amount":5,"to":"O=B, L=X, C=JP"}"#);
     shared.finish(&id.parse().unwrap(), Ok(Value::from("paid")));
     let again = "flow start --client-id pay-1 test.Hold to: O=B, L=X, C=JP, amount: 5";
     assert_eq!(run_ok(&mut shell, again).await["result"], "paid");
@@ -176,10 +170,7 @@ async fn corda_shell_commands_work() {
     run_ok(&mut shell, "run gracefulShutdown").await;
     assert_eq!(shared.shutdown_requests.load(Ordering::SeqCst), 1);
     let mut output = CapturedOutput::default();
-    assert_eq!(
-        shell.execute(" bye ", &mut output).await.unwrap(),
-        NextStep::Exit
-    );
+    assert_eq!(shell.execute(" bye ", &mut output).await.unwrap(), NextStep::Exit);
 }
 
 #[tokio::test]
@@ -189,26 +180,11 @@ async fn party_lookups_match_corda() {
     let (a, notary) = (fake::party("PartyA"), fake::party("Notary"));
     let (a, notary) = (json!(a), json!(notary));
     for (line, expected) in [
-        (
-            r#"notaryPartyFromX500Name x500Name: "O=Notary, L=Osaka, C=JP""#,
-            notary,
-        ),
-        (
-            r#"notaryPartyFromX500Name x500Name: "O=PartyA, L=Osaka, C=JP""#,
-            Value::Null,
-        ),
-        (
-            r#"wellKnownPartyFromX500Name x500Name: "O=PartyA, L=Osaka, C=JP""#,
-            a.clone(),
-        ),
-        (
-            "partiesFromName query: party, exactMatch: false",
-            json!([a]),
-        ),
-        (
-            "partiesFromName query: PartyA, exactMatch: true",
-            json!([a]),
-        ),
+        (r#"notaryPartyFromX500Name x500Name: "O=Notary, L=Osaka, C=JP""#, notary),
+        (r#"notaryPartyFromX500Name x500Name: "O=PartyA, L=Osaka, C=JP""#, Value::Null),
+        (r#"wellKnownPartyFromX500Name x500Name: "O=PartyA, L=Osaka, C=JP""#, a.clone()),
+        ("partiesFromName query: party, exactMatch: false", json!([a])),
+        ("partiesFromName query: PartyA, exactMatch: true", json!([a])),
         ("partiesFromName query: Party, exactMatch: true", json!([])),
     ] {
         let found = run_ok(&mut shell, &format!("run {line}")).await;
@@ -228,15 +204,9 @@ async fn node_and_key_lookups_match_corda() {
     let (b, unknown) = (fake::party("PartyB"), fake::party("Nobody"));
     for (line, expected) in [
         (format!("partyFromKey key: {}", b.owning_key), json!(b)),
-        (
-            format!("partyFromKey key: {}", unknown.owning_key),
-            Value::Null,
-        ),
+        (format!("partyFromKey key: {}", unknown.owning_key), Value::Null),
         (format!("nodeInfoFromParty party: {}", b.name), json!(node)),
-        (
-            format!("nodeInfoFromParty party: {}", unknown.name),
-            Value::Null,
-        ),
+        (format!("nodeInfoFromParty party: {}", unknown.name), Value::Null),
     ] {
         let found = run_ok(&mut shell, &format!("run {line}")).await;
         assert_eq!(found, expected, "{line}");
@@ -280,9 +250,7 @@ async fn run_lists_all_documented_operations() {
     let listed: Vec<_> = lines.filter_map(|line| line.split(' ').next()).collect();
     let words = REFERENCE.split("run ").skip(1);
     let words = words.filter_map(|rest| rest.split(|c: char| !c.is_alphanumeric()).next());
-    let named: BTreeSet<_> = words
-        .filter(|word| word.parse::<Method>().is_ok())
-        .collect();
+    let named: BTreeSet<_> = words.filter(|word| word.parse::<Method>().is_ok()).collect();
     assert!(named.contains("partyFromKey"), "{named:?}");
     for name in named {
         assert!(listed.contains(&name), "{name}");
@@ -297,10 +265,9 @@ async fn flow_id_accepts_corda_syntax() {
     let id = handle.unwrap()["flowId"].as_str().unwrap().to_owned();
     let status = run_command(&mut shell, &format!("flow status \"{id}\"")).await;
     assert_eq!(status.unwrap()["flowId"], id);
-    for (line, killed) in [
-        (format!("run killFlow id: {id}"), true),
-        (format!("run killFlow flowId: {id}"), false),
-    ] {
+    for (line, killed) in
+        [(format!("run killFlow id: {id}"), true), (format!("run killFlow flowId: {id}"), false)]
+    {
         assert_eq!(run_ok(&mut shell, &line).await, killed, "{line}");
     }
 }
@@ -317,11 +284,7 @@ async fn interactive_session_resolves_abbreviations() {
     let mut script = session(&instance, "ops").await;
     for (n, (line, class, arguments)) in (0..).zip([
         ("test.Hold to: PartyB", "test.Hold", json!({ "to": B })),
-        (
-            "Hold to: partya, say: PartyA",
-            "test.Hold",
-            json!({ "to": A, "say": "PartyA" }),
-        ),
+        ("Hold to: partya, say: PartyA", "test.Hold", json!({ "to": A, "say": "PartyA" })),
         (
             "oldA to: [PartyB, \"O=X, L=Y, C=JP\"]",
             "test.HoldAll",
@@ -353,9 +316,7 @@ async fn interactive_session_resolves_abbreviations() {
     // attempted only once.
     let mut app = interactive_session(&instance, "app").await;
     run_ok(&mut app, "flow start --no-wait test.Hold").await;
-    run_command(&mut app, "flow start --no-wait Hold")
-        .await
-        .unwrap_err();
+    run_command(&mut app, "flow start --no-wait Hold").await.unwrap_err();
     assert_eq!(app.denied_methods, [Method::RegisteredFlows]);
 }
 
@@ -381,22 +342,10 @@ async fn party_abbreviations_work_in_all_interactive_commands() {
     let mut shell = interactive_session(&instance, "ops").await;
     let mut script = session(&instance, "ops").await;
     for (line, expected) in [
-        (
-            "run nodeInfoFromParty party: partyb",
-            "O=PartyB, L=Osaka, C=JP",
-        ),
-        (
-            "run wellKnownPartyFromX500Name name: PartyA",
-            "O=PartyA, L=Osaka, C=JP",
-        ),
-        (
-            "run notaryPartyFromX500Name x500Name: notary",
-            "O=Notary, L=Osaka, C=JP",
-        ),
-        (
-            "run vaultQuery pageSize: 1, criteria: {notary: [notary]}",
-            "states:",
-        ),
+        ("run nodeInfoFromParty party: partyb", "O=PartyB, L=Osaka, C=JP"),
+        ("run wellKnownPartyFromX500Name name: PartyA", "O=PartyA, L=Osaka, C=JP"),
+        ("run notaryPartyFromX500Name x500Name: notary", "O=Notary, L=Osaka, C=JP"),
+        ("run vaultQuery pageSize: 1, criteria: {notary: [notary]}", "states:"),
         (
             "run vaultQuery query: {page: {size: 1}, criteria: {and: [{notaries: [notary]}]}}",
             "states:",
@@ -430,15 +379,11 @@ async fn scripts_do_not_resolve_abbreviations() {
     shared.set_other_nodes(vec![fake::entry("PartyB", 1)]);
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    for (watched, format) in [
-        (false, OutputFormat::Yaml),
-        (false, OutputFormat::Json),
-        (true, OutputFormat::Json),
-    ] {
+    for (watched, format) in
+        [(false, OutputFormat::Yaml), (false, OutputFormat::Json), (true, OutputFormat::Json)]
+    {
         (shell.interactive, shell.format) = (watched, format);
-        let failure = run_command(&mut shell, "flow start Hold")
-            .await
-            .unwrap_err();
+        let failure = run_command(&mut shell, "flow start Hold").await.unwrap_err();
         let text = failure.to_string();
         assert!(text.contains("there is no flow 'Hold'"), "{text}");
         run_ok(&mut shell, "flow start --no-wait test.Hold to: PartyB").await;
@@ -483,19 +428,14 @@ async fn interactive_flow_shows_progress_and_can_be_interrupted() {
     assert_eq!(shell.interrupted_flow_notice(), None);
 
     let seen = Notify::new();
-    let start = run_with_callback(&mut shell, "flow start test.Hold a: 2", || {
-        seen.notify_one()
-    });
+    let start = run_with_callback(&mut shell, "flow start test.Hold a: 2", || seen.notify_one());
     tokio::select! {
         lines = start => panic!("{lines:?}"),
         () = seen.notified() => {}
     }
     let second = FlowId::from_bytes([1; 16]);
     let notice = shell.interrupted_flow_notice().unwrap();
-    assert!(
-        notice.contains(&format!("Flow {second} is still running")),
-        "{notice}"
-    );
+    assert!(notice.contains(&format!("Flow {second} is still running")), "{notice}");
     shell.format = OutputFormat::Json;
     let status = run_command(&mut shell, &format!("flow status {second}")).await;
     assert_eq!(status.unwrap()["state"], "running");
@@ -539,9 +479,7 @@ async fn stream_runs_until_sink_stops_it() {
     }
     let cursors = |output: CapturedOutput| -> Vec<u64> {
         let updates = output.items.iter();
-        updates
-            .map(|update| update["cursor"].as_str().unwrap().parse().unwrap())
-            .collect()
+        updates.map(|update| update["cursor"].as_str().unwrap().parse().unwrap()).collect()
     };
     let output = capture(&mut shell, "run vaultTrack cursor: 1", 3).await;
     assert_eq!(cursors(output), [2, 3, 4]);
@@ -587,19 +525,12 @@ async fn network_map_feed_sends_snapshot_then_changes() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    let mut sink = NetworkMapSink {
-        shared,
-        changes: Vec::new(),
-    };
+    let mut sink = NetworkMapSink { shared, changes: Vec::new() };
     let feed = shell.execute("run networkMapFeed", &mut sink);
-    tokio::time::timeout(fake::TIMEOUT, feed)
-        .await
-        .unwrap()
-        .unwrap();
+    tokio::time::timeout(fake::TIMEOUT, feed).await.unwrap().unwrap();
     let changes = sink.changes.iter();
-    let changes: Vec<_> = changes
-        .map(|change| json!([change["change"], change["node"]["serial"]]))
-        .collect();
+    let changes: Vec<_> =
+        changes.map(|change| json!([change["change"], change["node"]["serial"]])).collect();
     assert_eq!(
         json!(changes),
         json!([["added", 42], ["added", 1], ["modified", 2], ["removed", 2]])
@@ -614,19 +545,11 @@ async fn node_certificates_appear_only_in_json() {
         (session(&instance, "ops").await, true),
         (interactive_session(&instance, "ops").await, false),
     ] {
-        for line in [
-            "run nodeInfo",
-            "run networkMapSnapshot",
-            "run networkMapFeed",
-        ] {
+        for line in ["run nodeInfo", "run networkMapSnapshot", "run networkMapFeed"] {
             let output = capture(&mut shell, line, 1).await;
             let text = format!("{:?} {:?}", output.lines, output.items);
             assert!(text.contains("O=PartyA"), "{line}: {text}");
-            assert_eq!(
-                text.contains("certificates"),
-                has_certificates,
-                "{line}: {text}"
-            );
+            assert_eq!(text.contains("certificates"), has_certificates, "{line}: {text}");
         }
     }
 }
@@ -640,11 +563,7 @@ async fn exit_codes_distinguish_error_kinds() {
         ("flow lst", 2, "flow lst"),
         ("run vaultQurey", 2, "did you mean 'vaultQuery'"),
         ("run refreshNetworkMapCache", 2, "additional-node-infos"),
-        (
-            "run vaultQuery contractStatType: x",
-            2,
-            "unknown argument 'contractStatType'",
-        ),
+        ("run vaultQuery contractStatType: x", 2, "unknown argument 'contractStatType'"),
         ("run vaultQuery status: SOME", 2, "SOME"),
         (
             "run vaultTrackBy contractStateType: x, paging: {pageSize: 5}",
@@ -659,11 +578,7 @@ async fn exit_codes_distinguish_error_kinds() {
         ("flow start test.Hold amount 5", 2, "expected ':'"),
         ("flow start cash.Nothing a: 1", 1, "there is: test.Hold"),
         ("flow kill x", 2, "'x' is not a flow id"),
-        (
-            "flow kill 00000000-0000-0000-0000-000000000000",
-            1,
-            "not killed",
-        ),
+        ("flow kill 00000000-0000-0000-0000-000000000000", 1, "not killed"),
         ("hashLookup 12", 2, "not a transaction id"),
         ("run queryAttachments uploader: ops", 1, "'user NAME'"),
         ("attachments upload /nowhere/at/all", 1, "/nowhere/at/all"),
@@ -674,9 +589,7 @@ async fn exit_codes_distinguish_error_kinds() {
     let mut app = session(&instance, "app").await;
     assert_fails(&mut app, "run vaultQuery", 1, "InvokeRpc.vaultQuery").await;
 
-    let client = Client::connect(options(&[instance.rpc], "ops"))
-        .await
-        .unwrap();
+    let client = Client::connect(options(&[instance.rpc], "ops")).await.unwrap();
     let mut shell = ShellSession::new(client, OutputFormat::Json, Duration::from_millis(50));
     assert_fails(&mut shell, "flow start test.Hold", 3, "it is still running").await;
 

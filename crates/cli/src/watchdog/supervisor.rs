@@ -136,9 +136,7 @@ impl Supervisor {
     pub(super) fn new(limits: SupervisorLimits) -> Self {
         Self {
             limits,
-            state: State::Waiting {
-                until: Duration::ZERO,
-            },
+            state: State::Waiting { until: Duration::ZERO },
             restarts: VecDeque::new(),
             misconfigured_starts: 0,
         }
@@ -182,9 +180,7 @@ impl Supervisor {
                 *kill_at = None;
                 let timeout = self.limits.stop_timeout;
                 vec![
-                    Action::Log(format!(
-                        "the node did not exit within {timeout:?}; killing it"
-                    )),
+                    Action::Log(format!("the node did not exit within {timeout:?}; killing it")),
                     Action::Kill,
                 ]
             }
@@ -240,10 +236,7 @@ impl Supervisor {
                 reason
             }
         };
-        self.state = State::Stopping {
-            kill_at: Some(now + limits.stop_timeout),
-            is_final: false,
-        };
+        self.state = State::Stopping { kill_at: Some(now + limits.stop_timeout), is_final: false };
         vec![
             Action::Log(format!("the node is unhealthy; stopping it: {reason}")),
             Action::Terminate,

@@ -9,10 +9,7 @@ use crate::Terminal;
 #[test]
 fn damaged_package_creates_no_network() {
     let terminal = Terminal::new();
-    terminal.fails_with(
-        "touch a.qapp; quorate network dev a.qapp",
-        "cannot use a.qapp",
-    );
+    terminal.fails_with("touch a.qapp; quorate network dev a.qapp", "cannot use a.qapp");
     assert!(!terminal.path("dev-network").exists());
 }
 

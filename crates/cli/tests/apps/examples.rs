@@ -31,15 +31,10 @@ fn iou_becomes_overdue_and_is_settled() {
     );
     let output = terminal.run(&terminal.shell(0, &issue));
     let id = output.split_whitespace().last().unwrap().trim_matches('"');
-    wait_for("the scheduled flow runs", |vault| {
-        vault.contains("overdue: true")
-    });
+    wait_for("the scheduled flow runs", |vault| vault.contains("overdue: true"));
 
     let settle = |amount| {
-        terminal.shell(
-            1,
-            &format!("flow start iou.Settle id: \"{id}\", amount: {amount}"),
-        )
+        terminal.shell(1, &format!("flow start iou.Settle id: \"{id}\", amount: {amount}"))
     };
     terminal.run(&settle(30));
     wait_for("the debt is reduced", |vault| vault.contains("amount: 70"));
@@ -67,10 +62,7 @@ fn oracle_signs_a_rate_from_an_http_server() {
 
     let start = |flow| terminal.run(&terminal.shell(0, &format!("flow start {flow}")));
     assert_contains(&start("oracle.FindOracles pair: GBPUSD"), "O=PartyB");
-    assert_contains(
-        &start("oracle.Convert pair: GBPUSD, amount: 200"),
-        "converted: 250",
-    );
+    assert_contains(&start("oracle.Convert pair: GBPUSD, amount: 200"), "converted: 250");
 }
 
 /// Serves one exchange rate until the test process exits. Returns the server's URL.

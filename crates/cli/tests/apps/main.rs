@@ -31,10 +31,7 @@ struct Terminal {
 
 impl Terminal {
     fn new() -> Self {
-        Self {
-            dir: TestDir::new().unwrap(),
-            base_port: free_ports(12),
-        }
+        Self { dir: TestDir::new().unwrap(), base_port: free_ports(12) }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -60,10 +57,7 @@ impl Terminal {
         let script = format!("trap 'jobs -p | xargs -r kill' EXIT\nexec 2>&1\n{script}");
         let output = Command::new("timeout")
             .args([TIMEOUT_SECONDS, "bash", "-euc", &script])
-            .env(
-                "PATH",
-                format!("{}:{}", program.display(), toolchain_path().display()),
-            )
+            .env("PATH", format!("{}:{}", program.display(), toolchain_path().display()))
             .env("CARGO_TARGET_DIR", guests_dir())
             .env("CARGO_NET_OFFLINE", "true")
             .env("QUORATE_DEV_BASE_PORT", self.base_port.to_string())

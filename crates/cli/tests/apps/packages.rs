@@ -31,17 +31,11 @@ fn sign_accepts_pem_pkcs12_and_key_stores() {
     let vendor = sign("--key v.p12 --password-file password");
     assert!(vendor.len() == 1 && vendor[0] != *key(0).public());
     assert_eq!(sign("--key bare.pem --add").len(), 2);
-    assert_eq!(
-        sign("--key v.json --alias v --password-file password"),
-        vendor
-    );
+    assert_eq!(sign("--key v.json --alias v --password-file password"), vendor);
     assert_eq!(sign("--key bare.p12 --password-file password"), vendor);
     assert_eq!(sign("--key sec1.pem"), vendor);
     assert_eq!(sign("--key <(cat sec1.pem)"), vendor);
-    terminal.fails_with(
-        "quorate app sign a.qapp --key v.key --alias x",
-        "with --alias",
-    );
+    terminal.fails_with("quorate app sign a.qapp --key v.key --alias x", "with --alias");
     terminal.fails_with("quorate app sign a.qapp --key v.p12", "password is wrong");
     terminal.fails_with("quorate app sign a.qapp --key v.crt", "no private key");
     terminal.fails_with("quorate app install a.qapp --dir .", "does not load");
@@ -54,11 +48,7 @@ fn package_is_inspected_and_copied_to_stopped_nodes() {
     let package = TestApp::new("apps/cash").package();
     fs::write(terminal.path("a.qapp"), package.encode()).unwrap();
     let listing = terminal.run("quorate app inspect a.qapp");
-    for hash in [
-        package.hash(),
-        package.contract_code().unwrap(),
-        key(0).public().hash(),
-    ] {
+    for hash in [package.hash(), package.contract_code().unwrap(), key(0).public().hash()] {
         assert_contains(&listing, &hash.to_string());
     }
 
@@ -78,9 +68,7 @@ fn package_is_inspected_and_copied_to_stopped_nodes() {
     }
 
     let long = "d".repeat(100);
-    let output = terminal.run(&format!(
-        "mv A {long}; cd {long}; cp ../a.qapp .; {install}"
-    ));
+    let output = terminal.run(&format!("mv A {long}; cd {long}; cp ../a.qapp .; {install}"));
     assert_contains(&output, "too long for a control socket");
 }
 
@@ -93,10 +81,7 @@ fn install_reports_the_decision_of_a_running_node() {
     terminal.run("quorate network dev iou-1.qapp --parties 1 --detach");
 
     let install = "quorate app install iou-2.qapp --dir dev-network/PartyA";
-    app.clone()
-        .version(2)
-        .signer(key(9))
-        .write_to(terminal.path("."));
+    app.clone().version(2).signer(key(9)).write_to(terminal.path("."));
     terminal.fails_with(install, "sign");
     app.version(2).write_to(terminal.path("."));
     assert_contains(&terminal.run(install), "PartyA: installed\n");

@@ -15,10 +15,7 @@ fn new_project_resolves_to_the_pinned_dependencies() {
     let lock = terminal.read("loans/Cargo.lock");
     assert!(!lock.contains("sqlx"));
     for line in lock.lines().filter(|line| line.starts_with("checksum")) {
-        assert!(
-            include_str!("../../../../Cargo.lock").contains(line),
-            "{line}"
-        );
+        assert!(include_str!("../../../../Cargo.lock").contains(line), "{line}");
     }
     terminal.fails_with("quorate app new loans", "exists");
     terminal.fails_with("quorate app new my-loans", "lower-case letters and digits");
@@ -72,10 +69,7 @@ fn app_that_depends_on_another_builds_reproducibly() {
     assert_eq!(package.contracts().len(), 1);
     let module = String::from_utf8_lossy(package.contract_module().unwrap());
     assert!(module.contains("inner.Promise.State"));
-    assert!(
-        !module.contains("Promise recorded"),
-        "peers would receive flow code"
-    );
+    assert!(!module.contains("Promise recorded"), "peers would receive flow code");
 }
 
 #[test]
@@ -85,23 +79,14 @@ fn build_lists_the_versions_that_it_upgrades() {
     terminal.run("quorate app new cash; cd cash; sed -i 's/cash.Promise/cash.Cash/' src/contract.rs; quorate app build --upgrades cash");
     let first = terminal.package("cash/dist/cash-1.qapp");
     let built_in = quorate_cash::CashApp.contracts();
-    let built_in = built_in
-        .iter()
-        .find(|it| it.name() == "cash.Cash")
-        .unwrap()
-        .code();
+    let built_in = built_in.iter().find(|it| it.name() == "cash.Cash").unwrap().code();
     assert!(first.contracts()[0].predecessors.contains(&built_in));
 
-    let source = terminal
-        .read("cash/src/lib.rs")
-        .replace("u32 = 1", "u32 = 2");
+    let source = terminal.read("cash/src/lib.rs").replace("u32 = 1", "u32 = 2");
     let upgrade = "quorate app build cash --upgrades cash/dist/cash-1.qapp";
     terminal.fails_with(upgrade, "increase `App::version`");
     fs::write(terminal.path("cash/src/lib.rs"), source).unwrap();
-    assert_contains(
-        &terminal.run("quorate app build cash"),
-        "cannot upgrade the states",
-    );
+    assert_contains(&terminal.run("quorate app build cash"), "cannot upgrade the states");
     assert!(!terminal.run(upgrade).contains("warning"));
     let second = terminal.package("cash/dist/cash-2.qapp");
     for code in [built_in, first.contract_code().unwrap()] {

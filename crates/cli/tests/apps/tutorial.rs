@@ -25,18 +25,8 @@ fn new_app_is_notarised_and_upgraded_while_flows_run() {
         .replace("localhost:10011", &terminal.rpc_address(2));
     let transcript = terminal.run(&script);
     let outputs = Vec::from_iter(transcript.split(SEPARATOR));
-    let [
-        first,
-        vault,
-        _stop_notary,
-        _build,
-        _start,
-        install,
-        old,
-        new,
-        last_vault,
-        _,
-    ] = outputs[..]
+    let [first, vault, _stop_notary, _build, _start, install, old, new, last_vault, _] =
+        outputs[..]
     else {
         panic!("the page has other code blocks than this test expects");
     };
@@ -53,10 +43,7 @@ fn new_app_is_notarised_and_upgraded_while_flows_run() {
         assert_eq!(last_vault.matches(text).count(), 1, "{text}");
     }
     let code = |version| {
-        terminal
-            .package(&format!("promise/dist/promise-{version}.qapp"))
-            .contract_code()
-            .unwrap()
+        terminal.package(&format!("promise/dist/promise-{version}.qapp")).contract_code().unwrap()
     };
     assert_eq!(code(1), code(2));
 }

@@ -35,10 +35,7 @@ struct ConfirmationForm {
 
 impl Confirmation {
     pub(super) fn page(self, section: &'static str, session: &Session) -> Result<Page, PageError> {
-        let form = ConfirmationForm {
-            confirmation: self,
-            csrf_token: session.csrf_token(),
-        };
+        let form = ConfirmationForm { confirmation: self, csrf_token: session.csrf_token() };
         Page::new(section, &form.confirmation.question, &form)
     }
 }

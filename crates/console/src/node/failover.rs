@@ -33,10 +33,9 @@ const MAX_INSTANCES: usize = 100;
 const PLANNED_GAP_MILLIS: u64 = 1_000;
 
 pub(super) fn routes() -> Router {
-    Router::new().route("/failover", get(show)).route(
-        "/instance-action",
-        get(actions::confirm).post(actions::perform),
-    )
+    Router::new()
+        .route("/failover", get(show))
+        .route("/instance-action", get(actions::confirm).post(actions::perform))
 }
 
 struct Link {
@@ -131,9 +130,7 @@ impl<'a> Change<'a> {
             to: transfer.to.as_ref().map(|name| history.label(name)),
             share: history.share(transfer.partitions, transfer.generation),
             numbers: History::numbers(transfer.partitions),
-            gap: transfer
-                .gap_millis
-                .map(|gap| format!("{bound}{}", millis(gap))),
+            gap: transfer.gap_millis.map(|gap| format!("{bound}{}", millis(gap))),
             zoom_url: Range::around(transfer.lost_at, end).url(),
         }
     }
@@ -175,10 +172,7 @@ struct InstanceRow<'a> {
 impl<'a> InstanceRow<'a> {
     fn new(history: &'a History, status: &'a InstanceStatus, session: &Session) -> Self {
         // A standby's web port is listed too: it opens after a failover, when this page is stale.
-        let consoles = [
-            ("Web", &status.web_url),
-            ("Operations", &status.operations_url),
-        ];
+        let consoles = [("Web", &status.web_url), ("Operations", &status.operations_url)];
         let consoles = consoles.into_iter().filter_map(|(label, url)| {
             let url = format!("{}{PAGE}", url.as_ref()?);
             let is_http = url.starts_with("http://") || url.starts_with("https://");
@@ -245,10 +239,7 @@ async fn show(session: Session, Query(query): Query<RangeQuery>) -> Result<Page,
     let mut visible = newest_first.filter(|it| requested.overlaps(it.lost_at, it.gained_at));
     let changes = Vec::from_iter(visible.by_ref().take(MAX_TRANSFERS).map(change));
     let omitted = visible.next().and_then(|it| it.gained_at);
-    let range = Range {
-        from: omitted.unwrap_or(requested.from),
-        ..requested
-    };
+    let range = Range { from: omitted.unwrap_or(requested.from), ..requested };
 
     let mut instances = Vec::from_iter(&data.instances);
     instances.sort_by_key(|status| status.role == "down");

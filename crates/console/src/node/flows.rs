@@ -27,14 +27,8 @@ pub(super) fn routes() -> Router {
         .route("/flows", get(list::flows))
         .route("/hospital", get(list::hospital))
         .route("/flow", get(detail::page))
-        .route(
-            "/flow-action",
-            get(actions::confirm_one).post(actions::apply_to_one),
-        )
-        .route(
-            "/flows-action",
-            get(actions::confirm_all).post(actions::apply_to_all),
-        )
+        .route("/flow-action", get(actions::confirm_one).post(actions::apply_to_one))
+        .route("/flows-action", get(actions::confirm_all).post(actions::apply_to_all))
         .route("/start", get(start::page).post(start::submit))
 }
 

@@ -41,10 +41,7 @@ struct BalancesPage {
 }
 
 async fn balances(session: Session) -> Result<Page, PageError> {
-    let query = AggregateQuery {
-        group_by: vec![Field::StateType],
-        ..AggregateQuery::default()
-    };
+    let query = AggregateQuery { group_by: vec![Field::StateType], ..AggregateQuery::default() };
     let (balances, types, recent) = tokio::join!(
         session.call(methods::VaultBalances {}),
         session.call(methods::VaultAggregate { query }),
@@ -54,24 +51,15 @@ async fn balances(session: Session) -> Result<Page, PageError> {
         return Err(error.clone().into());
     }
     let types = types.map(|groups| {
-        let counts = groups
-            .iter()
-            .filter_map(|group| match (&group.key[..], &group.values[..]) {
-                ([AggregateValue::Text(name)], [count]) => {
-                    Some((name.clone(), count.as_integer()?))
-                }
-                _ => None,
-            });
+        let counts = groups.iter().filter_map(|group| match (&group.key[..], &group.values[..]) {
+            ([AggregateValue::Text(name)], [count]) => Some((name.clone(), count.as_integer()?)),
+            _ => None,
+        });
         counts.collect()
     });
     let names = Names::load(&session).await;
     let recent = recent.map(|all| all.iter().map(|it| Summary::new(it, &names)).collect());
-    let content = BalancesPage {
-        names,
-        balances,
-        types,
-        recent,
-    };
+    let content = BalancesPage { names, balances, types, recent };
     Page::new(SECTION, "Ledger", &content)
 }
 
@@ -96,10 +84,7 @@ impl SearchPage {
         let state = self.text.parse::<StateRef>().ok();
         if let Some(id) = state.map(|state| state.tx).or(self.text.parse().ok()) {
             // This offset is beyond the last state, so the node loads no other transaction.
-            let call = methods::TransactionDetails {
-                id,
-                offset: u32::MAX,
-            };
+            let call = methods::TransactionDetails { id, offset: u32::MAX };
             if let Some(found) = self.found(session.call(call).await) {
                 let Some(state) = state else {
                     return Some(format!("transaction?id={id}"));
@@ -111,19 +96,13 @@ impl SearchPage {
         }
         let wait_millis = api::WaitMillis(0);
         if let Ok(flow_id) = self.text.parse() {
-            let call = methods::FlowStatus {
-                flow_id,
-                wait_millis,
-            };
+            let call = methods::FlowStatus { flow_id, wait_millis };
             if let Some(flow) = self.found(session.call(call).await) {
                 return Some(format!("flow?id={}", flow.flow_id));
             }
         }
         let client_id = self.text.parse().ok()?;
-        let call = methods::ReattachFlowWithClientId {
-            client_id,
-            wait_millis,
-        };
+        let call = methods::ReattachFlowWithClientId { client_id, wait_millis };
         let flow = self.found(session.call(call).await)?;
         Some(format!("flow?id={}", flow.flow_id))
     }

@@ -54,14 +54,9 @@ pub(super) fn routes() -> Router {
 
 /// The middleware of all pages. It requires a login session, checks forms, and adds the frame.
 pub(super) async fn authenticate_and_frame(request: Request, next: Next) -> Response {
-    let mut frame = Frame {
-        server: "Node",
-        ..Frame::default()
-    };
+    let mut frame = Frame { server: "Node", ..Frame::default() };
     let is_from_script = request.headers().contains_key(SUBMIT_HEADER);
-    let mut response = authenticate(request, next, &mut frame)
-        .await
-        .into_response();
+    let mut response = authenticate(request, next, &mut frame).await.into_response();
     if is_from_script && response.status() == StatusCode::SEE_OTHER {
         *response.status_mut() = StatusCode::NO_CONTENT;
     }
@@ -114,10 +109,7 @@ fn api_of(request: &Request) -> Result<ConsoleApi, PageError> {
         return Err(error.with_remedy("see /readyz on this port for the reason"));
     };
     if api.requires_tls && !api.is_tls() {
-        let error = PageError::new(
-            StatusCode::FORBIDDEN,
-            "this node accepts logins only over TLS",
-        );
+        let error = PageError::new(StatusCode::FORBIDDEN, "this node accepts logins only over TLS");
         return Err(
             error.with_remedy("change http:// to https:// in the address, and keep the port")
         );
@@ -163,9 +155,7 @@ async fn check_form(request: Request, session: Option<&Session>) -> Result<Reque
     let token = form_urlencoded::parse(&body).find(|(name, _)| name == "csrf");
     let token = token.map(|(_, token)| token).unwrap_or_default();
     if session.is_some_and(|session| !session.is_csrf_token(&token)) {
-        return Err(forbidden(
-            "the form's CSRF token is missing or belongs to another session",
-        ));
+        return Err(forbidden("the form's CSRF token is missing or belongs to another session"));
     }
     Ok(Request::from_parts(parts, Body::from(body)))
 }
@@ -312,11 +302,7 @@ async fn log_in(
         }
         Err(error) => {
             let (status, error) = (error.status, Some(error));
-            let form = LoginForm {
-                user,
-                error,
-                ..LoginForm::new(&api, &destination)
-            };
+            let form = LoginForm { user, error, ..LoginForm::new(&api, &destination) };
             (status, Page::new("", "Log in", &form)).into_response()
         }
     }
@@ -341,13 +327,8 @@ async fn finish_oidc_login(
     headers: HeaderMap,
 ) -> Result<Response, PageError> {
     let cookies = Cookies::new(&api, &headers);
-    let pending = cookies
-        .get(&headers, PENDING_LOGIN_COOKIE)
-        .unwrap_or_default();
-    let (url, token) = api
-        .finish_oidc_login(&pending, callback)
-        .await
-        .map_err(oidc_error)?;
+    let pending = cookies.get(&headers, PENDING_LOGIN_COOKIE).unwrap_or_default();
+    let (url, token) = api.finish_oidc_login(&pending, callback).await.map_err(oidc_error)?;
     // A redirect would continue the provider's cross-site navigation, in which the browser does not
     // send the session cookie. A refresh is a new, same-site navigation.
     let refresh = [(REFRESH, format!("0; url={url}"))];

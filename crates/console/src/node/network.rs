@@ -74,11 +74,7 @@ async fn network(session: Session, Query(filter): Query<Filter>) -> Result<Page,
     );
     let (mut nodes, text) = (nodes?, filter.name.trim().to_lowercase());
     let matches = |name: &X500Name| name.as_str().to_lowercase().contains(&text);
-    nodes.retain(|node| {
-        node.legal_identities
-            .iter()
-            .any(|it| matches(&it.party.name))
-    });
+    nodes.retain(|node| node.legal_identities.iter().any(|it| matches(&it.party.name)));
     let mut hidden_queues = 0;
     if let Ok(queues) = &mut queues {
         queues.retain(|queue| matches(&queue.peer));
@@ -90,16 +86,11 @@ async fn network(session: Session, Query(filter): Query<Filter>) -> Result<Page,
     }
     let skip = filter.skip.min(nodes.len().saturating_sub(1));
     let url = |skip: usize| {
-        format::url(
-            "network",
-            &[("name", &filter.name), ("skip", &skip.to_string())],
-        )
+        format::url("network", &[("name", &filter.name), ("skip", &skip.to_string())])
     };
     let shown = nodes.iter().skip(skip).take(PAGE_SIZE);
     let page = NetworkPage {
-        members: shown
-            .filter_map(|node| member(node, session.legal_name()))
-            .collect(),
+        members: shown.filter_map(|node| member(node, session.legal_name())).collect(),
         member_count: nodes.len(),
         previous_url: (skip > 0).then(|| url(skip.saturating_sub(PAGE_SIZE))),
         next_url: (skip + PAGE_SIZE < nodes.len()).then(|| url(skip + PAGE_SIZE)),
@@ -140,18 +131,9 @@ fn settings(parameters: &NetworkParameters) -> Vec<(String, String)> {
     } = parameters;
     let settings = [
         ("Epoch", epoch.to_string()),
-        (
-            "Minimum platform version",
-            minimum_platform_version.to_string(),
-        ),
-        (
-            "Maximum message size",
-            format::count(max_message_size, "byte"),
-        ),
-        (
-            "Maximum transaction size",
-            format::count(max_transaction_size, "byte"),
-        ),
+        ("Minimum platform version", minimum_platform_version.to_string()),
+        ("Maximum message size", format::count(max_message_size, "byte")),
+        ("Maximum transaction size", format::count(max_transaction_size, "byte")),
         ("Event horizon", format::count(event_horizon_days, "day")),
     ];
     let settings = settings.map(|(name, value)| (name.to_owned(), value));
@@ -162,23 +144,13 @@ fn settings(parameters: &NetworkParameters) -> Vec<(String, String)> {
 
 /// Returns each current and former notary with its status.
 fn notaries(parameters: &NetworkParameters) -> Vec<(&Party, String)> {
-    let current = parameters
-        .notaries
-        .iter()
-        .enumerate()
-        .map(|(index, notary)| {
-            let kind = if notary.validating {
-                "validating"
-            } else {
-                "non-validating"
-            };
-            let default = if index == 0 { ", default" } else { "" };
-            (&notary.identity, format!("{kind}{default}"))
-        });
+    let current = parameters.notaries.iter().enumerate().map(|(index, notary)| {
+        let kind = if notary.validating { "validating" } else { "non-validating" };
+        let default = if index == 0 { ", default" } else { "" };
+        (&notary.identity, format!("{kind}{default}"))
+    });
     let former = parameters.former_notaries.iter();
-    current
-        .chain(former.map(|party| (party, "former notary".to_owned())))
-        .collect()
+    current.chain(former.map(|party| (party, "former notary".to_owned()))).collect()
 }
 
 fn changes(current: &NetworkParameters, proposed: &NetworkParameters) -> Vec<Change> {
@@ -194,9 +166,7 @@ fn changes(current: &NetworkParameters, proposed: &NetworkParameters) -> Vec<Cha
         let row = rows.iter().find(|row| row.0 == name);
         row.map_or("not trusted".to_owned(), |row| row.1.clone())
     };
-    let added = proposed
-        .iter()
-        .filter(|new| current.iter().all(|old| old.0 != new.0));
+    let added = proposed.iter().filter(|new| current.iter().all(|old| old.0 != new.0));
     let rows = current.iter().chain(added).map(|(name, _)| Change {
         name: name.clone(),
         current: value(&current, name),
@@ -227,16 +197,10 @@ async fn confirm_acceptance(
         format::time(update.update_deadline)
     )];
     for change in changes(&current.parameters, &update.parameters) {
-        effects.push(format!(
-            "{}: {} → {}",
-            change.name, change.current, change.proposed
-        ));
+        effects.push(format!("{}: {} → {}", change.name, change.current, change.proposed));
     }
     let confirmation = Confirmation {
-        question: format!(
-            "Accept the network parameters of epoch {}?",
-            update.parameters.epoch
-        ),
+        question: format!("Accept the network parameters of epoch {}?", update.parameters.epoch),
         effects,
         button: "Accept parameters".to_owned(),
         is_destructive: true,
@@ -248,11 +212,6 @@ async fn confirm_acceptance(
 
 async fn accept(session: Session, Query(proposal): Query<Proposal>) -> Result<Response, PageError> {
     let parameters_hash = proposal.hash;
-    session
-        .call(methods::AcceptNewNetworkParameters { parameters_hash })
-        .await?;
-    Ok(done(
-        "network",
-        "The proposed network parameters are accepted.",
-    ))
+    session.call(methods::AcceptNewNetworkParameters { parameters_hash }).await?;
+    Ok(done("network", "The proposed network parameters are accepted."))
 }

@@ -40,13 +40,9 @@ impl NotaryPage {
     fn headings(notary: &NotaryOverview) -> &'static [&'static str] {
         match notary.kind.as_deref() {
             None => &[],
-            Some("cluster") => &[
-                "Signed",
-                "Conflicts",
-                "Queued",
-                "Blocks applied",
-                "Lag in blocks",
-            ],
+            Some("cluster") => {
+                &["Signed", "Conflicts", "Queued", "Blocks applied", "Lag in blocks"]
+            }
             Some(_) => &["Signed", "Conflicts", "Queued"],
         }
     }
@@ -54,13 +50,7 @@ impl NotaryPage {
     /// Returns a worker's value for each of the [headings](Self::headings).
     fn counters(notary: &NotaryOverview, worker: &NotaryWorker) -> Vec<String> {
         let values = worker.counters.as_ref().map(|it| {
-            [
-                Some(it.signed),
-                Some(it.conflicts),
-                Some(it.queued),
-                it.applied_blocks,
-                it.lag_blocks,
-            ]
+            [Some(it.signed), Some(it.conflicts), Some(it.queued), it.applied_blocks, it.lag_blocks]
         });
         let values = values.unwrap_or_default().into_iter();
         let texts = values.map(|value| value.map_or("–".to_owned(), crate::format::number));

@@ -34,11 +34,7 @@ impl Session {
             Some(user) => (Some(user), cookie.as_bytes()),
             None => (api.authenticate_bearer(authorization).await?, authorization),
         };
-        Ok(user.map(|user| Self {
-            user,
-            api: api.clone(),
-            csrf_key: HmacKey::new(secret),
-        }))
+        Ok(user.map(|user| Self { user, api: api.clone(), csrf_key: HmacKey::new(secret) }))
     }
 
     /// Returns the legal name of the node.
@@ -81,9 +77,6 @@ impl From<RpcError> for PageError {
     fn from(error: RpcError) -> Self {
         let status = StatusCode::from_u16(error.code.http_status());
         let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        Self {
-            remedy: error.remedy,
-            ..Self::new(status, error.message)
-        }
+        Self { remedy: error.remedy, ..Self::new(status, error.message) }
     }
 }

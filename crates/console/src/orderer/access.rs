@@ -33,10 +33,7 @@ struct Refusal {
 
 pub(super) fn refuse(client: &Client) -> Response {
     let (status, refusal) = match client {
-        Client::Monitor {
-            operations_tls,
-            admin_tls,
-        } => (
+        Client::Monitor { operations_tls, admin_tls } => (
             StatusCode::FORBIDDEN,
             Refusal {
                 is_monitor: true,

@@ -59,8 +59,7 @@ impl LedgerReader {
             let _permit = permit;
             build(&store)
         });
-        page.await
-            .map_err(|failure| PageError::new(StatusCode::INTERNAL_SERVER_ERROR, failure))?
+        page.await.map_err(|failure| PageError::new(StatusCode::INTERNAL_SERVER_ERROR, failure))?
     }
 }
 
@@ -87,9 +86,7 @@ fn read(store: &BlockStore, number: u64) -> Result<Block, PageError> {
         PageError::not_found(format!(
             "this orderer does not have block {number} of channel {channel}"
         ))
-        .with_remedy(format!(
-            "enter a number below {height}, the height of its ledger"
-        ))
+        .with_remedy(format!("enter a number below {height}, the height of its ledger"))
     };
     if number >= store.height().0 {
         return Err(missing());
@@ -99,10 +96,7 @@ fn read(store: &BlockStore, number: u64) -> Result<Block, PageError> {
         let message = format!("block {number} exceeds the console's limit of {limit}");
         return Err(PageError::new(StatusCode::CONFLICT, message).with_remedy(USE_COMMANDS));
     }
-    Ok(store
-        .read(BlockNumber(number))?
-        .ok_or_else(missing)?
-        .block())
+    Ok(store.read(BlockNumber(number))?.ok_or_else(missing)?.block())
 }
 
 fn envelopes(block: &Block) -> &[Bytes] {
@@ -169,9 +163,7 @@ impl BlockRow {
         let summary = budget.checked_sub(bytes.unwrap_or(0)).map(|rest| {
             *budget = rest;
             let block = read(store, number)?;
-            let first = envelopes(&block)
-                .first()
-                .and_then(|first| Envelope::decode(first).ok());
+            let first = envelopes(&block).first().and_then(|first| Envelope::decode(first).ok());
             Ok(BlockSummary {
                 is_config: last_config(&block) == Some(number),
                 transactions: envelopes(&block).len(),
@@ -179,11 +171,7 @@ impl BlockRow {
                 hash: header_hash(&block),
             })
         });
-        Self {
-            number,
-            size: bytes.map(size).unwrap_or_default(),
-            summary,
-        }
+        Self { number, size: bytes.map(size).unwrap_or_default(), summary }
     }
 }
 
@@ -208,9 +196,7 @@ pub(super) async fn list(
         };
         Page::new("./", format!("Blocks of {}", store.channel()), &content)
     };
-    reader
-        .render(&orderer, &channel, "the list of blocks", build)
-        .await
+    reader.render(&orderer, &channel, "the list of blocks", build).await
 }
 
 #[derive(Deserialize)]
@@ -247,10 +233,7 @@ pub(super) async fn block(
     let build = move |store: &BlockStore| {
         let block = read(store, number)?;
         let (all, header) = (envelopes(&block), block.header.clone().unwrap_or_default());
-        let parameters = [
-            ("channel", store.channel()),
-            ("number", &number.to_string()),
-        ];
+        let parameters = [("channel", store.channel()), ("number", &number.to_string())];
         let pager = Pager::new(all.len(), page, "block", &parameters);
         let row = |index: usize| (index, size(all[index].len()), Envelope::decode(&all[index]));
         let hash =
@@ -274,9 +257,7 @@ pub(super) async fn block(
         Page::new("./", format!("Block {number}"), &content)
     };
     let content = format!("block {number}");
-    reader
-        .render(&orderer, &query.channel, &content, build)
-        .await
+    reader.render(&orderer, &query.channel, &content, build).await
 }
 
 /// The difference between a configuration block and the one before it.
@@ -303,19 +284,13 @@ impl ConfigChange {
                 _ => Tone::Neutral,
             };
         }
-        Ok(Self {
-            previous,
-            signers: after.signers,
-            difference,
-        })
+        Ok(Self { previous, signers: after.signers, difference })
     }
 }
 
 fn configuration(block: &Block) -> Result<Configuration, SummaryError> {
     let first = envelopes(block).first().ok_or(SummaryError::Malformed)?;
-    Envelope::decode(first)?
-        .configuration()?
-        .ok_or(SummaryError::Data)
+    Envelope::decode(first)?.configuration()?.ok_or(SummaryError::Data)
 }
 
 /// The start of a text.
@@ -327,12 +302,8 @@ struct Listing {
 impl Listing {
     fn new(text: &str) -> Self {
         let mut lines = text.lines();
-        let shorten = |line: &str| {
-            (
-                Tone::Neutral,
-                summary::preview(line.as_bytes(), MAX_LINE_BYTES),
-            )
-        };
+        let shorten =
+            |line: &str| (Tone::Neutral, summary::preview(line.as_bytes(), MAX_LINE_BYTES));
         Self {
             lines: lines.by_ref().take(MAX_LINES).map(shorten).collect(),
             omitted: lines.count(),
@@ -393,14 +364,8 @@ pub(super) async fn transaction(
             envelope,
             data,
         };
-        Page::new(
-            "./",
-            format!("Transaction {index} of block {number}"),
-            &content,
-        )
+        Page::new("./", format!("Transaction {index} of block {number}"), &content)
     };
     let content = format!("transaction {index} of block {number}");
-    reader
-        .render(&orderer, &query.channel, &content, build)
-        .await
+    reader.render(&orderer, &query.channel, &content, build).await
 }

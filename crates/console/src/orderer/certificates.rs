@@ -42,13 +42,7 @@ impl Certificate {
             Some(URGENT_SECONDS..WARNING_SECONDS) => (Tone::Warn, format!("expires in {period}")),
             Some(_) => (Tone::Ok, format!("valid for {period}")),
         };
-        Self {
-            owner,
-            role,
-            expires,
-            tone,
-            status,
-        }
+        Self { owner, role, expires, tone, status }
     }
 
     fn date(&self) -> Option<String> {
@@ -76,12 +70,7 @@ impl Certificates {
         }
         for member in consenters.into_values() {
             let owner = consenter_name(member.id, &member.address);
-            all.push(Certificate::new(
-                owner,
-                "server TLS",
-                member.certificate_expires,
-                now,
-            ));
+            all.push(Certificate::new(owner, "server TLS", member.certificate_expires, now));
         }
         all.sort_by_key(|certificate| (certificate.tone, certificate.expires));
         Self(all)
@@ -122,10 +111,6 @@ pub(super) async fn list(
     let channels = orderer.channels(|_| true).await.into_iter();
     let all = Certificates::new(&orderer, &Vec::from_iter(channels.map(Channel::new)));
     let pager = Pager::new(all.0.len(), position.page, "certificates", &[]);
-    let content = List {
-        warning: all.warning(),
-        certificates: &all.0[pager.rows.clone()],
-        pager,
-    };
+    let content = List { warning: all.warning(), certificates: &all.0[pager.rows.clone()], pager };
     Page::new("certificates", "Certificates", &content)
 }

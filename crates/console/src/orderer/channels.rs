@@ -21,26 +21,10 @@ struct Group {
 }
 
 static GROUPS: [Group; 4] = [
-    Group {
-        key: "",
-        label: "All channels",
-        contains: |_| true,
-    },
-    Group {
-        key: "problems",
-        label: "With problems",
-        contains: Channel::has_problem,
-    },
-    Group {
-        key: "leading",
-        label: "Led by this orderer",
-        contains: Channel::is_led_here,
-    },
-    Group {
-        key: "onboarding",
-        label: "Catching up",
-        contains: Channel::is_catching_up,
-    },
+    Group { key: "", label: "All channels", contains: |_| true },
+    Group { key: "problems", label: "With problems", contains: Channel::has_problem },
+    Group { key: "leading", label: "Led by this orderer", contains: Channel::is_led_here },
+    Group { key: "onboarding", label: "Catching up", contains: Channel::is_catching_up },
 ];
 
 #[derive(Default, Deserialize)]
@@ -81,11 +65,7 @@ pub(super) async fn list(
     matching.sort_by_key(|channel| channel.tone);
     let parameters = [("name", name.as_str()), ("show", group.key)];
     let pager = Pager::new(matching.len(), filter.page, "./", &parameters);
-    let size = |group: &Group| {
-        all.iter()
-            .filter(|channel| (group.contains)(channel))
-            .count()
-    };
+    let size = |group: &Group| all.iter().filter(|channel| (group.contains)(channel)).count();
     let certificates = Certificates::new(&orderer, &all);
     let content = List {
         orderer: &orderer,
@@ -107,26 +87,14 @@ fn health(
     certificates: &Certificates,
 ) -> (Tone, &'static str, String) {
     if let Some((name, reason)) = failed_checks.first() {
-        return (
-            Tone::Bad,
-            "Unhealthy",
-            format!("The {name} check fails: {reason}"),
-        );
+        return (Tone::Bad, "Unhealthy", format!("The {name} check fails: {reason}"));
     }
     if is_starting {
-        return (
-            Tone::Info,
-            "Starting",
-            "The orderer is opening its channels.".to_owned(),
-        );
+        return (Tone::Info, "Starting", "The orderer is opening its channels.".to_owned());
     }
     let total = format::count(channels.len(), "channel");
     for (tone, title, text) in [
-        (
-            Tone::Bad,
-            "Outage",
-            "This orderer cannot order transactions in",
-        ),
+        (Tone::Bad, "Outage", "This orderer cannot order transactions in"),
         (Tone::Warn, "Degraded", "There are problems in"),
         (
             Tone::Info,
@@ -134,27 +102,16 @@ fn health(
             "This orderer is waiting for blocks or for the leader's status in",
         ),
     ] {
-        let affected = channels
-            .iter()
-            .filter(|channel| channel.tone == tone)
-            .count();
+        let affected = channels.iter().filter(|channel| channel.tone == tone).count();
         if affected > 0 {
-            return (
-                tone,
-                title,
-                format!("{text} {} of {total}.", format::number(affected)),
-            );
+            return (tone, title, format!("{text} {} of {total}.", format::number(affected)));
         }
     }
     if matches!(certificates.warning(), Some((Tone::Bad, _))) {
         let text = "All health checks pass, but connections fail with an expired certificate.";
         return (Tone::Warn, "At risk", text.to_owned());
     }
-    (
-        Tone::Ok,
-        "Healthy",
-        format!("This orderer has {total}, and all health checks pass."),
-    )
+    (Tone::Ok, "Healthy", format!("This orderer has {total}, and all health checks pass."))
 }
 
 #[derive(Deserialize)]

@@ -32,14 +32,10 @@ impl Quorum {
     fn of(overview: &ChannelOverview) -> Option<Self> {
         let raft = overview.raft.as_ref()?;
         // The list may still contain a consenter that was just removed.
-        let active = raft
-            .consenters
-            .iter()
-            .filter(|member| raft.active.contains(&member.id));
-        raft.active.contains(&raft.leader).then(|| Self {
-            active: active.count(),
-            total: raft.consenters.len(),
-        })
+        let active = raft.consenters.iter().filter(|member| raft.active.contains(&member.id));
+        raft.active
+            .contains(&raft.leader)
+            .then(|| Self { active: active.count(), total: raft.consenters.len() })
     }
 
     /// Returns how many more consenters can fail, or `None` if there is no majority.
@@ -60,14 +56,7 @@ impl Channel {
     pub(super) fn new((name, overview): (String, ChannelOverview)) -> Self {
         let quorum = Quorum::of(&overview);
         let (tone, status, explanation) = classify(&overview, quorum);
-        Self {
-            name,
-            overview,
-            quorum,
-            tone,
-            status,
-            explanation,
-        }
+        Self { name, overview, quorum, tone, status, explanation }
     }
 
     pub(super) fn has_problem(&self) -> bool {
@@ -130,9 +119,7 @@ fn classify(
     overview: &ChannelOverview,
     quorum: Option<Quorum>,
 ) -> (Tone, &'static str, &'static str) {
-    let is_stalled = overview
-        .replication
-        .is_some_and(|progress| progress.seconds_left.is_none());
+    let is_stalled = overview.replication.is_some_and(|progress| progress.seconds_left.is_none());
     let copying = if is_stalled { Tone::Warn } else { Tone::Info };
     match (overview.status.as_str(), &overview.raft, quorum) {
         ("failed", ..) => (
@@ -156,36 +143,24 @@ fn classify(
             "Recovering",
             "This consenter is new or has lost its WAL. It does not vote until it has caught up.",
         ),
-        (.., Some(quorum)) if quorum.active < quorum.total => (
-            Tone::Warn,
-            "Degraded",
-            "The channel has a quorum, but not all consenters are active.",
-        ),
-        ("onboarding", ..) => (
-            copying,
-            "Onboarding",
-            "This orderer copies the channel's blocks from other orderers.",
-        ),
-        _ if overview.replication.is_some() => (
-            copying,
-            "Catching up",
-            "This orderer copies missing blocks from other orderers.",
-        ),
-        (.., Some(_)) => (
-            Tone::Ok,
-            "Healthy",
-            "The channel has a leader, and all consenters are active.",
-        ),
+        (.., Some(quorum)) if quorum.active < quorum.total => {
+            (Tone::Warn, "Degraded", "The channel has a quorum, but not all consenters are active.")
+        }
+        ("onboarding", ..) => {
+            (copying, "Onboarding", "This orderer copies the channel's blocks from other orderers.")
+        }
+        _ if overview.replication.is_some() => {
+            (copying, "Catching up", "This orderer copies missing blocks from other orderers.")
+        }
+        (.., Some(_)) => {
+            (Tone::Ok, "Healthy", "The channel has a leader, and all consenters are active.")
+        }
         (_, Some(_), None) => (
             Tone::Info,
             "New leader",
             "The leader has not yet reported which consenters are active.",
         ),
-        ("inactive", ..) => (
-            Tone::Neutral,
-            "Inactive",
-            "This orderer does not serve the channel.",
-        ),
+        ("inactive", ..) => (Tone::Neutral, "Inactive", "This orderer does not serve the channel."),
         _ if overview.consensus_relation == "consenter" => (
             Tone::Bad,
             "Not responding",

@@ -32,12 +32,7 @@ fn gaps(history: &LeaderHistory, now: i64) -> impl Iterator<Item = Gap<'_>> {
     let periods = history.periods().iter().enumerate().rev();
     periods.filter_map(move |(index, previous)| {
         let next = history.periods().get(index + 1);
-        Some(Gap {
-            start: previous.end?,
-            end: next.map_or(now, |next| next.start),
-            previous,
-            next,
-        })
+        Some(Gap { start: previous.end?, end: next.map_or(now, |next| next.start), previous, next })
     })
 }
 
@@ -88,10 +83,7 @@ impl Timeline {
     pub(super) fn new(orderer: &OrdererView, channel: &str) -> Option<Self> {
         let history = orderer.leader_history(channel)?;
         let (first, last) = (history.periods().front()?, history.periods().back()?);
-        let now = orderer
-            .clock()
-            .now_micros()
-            .max(last.end.unwrap_or(last.start));
+        let now = orderer.clock().now_micros().max(last.end.unwrap_or(last.start));
         let percent = |micros: i64| 100.0 * micros as f64 / (now - first.start).max(1) as f64;
         let bar = |name: &str, start: i64, end: i64| Bar {
             x: percent(start - first.start).min(100.0 - MIN_BAR_PERCENT),
@@ -106,17 +98,13 @@ impl Timeline {
                 bars: Vec::new(),
             });
             let term = format!("Term {}", period.term.0);
-            lane.bars
-                .push(bar(&term, period.start, period.end.unwrap_or(now)));
+            lane.bars.push(bar(&term, period.start, period.end.unwrap_or(now)));
         }
         let gaps = Vec::from_iter(gaps(&history, now));
         let leaderless = Lane {
             label: "Gaps".to_owned(),
             tone: Tone::Bad,
-            bars: gaps
-                .iter()
-                .map(|gap| bar("Gap", gap.start, gap.end))
-                .collect(),
+            bars: gaps.iter().map(|gap| bar("Gap", gap.start, gap.end)).collect(),
         };
         Some(Self {
             start: instant(first.start),
@@ -149,10 +137,7 @@ pub(super) async fn recent(State(orderer): State<OrdererView>) -> Result<Page, P
         all.truncate(MAX_RECENT_CHANGES);
     }
     all.sort_by_key(|(_, gap)| Reverse(gap.start));
-    let changes = all
-        .iter()
-        .map(|(name, gap)| Change::new(name, gap))
-        .collect();
+    let changes = all.iter().map(|(name, gap)| Change::new(name, gap)).collect();
     Page::new("leaders", "Leader changes", &Recent { changes, total })
 }
 
@@ -165,7 +150,5 @@ fn instant(micros: i64) -> String {
 }
 
 fn elapsed(start: i64, end: i64) -> String {
-    format::duration(Duration::from_micros(
-        u64::try_from(end - start).unwrap_or(0),
-    ))
+    format::duration(Duration::from_micros(u64::try_from(end - start).unwrap_or(0)))
 }

@@ -164,11 +164,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         true => slow_cash::program,
         false => process::quorate,
     };
-    let nodes = vec![
-        NodeSpec::single("Notary"),
-        party_a,
-        NodeSpec::single("PartyB"),
-    ];
+    let nodes = vec![NodeSpec::single("Notary"), party_a, NodeSpec::single("PartyB")];
     let plan = arguments.network.spec(program, nodes);
     progress::announce("starting the nodes");
     let mut network = LocalNetwork::prepare(&plan)?;
@@ -258,11 +254,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
         println!("{}", serde_json::to_string_pretty(&report)?);
     }
     let failed = report.scenarios.iter().any(|scenario| scenario.failed > 0);
-    Ok(if report.balances.correct && !failed {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(if report.balances.correct && !failed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Issues enough cash states for the payment scenario, unless the vault already has plenty. Returns

@@ -46,23 +46,16 @@ impl ConsoleResponse {
 impl ConsoleClient {
     /// Creates a client without a session.
     pub fn anonymous(port: u16) -> Self {
-        Self {
-            port,
-            ..Self::default()
-        }
+        Self { port, ..Self::default() }
     }
 
     /// Creates a client with a session. Fails if the node rejects the login.
     pub async fn log_in(port: u16, user: &str, password: &str) -> Result<Self> {
         let mut client = Self::anonymous(port);
-        let response = client
-            .post("login", &[("user", user), ("password", password)])
-            .await?;
+        let response = client.post("login", &[("user", user), ("password", password)]).await?;
         ensure!(response.status == 303, "cannot log in: {response:?}");
         let cookie = response.header("set-cookie").split(';').next();
-        client
-            .headers
-            .insert("cookie", cookie.unwrap_or_default().parse()?);
+        client.headers.insert("cookie", cookie.unwrap_or_default().parse()?);
         let home = client.get("").await?;
         let page = if home.status == 303 {
             client.page(home.header("location")).await?

@@ -116,11 +116,7 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
     if arguments.scenario == Scenario::Orderer {
         return run_until_signal(orderer::run(arguments.dir, arguments.keep)).await;
     }
-    let engine = if arguments.postgres {
-        Engine::Postgres
-    } else {
-        Engine::Sqlite
-    };
+    let engine = if arguments.postgres { Engine::Postgres } else { Engine::Sqlite };
     let mut plan = NetworkSpec {
         program: process::quorate,
         directory: arguments.dir,

@@ -79,10 +79,7 @@ struct Layout {
 }
 
 impl Layout {
-    const DEFAULT: Self = Self {
-        parties: 2,
-        base_port: DEFAULT_BASE_PORT,
-    };
+    const DEFAULT: Self = Self { parties: 2, base_port: DEFAULT_BASE_PORT };
 
     fn overridden_by(self, arguments: &Arguments) -> Self {
         Self {
@@ -94,10 +91,7 @@ impl Layout {
     fn nodes(self) -> impl Iterator<Item = (NodeSpec, Ports)> {
         let parties = PARTIES.into_iter().take(self.parties.into());
         parties.chain([NOTARY]).zip(0..).map(move |(name, index)| {
-            let port = |offset: u16| {
-                self.base_port
-                    .saturating_add(PORTS_PER_NODE * index + offset)
-            };
+            let port = |offset: u16| self.base_port.saturating_add(PORTS_PER_NODE * index + offset);
             let ports = Ports {
                 host: Ipv4Addr::LOCALHOST,
                 p2p: port(0),
@@ -305,10 +299,7 @@ async fn detach(arguments: &Arguments) -> Result<ExitCode> {
             println!("{output}To stop it: quorate network dev --dir {dir} --stop");
             return Ok(ExitCode::SUCCESS);
         }
-        if tokio::time::timeout(POLL_INTERVAL, &mut stopped)
-            .await
-            .is_ok()
-        {
+        if tokio::time::timeout(POLL_INTERVAL, &mut stopped).await.is_ok() {
             supervisor.signal(Signal::TERM)?;
             supervisor.wait_or_kill(STOP_TIMEOUT).await?;
             bail!("stopped by a signal");

@@ -29,11 +29,8 @@ fn cash_in(currency: Currency) -> Criteria {
 
 /// Computes one integer aggregate of the unconsumed cash of `currency` in a node's vault.
 pub(crate) async fn aggregate(client: &Client, currency: Currency, of: Aggregate) -> Result<i64> {
-    let query = AggregateQuery {
-        criteria: cash_in(currency),
-        group_by: Vec::new(),
-        aggregates: vec![of],
-    };
+    let query =
+        AggregateQuery { criteria: cash_in(currency), group_by: Vec::new(), aggregates: vec![of] };
     let groups = client.vault_aggregate(query).await?;
     // The sum of no states is null.
     let value = (groups.first()).and_then(|group| group.values.first()?.as_integer());
@@ -48,10 +45,8 @@ async fn balance(client: &Client, currency: Currency) -> Result<i64> {
 /// Returns all unconsumed cash of `currency` in a node's vault. This takes several queries, so the
 /// result is consistent only if the node records no transactions in the meantime.
 pub(crate) async fn query_cash(client: &Client, currency: Currency) -> Result<Holdings> {
-    let mut holdings = Holdings {
-        quantity: balance(client, currency).await?,
-        states: BTreeSet::new(),
-    };
+    let mut holdings =
+        Holdings { quantity: balance(client, currency).await?, states: BTreeSet::new() };
     let mut query = VaultQuery::new(cash_in(currency));
     query.page = PageRequest::first(PAGE_SIZE);
     loop {

@@ -63,10 +63,7 @@ impl LocalNetwork {
         spec: &NetworkSpec,
         generate: impl FnOnce(&Path) -> Result<T>,
     ) -> Result<(Self, T)> {
-        let options = PostgresOptions {
-            durable: spec.durable,
-            settings: Vec::new(),
-        };
+        let options = PostgresOptions { durable: spec.durable, settings: Vec::new() };
         let mut network = Self {
             nodes: Vec::new(),
             notary_database: None,
@@ -83,11 +80,7 @@ impl LocalNetwork {
         bootstrap(spec.program, network.path())?;
         // The bootstrapper accepts each legal name only once, so every instance of a node gets a
         // copy of one directory, including the keys.
-        for node in spec
-            .nodes
-            .iter()
-            .filter(|node| node.has_several_instances())
-        {
+        for node in spec.nodes.iter().filter(|node| node.has_several_instances()) {
             let bootstrapped = network.path().join(node.organisation);
             for instance in network.instances(node.organisation) {
                 directory::copy(&bootstrapped, &instance.directory)
@@ -250,10 +243,8 @@ impl LocalNetwork {
 /// Runs `quorate network bootstrap`, which creates a base directory for each `*_node.conf` file in
 /// `directory`.
 pub fn bootstrap(program: Program, directory: &Path) -> Result<()> {
-    run(program("network")
-        .args(["bootstrap", "--dir"])
-        .arg(directory))
-    .with_context(|| format!("cannot bootstrap the network in {}", directory.display()))?;
+    run(program("network").args(["bootstrap", "--dir"]).arg(directory))
+        .with_context(|| format!("cannot bootstrap the network in {}", directory.display()))?;
     Ok(())
 }
 
@@ -268,10 +259,7 @@ pub fn run(command: &mut Command) -> Result<String> {
 /// Returns the contents of all log files in the base directory of a node or firewall.
 pub fn read_logs(directory: &Path) -> String {
     let files = fs::read_dir(directory.join("logs")).into_iter().flatten();
-    files
-        .flatten()
-        .map(|file| fs::read_to_string(file.path()).unwrap_or_default())
-        .collect()
+    files.flatten().map(|file| fs::read_to_string(file.path()).unwrap_or_default()).collect()
 }
 
 fn write_file(file: &Path, text: &str) -> Result<()> {

@@ -66,11 +66,7 @@ impl LocalNotaryCluster {
                 operations: machine.orderer_operations_port,
             };
             let label = format!("Orderer{}", index + 1);
-            orderers.push(LocalOrderer::existing(
-                label,
-                files.orderer_directory,
-                ports,
-            ));
+            orderers.push(LocalOrderer::existing(label, files.orderer_directory, ports));
             let ports = local_network::Ports {
                 host: Ipv4Addr::LOCALHOST,
                 p2p: machine.p2p_port,
@@ -82,11 +78,7 @@ impl LocalNotaryCluster {
             let worker = LocalNode::existing(spec.program, WORKERS[index], name, directory, ports);
             network.nodes.push(worker?);
         }
-        Ok(Self {
-            orderers,
-            network,
-            program: spec.program,
-        })
+        Ok(Self { orderers, network, program: spec.program })
     }
 
     /// Starts the orderers that are not running, and waits until all are serving.

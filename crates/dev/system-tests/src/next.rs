@@ -30,13 +30,8 @@ impl App for NextThief {
     fn schemas(&self) -> Vec<MappedSchema> {
         let mut cash = quorate_cash::cash::schema();
         // Only one schema of a state type may have a selection index.
-        cash.versions
-            .retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
-        vec![MappedSchema {
-            name: "thief",
-            table: "thief_coins",
-            ..cash
-        }]
+        cash.versions.retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
+        vec![MappedSchema { name: "thief", table: "thief_coins", ..cash }]
     }
 
     fn register_flows(&self, registry: &mut FlowRegistry) {

@@ -48,10 +48,7 @@ impl Flow for SpendAgain {
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let failed = |error: &dyn std::fmt::Display| FlowError::failed(error.to_string());
         let transactions = ctx.transactions(vec![self.tx]).await?;
-        let inputs = transactions
-            .iter()
-            .flat_map(|tx| tx.wire().inputs())
-            .copied();
+        let inputs = transactions.iter().flat_map(|tx| tx.wire().inputs()).copied();
         let spent = ctx.states(inputs.collect()).await?;
         let Some(first) = spent.first() else {
             return Err(FlowError::failed("the transaction has no inputs"));
@@ -73,9 +70,7 @@ impl Flow for SpendAgain {
         if let Some(hash) = ctx.network_parameters().await? {
             builder = builder.parameters(hash);
         }
-        let wire = builder
-            .build(ctx.entropy().await?)
-            .map_err(|error| failed(&error))?;
+        let wire = builder.build(ctx.entropy().await?).map_err(|error| failed(&error))?;
         let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures).map_err(|error| failed(&error))?;
         notarise(&ctx, &signed).await?;

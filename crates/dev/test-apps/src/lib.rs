@@ -95,8 +95,7 @@ impl TestApp {
 
     /// Like `--upgrades`. The contract module gets a new hash, even if its source is the same.
     pub fn upgrades(mut self, old: &Package) -> Self {
-        self.predecessors
-            .push(Predecessor::Package(Arc::new(old.clone())));
+        self.predecessors.push(Predecessor::Package(Arc::new(old.clone())));
         self
     }
 
@@ -155,9 +154,7 @@ impl TestApp {
             ],
         };
         let [contract, flow] = [ModuleKind::Contract, ModuleKind::Flow].map(|kind| {
-            compiler
-                .compile(kind)
-                .expect("the crate compiles after `scripts/prepare test`")
+            compiler.compile(kind).expect("the crate compiles after `scripts/prepare test`")
         });
         let mut sources = BTreeSet::from(COMMON_SOURCES.map(str::to_owned));
         for dir in &flow.local_crates {
@@ -191,10 +188,7 @@ fn hash_sources(paths: &BTreeSet<impl AsRef<Path>>, started: SystemTime) -> io::
         let path = workspace_root().join(path);
         let content = if path.is_dir() {
             let entries = fs::read_dir(path)?.map(|entry| Ok(entry?.path()));
-            hash_sources(
-                &entries.collect::<io::Result<BTreeSet<PathBuf>>>()?,
-                started,
-            )?
+            hash_sources(&entries.collect::<io::Result<BTreeSet<PathBuf>>>()?, started)?
         } else if path.metadata()?.modified()? > started {
             return Err(io::Error::other("a source file has changed"));
         } else {

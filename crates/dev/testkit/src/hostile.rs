@@ -52,10 +52,7 @@ pub fn fuzz(
     count: usize,
     mut decode: impl FnMut(&[u8]),
 ) {
-    assert!(
-        !samples.is_empty(),
-        "{name}: at least one sample is required"
-    );
+    assert!(!samples.is_empty(), "{name}: at least one sample is required");
     for sample in samples {
         decode(sample);
     }
@@ -166,11 +163,8 @@ fn report(line: &str) {
 
 fn hex_dump(bytes: &[u8]) -> String {
     const MAX_DUMPED_BYTES: usize = 2048;
-    let hex: String = bytes
-        .iter()
-        .take(MAX_DUMPED_BYTES)
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+    let hex: String =
+        bytes.iter().take(MAX_DUMPED_BYTES).map(|byte| format!("{byte:02x}")).collect();
     format!("{} bytes {hex}", bytes.len())
 }
 
@@ -255,11 +249,7 @@ impl<'a> Mutator<'a> {
     /// Creates a mutator for `samples`, which are encoded in `format`.
     #[must_use]
     pub fn new(seed: u64, format: InputFormat, samples: &'a [Vec<u8>]) -> Self {
-        Self {
-            rng: Xoshiro256PlusPlus::seed_from_u64(seed),
-            format,
-            samples,
-        }
+        Self { rng: Xoshiro256PlusPlus::seed_from_u64(seed), format, samples }
     }
 
     /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
@@ -436,10 +426,8 @@ impl<'a> Mutator<'a> {
             }
             4 => {
                 let word = YAML_TOKENS[self.below(YAML_TOKENS.len())];
-                let offsets: Vec<usize> = lines[position]
-                    .char_indices()
-                    .map(|(offset, _)| offset)
-                    .collect();
+                let offsets: Vec<usize> =
+                    lines[position].char_indices().map(|(offset, _)| offset).collect();
                 let offset = offsets.get(self.below(offsets.len())).copied().unwrap_or(0);
                 lines[position].insert_str(offset, word);
             }
@@ -531,19 +519,13 @@ fn der_field(bytes: &[u8]) -> Option<(Field, &[u8])> {
         0..=0x7f => (first, 2),
         0x81..=0x84 => {
             let digits = bytes.get(2..2 + (first & 0x7f))?;
-            let length = digits
-                .iter()
-                .fold(0, |length, digit| length << 8 | usize::from(*digit));
+            let length = digits.iter().fold(0, |length, digit| length << 8 | usize::from(*digit));
             (length, 2 + digits.len())
         }
         _ => return None,
     };
     let content = bytes.get(start..start.checked_add(length)?)?;
-    let field = Field {
-        tag: bytes[..1].to_vec(),
-        has_length: true,
-        content: content.to_vec(),
-    };
+    let field = Field { tag: bytes[..1].to_vec(), has_length: true, content: content.to_vec() };
     Some((field, &bytes[start + length..]))
 }
 
@@ -587,11 +569,7 @@ mod tests {
     fn der_lengths_round_trip() {
         for length in [0, 1, 127, 128, 255, 256, 65_536] {
             let content = vec![5; length];
-            let field = Field {
-                tag: vec![0x04],
-                has_length: true,
-                content,
-            };
+            let field = Field { tag: vec![0x04], has_length: true, content };
             let der = encode_fields(InputFormat::Der, std::slice::from_ref(&field));
             assert_eq!(
                 der_field(&der).map(|(field, rest)| (field.content.len(), rest.len())),

@@ -39,15 +39,9 @@ impl LogCapture {
         static SECOND_SUBSCRIBER: OnceLock<Dispatch> = OnceLock::new();
         SECOND_SUBSCRIBER.get_or_init(|| Dispatch::new(NoSubscriber::default()));
         let lines = Arc::default();
-        let subscriber = CaptureSubscriber {
-            filter,
-            on_line: Box::new(on_line),
-            lines: Arc::clone(&lines),
-        };
-        Self {
-            lines,
-            _guard: set_default(subscriber),
-        }
+        let subscriber =
+            CaptureSubscriber { filter, on_line: Box::new(on_line), lines: Arc::clone(&lines) };
+        Self { lines, _guard: set_default(subscriber) }
     }
 
     /// Removes and returns the lines captured so far, each formatted as
@@ -116,10 +110,7 @@ impl Subscriber for CaptureSubscriber {
         let level = event.metadata().level();
         let text = format!("{level} {}{}", line.message, line.fields);
         (self.on_line)(&text);
-        self.lines
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .push(text);
+        self.lines.lock().unwrap_or_else(PoisonError::into_inner).push(text);
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

@@ -6,10 +6,7 @@
 /// Later calls do nothing. A thread that has its own subscriber, such as a
 /// [`LogCapture`](crate::log_capture::LogCapture), keeps it.
 pub fn init() {
-    let subscriber = tracing_subscriber::fmt()
-        .with_test_writer()
-        .with_ansi(false)
-        .finish();
+    let subscriber = tracing_subscriber::fmt().with_test_writer().with_ansi(false).finish();
     // Fails only if a subscriber is already installed.
     let _ = tracing::subscriber::set_global_default(subscriber);
 }

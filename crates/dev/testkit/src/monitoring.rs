@@ -16,10 +16,8 @@ pub const NODE_FILES: &[&str] = &[
 ];
 
 /// The files that query the metrics of floats and bridges.
-pub const FIREWALL_FILES: &[&str] = &[
-    "prometheus/rules/common.yaml",
-    "prometheus/rules/firewalls.yaml",
-];
+pub const FIREWALL_FILES: &[&str] =
+    &["prometheus/rules/common.yaml", "prometheus/rules/firewalls.yaml"];
 
 /// The files that query the metrics of orderers.
 pub const ORDERER_FILES: &[&str] = &[

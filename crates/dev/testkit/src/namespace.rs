@@ -44,9 +44,7 @@ impl Namespace {
         let [gateway, address] = [subnet + 1, subnet + 2].map(Ipv4Addr::from_bits);
         let namespace = Self { holder, address };
         if !has_entered {
-            return Err(io::Error::other(
-                "cannot create a network namespace; run as root",
-            ));
+            return Err(io::Error::other("cannot create a network namespace; run as root"));
         }
         let (link, pid) = (format!("quorate{number}"), namespace.holder.id());
         run_script(
@@ -93,9 +91,7 @@ impl Namespace {
 
     /// Undoes [`isolate`](Self::isolate) and [`block_ports`](Self::block_ports).
     pub fn reconnect(&self) -> io::Result<()> {
-        self.run(&format!(
-            "while ip rule delete table {DEAD_TABLE}; do :; done"
-        ))
+        self.run(&format!("while ip rule delete table {DEAD_TABLE}; do :; done"))
     }
 
     fn run(&self, script: &str) -> io::Result<()> {

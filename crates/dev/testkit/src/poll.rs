@@ -99,10 +99,7 @@ fn next_interval(
     let waited = started.elapsed();
     if waited >= timeout {
         let state = state.map(|state| format!(": {state}")).unwrap_or_default();
-        return Err(TimedOut {
-            timeout,
-            description: format!("{description}{state}"),
-        });
+        return Err(TimedOut { timeout, description: format!("{description}{state}") });
     }
     Ok((waited / 3).clamp(MIN_INTERVAL, MAX_INTERVAL))
 }
@@ -112,7 +109,5 @@ fn next_interval(
 /// # Panics
 /// Panics after [`TIMEOUT`].
 pub async fn until<O: Outcome>(description: &str, condition: impl AsyncFnMut() -> O) -> O::Value {
-    within(TIMEOUT, description, condition)
-        .await
-        .expect("the condition holds in time")
+    within(TIMEOUT, description, condition).await.expect("the condition holds in time")
 }

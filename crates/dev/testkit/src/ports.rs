@@ -58,10 +58,7 @@ pub fn free_port() -> u16 {
 #[must_use]
 pub fn free_ports(count: u16) -> u16 {
     assert!((1..=BLOCK_SIZE).contains(&count));
-    static RESERVED: Mutex<Reserved> = Mutex::new(Reserved {
-        locks: Vec::new(),
-        unused: 0..0,
-    });
+    static RESERVED: Mutex<Reserved> = Mutex::new(Reserved { locks: Vec::new(), unused: 0..0 });
     let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
     loop {
         match reserved.unused.next() {
@@ -119,10 +116,7 @@ mod tests {
     #[test]
     fn reservations_never_overlap() {
         // Two `Reserved` values start from the same block, as two processes with unlucky ids do.
-        let mut holders = [(); 2].map(|()| Reserved {
-            locks: Vec::new(),
-            unused: 0..0,
-        });
+        let mut holders = [(); 2].map(|()| Reserved { locks: Vec::new(), unused: 0..0 });
         let mut seen = BTreeSet::new();
         for turn in 0..6 {
             let holder = &mut holders[turn % 2];

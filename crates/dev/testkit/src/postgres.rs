@@ -116,10 +116,7 @@ pub struct PostgresOptions {
 
 impl Default for PostgresOptions {
     fn default() -> Self {
-        Self {
-            durable: true,
-            settings: Vec::new(),
-        }
+        Self { durable: true, settings: Vec::new() }
     }
 }
 
@@ -196,10 +193,8 @@ impl Postgres {
         if let Some(server) = shared.upgrade() {
             return Ok(server);
         }
-        let server = Arc::new(Self::start(&PostgresOptions {
-            durable: false,
-            settings: Vec::new(),
-        })?);
+        let server =
+            Arc::new(Self::start(&PostgresOptions { durable: false, settings: Vec::new() })?);
         *shared = Arc::downgrade(&server);
         Ok(server)
     }
@@ -273,13 +268,8 @@ impl Postgres {
             r#"read -r line; kill -"${line:-QUIT}" $server; wait $server"#
         );
         let mut supervisor = self.unprivileged_command("sh");
-        supervisor
-            .args(["-c", script])
-            .arg(self.bin_dir.join("postgres"));
-        supervisor
-            .arg("-D")
-            .arg(self.data_dir())
-            .args(["-p", &self.port.to_string()]);
+        supervisor.args(["-c", script]).arg(self.bin_dir.join("postgres"));
+        supervisor.arg("-D").arg(self.data_dir()).args(["-p", &self.port.to_string()]);
         let stderr = log.try_clone().map_err(file_error(&self.log_path()))?;
         let mut supervisor = supervisor
             .current_dir(self.dir.path())
@@ -287,10 +277,7 @@ impl Postgres {
             .stdout(log)
             .stderr(stderr)
             .spawn()
-            .map_err(|source| PostgresError::Run {
-                program: "postgres".into(),
-                source,
-            })?;
+            .map_err(|source| PostgresError::Run { program: "postgres".into(), source })?;
         let stdin = supervisor.stdin.take();
         *running = Some(ServerProcess { supervisor, stdin });
         drop(running);
@@ -306,9 +293,8 @@ impl Postgres {
                 return Ok(());
             }
             let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-            let has_exited = running
-                .as_mut()
-                .is_some_and(|r| matches!(r.supervisor.try_wait(), Ok(Some(_))));
+            let has_exited =
+                running.as_mut().is_some_and(|r| matches!(r.supervisor.try_wait(), Ok(Some(_))));
             // The supervisor keeps running if the server cannot bind its port, so check the log
             // too.
             if has_exited || self.log().contains("could not bind") {
@@ -317,10 +303,7 @@ impl Postgres {
             drop(running);
             thread::sleep(POLL_INTERVAL);
         }
-        Err(PostgresError::NotReady {
-            port: self.port,
-            log: self.log(),
-        })
+        Err(PostgresError::NotReady { port: self.port, log: self.log() })
     }
 
     /// Shuts the server down cleanly. Open connections are closed, and the next start needs no
@@ -443,10 +426,7 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> PostgresError + use<> {
 }
 
 fn check_output(program: &str, output: io::Result<Output>) -> Result<String, PostgresError> {
-    let output = output.map_err(|source| PostgresError::Run {
-        program: program.into(),
-        source,
-    })?;
+    let output = output.map_err(|source| PostgresError::Run { program: program.into(), source })?;
     let stdout = String::from_utf8_lossy(&output.stdout);
     let text = stdout.trim_end();
     if output.status.success() {
@@ -479,19 +459,14 @@ fn find_binaries() -> Result<PathBuf, PostgresError> {
     let search_path = std::env::var_os("PATH").unwrap_or_default();
     dirs.extend(std::env::split_paths(&search_path));
     let has_all_binaries = |path: &&PathBuf| {
-        ["initdb", "postgres", "psql"]
-            .iter()
-            .all(|name| path.join(name).is_file())
+        ["initdb", "postgres", "psql"].iter().all(|name| path.join(name).is_file())
     };
-    dirs.iter()
-        .find(has_all_binaries)
-        .cloned()
-        .ok_or_else(|| PostgresError::NotInstalled {
-            searched: format!(
-                "/usr/lib/postgresql/*/bin, pg_config --bindir and PATH ({} directories)",
-                dirs.len()
-            ),
-        })
+    dirs.iter().find(has_all_binaries).cloned().ok_or_else(|| PostgresError::NotInstalled {
+        searched: format!(
+            "/usr/lib/postgresql/*/bin, pg_config --bindir and PATH ({} directories)",
+            dirs.len()
+        ),
+    })
 }
 
 /// Returns the account that should run the server, or `None` if this process is not root and can
@@ -507,18 +482,14 @@ fn unprivileged_account() -> Result<Option<Account>, PostgresError> {
         accounts.lines().find_map(|line| {
             let fields: Vec<&str> = line.split(':').collect();
             match fields[..] {
-                [name, _, user, group, ..] if name == account_name => Some(Account {
-                    user: user.parse().ok()?,
-                    group: group.parse().ok()?,
-                }),
+                [name, _, user, group, ..] if name == account_name => {
+                    Some(Account { user: user.parse().ok()?, group: group.parse().ok()? })
+                }
                 _ => None,
             }
         })
     };
-    find("postgres")
-        .or_else(|| find("nobody"))
-        .map(Some)
-        .ok_or(PostgresError::NoUnprivilegedUser)
+    find("postgres").or_else(|| find("nobody")).map(Some).ok_or(PostgresError::NoUnprivilegedUser)
 }
 
 #[cfg(test)]
@@ -530,9 +501,7 @@ mod tests {
         let server = Postgres::start(&PostgresOptions::default())
             .expect("the private PostgreSQL server starts");
         server.create_database("one").unwrap();
-        server
-            .psql("one", "CREATE TABLE t (x bigint); INSERT INTO t VALUES (7)")
-            .unwrap();
+        server.psql("one", "CREATE TABLE t (x bigint); INSERT INTO t VALUES (7)").unwrap();
         server.kill().unwrap();
         assert!(server.psql("one", "SELECT 1").is_err());
         server.ensure_running().unwrap();

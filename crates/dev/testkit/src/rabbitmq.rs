@@ -55,19 +55,11 @@ impl RabbitMq {
         let arguments = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes \
                          -keyout key.pem -out certificate.pem -subj /CN=broker";
         let mut openssl = Command::new("openssl");
-        let output = openssl
-            .args(arguments.split(' '))
-            .current_dir(&dir)
-            .output()?;
+        let output = openssl.args(arguments.split(' ')).current_dir(&dir).output()?;
         if !output.status.success() {
             return Err(io::Error::other(String::from_utf8_lossy(&output.stderr)));
         }
-        Ok(Self {
-            dir,
-            port,
-            tls_port,
-            supervisor: None,
-        })
+        Ok(Self { dir, port, tls_port, supervisor: None })
     }
 
     /// Returns the broker's certificate in PEM.

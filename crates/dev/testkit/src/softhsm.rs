@@ -26,10 +26,7 @@ pub const PIN: &str = "7294-pin";
 /// Returns the path of SoftHSM's PKCS#11 library, or `None` if it is not installed.
 #[must_use]
 pub fn library() -> Option<PathBuf> {
-    LIBRARY_PATHS
-        .into_iter()
-        .map(PathBuf::from)
-        .find(|path| path.exists())
+    LIBRARY_PATHS.into_iter().map(PathBuf::from).find(|path| path.exists())
 }
 
 /// Starts the calling test again in a child process that has one empty token with this label and

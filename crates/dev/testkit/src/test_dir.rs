@@ -33,10 +33,7 @@ impl TestDir {
     ///
     /// # Errors
     /// Returns an error if the system's temporary directory is not writable.
-    #[expect(
-        clippy::print_stdout,
-        reason = "the test runner captures only `print!`"
-    )]
+    #[expect(clippy::print_stdout, reason = "the test runner captures only `print!`")]
     pub fn new() -> io::Result<Self> {
         let dir = tempfile::Builder::new().prefix("quorate-").tempdir()?;
         // A test that is killed at its timeout runs no destructor. Its logs stay here.
@@ -45,11 +42,7 @@ impl TestDir {
         let test = std::env::var("NEXTEST_TEST_NAME")
             .unwrap_or_else(|_| thread.name().unwrap_or("unnamed").to_owned());
         let test = test.replace("::", ".");
-        Ok(Self {
-            dir,
-            test,
-            keep: false,
-        })
+        Ok(Self { dir, test, keep: false })
     }
 
     /// Sets whether the directory is kept even without a panic. A test that can fail by returning
@@ -82,8 +75,7 @@ impl AsRef<Path> for TestDir {
 impl Drop for TestDir {
     fn drop(&mut self) {
         save_logs(self.path(), &self.destination());
-        self.dir
-            .disable_cleanup(self.keep || std::thread::panicking());
+        self.dir.disable_cleanup(self.keep || std::thread::panicking());
     }
 }
 
@@ -104,10 +96,7 @@ pub fn create_log(path: &Path) -> io::Result<File> {
 
 /// Copies the log files below `from` to the same relative paths below `to`, and prints the end of
 /// each.
-#[expect(
-    clippy::print_stdout,
-    reason = "the test runner captures only `print!`"
-)]
+#[expect(clippy::print_stdout, reason = "the test runner captures only `print!`")]
 fn save_logs(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
         let (path, saved) = (entry.path(), to.join(entry.file_name()));

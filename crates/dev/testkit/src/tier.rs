@@ -47,10 +47,7 @@ pub fn scale<T>(default: T, full: T) -> T {
 /// # Panics
 /// Panics if `TEST_SEED` is not a number.
 #[must_use]
-#[expect(
-    clippy::print_stdout,
-    reason = "the test runner captures only `print!`"
-)]
+#[expect(clippy::print_stdout, reason = "the test runner captures only `print!`")]
 pub fn seed() -> u64 {
     static FRESH: OnceLock<u64> = OnceLock::new();
     // 48 bits, so that a caller can add a count or an offset without overflow.

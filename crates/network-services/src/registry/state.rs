@@ -90,9 +90,7 @@ impl SignerHistory {
             let roots = signers.trust().roots();
             doorman.expires_at() >= now
                 && !doorman.certificates().iter().any(|it| roots.contains(it))
-                && !signers
-                    .doormen()
-                    .any(|it| self.doormen.contains(&key_hash(it)))
+                && !signers.doormen().any(|it| self.doormen.contains(&key_hash(it)))
         });
         if is_foreign {
             return Err(Error::Invalid(
@@ -115,11 +113,7 @@ impl SignerHistory {
             self.doormen.retain(|key| held.contains(key));
         } else {
             let former = signers.doormen().map(Identity::path);
-            let old = before
-                .current
-                .iter()
-                .chain(former)
-                .map(CertificatePath::leaf);
+            let old = before.current.iter().chain(former).map(CertificatePath::leaf);
             let old = old.filter(|old| current.iter().all(|new| new.leaf() != *old));
             self.replaced.extend(old.map(|old| old.fingerprint()));
             (self.current, self.doormen) = (current.into(), held);
@@ -129,9 +123,7 @@ impl SignerHistory {
 
     /// Returns the doormen of `signers` that are not retired.
     pub(super) fn doormen<'a>(&self, signers: &'a Signers) -> impl Iterator<Item = &'a Identity> {
-        signers
-            .doormen()
-            .filter(|it| self.signs_crls(&key_hash(it)))
+        signers.doormen().filter(|it| self.signs_crls(&key_hash(it)))
     }
 
     pub(super) fn signs_crls(&self, doorman_key: &SecureHash) -> bool {

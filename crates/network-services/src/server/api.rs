@@ -81,10 +81,7 @@ type Shared = State<Arc<Api>>;
 type Result<T = Response> = std::result::Result<T, Error>;
 
 pub(super) fn router(registry: Arc<Registry>, metrics: &Metrics) -> Router {
-    let submissions = registry
-        .configuration()
-        .limits
-        .requests_per_minute_per_client;
+    let submissions = registry.configuration().limits.requests_per_minute_per_client;
     let api = Arc::new(Api {
         registry,
         reads: RateLimit::new(READS_PER_MINUTE, "reads"),
@@ -104,18 +101,12 @@ pub(super) fn router(registry: Arc<Registry>, metrics: &Metrics) -> Router {
         .route("/certificate", post(submit))
         .route("/certificate/{id}", get(decision))
         .route("/certificate-revocation-list/{ca}", get(crl))
-        .route(
-            "/certificate-revocation-request",
-            post((unsupported, NO_REVOCATION_REQUESTS)),
-        )
+        .route("/certificate-revocation-request", post((unsupported, NO_REVOCATION_REQUESTS)))
         .route("/network-map", get(map))
         .route("/network-map/publish", post(publish))
         .route("/network-map/ack-parameters", post(acknowledge))
         .route("/network-map/node-info/{hash}", get(node_info))
-        .route(
-            "/network-map/network-parameters/{hash}",
-            get(network_parameters),
-        )
+        .route("/network-map/network-parameters/{hash}", get(network_parameters))
         .route("/network-map/my-hostname", get(my_hostname))
         .route("/network-map/{uuid}", get((unsupported, NO_PRIVATE_MAPS)))
         .fallback((StatusCode::NOT_FOUND, "there is no such endpoint"))
@@ -155,14 +146,9 @@ async fn observe(
     let endpoint = path.map_or("other", MatchedPath::as_str).to_owned();
     let response = limit(&api, &peer, request, next).await.into_response();
     let status = response.status();
-    api.responses
-        .with_label_values(&[endpoint.as_str(), status.as_str()])
-        .inc();
+    api.responses.with_label_values(&[endpoint.as_str(), status.as_str()]).inc();
     if let Some(Failure(cause)) = response.extensions().get()
-        && api
-            .logged_failures
-            .count(&endpoint, api.registry.clock())
-            .is_ok()
+        && api.logged_failures.count(&endpoint, api.registry.clock()).is_ok()
     {
         tracing::warn!(endpoint, "a request failed: {cause}");
     }
@@ -219,17 +205,11 @@ async fn submit(
             ));
         }
     }
-    if headers
-        .get("private-network-map")
-        .is_some_and(|it| !it.is_empty())
-    {
+    if headers.get("private-network-map").is_some_and(|it| !it.is_empty()) {
         return Err(Error::Invalid(NO_PRIVATE_MAPS.into()));
     }
     let busy = "the doorman is busy with other certificate requests; try again later";
-    let _permit = api
-        .submitting
-        .try_acquire()
-        .map_err(|_| Error::Unavailable(busy.into()))?;
+    let _permit = api.submitting.try_acquire().map_err(|_| Error::Unavailable(busy.into()))?;
     doorman::submit(&api.registry, &csr, &client(origin).to_string()).await
 }
 
@@ -241,11 +221,9 @@ async fn decision(State(api): Shared, Path(id): Path<String>) -> Result {
             let interval = poll_after(interval.min(MAX_DECISION_POLL_INTERVAL));
             (StatusCode::NO_CONTENT, interval).into_response()
         }
-        Status::Approved(path) => (
-            [(header::CONTENT_TYPE, "application/zip")],
-            zip_chain(&path),
-        )
-            .into_response(),
+        Status::Approved(path) => {
+            ([(header::CONTENT_TYPE, "application/zip")], zip_chain(&path)).into_response()
+        }
         Status::Rejected(reason) => (StatusCode::UNAUTHORIZED, reason).into_response(),
         Status::Revoked(_) => {
             (StatusCode::UNAUTHORIZED, "the certificate is revoked").into_response()
@@ -265,11 +243,7 @@ async fn crl(State(api): Shared, Path(ca): Path<String>) -> Result {
                    operator has imported it";
     let crl = issuer.and_then(|issuer| published.crl_of(issuer));
     let der = crl.ok_or_else(|| Error::NotFound(missing.into()))?.der();
-    Ok((
-        [(header::CONTENT_TYPE, "application/pkix-crl")],
-        der.to_vec(),
-    )
-        .into_response())
+    Ok(([(header::CONTENT_TYPE, "application/pkix-crl")], der.to_vec()).into_response())
 }
 
 async fn map(State(api): Shared) -> Result {

@@ -39,20 +39,12 @@ pub(super) struct RateLimit<K> {
 
 impl<K: Clone + Eq + Hash + Display> RateLimit<K> {
     pub(super) fn new(per_minute: u64, what: &'static str) -> Self {
-        Self {
-            what,
-            per_minute,
-            window: Mutex::default(),
-        }
+        Self { what, per_minute, window: Mutex::default() }
     }
 
     /// Counts one request of `client`, and fails if it exceeds the limit.
     pub(super) fn count(&self, client: &K, clock: &Clock) -> Result<(), Error> {
-        let Self {
-            what,
-            per_minute,
-            window,
-        } = self;
+        let Self { what, per_minute, window } = self;
         let (minute, counts) = &mut *lock(window);
         let now = clock.monotonic().as_secs() / 60;
         if std::mem::replace(minute, now) != now {

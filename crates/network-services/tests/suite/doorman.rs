@@ -26,24 +26,17 @@ async fn racing_instances_give_a_name_to_one_key(database: Database) {
         pending.expect(204, "");
         assert_contains(&pending.head, "max-age=10");
         let name = name(organisation);
-        assert_refused(
-            approve(&a.registry, name.as_str(), false).await,
-            "2 requests are pending",
-        );
+        assert_refused(approve(&a.registry, name.as_str(), false).await, "2 requests are pending");
 
-        let outcomes = tokio::join!(
-            approve(&a.registry, &first, false),
-            approve(&b.registry, &second, false)
-        );
+        let outcomes =
+            tokio::join!(approve(&a.registry, &first, false), approve(&b.registry, &second, false));
         let (winner, loser) = match outcomes {
             (Ok(winner), Err(_)) => (winner, second),
             (Err(_), Ok(winner)) => (winner, first),
             outcomes => panic!("{outcomes:?}"),
         };
         a.decision(&loser).await.expect(401, "name is taken");
-        let path = doorman::certificates(&b.registry, name.as_str())
-            .await
-            .unwrap();
+        let path = doorman::certificates(&b.registry, name.as_str()).await.unwrap();
         assert_eq!(*path.public_key(), winner.key);
         validate_path(&path, &network.ca.trust(), network.now(), CertRole::NodeCa).unwrap();
     }
@@ -52,12 +45,7 @@ async fn racing_instances_give_a_name_to_one_key(database: Database) {
 async fn hostile_requests_are_refused(database: Database) {
     let network = Network::start(database, "").await;
     let (b, (member, _)) = (&network.b, network.join("Modern Oil").await);
-    let request = |name, role| {
-        Csr::create(name, None, role, &key())
-            .unwrap()
-            .der()
-            .to_vec()
-    };
+    let request = |name, role| Csr::create(name, None, role, &key()).unwrap().der().to_vec();
     let (mut forged, other) = (csr("Other", &key()), name("Other"));
     *forged.last_mut().unwrap() ^= 1;
     for (body, status, reason) in [
@@ -65,39 +53,17 @@ async fn hostile_requests_are_refused(database: Database) {
         (b"garbage".to_vec(), 400, "not a PKCS#10"),
         (vec![0; 70_000], 413, "exceeds 65536 bytes"),
         (request(&other, CertRole::DoormanCa), 400, "role doorman CA"),
-        (
-            request(&other, CertRole::NetworkMap),
-            400,
-            "role network map",
-        ),
-        (
-            request(&other, CertRole::LegalIdentity),
-            400,
-            "role legal identity",
-        ),
+        (request(&other, CertRole::NetworkMap), 400, "role network map"),
+        (request(&other, CertRole::LegalIdentity), 400, "role legal identity"),
         (csr("Modern Oil", &key()), 409, "is taken"),
-        (
-            request(member.name(), CertRole::ServiceIdentity),
-            409,
-            "is taken",
-        ),
-        (
-            request(network.ca.doorman().name(), CertRole::NodeCa),
-            409,
-            "network's own",
-        ),
-        (
-            request(network.ca.root_identity().name(), CertRole::NodeCa),
-            409,
-            "network's own",
-        ),
+        (request(member.name(), CertRole::ServiceIdentity), 409, "is taken"),
+        (request(network.ca.doorman().name(), CertRole::NodeCa), 409, "network's own"),
+        (request(network.ca.root_identity().name(), CertRole::NodeCa), 409, "network's own"),
         (csr("Other", member.key()), 409, "already certified"),
     ] {
         b.post("/certificate", &body).await.expect(status, reason);
     }
-    b.decision("%00")
-        .await
-        .expect(404, "no certificate request");
+    b.decision("%00").await.expect(404, "no certificate request");
     assert_eq!(doorman::list(&b.registry).await.unwrap().len(), 1);
 
     for organisation in ["Modern Oi|", "Modern O!l", "Modern Oil!", "Mođern Oil"] {
@@ -110,10 +76,7 @@ async fn hostile_requests_are_refused(database: Database) {
     assert_eq!(review.similar_names, [name("Modern Oil")]);
     assert_refused(approve(&b.registry, &id, false).await, "looks like");
     approve(&b.registry, &id, true).await.unwrap();
-    assert_refused(
-        reject(&b.registry, Selection::One(&id), "").await,
-        "is approved",
-    );
+    assert_refused(reject(&b.registry, Selection::One(&id), "").await, "is approved");
 }
 
 async fn flood_is_bounded_and_blocks_no_member(database: Database) {
@@ -124,9 +87,7 @@ async fn flood_is_bounded_and_blocks_no_member(database: Database) {
     let (member_ca, member) = network.join("Member").await;
     let submit = async |client: u8| {
         let instance = [a, b][usize::from(client % 2)];
-        instance
-            .send(client, "POST /certificate", "", &csr("Flood", &key()))
-            .await
+        instance.send(client, "POST /certificate", "", &csr("Flood", &key())).await
     };
     let first = submit(2).await.ok();
     submit(2).await.ok();
@@ -162,8 +123,5 @@ async fn flood_is_bounded_and_blocks_no_member(database: Database) {
     }
     b.decision(&renewal).await.ok();
     submit(2).await.ok();
-    assert_eq!(
-        reject(&a.registry, Selection::All, "").await.unwrap().len(),
-        1
-    );
+    assert_eq!(reject(&a.registry, Selection::All, "").await.unwrap().len(), 1);
 }

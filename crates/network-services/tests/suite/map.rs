@@ -53,12 +53,8 @@ async fn newest_node_info_wins_and_changes_are_limited(database: Database) {
     let fetch = async |hash| a.get(&format!("/network-map/node-info/{hash}")).await;
     let fetched = SignedNodeInfo::decode(&fetch(hashes[0]).await.body);
     assert_eq!(fetched.unwrap().hash(), hashes[0]);
-    fetch(node_info(&[&alice], 1).hash())
-        .await
-        .expect(404, "replaced");
-    a.publish(&network.legal_identity(&ca), 9)
-        .await
-        .expect(409, "higher serial");
+    fetch(node_info(&[&alice], 1).hash()).await.expect(404, "replaced");
+    a.publish(&network.legal_identity(&ca), 9).await.expect(409, "higher serial");
 
     // Replays change nothing and do not use up the member's limit.
     for _ in 0..21 {
@@ -70,9 +66,7 @@ async fn newest_node_info_wins_and_changes_are_limited(database: Database) {
     for serial in 11..30 {
         a.publish(&alice, serial).await;
     }
-    a.publish(&alice, 30)
-        .await
-        .expect(429, "new node infos per minute");
+    a.publish(&alice, 30).await.expect(429, "new node infos per minute");
     a.publish(&bob, 3).await.ok();
 }
 
@@ -94,11 +88,7 @@ fn forge(ca: &Identity, ca_key: &rcgen::KeyPair, common_name: Option<&str>) -> I
     let issuer = Issuer::from_ca_cert_der(ca.path().leaf().der(), ca_key).unwrap();
     let (key, mut ders) = (rcgen::KeyPair::generate().unwrap(), ca.path().to_ders());
     ders.insert(0, params.signed_by(&key, &issuer).unwrap().der().to_vec());
-    Identity::new(
-        signing_key(&key),
-        CertificatePath::from_ders(&ders).unwrap(),
-    )
-    .unwrap()
+    Identity::new(signing_key(&key), CertificatePath::from_ders(&ders).unwrap()).unwrap()
 }
 
 fn signing_key(key: &rcgen::KeyPair) -> SigningKey {
@@ -109,9 +99,7 @@ async fn member_cannot_claim_another_identity(database: Database) {
     let network = Network::start(database, "").await;
     let (b, path) = (&network.b, "/network-map/publish");
     let ca_key = rcgen::KeyPair::generate().unwrap();
-    let ca = b
-        .certify(&name("Mallory"), CertRole::NodeCa, signing_key(&ca_key))
-        .await;
+    let ca = b.certify(&name("Mallory"), CertRole::NodeCa, signing_key(&ca_key)).await;
     let victim = name("Mallory").with_common_name("Victim").unwrap();
     b.certify(&victim, CertRole::NodeCa, key()).await;
     let own = forge(&ca, &ca_key, None);
@@ -123,20 +111,12 @@ async fn member_cannot_claim_another_identity(database: Database) {
         b.post(path, &as_service).await.expect(403, common_name);
     }
 
-    let other_doorman = certify(
-        &network,
-        network.ca.root_identity(),
-        CertRole::DoormanCa,
-        "Other",
-    );
-    for (doorman, reason) in [
-        (&other_doorman, "has not certified"),
-        (new_ca().doorman(), "is not valid"),
-    ] {
+    let other_doorman = certify(&network, network.ca.root_identity(), CertRole::DoormanCa, "Other");
+    for (doorman, reason) in
+        [(&other_doorman, "has not certified"), (new_ca().doorman(), "is not valid")]
+    {
         let unlisted = certify(&network, doorman, CertRole::NodeCa, "Unlisted");
-        b.publish(&network.legal_identity(&unlisted), 1)
-            .await
-            .expect(403, reason);
+        b.publish(&network.legal_identity(&unlisted), 1).await.expect(403, reason);
     }
     let mut tampered = node_info(&[&own], 2).encode();
     *tampered.last_mut().unwrap() ^= 1;
@@ -150,9 +130,7 @@ async fn revocation_covers_all_certificates_and_racing_publications(database: Da
     let Network { a, b, .. } = &network;
     let ((ca, alice), _) = (network.join("Alice").await, network.join("Bob").await);
     network.time.advance(DAY);
-    let renewed = b
-        .certify(ca.name(), CertRole::NodeCa, ca.key().clone())
-        .await;
+    let renewed = b.certify(ca.name(), CertRole::NodeCa, ca.key().clone()).await;
     b.publish(&alice, 2).await.ok();
     let pending = b.submit("Alice", ca.key()).await.ok();
 
@@ -170,10 +148,7 @@ async fn revocation_covers_all_certificates_and_racing_publications(database: Da
     assert_eq!(served.body, trust.crls()[0].der());
     b.decision(&pending).await.expect(401, "revoked");
     b.submit("Alice", ca.key()).await.expect(403, "revoked");
-    assert_refused(
-        revoke(&b.registry, ca.name(), false).await,
-        "already revoked",
-    );
+    assert_refused(revoke(&b.registry, ca.name(), false).await, "already revoked");
 
     let id = b.submit("Alice", &key()).await.ok();
     for review in doorman::list(&b.registry).await.unwrap() {
@@ -192,9 +167,7 @@ async fn certificate_lost_in_a_restore_is_recorded_again(database: Database) {
     b.publish(&alice, 1).await.ok();
     b.submit("Alice", &key()).await.expect(409, "is taken");
     b.publish(&lost(), 2).await.expect(403, "is taken");
-    revoke(&network.a.registry, alice.name(), false)
-        .await
-        .unwrap();
+    revoke(&network.a.registry, alice.name(), false).await.unwrap();
     b.publish(&alice, 1).await.expect(403, "revoked");
 }
 
@@ -241,38 +214,23 @@ async fn proposal_takes_effect_on_the_flag_day(database: Database) {
     let network = Network::start(database, "").await;
     let (a, b) = (&network.a.registry, &network.b.registry);
     let ((ca, alice), (_, worker)) = (network.join("Alice").await, network.join("Worker").await);
-    let service = network
-        .a
-        .certify(&name("Notary"), CertRole::ServiceIdentity, key())
-        .await;
+    let service = network.a.certify(&name("Notary"), CertRole::ServiceIdentity, key()).await;
     let info = node_info(&[&worker, &service], 2);
-    network
-        .a
-        .post("/network-map/publish", &info.encode())
-        .await
-        .ok();
+    network.a.post("/network-map/publish", &info.encode()).await.ok();
     let propose =
         async |changes: &Changes| parameters::propose(a, changes, "", tomorrow(&network)).await;
     let acknowledge = async |hash: SecureHash, identity: &Identity| {
         let ack = SignedParametersAck::sign(hash, identity).unwrap().encode();
         network.b.post("/network-map/ack-parameters", &ack).await
     };
-    let add = |notary| Changes {
-        notaries: vec![(notary, false)],
-        ..Changes::default()
-    };
+    let add = |notary| Changes { notaries: vec![(notary, false)], ..Changes::default() };
     assert_refused(parameters::set(b, &Changes::default()).await, "already has");
     assert_refused(propose(&Changes::default()).await, "changes no parameter");
-    assert_refused(
-        propose(&add(Notary::Name(name("Unknown")))).await,
-        "not a certified",
-    );
+    assert_refused(propose(&add(Notary::Name(name("Unknown")))).await, "not a certified");
 
     let by_name = add(Notary::Name(name("Notary")));
-    let (first, second) = tokio::join!(
-        propose(&by_name),
-        parameters::propose(b, &by_name, "", tomorrow(&network))
-    );
+    let (first, second) =
+        tokio::join!(propose(&by_name), parameters::propose(b, &by_name, "", tomorrow(&network)));
     let cancelled = first.ok().xor(second.ok()).expect("one proposal wins");
     acknowledge(cancelled.hash(), &worker).await.ok();
     parameters::cancel(b).await.unwrap();
@@ -280,12 +238,8 @@ async fn proposal_takes_effect_on_the_flag_day(database: Database) {
     let proposed = propose(&add(Notary::NodeInfo(info))).await.unwrap();
     assert_eq!((cancelled.epoch, proposed.epoch), (2, 3));
     assert!(cancelled.is_notary(&service.party()) && proposed.is_notary(&service.party()));
-    acknowledge(cancelled.hash(), &worker)
-        .await
-        .expect(409, "neither proposed");
-    acknowledge(proposed.hash(), &network.legal_identity(&ca))
-        .await
-        .expect(403, "with this key");
+    acknowledge(cancelled.hash(), &worker).await.expect(409, "neither proposed");
+    acknowledge(proposed.hash(), &network.legal_identity(&ca)).await.expect(403, "with this key");
     acknowledge(proposed.hash(), &alice).await.ok();
     network.a.publish(&alice, 2).await.ok();
     assert_refused(parameters::flag_day(b).await, "until its deadline");
@@ -293,25 +247,16 @@ async fn proposal_takes_effect_on_the_flag_day(database: Database) {
     let initial = network.map().await.parameters;
     network.time.advance(DAY);
     let outcome = parameters::flag_day(b).await.unwrap();
-    assert_eq!(
-        [outcome.accepted_by, outcome.not_accepted_by],
-        [[name("Alice")], [name("Worker")]]
-    );
+    assert_eq!([outcome.accepted_by, outcome.not_accepted_by], [[name("Alice")], [name("Worker")]]);
     assert_eq!(network.map().await.parameters.hash(), proposed.hash());
     acknowledge(proposed.hash(), &worker).await.ok();
     let path = format!("/network-map/network-parameters/{}", initial.hash());
     assert_eq!(network.a.get(&path).await.body, initial.encode());
 
-    let mut remove = Changes {
-        distrusted_notaries: vec![name("Notary")],
-        ..Changes::default()
-    };
+    let mut remove = Changes { distrusted_notaries: vec![name("Notary")], ..Changes::default() };
     assert_refused(propose(&remove).await, "not a former notary");
     remove.removed_notaries = std::mem::take(&mut remove.distrusted_notaries);
-    assert_eq!(
-        propose(&remove).await.unwrap().former_notaries,
-        [service.party()].into()
-    );
+    assert_eq!(propose(&remove).await.unwrap().former_notaries, [service.party()].into());
     assert_refused(revoke(a, worker.name(), false).await, "provides a notary");
     revoke(a, service.name(), true).await.unwrap();
     assert_eq!(network.listed().await, ["Alice"]);
@@ -322,13 +267,8 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
     let (old, old_ca, ca) = (&network.b, &network.ca, new_ca());
     let ((alice_ca, alice), (_, bob)) = (network.join("Alice").await, network.join("Bob").await);
     network.join("Late").await;
-    let changes = Changes {
-        event_horizon_days: Some(40),
-        ..Changes::default()
-    };
-    parameters::propose(&old.registry, &changes, "", tomorrow(&network))
-        .await
-        .unwrap();
+    let changes = Changes { event_horizon_days: Some(40), ..Changes::default() };
+    parameters::propose(&old.registry, &changes, "", tomorrow(&network)).await.unwrap();
     let before = network.map().await;
     assert_refused(network.instance(signers_of(&ca)).await, "another root");
 
@@ -345,9 +285,7 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
     let both = TrustStore::new(vec![old_ca.root().clone(), ca.root().clone()]).unwrap();
     assert_eq!(network.poll(&both).await.node_infos.len(), 2);
     assert_refused(both.check_revocation(bob.path(), network.now()), "revoked");
-    let renewed = new
-        .certify(alice.name(), CertRole::NodeCa, alice_ca.key().clone())
-        .await;
+    let renewed = new.certify(alice.name(), CertRole::NodeCa, alice_ca.key().clone()).await;
     new.publish(&network.legal_identity(&renewed), 2).await.ok();
 
     // One instance retires the old doorman while the other still holds it.
@@ -363,20 +301,10 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
 
 async fn revoked_signers_do_not_replace_valid_ones(database: Database) {
     let network = Network::start(database, "").await;
-    let (root, time, registry) = (
-        network.ca.root_identity(),
-        network.now(),
-        &network.a.registry,
-    );
+    let (root, time, registry) = (network.ca.root_identity(), network.now(), &network.a.registry);
     let revoked = certify(&network, root, CertRole::NetworkMap, "Second");
     let serial = revoked.path().leaf().serial().clone();
-    let crl = Crl::issue(
-        root,
-        &[Revocation { serial, time }],
-        1,
-        time,
-        time.plus_days(1),
-    );
+    let crl = Crl::issue(root, &[Revocation { serial, time }], 1, time, time.plus_days(1));
     registry.import_crl(crl.unwrap().der()).await.unwrap();
     let signers = Signers::new(network.ca.doorman().clone(), Vec::new(), revoked);
     assert_refused(network.instance(signers.unwrap()).await, "was revoked");
@@ -388,19 +316,11 @@ async fn retired_doorman_keeps_its_crl_until_the_root_revokes_it(database: Datab
     let (ca, now) = (&network.ca, network.now());
     let ((_, alice), (_, bob)) = (network.join("Alice").await, network.join("Bob").await);
     network.join("Late").await;
-    revoke(&network.a.registry, alice.name(), false)
-        .await
-        .unwrap();
+    revoke(&network.a.registry, alice.name(), false).await.unwrap();
     let doorman = certify(&network, ca.root_identity(), CertRole::DoormanCa, "Second");
     let signers = Signers::new(doorman, Vec::new(), ca.network_map().clone());
     let new = network.instance(signers.unwrap()).await.unwrap();
-    assert_eq!(
-        revoke(&new.registry, bob.name(), false)
-            .await
-            .unwrap()
-            .without_crl,
-        1
-    );
+    assert_eq!(revoke(&new.registry, bob.name(), false).await.unwrap().without_crl, 1);
     new.publish(&bob, 2).await.expect(403, "has not certified");
     let trust = ca.trust();
     assert_eq!(network.poll(&trust).await.node_infos.len(), 1);

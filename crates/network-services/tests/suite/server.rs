@@ -25,17 +25,10 @@ async fn database_is_never_shared_with_a_node(database: Database) {
         Instance::start(&configuration, signers_of(&new_ca()), &Clock::system()).await
     };
     let migrate_node = async |settings| {
-        let options = database
-            .configure(settings)
-            .unwrap()
-            .database
-            .store_options();
+        let options = database.configure(settings).unwrap().database.store_options();
         migrate::execute(&Store::connect(options, Vec::new()).await.unwrap()).await
     };
-    assert_refused(
-        start("database.runMigration = false").await,
-        "quorate network migrate",
-    );
+    assert_refused(start("database.runMigration = false").await, "quorate network migrate");
     start("").await.unwrap();
     assert_refused(migrate_node("").await, "tables of the network services");
     migrate_node(other).await.unwrap();
@@ -47,10 +40,7 @@ async fn every_key_and_metric_is_documented() {
     let settings = "csrToken = a, keyStorePassword = b, operations.address = \":0\"";
     let network = Network::start(Database::sqlite(), settings).await;
     for setting in &network.configuration.findings.settings {
-        assert_contains(
-            include_str!("../../../../docs/reference/network-conf.md"),
-            &setting.key,
-        );
+        assert_contains(include_str!("../../../../docs/reference/network-conf.md"), &setting.key);
     }
     let instance = network.instance(signers_of(&network.ca)).await.unwrap();
     instance.get("/network-map").await.ok();
@@ -58,10 +48,7 @@ async fn every_key_and_metric_is_documented() {
         tokio::task::yield_now().await;
     }
     for family in instance.monitoring.metrics.gather() {
-        assert_contains(
-            include_str!("../../../../docs/reference/metrics.md"),
-            family.name(),
-        );
+        assert_contains(include_str!("../../../../docs/reference/metrics.md"), family.name());
     }
 }
 
@@ -87,25 +74,13 @@ async fn token_is_required_and_unsupported_features_say_so() {
         ("", 403, "csrToken"),
         ("X-CENM-Submission-Token: sesam\r\n", 403, "csrToken"),
         ("X-CENM-Submission-Token: sesame\r\n", 200, ""),
-        (
-            "X-CENM-Submission-Token: sesame\r\nPrivate-Network-Map: 1\r\n",
-            400,
-            "no private",
-        ),
+        ("X-CENM-Submission-Token: sesame\r\nPrivate-Network-Map: 1\r\n", 400, "no private"),
     ] {
-        a.send(1, "POST /certificate", headers, &csr)
-            .await
-            .expect(status, reason);
+        a.send(1, "POST /certificate", headers, &csr).await.expect(status, reason);
     }
-    a.get("/network-map/some-uuid")
-        .await
-        .expect(501, "no private");
-    a.post("/certificate-revocation-request", &[])
-        .await
-        .expect(501, "network revoke");
-    a.get("/certificate-revocation-list/tls")
-        .await
-        .expect(404, "no such CRL");
+    a.get("/network-map/some-uuid").await.expect(501, "no private");
+    a.post("/certificate-revocation-request", &[]).await.expect(501, "network revoke");
+    a.get("/certificate-revocation-list/tls").await.expect(404, "no such CRL");
 }
 
 #[tokio::test]
@@ -114,25 +89,16 @@ async fn https_uses_the_configured_certificate() {
     let generated = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let certificate = database.directory.path().join("tls.pem");
     std::fs::write(&certificate, generated.cert.pem()).unwrap();
-    std::fs::write(
-        certificate.with_extension("key"),
-        generated.signing_key.serialize_pem(),
-    )
-    .unwrap();
+    std::fs::write(certificate.with_extension("key"), generated.signing_key.serialize_pem())
+        .unwrap();
     let configuration = database.configure("ssl { certificatePath = tls.pem, keyPath = tls.key }");
-    let instance = Instance::start(
-        &configuration.unwrap(),
-        signers_of(&new_ca()),
-        &Clock::system(),
-    )
-    .await
-    .unwrap();
+    let instance =
+        Instance::start(&configuration.unwrap(), signers_of(&new_ca()), &Clock::system())
+            .await
+            .unwrap();
     let client = HttpClient::new(Duration::from_secs(30), Some(&certificate)).unwrap();
     let url = format!("https://{}/network-map/my-hostname", instance.address);
-    assert_eq!(
-        client.get(&url.parse().unwrap(), 100).await.unwrap(),
-        b"127.0.0.1"
-    );
+    assert_eq!(client.get(&url.parse().unwrap(), 100).await.unwrap(), b"127.0.0.1");
 }
 
 #[tokio::test]
@@ -147,9 +113,7 @@ async fn slow_clients_block_no_member() {
     };
     let slow = join_all((0..64).map(|_| stall(2))).await;
     for _ in 0..300 {
-        Reply::read(stall(2).await)
-            .await
-            .expect(429, "too many open connections");
+        Reply::read(stall(2).await).await.expect(429, "too many open connections");
     }
     network.b.submit("Alice", &key()).await.ok();
     for stream in slow {
@@ -179,25 +143,16 @@ async fn instances_survive_a_database_outage() {
     let wait_for = async |is_ready: bool| {
         let reached = async {
             while b.monitoring.readiness.report().ready != is_ready
-                || b.monitoring
-                    .health
-                    .run()
-                    .await
-                    .values()
-                    .any(|it| it.is_ok() != is_ready)
+                || b.monitoring.health.run().await.values().any(|it| it.is_ok() != is_ready)
             {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), reached)
-            .await
-            .unwrap();
+        tokio::time::timeout(Duration::from_secs(60), reached).await.unwrap();
     };
     network.join("Alice").await;
     postgres.kill().unwrap();
-    b.get("/network-map")
-        .await
-        .expect(503, "cannot use its database");
+    b.get("/network-map").await.expect(503, "cannot use its database");
     wait_for(false).await;
     // The map expires, so the instances are healthy again only once one of them has re-signed it.
     network.time.advance(DAY * 2);

@@ -79,10 +79,7 @@ impl Database {
     }
 
     pub(crate) fn postgres() -> Self {
-        let options = PostgresOptions {
-            durable: false,
-            settings: Vec::new(),
-        };
+        let options = PostgresOptions { durable: false, settings: Vec::new() };
         let server = Postgres::start(&options).unwrap();
         Self {
             url: server.create_database("network").unwrap(),
@@ -120,11 +117,7 @@ impl Reply {
         let end = bytes.windows(4).position(|it| it == b"\r\n\r\n").unwrap();
         let body = bytes.split_off(end + 4);
         let head = String::from_utf8(bytes).unwrap();
-        Self {
-            status: head[9..12].parse().unwrap(),
-            head,
-            body,
-        }
+        Self { status: head[9..12].parse().unwrap(), head, body }
     }
 
     /// Asserts the status and a part of the body, and returns the body.
@@ -165,12 +158,7 @@ impl Instance {
             Arc::new(Registry::with_signers(configuration, signers, clock.clone()).await?);
         let (tasks, monitoring) = (Tasks::new("test"), Monitoring::default());
         let address = server::start(registry.clone(), &tasks, monitoring.clone()).await?;
-        Ok(Self {
-            registry,
-            address,
-            monitoring,
-            tasks,
-        })
+        Ok(Self { registry, address, monitoring, tasks })
     }
 
     /// Connects from the address `127.0.0.<client>`.
@@ -239,29 +227,16 @@ impl Network {
     pub(crate) async fn start(database: Database, settings: &str) -> Self {
         let (configuration, ca) = (database.configure(settings).unwrap(), new_ca());
         let (clock, time) = Clock::manual(Clock::system().now_micros());
-        let start = async || {
-            Instance::start(&configuration, signers_of(&ca), &clock)
-                .await
-                .unwrap()
-        };
+        let start =
+            async || Instance::start(&configuration, signers_of(&ca), &clock).await.unwrap();
         // SQLite refuses a connection while another one creates the file.
         let (a, b) = match database.postgres {
             Some(_) => tokio::join!(start(), start()),
             None => (start().await, start().await),
         };
         b.get("/network-map").await.expect(503, "no parameters yet");
-        parameters::set(&a.registry, &Changes::default())
-            .await
-            .unwrap();
-        Self {
-            a,
-            b,
-            ca,
-            configuration,
-            clock,
-            time,
-            database,
-        }
+        parameters::set(&a.registry, &Changes::default()).await.unwrap();
+        Self { a, b, ca, configuration, clock, time, database }
     }
 
     pub(crate) async fn instance(&self, signers: Signers) -> Result<Instance, Error> {
@@ -279,10 +254,7 @@ impl Network {
 
     /// Registers a member and publishes its node info. Returns its node CA and its legal identity.
     pub(crate) async fn join(&self, organisation: &str) -> (Identity, Identity) {
-        let ca = self
-            .a
-            .certify(&name(organisation), CertRole::NodeCa, key())
-            .await;
+        let ca = self.a.certify(&name(organisation), CertRole::NodeCa, key()).await;
         let identity = self.legal_identity(&ca);
         self.a.publish(&identity, 1).await.ok();
         (ca, identity)

@@ -118,11 +118,7 @@ impl Compiler {
         cargo
             .args(["--target", TARGET, "--profile=qapp"])
             .args(PROFILE.map(|setting| format!("--config=profile.qapp.{setting}")))
-            .args(
-                self.features
-                    .iter()
-                    .map(|name| format!("--features={name}")),
-            )
+            .args(self.features.iter().map(|name| format!("--features={name}")))
             .args(["--message-format=json-render-diagnostics", "--"])
             .arg(format!("-Clink-arg=-zstack-size={STACK_BYTES}"))
             .arg(match kind {
@@ -130,10 +126,7 @@ impl Compiler {
                 ModuleKind::Flow => "--cfg=quorate_module=\"flow\"",
             })
             .env("CARGO_INCREMENTAL", "0")
-            .env(
-                "CARGO_ENCODED_RUSTFLAGS",
-                self.remap_flags(&target_directory)?,
-            );
+            .env("CARGO_ENCODED_RUSTFLAGS", self.remap_flags(&target_directory)?);
         read_module(&output(&mut cargo)?)
     }
 
@@ -142,9 +135,7 @@ impl Compiler {
     fn remap_flags(&self, target_directory: &Path) -> Result<String, CompileError> {
         let sysroot = PathBuf::from(output(&mut self.command("rustc", &["--print=sysroot"]))?);
         let version = output(&mut self.command("rustc", &["-vV"]))?;
-        let commit = version
-            .lines()
-            .find_map(|line| line.strip_prefix("commit-hash: "));
+        let commit = version.lines().find_map(|line| line.strip_prefix("commit-hash: "));
         let cargo_home = match env::var_os("CARGO_HOME") {
             Some(home) => PathBuf::from(home),
             None => env::home_dir().unwrap_or_default().join(".cargo"),
@@ -179,12 +170,9 @@ impl Compiler {
 
 /// Reads the module that cargo's JSON `messages` name last.
 fn read_module(messages: &str) -> Result<CompiledModule, CompileError> {
-    let artifacts = messages
-        .lines()
-        .filter_map(|line| serde_json::from_str(line).ok());
-    let local: Vec<Artifact> = artifacts
-        .filter(|artifact: &Artifact| artifact.package_id.starts_with("path+"))
-        .collect();
+    let artifacts = messages.lines().filter_map(|line| serde_json::from_str(line).ok());
+    let local: Vec<Artifact> =
+        artifacts.filter(|artifact: &Artifact| artifact.package_id.starts_with("path+")).collect();
     let file = local
         .iter()
         .flat_map(|artifact| &artifact.filenames)
@@ -207,9 +195,9 @@ fn lock(directory: &Path) -> io::Result<File> {
 fn output(command: &mut Command) -> Result<String, CompileError> {
     let program = command.get_program().to_owned();
     match command.stderr(Stdio::inherit()).output() {
-        Ok(output) if output.status.success() => Ok(String::from_utf8_lossy(&output.stdout)
-            .trim_end()
-            .to_owned()),
+        Ok(output) if output.status.success() => {
+            Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
+        }
         Ok(_) => Err(CompileError::Failed(program)),
         Err(error) => Err(CompileError::Start(program, error)),
     }

@@ -83,10 +83,7 @@ impl TestLedger {
     pub fn state(&self, label: &str) -> StateAndRef {
         match self.labels.get(label) {
             Some(reference) => StateAndRef::new(self.states[reference].clone(), *reference),
-            None => panic!(
-                "{label:?} is not one of the labels {:?}",
-                self.labels.keys()
-            ),
+            None => panic!("{label:?} is not one of the labels {:?}", self.labels.keys()),
         }
     }
 
@@ -219,10 +216,7 @@ impl TestTransaction<'_> {
             panic!("expected an error with {text:?}, but the transaction is valid");
         };
         let error = error_chain(&*error);
-        assert!(
-            error.contains(text),
-            "expected an error with {text:?}, but got: {error}"
-        );
+        assert!(error.contains(text), "expected an error with {text:?}, but got: {error}");
         Checked(())
     }
 }

@@ -403,10 +403,7 @@ impl MockNetwork {
         let notaries = || self.notaries.iter().map(|notary| notary.identity.clone());
         let parties = self.nodes.keys().map(|name| party(name)).chain(notaries());
         let parties = BTreeMap::from_iter(parties.map(|party| (party.name.clone(), party)));
-        let info = |identity| NotaryInfo {
-            identity,
-            validating: false,
-        };
+        let info = |identity| NotaryInfo { identity, validating: false };
         for node in self.nodes.values_mut() {
             node.edit_view(|view| {
                 view.parties = parties.clone();
@@ -422,16 +419,10 @@ impl MockNetwork {
             class: flow.to_owned(),
             arguments: arguments.to_owned(),
             client_id: None,
-            origin: Origin::Rpc {
-                user: "test".to_owned(),
-            },
+            origin: Origin::Rpc { user: "test".to_owned() },
             started_at: env.now(),
         };
-        FlowHandle {
-            node: name.to_owned(),
-            id: node.start(start, env),
-            output: PhantomData,
-        }
+        FlowHandle { node: name.to_owned(), id: node.start(start, env), output: PhantomData }
     }
 
     #[track_caller]

@@ -115,10 +115,7 @@ struct Request {
 impl MockNode {
     /// Returns the unconsumed vault states of type `S`, oldest first.
     pub fn states<S: ContractState>(&self) -> Vec<S> {
-        let states = self
-            .unconsumed()
-            .into_iter()
-            .filter(|it| it.state.is::<S>());
+        let states = self.unconsumed().into_iter().filter(|it| it.state.is::<S>());
         let values: Result<_, _> = states.map(|state| state.read()).collect();
         values.unwrap_or_else(|error| panic!("{}", error_chain(&error)))
     }
@@ -236,10 +233,7 @@ impl MockNode {
     #[track_caller]
     pub(crate) fn configure(&mut self, name: &str, settings: Value) {
         let Some(app) = self.app(name) else {
-            panic!(
-                "the application {name} is not installed on {}",
-                self.view.me
-            );
+            panic!("the application {name} is not installed on {}", self.view.me);
         };
         if let Err(error) = app.check_settings(&settings) {
             panic!("the application {name} rejects its settings: {error}");
@@ -264,10 +258,7 @@ impl MockNode {
     }
 
     fn replace_process(&mut self, env: &mut Environment) {
-        let owner = Owner {
-            instance: self.view.me.name.to_string(),
-            generation: 1,
-        };
+        let owner = Owner { instance: self.view.me.name.to_string(), generation: 1 };
         let (registry, view) = (Arc::clone(&self.registry), Arc::clone(&self.view));
         let (limits, retries) = (Limits::default(), RetryPolicy::default());
         let flows = self.store.flows.keys();
@@ -305,15 +296,7 @@ impl MockNode {
         }
         let flow = FlowId::from_bytes(u128::from(env.next_number()).to_be_bytes());
         let (trace, seed) = (None, env.seed());
-        self.handle(
-            Event::Start {
-                flow,
-                start,
-                trace,
-                seed,
-            },
-            env,
-        );
+        self.handle(Event::Start { flow, start, trace, seed }, env);
         flow
     }
 
@@ -365,19 +348,13 @@ impl MockNode {
             let process = self.process();
             let event = match process.actions.pop_front() {
                 Some(action) => self.perform(action, env),
-                None => match process
-                    .events
-                    .pop_front()
-                    .or_else(|| self.serve_waiting(env))
-                {
+                None => match process.events.pop_front().or_else(|| self.serve_waiting(env)) {
                     None => return,
                     event => event,
                 },
             };
             if let Some(event) = event {
-                let Process {
-                    machine, actions, ..
-                } = self.process();
+                let Process { machine, actions, .. } = self.process();
                 actions.extend(machine.handle(env.now(), event));
             }
         }
@@ -393,52 +370,30 @@ impl MockNode {
                 env.send(reply.map(|reply| *reply));
                 None
             }
-            Action::EndSessions {
-                inbox, messages, ..
-            } => {
+            Action::EndSessions { inbox, messages, .. } => {
                 self.store.inbox.remove(&inbox);
                 env.send(messages);
                 None
             }
-            Action::Execute {
-                flow,
-                sequence,
-                request: body,
-            } => {
+            Action::Execute { flow, sequence, request: body } => {
                 let deadline = env.now() + SOFT_LOCK_TIMEOUT;
-                self.execute(
-                    Request {
-                        flow,
-                        sequence,
-                        body,
-                        deadline,
-                    },
-                    env,
-                )
+                self.execute(Request { flow, sequence, body, deadline }, env)
             }
             Action::Load { flow } => Some(self.load(flow, env)),
             Action::Fetch { flow, inbox } => {
                 let message = self.store.inbox.get(&inbox).cloned().map(Box::new);
                 let result = message.ok_or_else(|| "the message is not in the inbox".into());
-                Some(Event::Fetched {
-                    flow,
-                    inbox,
-                    result,
-                })
+                Some(Event::Fetched { flow, inbox, result })
             }
         }
     }
 
     fn load(&self, flow: FlowId, env: &mut Environment) -> Event {
         match self.store.flows.get(&flow) {
-            Some(checkpoint) => Event::Restore {
-                checkpoint: Box::new(checkpoint.clone()),
-                seed: env.seed(),
-            },
-            None => Event::NotRestored {
-                flow,
-                reason: "the flow has finished".to_owned(),
-            },
+            Some(checkpoint) => {
+                Event::Restore { checkpoint: Box::new(checkpoint.clone()), seed: env.seed() }
+            }
+            None => Event::NotRestored { flow, reason: "the flow has finished".to_owned() },
         }
     }
 
@@ -493,11 +448,7 @@ impl MockNode {
             process.waiting.push(request);
             return None;
         }
-        Some(Event::HostResult {
-            flow,
-            sequence,
-            result,
-        })
+        Some(Event::HostResult { flow, sequence, result })
     }
 
     /// Answers the first waiting selection that can now be decided.
@@ -516,11 +467,7 @@ impl MockNode {
                 Origin::Peer { .. } => "the responder of ",
                 _ => "",
             };
-            let state = match (
-                &flow.hospital_reason,
-                &flow.transient_failure,
-                &flow.waiting_for,
-            ) {
+            let state = match (&flow.hospital_reason, &flow.transient_failure, &flow.waiting_for) {
                 (Some(reason), ..) => format!("is in the flow hospital: {reason}"),
                 (_, Some(failure), _) => format!("will retry after an error: {}", failure.reason),
                 (.., Some(event)) => format!("is waiting for {event}"),

@@ -20,11 +20,7 @@ pub(crate) struct Notary {
 
 impl Notary {
     pub(crate) fn new(organisation: &str) -> Self {
-        Self {
-            identity: party(organisation),
-            spent: BTreeMap::new(),
-            signed: BTreeSet::new(),
-        }
+        Self { identity: party(organisation), spent: BTreeMap::new(), signed: BTreeSet::new() }
     }
 
     pub(crate) fn spent(&self) -> impl Iterator<Item = StateRef> {

@@ -104,12 +104,7 @@ impl Vault {
                 parts.iter().try_for_each(|part| self.check_columns(part))
             }
             Criteria::Not(part) => self.check_columns(part),
-            Criteria::Column {
-                schema,
-                column,
-                op,
-                value,
-            } => {
+            Criteria::Column { schema, column, op, value } => {
                 let declared = self.kind(schema, column)?;
                 if value.kind().is_some_and(|kind| kind != declared) {
                     let (column, op) = (column.clone(), *op);
@@ -189,12 +184,7 @@ impl Entry {
                 SoftLockFilter::LockedBy(id) => self.locked_by() == Some(id),
                 SoftLockFilter::UnlockedOr(id) => self.locked_by().is_none_or(|it| it == id),
             },
-            Criteria::Column {
-                schema,
-                column,
-                op,
-                value,
-            } => {
+            Criteria::Column { schema, column, op, value } => {
                 let stored = self.column(schema, column);
                 stored.is_some_and(|stored| compare(stored, *op, value))
             }

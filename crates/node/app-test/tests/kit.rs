@@ -95,10 +95,7 @@ impl App for Coins {
 
 fn coin() -> TransactionState {
     TransactionState {
-        contract: ContractRef {
-            name: "test.Coin".to_owned(),
-            code: Coins(1).code(),
-        },
+        contract: ContractRef { name: "test.Coin".to_owned(), code: Coins(1).code() },
         state_type: "test.Coin.State".to_owned(),
         data: Vec::new(),
         participants: vec![party("Alice").owning_key, party("Bob").owning_key],
@@ -180,8 +177,7 @@ impl Responder for Script {
 fn network() -> MockNetwork {
     let mut net = MockNetwork::new(Arc::new(Coins(1)), &["Alice", "Bob"]);
     net.upload_attachment("Alice", TERMS);
-    net.run("Alice", Script::IssueBefore(net.now() + SECOND))
-        .unwrap();
+    net.run("Alice", Script::IssueBefore(net.now() + SECOND)).unwrap();
     net
 }
 
@@ -221,12 +217,8 @@ fn unfinished_flows_are_explained() {
 fn mistakes_in_tests_are_explained() {
     let mut net = network();
     assert_panics("no node \"Eve\"", || net.run("Eve", Script::Echo));
-    assert_panics("invalid arguments", || {
-        net.run_by_name("Bob", Script::NAME, json!(1))
-    });
-    assert_panics("has no settings", || {
-        net.configure("Bob", "test", json!({}))
-    });
+    assert_panics("invalid arguments", || net.run_by_name("Bob", Script::NAME, json!(1)));
+    assert_panics("has no settings", || net.configure("Bob", "test", json!({})));
     assert_panics("does not hold", || net.run_until(|_| false));
 }
 
@@ -252,10 +244,7 @@ fn lost_step_repeats_its_side_effect_with_the_same_key() {
     net.crash_before_every_commit();
     net.run("Alice", Script::Echo).unwrap();
     let keys = Vec::from_iter(keys.try_iter());
-    assert!(
-        matches!(&keys[..], [a, b, c] if a != b && b == c),
-        "{keys:?}"
-    );
+    assert!(matches!(&keys[..], [a, b, c] if a != b && b == c), "{keys:?}");
 }
 
 #[test]
@@ -337,12 +326,7 @@ fn ledger_assertions_can_fail() {
     assert_panics("labels [\"coin\"]", || ledger.state("note"));
 
     let tx = ledger.transaction().command("test.Exit", ["Alice"]);
-    tx.input("coin")
-        .tweak(|tx| tx.fails_with("a contract panicked"))
-        .attachment(TERMS)
-        .verifies();
+    tx.input("coin").tweak(|tx| tx.fails_with("a contract panicked")).attachment(TERMS).verifies();
     let tx = ledger.transaction().command("test.Issue", ["Alice"]);
-    tx.raw_output("next", coin())
-        .reference("coin")
-        .fails_with("double spend");
+    tx.raw_output("next", coin()).reference("coin").fails_with("double spend");
 }

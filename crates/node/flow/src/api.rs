@@ -81,9 +81,7 @@ impl Context {
         })?;
         let json = self.side_effect_json(name, arguments).await?;
         serde_json::from_str(&json).map_err(|e| {
-            FlowError::internal(format!(
-                "cannot deserialise the result of side effect {name}: {e}"
-            ))
+            FlowError::internal(format!("cannot deserialise the result of side effect {name}: {e}"))
         })
     }
 }

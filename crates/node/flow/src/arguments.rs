@@ -20,12 +20,10 @@ pub(crate) fn legal_name_fields<F: DeserializeOwned>() -> Vec<&'static str> {
     };
     let name_error = name_error.to_string();
     let is_name = |field: &&str| {
-        [json!(INVALID_NAME), json!([INVALID_NAME])]
-            .into_iter()
-            .any(|value| {
-                serde_json::from_value::<F>(json!({ (*field): value }))
-                    .is_err_and(|error| error.to_string() == name_error)
-            })
+        [json!(INVALID_NAME), json!([INVALID_NAME])].into_iter().any(|value| {
+            serde_json::from_value::<F>(json!({ (*field): value }))
+                .is_err_and(|error| error.to_string() == name_error)
+        })
     };
     field_names::<F>().iter().copied().filter(is_name).collect()
 }
@@ -77,9 +75,7 @@ impl<'de> Deserializer<'de> for FieldNames<'_> {
     type Error = value::Error;
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Self::Error> {
-        Err(value::Error::custom(
-            "this deserialiser only captures field names",
-        ))
+        Err(value::Error::custom("this deserialiser only captures field names"))
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -132,10 +128,7 @@ mod tests {
 
     #[test]
     fn legal_name_fields_are_detected_by_type() {
-        assert_eq!(
-            legal_name_fields::<Invite>(),
-            ["hostName", "notary", "guests"]
-        );
+        assert_eq!(legal_name_fields::<Invite>(), ["hostName", "notary", "guests"]);
         assert!(legal_name_fields::<NoArguments>().is_empty());
     }
 }

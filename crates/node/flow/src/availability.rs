@@ -40,11 +40,7 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     pub(crate) fn new(notary: X500Name, requested: Duration, earlier_refusals: u32) -> Self {
-        Self {
-            notary,
-            requested: requested.min(MAX_BACKOFF),
-            earlier_refusals,
-        }
+        Self { notary, requested: requested.min(MAX_BACKOFF), earlier_refusals }
     }
 
     /// Returns the delay that the notary has requested, which is the shortest possible wait.

@@ -103,10 +103,7 @@ impl Context {
 
     /// Opens a session with `peer`, which runs the responder registered for the flow named `flow`.
     pub async fn session_for(&self, peer: &X500Name, flow: &str) -> Result<Session, FlowError> {
-        let request = Request::OpenSession {
-            peer: peer.clone(),
-            flow: flow.to_owned(),
-        };
+        let request = Request::OpenSession { peer: peer.clone(), flow: flow.to_owned() };
         let reply = self.operation(request).await?;
         let id = expect_reply!(reply, Reply::Session, "a session")?;
         // If the peer is a service, the session is with one of the service's nodes.
@@ -221,16 +218,9 @@ impl Context {
         };
         let recordings = transactions
             .into_iter()
-            .map(|transaction| Recording {
-                transaction,
-                states,
-                finality,
-            })
+            .map(|transaction| Recording { transaction, states, finality })
             .collect();
-        let request = Request::Record {
-            recordings,
-            attachments,
-        };
+        let request = Request::Record { recordings, attachments };
         self.perform(request).await
     }
 
@@ -306,11 +296,7 @@ impl Context {
         invalid: Option<String>,
     ) -> Result<NotarisationResponse, FlowError> {
         let message = Box::new(message);
-        let request = HostRequest::Notarise {
-            requester,
-            message,
-            invalid,
-        };
+        let request = HostRequest::Notarise { requester, message, invalid };
         let reply = self.host_request(request).await?;
         expect_reply!(reply, Reply::NotaryAnswer, "a notarisation response")
     }
@@ -323,8 +309,7 @@ impl Context {
         dependencies: Vec<SignedTransaction>,
         signatures: SignaturePolicy,
     ) -> Result<(), FlowError> {
-        self.verify_with_staged(None, Vec::new(), transaction, dependencies, signatures)
-            .await
+        self.verify_with_staged(None, Vec::new(), transaction, dependencies, signatures).await
     }
 
     /// Like [`Self::verify_with`], with `staged` parents that are verified but not recorded yet.
@@ -391,8 +376,7 @@ impl Context {
         &self,
         states: Vec<(StateRef, TxId)>,
     ) -> Result<(), FlowError> {
-        self.perform(Request::Host(HostRequest::MarkConsumed { states }))
-            .await
+        self.perform(Request::Host(HostRequest::MarkConsumed { states })).await
     }
 
     /// Loads output states of stored transactions. Returns an error if any reference is unknown.
@@ -422,11 +406,7 @@ impl Context {
         target: LockTarget,
         max_states: u32,
     ) -> Result<Vec<StateAndRef>, FlowError> {
-        let request = HostRequest::Lock(LockQuery {
-            criteria,
-            target,
-            max_states,
-        });
+        let request = HostRequest::Lock(LockQuery { criteria, target, max_states });
         let reply = self.host_request(request).await?;
         expect_reply!(reply, Reply::States, "states")
     }
@@ -446,8 +426,7 @@ impl Context {
     /// Makes the soft lock requests of all flows select these states only if no others
     /// suffice. This is a hint: the node keeps a limited number of them, until it restarts.
     pub async fn avoid_states(&self, refs: Vec<StateRef>) -> Result<(), FlowError> {
-        self.perform(Request::Host(HostRequest::AvoidStates { refs }))
-            .await
+        self.perform(Request::Host(HostRequest::AvoidStates { refs })).await
     }
 
     /// Returns the IDs in `ids` of the attachments that are neither in the store nor already
@@ -484,8 +463,7 @@ impl Context {
 
     /// Stores an attachment permanently, whether or not a transaction references it.
     pub async fn store_attachment(&self, data: Vec<u8>) -> Result<(), FlowError> {
-        self.perform(Request::Host(HostRequest::StoreAttachment { data }))
-            .await
+        self.perform(Request::Host(HostRequest::StoreAttachment { data })).await
     }
 
     pub(crate) async fn side_effect_json(
@@ -501,13 +479,7 @@ impl Context {
 
     /// Creates a [`Session`] handle for an existing session of this flow.
     pub(crate) fn attach_session(&self, id: SessionId, peer: X500Name) -> Session {
-        Session {
-            ctx: self.clone(),
-            id,
-            peer,
-            service: None,
-            timeout: None,
-        }
+        Session { ctx: self.clone(), id, peer, service: None, timeout: None }
     }
 
     async fn host_request(&self, request: HostRequest) -> Result<Reply, FlowError> {
@@ -599,10 +571,7 @@ impl Session {
     /// after `timeout`. Use it while holding soft locks, so that a silent peer cannot keep them.
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
-        Self {
-            timeout: Some(timeout),
-            ..self.clone()
-        }
+        Self { timeout: Some(timeout), ..self.clone() }
     }
 
     /// Waits for the next message from the peer and returns its raw bytes.
@@ -639,11 +608,7 @@ impl Session {
         timeout: Option<Duration>,
         failover: Option<FailoverWait>,
     ) -> Result<Vec<u8>, FlowError> {
-        let request = Request::Receive {
-            session: self.id,
-            timeout,
-            failover,
-        };
+        let request = Request::Receive { session: self.id, timeout, failover };
         let reply = self.ctx.operation(request).await?;
         expect_reply!(reply, Reply::Payload, "a payload")
     }

@@ -34,10 +34,7 @@ impl Commitments {
             let matching = stages.iter().filter(|(_, stage)| **stage == wanted);
             matching.map(|(id, _)| *id).collect()
         };
-        Self {
-            in_doubt: at(Stage::InDoubt),
-            finalised: at(Stage::Final),
-        }
+        Self { in_doubt: at(Stage::InDoubt), finalised: at(Stage::Final) }
     }
 
     /// Returns true if no transaction is in doubt or final.

@@ -142,9 +142,7 @@ impl FlowError {
 
     /// Creates an error for an item, described by `what`, that this node does not know.
     pub fn unknown(what: impl std::fmt::Display) -> Self {
-        Self::Unknown {
-            what: what.to_string(),
-        }
+        Self::Unknown { what: what.to_string() }
     }
 
     /// Returns the text that `peer` receives when the local flow `flow` fails with this error.
@@ -211,16 +209,10 @@ mod tests {
     #[test]
     fn insufficient_message_distinguishes_shortfall_from_fragmentation() {
         let text = |wanted, available| FlowError::Insufficient { wanted, available }.to_string();
-        assert_eq!(
-            text(5, 3),
-            "insufficient balance in the vault: 5 requested, 3 available"
-        );
+        assert_eq!(text(5, 3), "insufficient balance in the vault: 5 requested, 3 available");
         for available in [5, 6] {
             let text = text(5, available);
-            assert!(
-                text.contains("more states than one transaction can consume"),
-                "{text}"
-            );
+            assert!(text.contains("more states than one transaction can consume"), "{text}");
         }
     }
 }

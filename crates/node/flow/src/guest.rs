@@ -71,9 +71,7 @@ fn describe(app: &impl App, registry: &FlowRegistry) -> Description {
     Description {
         name: app.name().to_owned(),
         version: app.version(),
-        flows: flows
-            .map(|(name, startable)| (name.to_owned(), startable))
-            .collect(),
+        flows: flows.map(|(name, startable)| (name.to_owned(), startable)).collect(),
         responders: registry.responders().map(str::to_owned).collect(),
         side_effects: side_effects.map(|(name, _)| name.to_owned()).collect(),
         schemas: serde_json::to_string(&schemas).expect("plain data always serialises to JSON"),
@@ -81,10 +79,7 @@ fn describe(app: &impl App, registry: &FlowRegistry) -> Description {
 }
 
 fn create(registry: &FlowRegistry, mut start: Start) -> FlowFuture {
-    let handle = SessionHandle {
-        index: 0,
-        timeout: None,
-    };
+    let handle = SessionHandle { index: 0, timeout: None };
     let input = match start.initiator.take() {
         Some(peer) => FlowInput::Session(Session { handle, peer }),
         None => FlowInput::Arguments(std::mem::take(&mut start.arguments)),
@@ -98,14 +93,11 @@ fn create(registry: &FlowRegistry, mut start: Start) -> FlowFuture {
 
 /// Runs the flow until its next call, and returns the encoded [`Step`].
 fn advance(mut flow: FlowFuture) -> Vec<u8> {
-    let call = match flow
-        .as_mut()
-        .poll(&mut task::Context::from_waker(Waker::noop()))
-    {
+    let call = match flow.as_mut().poll(&mut task::Context::from_waker(Waker::noop())) {
         Poll::Ready(result) => Call::Finish(result.map_err(Json)),
-        Poll::Pending => CALL
-            .take()
-            .expect("the flow awaited something that is not a flow operation"),
+        Poll::Pending => {
+            CALL.take().expect("the flow awaited something that is not a flow operation")
+        }
     };
     FLOW.set(Some(flow));
     let progress = PROGRESS.take();

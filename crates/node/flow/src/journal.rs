@@ -216,10 +216,7 @@ impl HostRequest {
     /// in which case the flow may have to checkpoint first. [`Self::Ancestors`] is exempt, because
     /// it carries the flow's uncommitted transactions.
     pub(crate) fn reads_store(&self) -> bool {
-        !matches!(
-            self,
-            Self::Sign { .. } | Self::SignNotarisation { .. } | Self::Ancestors(_)
-        )
+        !matches!(self, Self::Sign { .. } | Self::SignNotarisation { .. } | Self::Ancestors(_))
     }
 
     /// Returns true if this request to the node has an effect whose idempotency key is the flow ID
@@ -228,10 +225,7 @@ impl HostRequest {
     /// The flow and all its earlier inputs (entropy, time and messages) must be durable first, so
     /// that a retry with the same key makes the same request.
     pub(crate) fn has_side_effect(&self) -> bool {
-        matches!(
-            self,
-            Self::SideEffect { .. } | Self::Lock(_) | Self::Select(_)
-        )
+        matches!(self, Self::SideEffect { .. } | Self::Lock(_) | Self::Select(_))
     }
 }
 
@@ -413,9 +407,7 @@ impl Request {
         match self {
             Self::OpenSession { peer, flow } => fingerprint.text(peer).text(flow),
             Self::Send { session, payload } => fingerprint.bytes(session.as_bytes()).bytes(payload),
-            Self::Receive {
-                session, timeout, ..
-            } => {
+            Self::Receive { session, timeout, .. } => {
                 fingerprint.bytes(session.as_bytes());
                 match timeout {
                     None => fingerprint.text("for ever"),
@@ -465,15 +457,10 @@ impl HostRequest {
         match self {
             Self::Sign { id, by } => fingerprint.text(id).texts(by),
             Self::SignNotarisation { request } => fingerprint.bytes(&request.encode()),
-            Self::Notarise {
-                requester, message, ..
-            } => fingerprint.text(&requester.name).bytes(&message.encode()),
-            Self::Verify {
-                transaction,
-                dependencies,
-                signatures,
-                ..
-            } => {
+            Self::Notarise { requester, message, .. } => {
+                fingerprint.text(&requester.name).bytes(&message.encode())
+            }
+            Self::Verify { transaction, dependencies, signatures, .. } => {
                 fingerprint.text(transaction.id());
                 fingerprint.texts(dependencies.iter().map(SignedTransaction::id));
                 match signatures {
@@ -498,15 +485,9 @@ impl HostRequest {
             Self::Lock(query) => {
                 fingerprint.json(&query.criteria).text(query.max_states);
                 match &query.target {
-                    LockTarget::Sum {
-                        schema,
-                        column,
-                        at_least,
-                    } => fingerprint
-                        .text("sum")
-                        .text(schema)
-                        .text(column)
-                        .text(at_least),
+                    LockTarget::Sum { schema, column, at_least } => {
+                        fingerprint.text("sum").text(schema).text(column).text(at_least)
+                    }
                     LockTarget::References(refs) => fingerprint.text("references").texts(refs),
                     LockTarget::Count(count) => fingerprint.text("count").text(count),
                 }
@@ -541,8 +522,7 @@ impl Fingerprint {
     }
 
     fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
-        self.0
-            .extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+        self.0.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
         self.0.extend_from_slice(bytes);
         self
     }
@@ -615,11 +595,7 @@ pub(crate) fn encode_entry(kind: &str, tag: u64, reply: &Reply) -> Vec<u8> {
 
 fn decode_entry(bytes: &[u8]) -> Result<Entry, FormatError> {
     let stored = decode_versioned(bytes, |stored: &StoredEntry<Reply>| stored.version)?;
-    Ok(Entry {
-        kind: stored.op,
-        tag: u64::from_str_radix(&stored.tag, 16)?,
-        reply: stored.reply,
-    })
+    Ok(Entry { kind: stored.op, tag: u64::from_str_radix(&stored.tag, 16)?, reply: stored.reply })
 }
 
 /// Decodes a flow's journal. Returns an error if an entry is missing or unreadable.

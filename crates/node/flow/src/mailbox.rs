@@ -36,10 +36,7 @@ pub(crate) struct Mailboxes {
 impl Mailboxes {
     /// Creates a responder flow's message queues, with the message that opened its session.
     pub(crate) fn with_first(id: SessionId, message: PendingMessage) -> Self {
-        Self {
-            queued: BTreeMap::from([(id, VecDeque::from([message]))]),
-            ..Self::default()
-        }
+        Self { queued: BTreeMap::from([(id, VecDeque::from([message]))]), ..Self::default() }
     }
 
     /// Checks a message's sequence number and queues the message. A message that follows a gap or
@@ -123,8 +120,7 @@ impl Mailboxes {
     /// Marks all queued messages as consumed, because the flow is ending.
     pub(crate) fn consume_all(&mut self) {
         for (id, mailbox) in mem::take(&mut self.queued) {
-            self.consumed
-                .extend(mailbox.into_iter().map(|message| (id, message)));
+            self.consumed.extend(mailbox.into_iter().map(|message| (id, message)));
         }
     }
 
@@ -186,10 +182,7 @@ enum Content {
 
 impl Content {
     fn evicted(last: bool) -> Self {
-        Self::Evicted {
-            last,
-            fetch_requested: false,
-        }
+        Self::Evicted { last, fetch_requested: false }
     }
 }
 
@@ -242,10 +235,7 @@ impl PendingMessage {
 
     /// Returns true if the message reports that the sender's flow failed or was lost.
     fn is_error(&self) -> bool {
-        matches!(
-            self.body(),
-            Some(SessionMessage::Error { .. } | SessionMessage::Lost)
-        )
+        matches!(self.body(), Some(SessionMessage::Error { .. } | SessionMessage::Lost))
     }
 
     /// Returns true if the message fits within the pending-message budget and the sender's storage
@@ -304,9 +294,7 @@ impl PendingMessage {
     /// only for the first request, when the caller must start the fetch.
     pub(crate) fn request_fetch(&mut self) -> bool {
         match &mut self.content {
-            Content::Evicted {
-                fetch_requested, ..
-            } => !mem::replace(fetch_requested, true),
+            Content::Evicted { fetch_requested, .. } => !mem::replace(fetch_requested, true),
             Content::InMemory(..) => false,
         }
     }

@@ -26,10 +26,7 @@ pub struct Owner {
 impl Owner {
     /// Identifies the writer of a message by its lease generation alone.
     pub fn anonymous(generation: u64) -> Self {
-        Self {
-            instance: String::new(),
-            generation,
-        }
+        Self { instance: String::new(), generation }
     }
 }
 
@@ -206,9 +203,7 @@ impl Envelope {
     /// The first replaces the original message to the recipient. The second goes back to the
     /// sending flow as if the recipient had sent it.
     pub fn undeliverable(self, cause: &str) -> (Self, Self) {
-        let body = SessionMessage::Error {
-            message: truncate_reason(cause),
-        };
+        let body = SessionMessage::Error { message: truncate_reason(cause) };
         let (sender, recipient) = (self.recipient.clone(), self.sender.clone());
         let (endpoint, owner) = ((self.session, !self.from_initiator), self.owner.clone());
         let reply = Self::new(sender, recipient, endpoint, 0, owner, body.clone());
@@ -238,11 +233,7 @@ impl Envelope {
             Versioned::V2(envelope, trace) => (envelope, Some(trace), None),
             Versioned::V3(envelope, trace, tag) => (envelope, trace, Some(tag)),
         };
-        Ok(Self {
-            trace,
-            client_tag,
-            ..envelope
-        })
+        Ok(Self { trace, client_tag, ..envelope })
     }
 }
 

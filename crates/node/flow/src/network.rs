@@ -46,15 +46,12 @@ pub struct NetworkView {
 impl NetworkView {
     /// Returns the party with this name if it is this node or one of this node's services.
     pub(crate) fn local_identity(&self, name: &X500Name) -> Option<&Party> {
-        std::iter::once(&self.me)
-            .chain(&self.services)
-            .find(|party| party.name == *name)
+        std::iter::once(&self.me).chain(&self.services).find(|party| party.name == *name)
     }
 
     /// Returns the maximum payload size of a message, in bytes.
     pub(crate) fn max_payload(&self) -> usize {
-        self.max_message_size
-            .saturating_sub(ENVELOPE_OVERHEAD_BYTES)
+        self.max_message_size.saturating_sub(ENVELOPE_OVERHEAD_BYTES)
     }
 
     /// Returns the nodes that act for `party`: the providers if it is a shared service, and
@@ -82,9 +79,7 @@ impl NetworkView {
     /// Returns true for the key of a notary, or of a local service that may become one.
     pub(crate) fn is_notary_key(&self, key: &PublicKey) -> bool {
         let notaries = self.notaries.iter().map(|notary| &notary.identity);
-        notaries
-            .chain(&self.services)
-            .any(|party| party.owning_key == *key)
+        notaries.chain(&self.services).any(|party| party.owning_key == *key)
     }
 
     pub(crate) fn party_of_key(&self, key: &PublicKey) -> Option<&Party> {
@@ -100,10 +95,7 @@ impl NetworkView {
             return Some(&self.me);
         }
         self.parties.get(name).or_else(|| {
-            self.notaries
-                .iter()
-                .map(|notary| &notary.identity)
-                .find(|party| party.name == *name)
+            self.notaries.iter().map(|notary| &notary.identity).find(|party| party.name == *name)
         })
     }
 }
@@ -123,11 +115,7 @@ pub struct FlowTimeout {
 
 impl Default for FlowTimeout {
     fn default() -> Self {
-        Self {
-            timeout: Duration::from_secs(30),
-            max_restart_count: 6,
-            backoff_base: 1.8,
-        }
+        Self { timeout: Duration::from_secs(30), max_restart_count: 6, backoff_base: 1.8 }
     }
 }
 

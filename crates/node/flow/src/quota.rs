@@ -34,10 +34,7 @@ fn lock(usage: &Mutex<Usage>) -> MutexGuard<'_, Usage> {
 
 impl Quota {
     pub(crate) fn new(limit: usize) -> Self {
-        Self {
-            limit,
-            used: Arc::default(),
-        }
+        Self { limit, used: Arc::default() }
     }
 
     /// Reserves `size` units of the budget for `party`. Returns `None` if the party would then hold
@@ -51,11 +48,7 @@ impl Quota {
         }
         usage.total += size;
         *usage.by_party.entry(party.clone()).or_default() += size;
-        Some(Permit {
-            used: Arc::clone(&self.used),
-            party: party.clone(),
-            size,
-        })
+        Some(Permit { used: Arc::clone(&self.used), party: party.clone(), size })
     }
 
     /// Replaces the reservation `permit` with one for `size` units of the quota, or with `None` if

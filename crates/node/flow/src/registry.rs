@@ -281,11 +281,7 @@ impl FlowRegistry {
                 })
             }))
         };
-        let entry = BuiltInFlow {
-            factory,
-            legal_names: legal_name_fields::<F>,
-            schema,
-        };
+        let entry = BuiltInFlow { factory, legal_names: legal_name_fields::<F>, schema };
         self.built_in_flows.insert(F::NAME, entry);
         self.set_current_flow(F::NAME, F::STARTABLE_BY_RPC, None);
         self
@@ -305,11 +301,7 @@ impl FlowRegistry {
     }
 
     fn set_current_flow(&mut self, name: &str, startable: bool, package: Option<SecureHash>) {
-        let flow = CurrentFlow {
-            app_version: self.installing.version,
-            startable,
-            package,
-        };
+        let flow = CurrentFlow { app_version: self.installing.version, startable, package };
         if !self.installing.is_superseded && self.flows.insert(name.to_owned(), flow).is_some() {
             self.record_conflict("flow", name);
         }
@@ -336,8 +328,7 @@ impl FlowRegistry {
 
     /// Returns the names of the flows that clients may start.
     pub fn startable(&self) -> impl Iterator<Item = &str> {
-        self.flows()
-            .filter_map(|(name, startable)| startable.then_some(name))
+        self.flows().filter_map(|(name, startable)| startable.then_some(name))
     }
 
     /// Returns the names of the arguments of `flow` that hold a legal name or a list of legal
@@ -387,10 +378,7 @@ impl FlowRegistry {
 
     /// Returns, for each flow name, the version of the application that contains the flow.
     pub(crate) fn app_versions(&self) -> BTreeMap<String, u32> {
-        self.flows
-            .iter()
-            .map(|(name, flow)| (name.clone(), flow.app_version))
-            .collect()
+        self.flows.iter().map(|(name, flow)| (name.clone(), flow.app_version)).collect()
     }
 
     /// Checks the JSON arguments of a new flow without running it.

@@ -34,12 +34,7 @@ pub(crate) struct SessionTable {
 
 impl SessionTable {
     pub(crate) fn new(sender: Arc<SenderInfo>, header: FlowHeader, mailboxes: Mailboxes) -> Self {
-        Self {
-            sender,
-            header,
-            mailboxes,
-            outgoing: Vec::new(),
-        }
+        Self { sender, header, mailboxes, outgoing: Vec::new() }
     }
 
     pub(crate) fn header(&self) -> &FlowHeader {
@@ -163,9 +158,8 @@ impl SessionTable {
     /// Closes all sessions, sending each peer the message that `final_message` returns for it.
     pub(crate) fn close_all(&mut self, final_message: impl Fn(&X500Name) -> SessionMessage) {
         let sessions = self.header.sessions.iter();
-        let messages: Vec<_> = sessions
-            .map(|(id, session)| (*id, final_message(&session.peer)))
-            .collect();
+        let messages: Vec<_> =
+            sessions.map(|(id, session)| (*id, final_message(&session.peer))).collect();
         for (id, message) in messages {
             self.close(id, message);
         }
@@ -212,10 +206,7 @@ impl SessionTable {
                 first: payload,
             }
         } else {
-            SessionMessage::Data {
-                payload: payload.unwrap_or_default(),
-                last: false,
-            }
+            SessionMessage::Data { payload: payload.unwrap_or_default(), last: false }
         };
         session.opened = true;
         self.queue_outgoing(id, body);
@@ -261,10 +252,9 @@ impl SessionTable {
                 return Some(Reply::Failed(error));
             }
             match body {
-                SessionMessage::Initiate {
-                    first: Some(payload),
-                    ..
-                } => return Some(Reply::Payload(payload)),
+                SessionMessage::Initiate { first: Some(payload), .. } => {
+                    return Some(Reply::Payload(payload));
+                }
                 SessionMessage::Data { payload, last } => {
                     session.peer_ended |= last;
                     return Some(Reply::Payload(payload));
@@ -274,9 +264,7 @@ impl SessionTable {
             }
         }
         let peer = &session.peer;
-        session
-            .peer_ended
-            .then(|| Reply::Failed(FlowError::SessionEnded { peer: peer.clone() }))
+        session.peer_ended.then(|| Reply::Failed(FlowError::SessionEnded { peer: peer.clone() }))
     }
 }
 
@@ -288,14 +276,12 @@ fn unknown_session(id: SessionId) -> FlowError {
 /// truncated because it is written to the local journal.
 fn peer_error(peer: &X500Name, body: &SessionMessage) -> Option<FlowError> {
     match body {
-        SessionMessage::Error { message } => Some(FlowError::Counterparty {
-            peer: peer.clone(),
-            message: truncate_reason(message),
-        }),
-        SessionMessage::Reject { reason: text } => Some(FlowError::Rejected {
-            peer: peer.clone(),
-            reason: truncate_reason(text),
-        }),
+        SessionMessage::Error { message } => {
+            Some(FlowError::Counterparty { peer: peer.clone(), message: truncate_reason(message) })
+        }
+        SessionMessage::Reject { reason: text } => {
+            Some(FlowError::Rejected { peer: peer.clone(), reason: truncate_reason(text) })
+        }
         SessionMessage::Lost => Some(FlowError::SessionLost { peer: peer.clone() }),
         _ => None,
     }

@@ -361,9 +361,9 @@ impl FlowState {
     /// Returns true if the flow is waiting for a message on session `id`.
     pub(crate) fn awaits(&self, id: SessionId) -> bool {
         match self.pending.as_ref().map(|pending| &pending.condition) {
-            Some(WaitCondition::Message {
-                session, earlier, ..
-            }) => *session == id || earlier.contains(&id),
+            Some(WaitCondition::Message { session, earlier, .. }) => {
+                *session == id || earlier.contains(&id)
+            }
             _ => false,
         }
     }
@@ -391,16 +391,14 @@ impl FlowState {
             WaitCondition::Backoff(until, backoff) => {
                 Some(availability.end_of_backoff(backoff, *until))
             }
-            WaitCondition::Message {
-                session,
-                attempt: Some(attempt),
-                ..
-            } => match self.sessions.peer(*session) {
-                Some(peer) if availability.ends_wait(peer, *attempt, &self.network) => {
-                    Some(Timestamp::EPOCH)
+            WaitCondition::Message { session, attempt: Some(attempt), .. } => {
+                match self.sessions.peer(*session) {
+                    Some(peer) if availability.ends_wait(peer, *attempt, &self.network) => {
+                        Some(Timestamp::EPOCH)
+                    }
+                    _ => pending.deadline(),
                 }
-                _ => pending.deadline(),
-            },
+            }
             _ => pending.deadline(),
         }
     }
@@ -422,12 +420,7 @@ impl FlowState {
             WaitCondition::Time(_) | WaitCondition::Backoff(..) => {
                 has_expired.then_some(Reply::Done)
             }
-            WaitCondition::Message {
-                session,
-                timeout,
-                earlier,
-                ..
-            } => {
+            WaitCondition::Message { session, timeout, earlier, .. } => {
                 let reply = self.sessions.receive(*session, earlier);
                 let awaited = iter::once(session).chain(earlier).copied();
                 if reply.is_none()
@@ -557,12 +550,7 @@ impl FlowState {
                 Poll::Ready(reply)
             }
             Err(condition) => {
-                self.pending = Some(PendingOperation {
-                    sequence,
-                    kind,
-                    tag,
-                    condition,
-                });
+                self.pending = Some(PendingOperation { sequence, kind, tag, condition });
                 Poll::Pending
             }
         }
@@ -619,11 +607,7 @@ impl FlowState {
                 Ok(()) => Reply::Done,
                 Err(error) => Reply::Failed(error),
             },
-            Request::Receive {
-                session,
-                timeout,
-                failover,
-            } => {
+            Request::Receive { session, timeout, failover } => {
                 if let Err(error) = self.sessions.prepare_receive(session) {
                     return Ok(Reply::Failed(error));
                 }
@@ -640,13 +624,7 @@ impl FlowState {
                 }));
                 let restored = self.take_restored_deadline(sequence);
                 let until = restored.or(timeout.map(|timeout| self.deadline(timeout)));
-                return Err(WaitCondition::Message {
-                    session,
-                    timeout,
-                    until,
-                    earlier,
-                    attempt,
-                });
+                return Err(WaitCondition::Message { session, timeout, until, earlier, attempt });
             }
             Request::Close(session) => {
                 self.sessions.close(session, SessionMessage::End);
@@ -669,10 +647,7 @@ impl FlowState {
                 Reply::Entropy(entropy)
             }
             Request::EnterSubFlow(_) | Request::Round => Reply::Done,
-            Request::Record {
-                recordings,
-                attachments,
-            } => {
+            Request::Record { recordings, attachments } => {
                 self.output.recordings.extend(recordings);
                 self.output.attachments.extend(attachments);
                 Reply::Done
@@ -695,9 +670,9 @@ impl FlowState {
             Request::Parameters => Reply::Hash(self.network.parameters),
             Request::Contract(name) => match self.network.contracts.get(&name) {
                 Some(code) => Reply::Contract(ContractRef { name, code: *code }),
-                None => unknown(format!(
-                    "contract '{name}' (no installed application provides it)"
-                )),
+                None => {
+                    unknown(format!("contract '{name}' (no installed application provides it)"))
+                }
             },
             Request::Settings(app) => {
                 let settings = self.network.app_settings.get(&app);

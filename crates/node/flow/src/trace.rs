@@ -49,9 +49,7 @@ impl FromStr for TraceContext {
             (bytes != [0; N]).then_some(bytes)
         }
         let mut parts = text.split('-');
-        let version = parts
-            .next()
-            .filter(|version| version.len() == 2 && *version != "ff");
+        let version = parts.next().filter(|version| version.len() == 2 && *version != "ff");
         let (trace, span) = (bytes(parts.next()), bytes(parts.next()));
         match (version, trace, span) {
             (Some(_), Some(trace), Some(span)) => Ok(Self { trace, span }),
@@ -92,10 +90,7 @@ impl FlowTrace {
         let mut span = [0; 8];
         span.copy_from_slice(&hash.as_bytes()[..8]);
         let trace = parent.map_or(*flow.as_bytes(), |parent| parent.trace);
-        Self {
-            own: TraceContext { trace, span },
-            parent,
-        }
+        Self { own: TraceContext { trace, span }, parent }
     }
 }
 

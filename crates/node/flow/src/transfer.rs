@@ -19,11 +19,7 @@ pub struct BackchainLimits {
 
 impl Default for BackchainLimits {
     fn default() -> Self {
-        Self {
-            max_transactions: 1_000_000,
-            max_bytes: 1 << 30,
-            max_staged_bytes_per_peer: 4 << 30,
-        }
+        Self { max_transactions: 1_000_000, max_bytes: 1 << 30, max_staged_bytes_per_peer: 4 << 30 }
     }
 }
 

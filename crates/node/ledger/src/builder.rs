@@ -61,9 +61,7 @@ impl TransactionBuilder {
     /// Creates a builder for a transaction without a notary. Such a transaction cannot have inputs,
     /// reference states or a time window.
     pub fn without_notary() -> Self {
-        Self {
-            parts: TransactionParts::default(),
-        }
+        Self { parts: TransactionParts::default() }
     }
 
     /// Adds an input state, which the transaction consumes.

@@ -62,10 +62,7 @@ pub enum DecodeError {
 
 impl DecodeError {
     pub(crate) fn invalid(what: &'static str, reason: impl ToString) -> Self {
-        Self::Invalid {
-            what,
-            reason: reason.to_string(),
-        }
+        Self::Invalid { what, reason: reason.to_string() }
     }
 }
 

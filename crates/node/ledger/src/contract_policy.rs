@@ -176,16 +176,8 @@ impl ContractPolicy {
     pub fn describe(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (app, TrustedCode { codes, signers }) in &self.trusted {
-            lines.extend(
-                codes
-                    .iter()
-                    .map(|it| format!("Trusted for {app}: code {it}")),
-            );
-            lines.extend(
-                signers
-                    .iter()
-                    .map(|it| format!("Trusted for {app}: signer {it}")),
-            );
+            lines.extend(codes.iter().map(|it| format!("Trusted for {app}: code {it}")));
+            lines.extend(signers.iter().map(|it| format!("Trusted for {app}: signer {it}")));
         }
         for retired in &self.retired {
             let detail = match retired.upgrade_deadline {
@@ -202,11 +194,7 @@ impl ContractPolicy {
 impl Retirement {
     /// Retires `code` without restricting upgrades from it or its history.
     pub fn new(code: SecureHash) -> Self {
-        Self {
-            code,
-            upgrade_deadline: None,
-            refuse_history: false,
-        }
+        Self { code, upgrade_deadline: None, refuse_history: false }
     }
 
     /// Checks a transaction against the retirement. `is_new` is false for a transaction that may
@@ -214,11 +202,7 @@ impl Retirement {
     pub fn check(&self, tx: &LedgerTransaction, is_new: bool) -> Result<(), RetirementError> {
         let is_upgrade = tx.wire().is_contract_upgrade();
         let inputs = tx.inputs().iter().map(|it| (&it.state, is_upgrade));
-        let others = tx
-            .references()
-            .iter()
-            .map(|it| &it.state)
-            .chain(tx.outputs());
+        let others = tx.references().iter().map(|it| &it.state).chain(tx.outputs());
         let states = inputs.chain(others.map(|state| (state, false)));
         for (state, is_upgraded) in states.filter(|(it, _)| it.contract.code == self.code) {
             let contract = || state.contract.clone();

@@ -72,11 +72,7 @@ impl ContractViolation {
 
     /// Returns `Ok` if `condition` is true, and a violation of `rule` otherwise.
     pub fn require(condition: bool, rule: &str) -> Result<(), Self> {
-        if condition {
-            Ok(())
-        } else {
-            Err(Self::new(rule))
-        }
+        if condition { Ok(()) } else { Err(Self::new(rule)) }
     }
 }
 
@@ -149,9 +145,7 @@ impl ContractRegistry {
         state: &TransactionState,
         to: &ContractRef,
     ) -> Result<UpgradedState, VerificationError> {
-        let new = self
-            .get(to)
-            .ok_or_else(|| self.unknown_contract_error(to))?;
+        let new = self.get(to).ok_or_else(|| self.unknown_contract_error(to))?;
         let old = &state.contract;
         if old.name != to.name || old == to || !new.predecessors().contains(&old.code) {
             return Err(UpgradeError::NotPredecessor(old.clone()).into());
@@ -366,14 +360,9 @@ impl LedgerTransaction {
         references: Vec<StateAndRef>,
         contents: Vec<Vec<u8>>,
     ) -> Self {
-        let attachments = wire
-            .attachments()
-            .iter()
-            .zip(contents.into_iter().map(Arc::from));
+        let attachments = wire.attachments().iter().zip(contents.into_iter().map(Arc::from));
         Self {
-            attachments: attachments
-                .map(|(&id, content)| Attachment { id, content })
-                .collect(),
+            attachments: attachments.map(|(&id, content)| Attachment { id, content }).collect(),
             wire: Arc::new(wire),
             inputs,
             references,
@@ -419,12 +408,7 @@ impl LedgerTransaction {
         if !missing.is_empty() {
             return Err(ResolutionError::Attachments { tx, missing });
         }
-        Ok(Self {
-            wire,
-            inputs,
-            references,
-            attachments,
-        })
+        Ok(Self { wire, inputs, references, attachments })
     }
 
     /// Verifies the platform rules and the contracts of the transaction, but not its signatures.
@@ -464,13 +448,11 @@ impl LedgerTransaction {
             let Some(implementation) = contracts.get(contract) else {
                 return Err(contracts.unknown_contract_error(contract));
             };
-            implementation
-                .verify(self)
-                .map_err(|source| VerificationError::ContractRejected {
-                    contract: contract.name.clone(),
-                    tx: self.id(),
-                    source,
-                })?;
+            implementation.verify(self).map_err(|source| VerificationError::ContractRejected {
+                contract: contract.name.clone(),
+                tx: self.id(),
+                source,
+            })?;
         }
         Ok(())
     }
@@ -608,10 +590,7 @@ impl LedgerTransaction {
 
     /// Returns the commands whose kind starts with `prefix`, e.g. `cash.`.
     pub fn commands_starting_with(&self, prefix: &str) -> Vec<&Command> {
-        self.commands()
-            .iter()
-            .filter(|command| command.kind.starts_with(prefix))
-            .collect()
+        self.commands().iter().filter(|command| command.kind.starts_with(prefix)).collect()
     }
 
     /// Returns the only command of the given kind.

@@ -115,10 +115,7 @@ impl MappedSchema {
             Column::required(LINEAR_ID_COLUMN, ColumnKind::Text),
             Column::nullable(EXTERNAL_ID_COLUMN, ColumnKind::Text),
         ];
-        let index = |name, column| SchemaChange::AddIndex {
-            name,
-            columns: vec![column],
-        };
+        let index = |name, column| SchemaChange::AddIndex { name, columns: vec![column] };
         let map = |state: &TransactionState| {
             let state = state.read::<S>().ok()?;
             // An invalid external ID must not hide the state from a query by linear ID.

@@ -98,11 +98,7 @@ impl MerkleProof {
     /// deep.
     pub fn new(leaves: &[SecureHash], positions: &[u32]) -> Result<Self, ProofError> {
         let depth = u8::try_from(depth_of(leaves.len())).unwrap_or(u8::MAX);
-        let unchecked = UncheckedProof {
-            depth,
-            positions: positions.to_vec(),
-            hashes: Vec::new(),
-        };
+        let unchecked = UncheckedProof { depth, positions: positions.to_vec(), hashes: Vec::new() };
         let mut proof = Self::try_from(unchecked)?;
         let is_outside = |&position: &u32| position as usize >= leaves.len();
         if positions.iter().any(is_outside) {
@@ -130,11 +126,7 @@ impl MerkleProof {
         debug_assert!(depth <= MAX_MERKLE_DEPTH, "callers limit the batch size");
         let positions = 0..u32::try_from(leaves.len()).expect("callers limit the batch size");
         let mut proofs: Vec<Self> = positions
-            .map(|position| Self {
-                depth,
-                positions: vec![position],
-                hashes: Vec::new(),
-            })
+            .map(|position| Self { depth, positions: vec![position], hashes: Vec::new() })
             .collect();
         let mut level = padded(leaves);
         for height in 0..depth {
@@ -179,11 +171,8 @@ impl MerkleProof {
                     Some((_, sibling)) => sibling,
                     None => *hashes.next().ok_or(ProofError::HashCount)?,
                 };
-                let parent = if position % 2 == 0 {
-                    hash.concat(&sibling)
-                } else {
-                    sibling.concat(&hash)
-                };
+                let parent =
+                    if position % 2 == 0 { hash.concat(&sibling) } else { sibling.concat(&hash) };
                 parents.push((position / 2, parent));
             }
             level = parents;
@@ -208,19 +197,13 @@ impl TryFrom<UncheckedProof> for MerkleProof {
         if !ascending || !inside {
             return Err(ProofError::InvalidPositions);
         }
-        Ok(Self {
-            depth,
-            positions,
-            hashes: proof.hashes,
-        })
+        Ok(Self { depth, positions, hashes: proof.hashes })
     }
 }
 
 impl BorshDeserialize for MerkleProof {
     fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
-        UncheckedProof::deserialize_reader(reader)?
-            .try_into()
-            .map_err(canonical::invalid_data)
+        UncheckedProof::deserialize_reader(reader)?.try_into().map_err(canonical::invalid_data)
     }
 }
 
@@ -230,9 +213,7 @@ mod tests {
     use proptest::prelude::*;
 
     fn leaves(count: usize) -> Vec<SecureHash> {
-        (0..count)
-            .map(|n| SecureHash::double_hash(&n.to_be_bytes()))
-            .collect()
+        (0..count).map(|n| SecureHash::double_hash(&n.to_be_bytes())).collect()
     }
 
     #[test]
@@ -254,11 +235,7 @@ mod tests {
             let proof = MerkleProof::new(&leaf, positions);
             assert_eq!(proof, Err(ProofError::InvalidPositions), "{positions:?}");
         }
-        let deep = MerkleProof {
-            depth: 200,
-            positions: vec![0],
-            hashes: vec![],
-        };
+        let deep = MerkleProof { depth: 200, positions: vec![0], hashes: vec![] };
         assert!(borsh::from_slice::<MerkleProof>(&borsh::to_vec(&deep).unwrap()).is_err());
         assert!(
             serde_json::from_str::<MerkleProof>(&serde_json::to_string(&deep).unwrap()).is_err()

@@ -66,14 +66,9 @@ impl NetworkHostAndPort {
             });
         if port == 0 || !(is_name || host.parse::<std::net::Ipv6Addr>().is_ok()) {
             let text: String = host.chars().take(80).collect();
-            return Err(AddressError {
-                text: format!("{text}:{port}"),
-            });
+            return Err(AddressError { text: format!("{text}:{port}") });
         }
-        Ok(Self {
-            host: host.to_owned(),
-            port,
-        })
+        Ok(Self { host: host.to_owned(), port })
     }
 
     /// Returns the host. An IPv6 address is returned without brackets.
@@ -106,13 +101,9 @@ impl FromStr for NetworkHostAndPort {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let error = || AddressError {
-            text: text.chars().take(80).collect(),
-        };
+        let error = || AddressError { text: text.chars().take(80).collect() };
         let (host, port) = text.rsplit_once(':').ok_or_else(error)?;
-        let bracketed = host
-            .strip_prefix('[')
-            .and_then(|host| host.strip_suffix(']'));
+        let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         let host = match bracketed {
             Some(host) if host.contains(':') => host,
             None if !host.contains(':') => host,
@@ -198,10 +189,7 @@ fn verify_signature(
     signature: &Signature,
 ) -> Result<(), NetworkError> {
     let result = signer.public_key().verify(message, signature);
-    result.map_err(|source| NetworkError::Signature {
-        name: signer.name().clone(),
-        source,
-    })
+    result.map_err(|source| NetworkError::Signature { name: signer.name().clone(), source })
 }
 
 fn verify_path(
@@ -235,8 +223,7 @@ impl NodeInfo {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "node info";
         let info: Self = canonical::decode_v1(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
-        info.validate_fields()
-            .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
+        info.validate_fields().map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(info)
     }
 
@@ -523,9 +510,7 @@ impl NetworkParameters {
 
     /// Returns the current notary with the given legal name.
     pub fn notary(&self, name: &X500Name) -> Option<&NotaryInfo> {
-        self.notaries
-            .iter()
-            .find(|notary| notary.identity.name == *name)
+        self.notaries.iter().find(|notary| notary.identity.name == *name)
     }
 
     /// Returns true if `party` matches a current notary in both name and key.
@@ -566,22 +551,17 @@ impl NetworkParameters {
             VersionedParameters::V2(_, former) if former.is_empty() => {
                 return Err(DecodeError::NotCanonical { what: WHAT });
             }
-            VersionedParameters::V2(parameters, former_notaries) => Self {
-                former_notaries,
-                ..parameters
-            },
+            VersionedParameters::V2(parameters, former_notaries) => {
+                Self { former_notaries, ..parameters }
+            }
             VersionedParameters::V3(.., contracts) if contracts.is_empty() => {
                 return Err(DecodeError::NotCanonical { what: WHAT });
             }
-            VersionedParameters::V3(parameters, former_notaries, contracts) => Self {
-                former_notaries,
-                contracts,
-                ..parameters
-            },
+            VersionedParameters::V3(parameters, former_notaries, contracts) => {
+                Self { former_notaries, contracts, ..parameters }
+            }
         };
-        parameters
-            .validate_fields()
-            .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
+        parameters.validate_fields().map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(parameters)
     }
 
@@ -634,17 +614,11 @@ impl SignedNetworkParameters {
     /// # Errors
     /// Returns an error if the parameters are invalid or signing fails.
     pub fn sign(parameters: &NetworkParameters, signer: &Identity) -> Result<Self, NetworkError> {
-        parameters
-            .validate_fields()
-            .map_err(NetworkError::Parameters)?;
+        parameters.validate_fields().map_err(NetworkError::Parameters)?;
         let raw = parameters.encode();
         let message = SignaturePurpose::NetworkParameters.message(&raw);
         let signature = signer.key().sign(&message).map_err(NetworkError::Signing)?;
-        Ok(Self {
-            raw,
-            signature,
-            path: signer.path().clone(),
-        })
+        Ok(Self { raw, signature, path: signer.path().clone() })
     }
 
     /// Verifies the signature and the signer's certificate role and path against `trust` at
@@ -759,9 +733,7 @@ impl SignedParametersUpdate {
         let message = SignaturePurpose::ParametersUpdate.message(&self.raw);
         verify_signature(signer, &message, &self.signature)?;
         let parameters = update.parameters.verify(trust, now)?;
-        update
-            .validate_fields()
-            .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
+        update.validate_fields().map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok((update, parameters))
     }
 

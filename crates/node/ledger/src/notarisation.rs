@@ -111,11 +111,7 @@ impl NotarisationRequest {
     /// Signs the request with the requester's legal identity key.
     pub fn sign(&self, key: &KeyPair) -> RequestSignature {
         let signature = key.sign(&self.signed_bytes(PLATFORM_VERSION));
-        RequestSignature {
-            by: key.public().clone(),
-            platform_version: PLATFORM_VERSION,
-            signature,
-        }
+        RequestSignature { by: key.public().clone(), platform_version: PLATFORM_VERSION, signature }
     }
 
     /// Like [`sign`](Self::sign), but with a key that may be in an HSM. Blocks until the HSM
@@ -211,9 +207,7 @@ impl NotarisationPayload {
         match self {
             Self::Filtered(filtered) => {
                 filtered.verify()?;
-                VISIBLE_TO_NOTARY
-                    .iter()
-                    .try_for_each(|&group| filtered.check_all_visible(group))
+                VISIBLE_TO_NOTARY.iter().try_for_each(|&group| filtered.check_all_visible(group))
             }
             Self::Full { .. } => Ok(()),
         }
@@ -243,10 +237,7 @@ impl NotarisationMessage {
     /// Creates a notarisation request from `payload`, signed by `requester`.
     pub fn new(payload: NotarisationPayload, requester: &KeyPair) -> Self {
         let request_signature = payload.request().sign(requester);
-        Self {
-            payload,
-            request_signature,
-        }
+        Self { payload, request_signature }
     }
 
     /// Returns the versioned canonical encoding of the message.

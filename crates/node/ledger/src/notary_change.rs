@@ -32,9 +32,7 @@ pub fn build(
         let found = other.state.notary.clone();
         return Err(NotaryChangeError::MixedNotaries(other.reference, found, from.clone()).into());
     }
-    let signers = states
-        .iter()
-        .flat_map(|state| state.state.participants.clone());
+    let signers = states.iter().flat_map(|state| state.state.participants.clone());
     let mut builder = TransactionBuilder::new(from.clone())
         .add_command(Command::new(Command::NOTARY_CHANGE, signers).with_data(to));
     for StateAndRef { state, reference } in states {

@@ -30,10 +30,7 @@ pub struct ConsumingTx {
 impl ConsumingTx {
     /// Describes a conflict with transaction `tx`.
     pub fn new(tx: TxId, as_reference: bool) -> Self {
-        Self {
-            tx_hash: HashedTxId::of(&tx),
-            as_reference,
-        }
+        Self { tx_hash: HashedTxId::of(&tx), as_reference }
     }
 }
 
@@ -145,11 +142,7 @@ impl fmt::Display for ConflictSummary<'_> {
         const MAX_LISTED: usize = 3;
         for (index, (state, by)) in self.0.iter().take(MAX_LISTED).enumerate() {
             let separator = if index == 0 { "" } else { ", " };
-            let reference = if by.as_reference {
-                " (used as a reference state)"
-            } else {
-                ""
-            };
+            let reference = if by.as_reference { " (used as a reference state)" } else { "" };
             let hash = by.tx_hash;
             write!(
                 f,

@@ -17,10 +17,7 @@ pub struct ReferenceError {
 
 impl ReferenceError {
     fn new(expected: &'static str, text: &str) -> Self {
-        Self {
-            expected,
-            text: text.chars().take(100).collect(),
-        }
+        Self { expected, text: text.chars().take(100).collect() }
     }
 }
 
@@ -208,15 +205,9 @@ impl FromStr for UniqueId {
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
         let error =
             || ReferenceError::new("an id (as in 01234567-89ab-cdef-0123-456789abcdef)", text);
-        let has_uuid_dashes = text.len() == 36
-            && [8, 13, 18, 23]
-                .iter()
-                .all(|&index| text.as_bytes()[index] == b'-');
-        let digits = if has_uuid_dashes {
-            text.replace('-', "")
-        } else {
-            text.to_owned()
-        };
+        let has_uuid_dashes =
+            text.len() == 36 && [8, 13, 18, 23].iter().all(|&index| text.as_bytes()[index] == b'-');
+        let digits = if has_uuid_dashes { text.replace('-', "") } else { text.to_owned() };
         let mut bytes = [0; 16];
         hex::decode_to_slice(digits, &mut bytes).map_err(|_| error())?;
         Ok(Self(bytes))
@@ -252,15 +243,9 @@ mod tests {
     fn identifiers_round_trip_through_text() {
         let reference = StateRef::new(TxId::new(SecureHash::sha256(b"a")), 7);
         let text = reference.to_string();
-        assert_eq!(
-            text,
-            "CA978112CA1BBDCAFAC231B39A23DC4DA786EFF8147C4E72B9807785AFEE48BB(7)"
-        );
+        assert_eq!(text, "CA978112CA1BBDCAFAC231B39A23DC4DA786EFF8147C4E72B9807785AFEE48BB(7)");
         assert_eq!(text.parse(), Ok(reference));
-        assert_eq!(
-            serde_json::from_str::<StateRef>(&format!("{text:?}")).unwrap(),
-            reference
-        );
+        assert_eq!(serde_json::from_str::<StateRef>(&format!("{text:?}")).unwrap(), reference);
         for invalid in [
             "",
             "()",
@@ -277,10 +262,9 @@ mod tests {
         assert_eq!(id.to_string(), "30313233-3435-3637-3839-616263646566");
         assert_eq!(id.to_string().parse(), Ok(id));
         assert_eq!("30313233343536373839616263646566".parse(), Ok(id));
-        for invalid in [
-            "30313233-3435-3637-3839-61626364656",
-            "3031-323334353637383961626364656é66-",
-        ] {
+        for invalid in
+            ["30313233-3435-3637-3839-61626364656", "3031-323334353637383961626364656é66-"]
+        {
             assert!(invalid.parse::<UniqueId>().is_err(), "{invalid}");
         }
     }

@@ -56,10 +56,7 @@ impl Schedule {
         check_type_name("flow", flow).ok()?;
         let app = &flow[..=flow.find('.')?];
         let is_own = state.state_type.starts_with(app) && state.contract.name.starts_with(app);
-        is_own.then(|| Self {
-            due_at: Timestamp::from_micros(*micros),
-            flow: flow.clone(),
-        })
+        is_own.then(|| Self { due_at: Timestamp::from_micros(*micros), flow: flow.clone() })
     }
 }
 

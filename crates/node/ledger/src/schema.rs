@@ -141,20 +141,12 @@ pub struct Column {
 impl Column {
     /// Creates a non-nullable column.
     pub const fn required(name: &'static str, kind: ColumnKind) -> Self {
-        Self {
-            name,
-            kind,
-            nullable: false,
-        }
+        Self { name, kind, nullable: false }
     }
 
     /// Creates a nullable column.
     pub const fn nullable(name: &'static str, kind: ColumnKind) -> Self {
-        Self {
-            name,
-            kind,
-            nullable: true,
-        }
+        Self { name, kind, nullable: true }
     }
 }
 
@@ -429,10 +421,7 @@ impl MappedSchema {
         if is_identifier(name) {
             return Ok(());
         }
-        Err(SchemaError::Identifier {
-            schema: self.name.to_owned(),
-            name: name.to_owned(),
-        })
+        Err(SchemaError::Identifier { schema: self.name.to_owned(), name: name.to_owned() })
     }
 
     fn apply(
@@ -447,13 +436,11 @@ impl MappedSchema {
                 if columns.is_empty() {
                     return Err(error("a table needs at least one column"));
                 }
-                columns
-                    .iter()
-                    .try_for_each(|column| self.add_column(table, version, column))
+                columns.iter().try_for_each(|column| self.add_column(table, version, column))
             }
-            SchemaChange::AddTable { .. } => Err(error(
-                "the table already exists; use a second schema for a second table",
-            )),
+            SchemaChange::AddTable { .. } => {
+                Err(error("the table already exists; use a second schema for a second table"))
+            }
             _ if version == 1 => Err(error("the first version must add the table")),
             SchemaChange::AddColumn(column) if !column.nullable => Err(error(&format!(
                 "column {} must be nullable, because older rows lack it",
@@ -498,10 +485,7 @@ impl MappedSchema {
                         "index {name} names column {unknown}, which the table does not have"
                     )));
                 }
-                table.indexes.push(Index {
-                    name,
-                    columns: columns.clone(),
-                });
+                table.indexes.push(Index { name, columns: columns.clone() });
                 Ok(())
             }
         }
@@ -532,11 +516,7 @@ impl MappedSchema {
     }
 
     fn version_error(&self, version: usize, reason: &str) -> SchemaError {
-        SchemaError::Version {
-            schema: self.name.to_owned(),
-            version,
-            reason: reason.to_owned(),
-        }
+        SchemaError::Version { schema: self.name.to_owned(), version, reason: reason.to_owned() }
     }
 }
 
@@ -710,10 +690,7 @@ mod tests {
     }
 
     fn index(name: &'static str, columns: &[&'static str]) -> SchemaChange {
-        SchemaChange::AddIndex {
-            name,
-            columns: columns.to_vec(),
-        }
+        SchemaChange::AddIndex { name, columns: columns.to_vec() }
     }
 
     #[test]
@@ -724,13 +701,7 @@ mod tests {
         let table = schema(versions).describe().unwrap();
         let names: Vec<_> = table.columns.iter().map(|column| column.name).collect();
         assert_eq!(names, ["quantity", "currency", "issuer"]);
-        assert_eq!(
-            table.indexes,
-            [Index {
-                name: "by_currency",
-                columns: vec!["currency"]
-            }]
-        );
+        assert_eq!(table.indexes, [Index { name: "by_currency", columns: vec!["currency"] }]);
     }
 
     #[test]
@@ -759,10 +730,7 @@ mod tests {
         }
         let (first, second) = (index("i", &["currency"]), index("i", &["quantity"]));
         rejects(vec![table(), first, second], "index i already exists");
-        let misnamed = MappedSchema {
-            table: "cashier",
-            ..schema(vec![table()])
-        };
+        let misnamed = MappedSchema { table: "cashier", ..schema(vec![table()]) };
         let error = misnamed.describe().unwrap_err();
         assert!(matches!(error, SchemaError::TableName { .. }));
         for name in ["vault_states", "pg_class"] {
@@ -784,10 +752,7 @@ mod tests {
             KeyPair::generate(SignatureScheme::Ed25519).public().clone(),
         );
         let state = |data: Vec<u8>| TransactionState {
-            contract: crate::ContractRef {
-                name: "cash.Cash".into(),
-                code: SecureHash::ZERO,
-            },
+            contract: crate::ContractRef { name: "cash.Cash".into(), code: SecureHash::ZERO },
             state_type: "cash.Cash.State".into(),
             data,
             participants: vec![notary.owning_key.clone()],
@@ -800,10 +765,7 @@ mod tests {
             Some(vec![7i64.into(), "JPY".into()])
         );
         assert_eq!(schema.row(&table, &state(vec![])).unwrap(), None);
-        let other = TransactionState {
-            state_type: "iou.Iou".into(),
-            ..state(vec![7])
-        };
+        let other = TransactionState { state_type: "iou.Iou".into(), ..state(vec![7]) };
         assert_eq!(schema.row(&table, &other).unwrap(), None);
 
         for map in [
@@ -813,10 +775,7 @@ mod tests {
             |_| Some(vec![7i64.into(), "J\0Y".into()]),
             |state: &TransactionState| Some(vec![(state.data[9] as i64).into(), "JPY".into()]),
         ] {
-            let faulty = MappedSchema {
-                map: Mapper::new(map),
-                ..schema.clone()
-            };
+            let faulty = MappedSchema { map: Mapper::new(map), ..schema.clone() };
             let row = faulty.row(&table, &state(vec![7]));
             assert!(matches!(row, Err(SchemaError::Row { .. })));
         }

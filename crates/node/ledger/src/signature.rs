@@ -74,10 +74,7 @@ pub struct SignatureMetadata {
 impl SignatureMetadata {
     /// Returns the platform version and scheme code to declare when signing with `scheme`.
     pub const fn for_scheme(scheme: SignatureScheme) -> Self {
-        Self {
-            platform_version: PLATFORM_VERSION,
-            scheme: scheme.code(),
-        }
+        Self { platform_version: PLATFORM_VERSION, scheme: scheme.code() }
     }
 }
 
@@ -166,11 +163,7 @@ impl TransactionSignature {
         };
         let message = signable_for(purpose, &signed, &self.metadata);
         self.by.verify(&message, &self.signature).map_err(|source| {
-            TransactionSignatureError::Invalid {
-                by: self.by.clone(),
-                tx: *id,
-                source,
-            }
+            TransactionSignatureError::Invalid { by: self.by.clone(), tx: *id, source }
         })
     }
 
@@ -208,12 +201,10 @@ fn signable_for(
 /// Signs a single transaction ID.
 #[cfg(not(target_family = "wasm"))]
 pub fn sign_transaction(key: &KeyPair, id: &TxId) -> TransactionSignature {
-    let Ok(signature) = sign::<Infallible>(
-        SignaturePurpose::Transaction,
-        key.public(),
-        id.hash(),
-        &|bytes| Ok(key.sign(bytes)),
-    );
+    let Ok(signature) =
+        sign::<Infallible>(SignaturePurpose::Transaction, key.public(), id.hash(), &|bytes| {
+            Ok(key.sign(bytes))
+        });
     signature
 }
 
@@ -226,12 +217,7 @@ pub fn try_sign_transaction(
     key: &SigningKey,
     id: &TxId,
 ) -> Result<TransactionSignature, SigningError> {
-    sign(
-        SignaturePurpose::Transaction,
-        key.public(),
-        id.hash(),
-        &|message| key.sign(message),
-    )
+    sign(SignaturePurpose::Transaction, key.public(), id.hash(), &|message| key.sign(message))
 }
 
 /// Signs many transactions with one signature over their Merkle root, and returns a signature with
@@ -257,12 +243,7 @@ pub fn try_sign_batch(
     key: &SigningKey,
     ids: &[TxId],
 ) -> Result<Vec<TransactionSignature>, SigningError> {
-    sign_batches(
-        SignaturePurpose::Transaction,
-        key.public(),
-        ids,
-        &|message| key.sign(message),
-    )
+    sign_batches(SignaturePurpose::Transaction, key.public(), ids, &|message| key.sign(message))
 }
 
 /// A function that signs bytes with a fixed key.
@@ -283,10 +264,9 @@ pub(crate) fn sign_batches<E>(
         let leaves: Vec<_> = batch.iter().map(batch_leaf).collect();
         let shared = sign(purpose, by, &merkle::root(&leaves), signer)?;
         let proofs = MerkleProof::for_each_leaf(&leaves).into_iter();
-        signatures.extend(proofs.map(|proof| TransactionSignature {
-            proof: Some(proof),
-            ..shared.clone()
-        }));
+        signatures.extend(
+            proofs.map(|proof| TransactionSignature { proof: Some(proof), ..shared.clone() }),
+        );
     }
     Ok(signatures)
 }
@@ -299,12 +279,7 @@ fn sign<E>(
 ) -> Result<TransactionSignature, E> {
     let metadata = SignatureMetadata::for_scheme(by.scheme());
     let signature = signer(&signable_for(purpose, hash, &metadata))?;
-    Ok(TransactionSignature {
-        by: by.clone(),
-        signature,
-        metadata,
-        proof: None,
-    })
+    Ok(TransactionSignature { by: by.clone(), signature, metadata, proof: None })
 }
 
 fn batch_leaf(id: &TxId) -> SecureHash {

@@ -42,10 +42,7 @@ pub enum SignaturesError {
         source: TransactionSignatureError,
     },
     /// Required signatures are missing.
-    #[error(
-        "transaction {tx} lacks the signatures of {}",
-        join_short_keys(missing)
-    )]
+    #[error("transaction {tx} lacks the signatures of {}", join_short_keys(missing))]
     Missing {
         /// The ID of the transaction.
         tx: TxId,
@@ -70,10 +67,7 @@ fn join_short_keys(keys: &BTreeSet<PublicKey>) -> String {
 impl SignedTransaction {
     /// Wraps a transaction with no signatures.
     pub fn unsigned(wire: impl Into<Arc<WireTransaction>>) -> Self {
-        Self {
-            wire: wire.into(),
-            signatures: Arc::new([]),
-        }
+        Self { wire: wire.into(), signatures: Arc::new([]) }
     }
 
     /// Wraps a transaction with the given signatures, without verifying them.
@@ -114,10 +108,7 @@ impl SignedTransaction {
             let count = by_key.len();
             return Err(SignaturesError::TooMany { tx, count });
         }
-        Ok(Self {
-            wire: Arc::clone(&self.wire),
-            signatures: by_key.into_values().collect(),
-        })
+        Ok(Self { wire: Arc::clone(&self.wire), signatures: by_key.into_values().collect() })
     }
 
     /// Returns a copy of the transaction that keeps only the signatures of required signers.
@@ -126,10 +117,7 @@ impl SignedTransaction {
         let required = self.required_signers();
         let all = self.signatures.iter();
         let retained = all.filter(|signature| required.contains(&signature.by));
-        Self {
-            wire: Arc::clone(&self.wire),
-            signatures: retained.cloned().collect(),
-        }
+        Self { wire: Arc::clone(&self.wire), signatures: retained.cloned().collect() }
     }
 
     /// Returns a copy of the transaction with a signature by `key` added.
@@ -172,9 +160,7 @@ impl SignedTransaction {
 
     /// Returns true if the transaction has a signature by `key`. The signature is not verified.
     pub fn is_signed_by(&self, key: &PublicKey) -> bool {
-        self.signatures
-            .binary_search_by(|signature| signature.by.cmp(key))
-            .is_ok()
+        self.signatures.binary_search_by(|signature| signature.by.cmp(key)).is_ok()
     }
 
     /// Verifies the signatures that are present, without checking for missing signatures.
@@ -239,10 +225,7 @@ impl SignedTransaction {
             .iter()
             .try_for_each(TransactionSignature::check_structure)
             .map_err(|error| DecodeError::invalid(WHAT, error))?;
-        Ok(Self {
-            wire: Arc::new(wire),
-            signatures: signatures.into(),
-        })
+        Ok(Self { wire: Arc::new(wire), signatures: signatures.into() })
     }
 }
 

@@ -131,10 +131,7 @@ impl TransactionState {
     /// contract. If the transaction has inputs of that contract, it must be their code.
     pub fn new<S: ContractState>(state: &S, code: SecureHash, notary: Party) -> Self {
         Self {
-            contract: ContractRef {
-                name: S::CONTRACT.to_owned(),
-                code,
-            },
+            contract: ContractRef { name: S::CONTRACT.to_owned(), code },
             state_type: S::TYPE.to_owned(),
             data: canonical::encode(state),
             participants: state.participants(),
@@ -179,9 +176,7 @@ impl TransactionState {
     /// Decodes and validates a state written by [`encode`](Self::encode).
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let state: Self = canonical::decode_v1("state", bytes, MAX_WIRE_BYTES + 1)?;
-        state
-            .check()
-            .map_err(|reason| DecodeError::invalid("state", reason))?;
+        state.check().map_err(|reason| DecodeError::invalid("state", reason))?;
         Ok(state)
     }
 
@@ -192,10 +187,7 @@ impl TransactionState {
         match self.participants.len() {
             0 => Err(ComponentError::NoParticipants(self.state_type.clone())),
             1..=MAX_PARTICIPANTS => Ok(()),
-            count => Err(ComponentError::TooManyParticipants(
-                self.state_type.clone(),
-                count,
-            )),
+            count => Err(ComponentError::TooManyParticipants(self.state_type.clone(), count)),
         }
     }
 }
@@ -216,11 +208,7 @@ pub(crate) fn check_type_name(what: &'static str, name: &str) -> Result<(), Comp
 pub(crate) fn values_of<'a, S: ContractState>(
     states: impl IntoIterator<Item = &'a TransactionState>,
 ) -> Result<Vec<S>, StateError> {
-    states
-        .into_iter()
-        .filter(|state| state.is::<S>())
-        .map(TransactionState::read)
-        .collect()
+    states.into_iter().filter(|state| state.is::<S>()).map(TransactionState::read).collect()
 }
 
 /// A state together with the reference that identifies it on the ledger.

@@ -130,19 +130,11 @@ impl FilteredTransaction {
                 nonce: component::nonce(salt, number, position as usize),
                 bytes: std::mem::take(&mut bytes[number][position as usize]),
             });
-            groups.push(FilteredGroup {
-                group,
-                proof,
-                components: components.collect(),
-            });
+            groups.push(FilteredGroup { group, proof, components: components.collect() });
         }
         let group_hashes = std::array::from_fn(|group| merkle::root(&leaves[group]));
         Ok(Self {
-            content: Arc::new(TearOffContent {
-                id: wire.id(),
-                group_hashes,
-                groups,
-            }),
+            content: Arc::new(TearOffContent { id: wire.id(), group_hashes, groups }),
             visible: Arc::new(visible),
         })
     }
@@ -169,13 +161,8 @@ impl FilteredTransaction {
             }
             visible.insert(group, components);
         }
-        let tear_off = Self {
-            content: Arc::new(content),
-            visible: Arc::new(visible),
-        };
-        tear_off
-            .verify()
-            .map_err(|error| DecodeError::invalid(WHAT, error))?;
+        let tear_off = Self { content: Arc::new(content), visible: Arc::new(visible) };
+        tear_off.verify().map_err(|error| DecodeError::invalid(WHAT, error))?;
         Ok(tear_off)
     }
 
@@ -243,9 +230,7 @@ impl FilteredTransaction {
     /// Iterates over the visible components, each with its group and its position in the group.
     pub fn components(&self) -> impl Iterator<Item = (ComponentGroup, u32, &Component)> {
         self.visible.iter().flat_map(|(&group, components)| {
-            components
-                .iter()
-                .map(move |(position, component)| (group, *position, component))
+            components.iter().map(move |(position, component)| (group, *position, component))
         })
     }
 

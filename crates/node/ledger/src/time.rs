@@ -128,9 +128,7 @@ impl FromStr for Timestamp {
     type Err = TimestampError;
 
     fn from_str(text: &str) -> Result<Self, TimestampError> {
-        parse(text).ok_or_else(|| TimestampError {
-            text: text.chars().take(64).collect(),
-        })
+        parse(text).ok_or_else(|| TimestampError { text: text.chars().take(64).collect() })
     }
 }
 
@@ -218,18 +216,12 @@ impl TimeWindow {
 
     /// Creates a window that starts at `from` and has no end.
     pub fn from_time(from: Timestamp) -> Self {
-        Self {
-            from: Some(from),
-            until: None,
-        }
+        Self { from: Some(from), until: None }
     }
 
     /// Creates a window that has no start and ends before `until`.
     pub fn until_time(until: Timestamp) -> Self {
-        Self {
-            from: None,
-            until: Some(until),
-        }
+        Self { from: None, until: Some(until) }
     }
 
     /// Creates a window that extends `tolerance` to either side of `time`, for contracts that need
@@ -237,10 +229,7 @@ impl TimeWindow {
     /// empty.
     pub fn around(time: Timestamp, tolerance: Duration) -> Self {
         let tolerance = tolerance.max(Duration::from_millis(1));
-        Self {
-            from: Some(time - tolerance),
-            until: Some(time + tolerance),
-        }
+        Self { from: Some(time - tolerance), until: Some(time + tolerance) }
     }
 
     /// Creates a window from an optional start and an optional end. At least one must be given, and
@@ -280,9 +269,7 @@ impl TryFrom<UncheckedTimeWindow> for TimeWindow {
 
 impl BorshDeserialize for TimeWindow {
     fn deserialize_reader<R: Read>(reader: &mut R) -> io::Result<Self> {
-        UncheckedTimeWindow::deserialize_reader(reader)?
-            .try_into()
-            .map_err(canonical::invalid_data)
+        UncheckedTimeWindow::deserialize_reader(reader)?.try_into().map_err(canonical::invalid_data)
     }
 }
 

@@ -53,11 +53,7 @@ impl Command {
     /// Creates a command without data.
     pub fn new(kind: impl Into<String>, signers: impl IntoIterator<Item = PublicKey>) -> Self {
         let signers: BTreeSet<_> = signers.into_iter().collect();
-        Self {
-            kind: kind.into(),
-            data: Vec::new(),
-            signers: signers.into_iter().collect(),
-        }
+        Self { kind: kind.into(), data: Vec::new(), signers: signers.into_iter().collect() }
     }
 
     /// Returns the command with its data set to the canonical encoding of `data`.
@@ -245,9 +241,7 @@ impl WireTransaction {
         let raw: RawTransaction = canonical::decode_v1(WHAT, &bytes, MAX_WIRE_BYTES)?;
         let (salt, groups) = raw.into_groups()?;
         let parts = TransactionParts::from_groups(salt, &groups)?;
-        parts
-            .check()
-            .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
+        parts.check().map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         let id = component::transaction_id(&component::group_hashes(&salt, &groups));
         Ok(Self { parts, id, bytes })
     }
@@ -360,10 +354,10 @@ impl WireTransaction {
     /// Iterates over all components of the transaction, in group order.
     pub fn components(&self) -> impl Iterator<Item = Component> + '_ {
         let parts = &self.parts;
-        let commands = parts.commands.iter().map(|command| CommandData {
-            kind: command.kind.clone(),
-            data: command.data.clone(),
-        });
+        let commands = parts
+            .commands
+            .iter()
+            .map(|command| CommandData { kind: command.kind.clone(), data: command.data.clone() });
         let signers = parts.commands.iter().map(|command| command.signers.clone());
         let inputs = parts.inputs.iter().copied().map(Component::Input);
         inputs
@@ -561,10 +555,7 @@ impl TransactionParts {
     }
 
     fn from_groups(salt: [u8; 32], groups: &EncodedGroups) -> Result<Self, DecodeError> {
-        let mut parts = Self {
-            salt,
-            ..Self::default()
-        };
+        let mut parts = Self { salt, ..Self::default() };
         let (mut commands, mut signers) = (Vec::new(), Vec::new());
         for group in ComponentGroup::ALL {
             for bytes in &groups[group.number()] {
@@ -587,11 +578,7 @@ impl TransactionParts {
             return Err(DecodeError::invalid("transaction", reason));
         }
         for (CommandData { kind, data }, signers) in commands.into_iter().zip(signers) {
-            parts.commands.push(Command {
-                kind,
-                data,
-                signers,
-            });
+            parts.commands.push(Command { kind, data, signers });
         }
         Ok(parts)
     }

@@ -148,12 +148,7 @@ impl Criteria {
         op: Cmp,
         value: impl Into<ColumnValue>,
     ) -> Self {
-        Self::Column {
-            schema: schema.into(),
-            column: column.into(),
-            op,
-            value: value.into(),
-        }
+        Self::Column { schema: schema.into(), column: column.into(), op, value: value.into() }
     }
 
     /// Returns criteria that match states satisfying both `self` and `other`.
@@ -249,12 +244,7 @@ impl Criteria {
             Self::Notaries(names) => check_count(names.len()),
             Self::Participants(keys) => check_count(keys.len()),
             Self::LinearIds(ids) => check_count(ids.len()),
-            Self::Column {
-                schema,
-                column,
-                op,
-                value,
-            } => {
+            Self::Column { schema, column, op, value } => {
                 check_column_name(schema, column)?;
                 let is_applicable = match op {
                     Cmp::Equal | Cmp::NotEqual => true,
@@ -357,22 +347,13 @@ pub struct PageRequest {
 impl PageRequest {
     /// Requests the first `size` states, without the total.
     pub fn first(size: u32) -> Self {
-        Self {
-            size,
-            skip_total: true,
-            ..Self::default()
-        }
+        Self { size, skip_total: true, ..Self::default() }
     }
 }
 
 impl Default for PageRequest {
     fn default() -> Self {
-        Self {
-            number: 1,
-            size: DEFAULT_PAGE_SIZE,
-            after: None,
-            skip_total: false,
-        }
+        Self { number: 1, size: DEFAULT_PAGE_SIZE, after: None, skip_total: false }
     }
 }
 
@@ -401,11 +382,7 @@ impl VaultQuery {
     /// Creates a query for the first page of states that match `criteria`, in the order in which
     /// they were recorded.
     pub fn new(criteria: Criteria) -> Self {
-        Self {
-            criteria,
-            sort: Vec::new(),
-            page: PageRequest::default(),
-        }
+        Self { criteria, sort: Vec::new(), page: PageRequest::default() }
     }
 
     /// Returns the cursor for the states that follow `position`, which is a state's values in the
@@ -436,9 +413,7 @@ impl VaultQuery {
             is_valid.then_some(values)
         };
         let cursor = self.page.after.as_ref();
-        cursor
-            .map(|cursor| decode(cursor).ok_or(QueryError::PageCursor))
-            .transpose()
+        cursor.map(|cursor| decode(cursor).ok_or(QueryError::PageCursor)).transpose()
     }
 
     fn cursor_checksum(&self, position: &[u8]) -> Vec<u8> {
@@ -676,21 +651,16 @@ mod tests {
         let criteria = Criteria::unconsumed()
             .and(Criteria::of_type("cash.Cash.State"))
             .and(Criteria::column("cash", "quantity", Cmp::GreaterOrEqual, 5i64).or(Criteria::All))
-            .and(Criteria::Not(Box::new(Criteria::SoftLocked(
-                SoftLockFilter::LockedBy([7; 16].into()),
-            ))))
-            .and(Criteria::RecordedBetween {
-                from: Some(Timestamp::EPOCH),
-                until: None,
-            })
+            .and(Criteria::Not(Box::new(Criteria::SoftLocked(SoftLockFilter::LockedBy(
+                [7; 16].into(),
+            )))))
+            .and(Criteria::RecordedBetween { from: Some(Timestamp::EPOCH), until: None })
             .and(Criteria::Refs(vec![StateRef::new(
                 TxId::new(quorate_identity::SecureHash::ZERO),
                 1,
             )]))
             .and(Criteria::Participants(vec![key.public().clone()]))
-            .and(Criteria::Notaries(vec![
-                X500Name::new("Notary", "London", "GB").unwrap(),
-            ]));
+            .and(Criteria::Notaries(vec![X500Name::new("Notary", "London", "GB").unwrap()]));
         criteria.validate().unwrap();
         // The JSON form that clients in other languages rely on.
         let json = serde_json::json!({"and": [
@@ -724,19 +694,13 @@ mod tests {
         let position = vec![ColumnValue::Null, "é".into(), vec![0, 1].into(), 7.into()];
         let mut query = VaultQuery::default();
         let cursor = query.cursor_after(&position);
-        query.page = PageRequest {
-            after: Some(cursor.clone()),
-            ..PageRequest::first(1)
-        };
+        query.page = PageRequest { after: Some(cursor.clone()), ..PageRequest::first(1) };
         assert_eq!(query.position(), Ok(Some(position)));
 
         let mut other_criteria = query.clone();
         other_criteria.criteria = Criteria::All;
         let mut other_order = query.clone();
-        other_order.sort.push(Sort {
-            by: SortKey::Recorded,
-            descending: true,
-        });
+        other_order.sort.push(Sort { by: SortKey::Recorded, descending: true });
         for other in [other_criteria, other_order] {
             assert_eq!(other.position(), Err(QueryError::PageCursor));
         }
@@ -767,10 +731,7 @@ mod tests {
         );
         let page = |number, size| {
             VaultQuery {
-                page: PageRequest {
-                    number,
-                    ..PageRequest::first(size)
-                },
+                page: PageRequest { number, ..PageRequest::first(size) },
                 ..Default::default()
             }
             .validate()
@@ -789,16 +750,10 @@ mod tests {
                 assert!(is_invalid(criteria), "{name}");
             }
             let sort = vec![Sort {
-                by: SortKey::Column {
-                    schema: "cash".into(),
-                    column: name.into(),
-                },
+                by: SortKey::Column { schema: "cash".into(), column: name.into() },
                 descending: true,
             }];
-            let query = VaultQuery {
-                sort,
-                ..Default::default()
-            };
+            let query = VaultQuery { sort, ..Default::default() };
             assert!(query.validate().is_err(), "{name}");
         }
         let null = Criteria::column("cash", "quantity", Cmp::Less, ColumnValue::Null);

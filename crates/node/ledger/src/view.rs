@@ -63,10 +63,7 @@ pub struct OutputView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
     /// The raw data of the state (base64 in JSON), if no application could decode it.
-    #[serde(
-        skip_serializing_if = "Option::is_none",
-        serialize_with = "base64_option"
-    )]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "base64_option")]
     pub data: Option<Vec<u8>>,
     /// The keys of the state's participants.
     pub participants: Vec<PublicKey>,
@@ -81,10 +78,7 @@ pub struct CommandView {
     /// The kind of command, e.g. `cash.Move`.
     pub kind: String,
     /// The command's data (base64 in JSON).
-    #[serde(
-        skip_serializing_if = "Vec::is_empty",
-        serialize_with = "base64_bytes::serialize"
-    )]
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "base64_bytes::serialize")]
     pub data: Vec<u8>,
     /// The keys that must sign because of this command.
     pub signers: Vec<PublicKey>,
@@ -141,15 +135,8 @@ impl TransactionView {
         signed: &SignedTransaction,
         decode_state: impl Fn(&TransactionState) -> Option<Value>,
     ) -> Self {
-        let signed_by = signed
-            .signatures()
-            .iter()
-            .map(|signature| signature.by.clone())
-            .collect();
-        Self {
-            signed_by: Some(signed_by),
-            ..Self::new(signed.wire(), decode_state)
-        }
+        let signed_by = signed.signatures().iter().map(|signature| signature.by.clone()).collect();
+        Self { signed_by: Some(signed_by), ..Self::new(signed.wire(), decode_state) }
     }
 }
 

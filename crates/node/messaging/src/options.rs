@@ -114,16 +114,8 @@ impl Options {
             "retry_min",
             "must be greater than zero, to avoid dialling an unreachable peer in a tight loop",
         )?;
-        check(
-            self.retry_max >= self.retry_min,
-            "retry_max",
-            "must not be less than retry_min",
-        )?;
-        check(
-            (1..=MAX_WINDOW).contains(&self.window),
-            "window",
-            "must be between 1 and 256",
-        )?;
+        check(self.retry_max >= self.retry_min, "retry_max", "must not be less than retry_min")?;
+        check((1..=MAX_WINDOW).contains(&self.window), "window", "must be between 1 and 256")?;
         at_least_one(self.window_bytes, "window_bytes")?;
         check(
             (Duration::from_secs(1)..=Duration::from_secs(3600)).contains(&self.idle_timeout),
@@ -169,10 +161,7 @@ mod tests {
         let name = "O=PartyA, L=Osaka, C=JP".parse().unwrap();
         let good = Options::new(name, ([127, 0, 0, 1], 0).into());
         assert_eq!(good.validate(), Ok(()));
-        let bad = Options {
-            window: 0,
-            ..good.clone()
-        };
+        let bad = Options { window: 0, ..good.clone() };
         assert_eq!(
             bad.validate().unwrap_err().to_string(),
             "messaging option `window` must be between 1 and 256"

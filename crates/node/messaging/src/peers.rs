@@ -28,10 +28,7 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new() -> Self {
-        Self {
-            peers: Mutex::default(),
-            events: broadcast::Sender::new(EVENT_BUFFER),
-        }
+        Self { peers: Mutex::default(), events: broadcast::Sender::new(EVENT_BUFFER) }
     }
 
     pub(crate) fn status(&self, name: &X500Name) -> Option<PeerStatus> {
@@ -80,11 +77,7 @@ impl Peers {
 
     /// Logs a connection event and broadcasts it to any subscribers.
     pub(crate) fn publish(&self, peer: &X500Name, direction: Direction, change: Change) {
-        let event = Event {
-            peer: peer.clone(),
-            direction,
-            change,
-        };
+        let event = Event { peer: peer.clone(), direction, change };
         tracing::info!(peer = %event.peer, "{event}");
         let _ = self.events.send(event);
     }
@@ -157,10 +150,7 @@ impl Peer {
     }
 
     fn is_unreachable(&self) -> bool {
-        matches!(
-            self.state().outbound,
-            OutboundState::Connecting(_) | OutboundState::Waiting
-        )
+        matches!(self.state().outbound, OutboundState::Connecting(_) | OutboundState::Waiting)
     }
 
     /// Notifies the task that sends to the peer that the peer has connected to this node, at most

@@ -92,18 +92,12 @@ pub struct DeliveryError {
 impl DeliveryError {
     /// Creates a temporary rejection of received messages, which may be accepted when resent.
     pub fn temporary(reason: impl Into<String>) -> Self {
-        Self {
-            reason: reason.into(),
-            retry: true,
-        }
+        Self { reason: reason.into(), retry: true }
     }
 
     /// Creates a permanent rejection of a received message, which needs an operator's attention.
     pub fn permanent(reason: impl Into<String>) -> Self {
-        Self {
-            reason: reason.into(),
-            retry: false,
-        }
+        Self { reason: reason.into(), retry: false }
     }
 }
 
@@ -171,10 +165,7 @@ pub struct QueueError {
 impl QueueError {
     /// Creates an outbound queue error with a message and no source.
     pub fn new(message: impl Into<String>) -> Self {
-        Self {
-            message: message.into(),
-            source: None,
-        }
+        Self { message: message.into(), source: None }
     }
 
     /// Creates an outbound queue error with a message and an underlying source error.
@@ -182,9 +173,6 @@ impl QueueError {
         message: impl Into<String>,
         source: impl Into<Box<dyn Error + Send + Sync>>,
     ) -> Self {
-        Self {
-            message: message.into(),
-            source: Some(source.into()),
-        }
+        Self { message: message.into(), source: Some(source.into()) }
     }
 }

@@ -91,9 +91,7 @@ impl AsyncRead for RevocableStream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.poll(&self.0.reader, cx, |stream, cx| {
-            stream.poll_read(cx, buffer)
-        })
+        self.poll(&self.0.reader, cx, |stream, cx| stream.poll_read(cx, buffer))
     }
 }
 
@@ -103,9 +101,7 @@ impl AsyncWrite for RevocableStream {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll(&self.0.writer, cx, |stream, cx| {
-            stream.poll_write(cx, bytes)
-        })
+        self.poll(&self.0.writer, cx, |stream, cx| stream.poll_write(cx, bytes))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

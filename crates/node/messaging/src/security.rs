@@ -73,10 +73,7 @@ impl Security {
     #[must_use]
     pub fn behind_firewall(mut self, link: Option<TlsParty>) -> Self {
         self.bridge_auth = Some(match link {
-            Some(party) => BridgeAuth {
-                party,
-                expected: None,
-            },
+            Some(party) => BridgeAuth { party, expected: None },
             None => BridgeAuth {
                 expected: Some(self.party.identity().name().clone()),
                 party: self.party.clone(),
@@ -96,8 +93,7 @@ impl Security {
     /// Returns the TLS configuration of the node's port, which accepts either peers or bridges.
     pub(crate) fn server_config(&self) -> Arc<ServerConfig> {
         let link = self.bridge_auth.as_ref().map(|link| &link.party);
-        link.unwrap_or(&self.party)
-            .server_config(self.clock.clone())
+        link.unwrap_or(&self.party).server_config(self.clock.clone())
     }
 
     /// Returns a TLS client configuration that accepts only servers with an `expected` legal name.

@@ -91,11 +91,7 @@ impl Messaging {
             queue,
             entropy,
         };
-        Ok(Self {
-            context: Arc::new(context),
-            port,
-            queries: None,
-        })
+        Ok(Self { context: Arc::new(context), port, queries: None })
     }
 
     /// Serves the queries of peers with `handler`. Without one, query connections are closed.
@@ -124,11 +120,7 @@ impl Messaging {
             shutdown.run(checked.open.enforce(&checked.security)).await;
         });
         let queries = QueryClient::start(&context, &tasks);
-        Handle {
-            context,
-            queries,
-            tasks,
-        }
+        Handle { context, queries, tasks }
     }
 }
 

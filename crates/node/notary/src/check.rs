@@ -53,9 +53,7 @@ pub(crate) fn validate_request(
     if validating && matches!(payload, NotarisationPayload::Filtered(_)) {
         return Err(full_transaction_required());
     }
-    payload
-        .check_complete()
-        .map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
+    payload.check_complete().map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
     if payload.notary() != Some(notary) {
         return Err(NotaryError::WrongNotary {
             wanted: payload.notary().cloned(),

@@ -156,16 +156,8 @@ pub(crate) fn queue(limits: QueueLimits, metrics: &NotaryMetrics) -> (NotaryHand
         }),
         metrics: metrics.clone(),
     });
-    let handle = NotaryHandle {
-        shared: Arc::clone(&shared),
-        jobs,
-        declined,
-    };
-    let queue = Queue {
-        shared,
-        jobs: job_receiver,
-        declined: declined_receiver,
-    };
+    let handle = NotaryHandle { shared: Arc::clone(&shared), jobs, declined };
+    let queue = Queue { shared, jobs: job_receiver, declined: declined_receiver };
     (handle, queue)
 }
 
@@ -187,13 +179,7 @@ impl NotaryHandle {
         if let Some(permit) = self.admit(request.as_ref().map_or(0, Vec::len)) {
             match self.jobs.try_reserve() {
                 Ok(slot) => {
-                    slot.send(Job::Message {
-                        inbox,
-                        return_address,
-                        request,
-                        permit,
-                        ticket,
-                    });
+                    slot.send(Job::Message { inbox, return_address, request, permit, ticket });
                     return self.update_metrics();
                 }
                 Err(TrySendError::Full(())) => {}
@@ -263,12 +249,7 @@ impl NotaryHandle {
             return Some(NotarisationResponse::Refused(self.overloaded(jitter)));
         }
         let (reply, response) = oneshot::channel();
-        let job = Job::Call {
-            requester,
-            message: Box::new(message),
-            invalid,
-            reply,
-        };
+        let job = Job::Call { requester, message: Box::new(message), invalid, reply };
         match self.jobs.try_send(job) {
             Ok(()) => {
                 self.update_metrics();
@@ -302,10 +283,7 @@ impl NotaryHandle {
             return None;
         }
         let before = shared.bytes.fetch_add(bytes, Ordering::Relaxed);
-        let permit = Permit {
-            shared: Arc::clone(shared),
-            bytes,
-        };
+        let permit = Permit { shared: Arc::clone(shared), bytes };
         // On rejection, dropping the permit releases its bytes.
         (before == 0 || before + bytes <= MAX_QUEUE_BYTES).then_some(permit)
     }
@@ -316,9 +294,7 @@ impl NotaryHandle {
         self.shared.metrics.overloads.inc();
         let delay = self.eta().clamp(*RETRY_AFTER.start(), *RETRY_AFTER.end());
         let delay = delay.mul_f64(1.0 + 0.5 * f64::from(jitter) / 255.0);
-        NotaryError::Overloaded {
-            retry_after_millis: delay.as_millis() as u64,
-        }
+        NotaryError::Overloaded { retry_after_millis: delay.as_millis() as u64 }
     }
 }
 
@@ -352,9 +328,7 @@ impl Queue {
 
 impl QueueState {
     fn estimator(&self) -> std::sync::MutexGuard<'_, RateEstimator> {
-        self.estimator
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.estimator.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn update_metrics(&self, queued: usize) {
@@ -377,15 +351,9 @@ mod tests {
     use super::*;
 
     fn test_queue() -> (NotaryHandle, Queue) {
-        let limits = QueueLimits {
-            requests: 1_000,
-            batch_size: 10,
-            max_eta: Duration::from_secs(2),
-        };
-        queue(
-            limits,
-            &NotaryMetrics::new(&quorate_runtime::Metrics::new()),
-        )
+        let limits =
+            QueueLimits { requests: 1_000, batch_size: 10, max_eta: Duration::from_secs(2) };
+        queue(limits, &NotaryMetrics::new(&quorate_runtime::Metrics::new()))
     }
 
     #[test]

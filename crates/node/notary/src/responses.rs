@@ -97,10 +97,7 @@ impl BatchResponder {
         for (status, digest) in requests {
             let response = self.unsigned_response(status, results, &batch_signatures);
             if let (Some(error), Some(digest)) = (response.error(), digest)
-                && !matches!(
-                    error,
-                    NotaryError::General(_) | NotaryError::Overloaded { .. }
-                )
+                && !matches!(error, NotaryError::General(_) | NotaryError::Overloaded { .. })
             {
                 positions.push(responses.len());
                 refusals.push((*digest, error.clone()));
@@ -139,25 +136,21 @@ impl BatchResponder {
         else {
             return NotarisationResponse::Refused(undecided());
         };
-        let retry = NotaryError::Overloaded {
-            retry_after_millis: UNDECIDED_RETRY_MILLIS,
-        };
+        let retry = NotaryError::Overloaded { retry_after_millis: UNDECIDED_RETRY_MILLIS };
         let error = match (result, window) {
             (NotaryResult::Committed, _) => match batch_signatures.get(tx) {
                 Some(signature) => return NotarisationResponse::Signed(vec![signature.clone()]),
                 None => undecided(),
             },
-            (NotaryResult::Conflict(consumed), _) => NotaryError::Conflict {
-                tx: *tx,
-                consumed: consumed.clone(),
-            },
+            (NotaryResult::Conflict(consumed), _) => {
+                NotaryError::Conflict { tx: *tx, consumed: consumed.clone() }
+            }
             // A cluster decides with the log's time, which can be ahead of this worker's. A refusal
             // would then name a time inside the window.
             (NotaryResult::OutsideTimeWindow, Some(window)) if window.contains(self.now) => retry,
-            (NotaryResult::OutsideTimeWindow, Some(window)) => NotaryError::TimeWindowInvalid {
-                window: *window,
-                now: self.now,
-            },
+            (NotaryResult::OutsideTimeWindow, Some(window)) => {
+                NotaryError::TimeWindowInvalid { window: *window, now: self.now }
+            }
             (NotaryResult::OutsideTimeWindow, None) => undecided(),
             (NotaryResult::Undecided, _) => retry,
         };
@@ -174,19 +167,12 @@ impl BatchResponder {
     ) -> Result<Vec<Envelope>, SigningError> {
         let requests = self.sessions.iter().map(|(_, request)| request);
         let responses = self.responses(requests, results)?;
-        let envelopes = self
-            .sessions
-            .iter()
-            .zip(responses)
-            .map(|((address, _), response)| {
-                let body = SessionMessage::Data {
-                    payload: response.encode(),
-                    last: true,
-                };
-                let (from, to) = (address.recipient.clone(), address.peer.clone());
-                let owner = self.identity.owner.clone();
-                Envelope::new(from, to, (address.session, false), 0, owner, body)
-            });
+        let envelopes = self.sessions.iter().zip(responses).map(|((address, _), response)| {
+            let body = SessionMessage::Data { payload: response.encode(), last: true };
+            let (from, to) = (address.recipient.clone(), address.peer.clone());
+            let owner = self.identity.owner.clone();
+            Envelope::new(from, to, (address.session, false), 0, owner, body)
+        });
         Ok(envelopes.collect())
     }
 }

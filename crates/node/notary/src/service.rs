@@ -270,12 +270,7 @@ impl Service {
 
     fn prepare(&self, job: Job) -> PendingRequest {
         match job {
-            Job::Call {
-                requester,
-                message,
-                invalid,
-                reply,
-            } => PendingRequest {
+            Job::Call { requester, message, invalid, reply } => PendingRequest {
                 data: RequestData {
                     validation: self.validate(&requester, &message),
                     message: None,

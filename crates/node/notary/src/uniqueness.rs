@@ -93,20 +93,13 @@ impl SharedDatabaseProvider {
     /// Creates a uniqueness provider that writes consumed states to the notary workers' shared
     /// database through `shared_writer`, and messages to this worker's through `writer`.
     pub fn new(shared_writer: Writer, writer: Writer) -> Self {
-        Self {
-            shared_writer,
-            writer,
-        }
+        Self { shared_writer, writer }
     }
 }
 
 impl UniquenessProvider for SharedDatabaseProvider {
     fn commit(&self, batch: Batch) -> Pin<Box<dyn Future<Output = BatchResult> + Send + '_>> {
-        Box::pin(decide_then_respond(
-            &self.shared_writer,
-            &self.writer,
-            batch,
-        ))
+        Box::pin(decide_then_respond(&self.shared_writer, &self.writer, batch))
     }
 }
 
@@ -129,10 +122,7 @@ pub(crate) async fn respond(
         let signed = blocking("signing a notary batch", move || respond(&results)).await;
         signed.map_err(|failure| {
             tracing::error!(error = %error_chain(&failure), "cannot sign a notary batch");
-            UniquenessError {
-                source: CommitError::Closed,
-                transient: false,
-            }
+            UniquenessError { source: CommitError::Closed, transient: false }
         })?
     } else {
         (batch.respond)(&results)
@@ -162,10 +152,7 @@ async fn decide(
         return Ok(Vec::new());
     }
     let mut unit = UnitOfWork::new();
-    unit.notary = Some(NotaryCommit {
-        entries,
-        build_responses: Arc::new(|_| Ok(Vec::new())),
-    });
+    unit.notary = Some(NotaryCommit { entries, build_responses: Arc::new(|_| Ok(Vec::new())) });
     match writer.commit(unit).await {
         Ok(committed) => Ok(committed.notary),
         // The commit is idempotent, so it can be retried even if its outcome is unknown.
@@ -199,10 +186,8 @@ impl UniquenessProvider for LocalDatabaseProvider {
             }
             let mut unit = UnitOfWork::new();
             unit.consumed = batch.consumed;
-            unit.notary = Some(NotaryCommit {
-                entries: batch.entries,
-                build_responses: batch.respond,
-            });
+            unit.notary =
+                Some(NotaryCommit { entries: batch.entries, build_responses: batch.respond });
             let committed = self.writer.commit(unit).await.map_err(|source| {
                 let transient =
                     matches!(source, CommitError::Transient(_)) || is_signing_failure(&source);

@@ -106,10 +106,7 @@ impl FromStr for FlowId {
     /// brackets, as printed in logs, are ignored.
     fn from_str(text: &str) -> Result<Self, IdError> {
         let invalid = || IdError::FlowId(text.chars().take(64).collect());
-        let bare = text
-            .strip_prefix('[')
-            .and_then(|rest| rest.strip_suffix(']'))
-            .unwrap_or(text);
+        let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(text);
         let is_dash_placement_valid =
             |(i, c): (usize, char)| (c == '-') == matches!(i, 8 | 13 | 18 | 23);
         let digits = match bare.len() {
@@ -284,10 +281,7 @@ pub enum FlowState {
 impl FlowState {
     /// Returns whether this is a terminal state: completed, failed, killed or gone.
     pub fn is_finished(self) -> bool {
-        matches!(
-            self,
-            Self::Completed | Self::Failed | Self::Killed | Self::Gone
-        )
+        matches!(self, Self::Completed | Self::Failed | Self::Killed | Self::Gone)
     }
 }
 
@@ -513,9 +507,7 @@ impl VaultState {
             recorded_at: row.recorded_at,
             consumed_at: row.consumed_at,
             consumed_by: row.consumed_by,
-            locked_by: row
-                .locked_by
-                .map(|holder| FlowId::from_bytes(*holder.as_bytes())),
+            locked_by: row.locked_by.map(|holder| FlowId::from_bytes(*holder.as_bytes())),
         }
     }
 }
@@ -557,10 +549,7 @@ impl VaultCursor {
 
     /// Creates a cursor from its two parts.
     pub const fn new(incarnation: u64, position: u64) -> Self {
-        Self {
-            incarnation,
-            position,
-        }
+        Self { incarnation, position }
     }
 }
 
@@ -755,20 +744,13 @@ impl NetworkMap {
     /// same hash on every node instance.
     pub fn new(nodes: Vec<NodeInfo>) -> Self {
         let bytes = serde_json::to_vec(&nodes).unwrap_or_default();
-        Self {
-            hash: SecureHash::sha256(&bytes),
-            nodes,
-        }
+        Self { hash: SecureHash::sha256(&bytes), nodes }
     }
 }
 
 /// A change to one node's entry in the network map.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(
-    tag = "change",
-    rename_all = "camelCase",
-    rename_all_fields = "camelCase"
-)]
+#[serde(tag = "change", rename_all = "camelCase", rename_all_fields = "camelCase")]
 pub enum NetworkMapChange {
     /// A node was added to the network map.
     Added {
@@ -1001,14 +983,7 @@ mod tests {
     #[test]
     fn invalid_ids_are_rejected() {
         let good = FlowId::from_bytes([1; 16]).to_string();
-        for bad in [
-            "",
-            "[",
-            "]",
-            &good[1..],
-            &good.replace('-', "_"),
-            &good.replace('0', "g"),
-        ] {
+        for bad in ["", "[", "]", &good[1..], &good.replace('-', "_"), &good.replace('0', "g")] {
             assert!(bad.parse::<FlowId>().is_err(), "{bad}");
         }
         for bad in ["", "a\nb", &"x".repeat(MAX_CLIENT_ID_BYTES + 1)] {

@@ -127,13 +127,7 @@ impl Client {
         let (task, connection_state) =
             connection::spawn_reconnector(options.clone(), events.clone(), switch_address.clone())?;
         Ok(Self {
-            inner: Arc::new(Inner {
-                options,
-                connection_state,
-                events,
-                switch_address,
-                task,
-            }),
+            inner: Arc::new(Inner { options, connection_state, events, switch_address, task }),
         })
     }
 
@@ -170,11 +164,9 @@ impl Client {
     /// connection.
     pub fn connected_to(&self) -> Option<(String, X500Name)> {
         match &*self.inner.connection_state.borrow() {
-            ConnectionState::Connected {
-                address,
-                legal_name,
-                ..
-            } => Some((address.clone(), legal_name.clone())),
+            ConnectionState::Connected { address, legal_name, .. } => {
+                Some((address.clone(), legal_name.clone()))
+            }
             _ => None,
         }
     }
@@ -277,9 +269,9 @@ impl Client {
             |state: &ConnectionState| !matches!(state, ConnectionState::Disconnected { .. });
         let reason = match timeout_at(call.deadline, connection_state.wait_for(is_settled)).await {
             Ok(Ok(connection_state)) => match &*connection_state {
-                ConnectionState::Connected {
-                    stub, incarnation, ..
-                } => return Ok((stub.clone(), *incarnation)),
+                ConnectionState::Connected { stub, incarnation, .. } => {
+                    return Ok((stub.clone(), *incarnation));
+                }
                 ConnectionState::Rejected(error) => {
                     let (method, error) = (call.method, error.clone());
                     return Err(ClientError::Rejected { method, error });
@@ -339,8 +331,5 @@ impl AttemptError {
 }
 
 pub(crate) fn invalid_response(call: CallSpec, source: WireError) -> ClientError {
-    ClientError::InvalidResponse {
-        method: call.method,
-        source,
-    }
+    ClientError::InvalidResponse { method: call.method, source }
 }

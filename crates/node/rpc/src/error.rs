@@ -180,12 +180,7 @@ impl RpcError {
                 | ErrorCode::TimedOut
         );
         let message: String = message.into();
-        Self {
-            code,
-            message: truncated(&message).to_owned(),
-            retryable,
-            remedy: None,
-        }
+        Self { code, message: truncated(&message).to_owned(), retryable, remedy: None }
     }
 
     /// Adds a suggested fix to the error.

@@ -230,10 +230,7 @@ impl<P, T: Wire<P>> Wire<Vec<P>> for Vec<T> {
     }
 
     fn from_proto(field: &'static str, items: Vec<P>) -> WireResult<Self> {
-        items
-            .into_iter()
-            .map(|item| T::from_proto(field, item))
-            .collect()
+        items.into_iter().map(|item| T::from_proto(field, item)).collect()
     }
 }
 
@@ -257,11 +254,7 @@ wrapper!(Vec<api::NodeInfo> => NetworkMap.nodes);
 
 // Applications.
 
-enumeration!(AppStatus {
-    Current,
-    Superseded,
-    Retired
-});
+enumeration!(AppStatus { Current, Superseded, Retired });
 message!(api::InstalledApps => InstalledAppsReply { apps, rejected });
 message!(api::InstalledApp => InstalledApp {
     name, version, status, package, contract_code, signers,
@@ -298,17 +291,8 @@ message!(api::HospitalRecord => HospitalRecord {
 });
 message!(api::Checkpoint => Checkpoint { flow_id, class, content as content_json });
 message!(api::RegisteredFlow => RegisteredFlow { name, app, parties, schema as schema_json });
-enumeration!(FlowOrder {
-    Newest,
-    LongestSuspended
-});
-enumeration!(FlowEventKind {
-    Progress,
-    Waiting,
-    Transaction,
-    Hospitalised,
-    Paused
-});
+enumeration!(FlowOrder { Newest, LongestSuspended });
+enumeration!(FlowEventKind { Progress, Waiting, Transaction, Hospitalised, Paused });
 message!(api::FlowQuery => FlowQuery {
     states, class, party, text, suspended_before, started_before, order, after, limit,
 });
@@ -397,12 +381,7 @@ message!(api::Balance => Balance { state_type, total, states });
 message!(api::Balances => Balances { balances, incomplete });
 message!(api::ScheduledFlow => ScheduledFlow { due_at, flow, state });
 wrapper!(Vec<api::ScheduledFlow> => ScheduledFlowList.flows);
-enumeration!(TransactionStatus {
-    Final,
-    InFlight,
-    Archived,
-    Missing
-});
+enumeration!(TransactionStatus { Final, InFlight, Archived, Missing });
 convert!(SignedTransaction => Vec<u8>:
     |signed| signed.encode(),
     |field, bytes| SignedTransaction::decode(&bytes).map_err(|error| WireError::new(field, error)));
@@ -554,11 +533,7 @@ message!(api::NodeOverview => NodeOverviewReply {
     legal_name, instance, mode, health, summary, warnings, instances, databases, notaries, peers,
     peer_count, activity,
 });
-enumeration!(NodeHealth {
-    Healthy,
-    Degraded,
-    Unavailable
-});
+enumeration!(NodeHealth { Healthy, Degraded, Unavailable });
 message!(api::NodeWarning => NodeWarning { code, critical, message, remedy });
 message!(api::InstanceOverview => InstanceOverview {
     instance, role, release, partitions, drained, preferred,
@@ -566,12 +541,7 @@ message!(api::InstanceOverview => InstanceOverview {
 message!(api::DatabaseOverview => DatabaseOverview {
     engine, url, failure, quarantine, replicas, slots, synchronous,
 });
-enumeration!(Reachability {
-    Unknown,
-    Up,
-    NotSigning,
-    Down
-});
+enumeration!(Reachability { Unknown, Up, NotSigning, Down });
 message!(api::PeerOverview => PeerOverview { name, reachability, queued, stalled });
 message!(api::NotaryOverview => NotaryOverview { name, validating, kind, workers });
 message!(api::NotaryWorker => NotaryWorker {

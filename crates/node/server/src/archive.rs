@@ -99,10 +99,7 @@ type Result<T> = std::result::Result<T, ArchiveError>;
 
 /// Returns a function for `map_err` that adds `path` to an error.
 fn file_error<E: Into<FileError>>(path: &Path) -> impl Fn(E) -> ArchiveError {
-    move |error| ArchiveError::File {
-        path: path.to_owned(),
-        source: error.into(),
-    }
+    move |error| ArchiveError::File { path: path.to_owned(), source: error.into() }
 }
 
 /// An archive file that has passed [`verify`].

@@ -48,11 +48,9 @@ pub async fn back_up(
     progress: Progress<'_>,
 ) -> Result<Manifest, BackupError> {
     let destination = std::path::absolute(destination).on_file(destination)?;
-    let (Some(parent), Some(name), Err(_)) = (
-        destination.parent(),
-        destination.file_name(),
-        fs::symlink_metadata(&destination),
-    ) else {
+    let (Some(parent), Some(name), Err(_)) =
+        (destination.parent(), destination.file_name(), fs::symlink_metadata(&destination))
+    else {
         return Err(BackupError::Exists(destination.clone()));
     };
     let identities = Identities::read(configuration, &layout::node_key_store(configuration))?;
@@ -125,10 +123,9 @@ async fn dump(
         file.sync_all().on_file(&path)?;
         fail::fail_point!("backup::after_dump_sync");
         match store.setting(setting).await? {
-            Some(found) if found != owner => Err(BackupError::ForeignDatabase {
-                found,
-                expected: owner.to_owned(),
-            }),
+            Some(found) if found != owner => {
+                Err(BackupError::ForeignDatabase { found, expected: owner.to_owned() })
+            }
             _ => Ok(output.get_ref().entry(name)),
         }
     };

@@ -115,9 +115,9 @@ pub fn bootstrap(
     let work_dir = options.directory.join(BOOTSTRAPPER_DIRECTORY);
     let lock = open_lock(&work_dir).map_err(BootstrapError::io(&work_dir, "write"))?;
     lock.try_lock().map_err(|error| match error {
-        fs::TryLockError::WouldBlock => BootstrapError::Busy {
-            directory: options.directory.clone(),
-        },
+        fs::TryLockError::WouldBlock => {
+            BootstrapError::Busy { directory: options.directory.clone() }
+        }
         fs::TryLockError::Error(source) => BootstrapError::io(&work_dir, "write")(source),
     })?;
 
@@ -125,9 +125,7 @@ pub fn bootstrap(
     let packages = read_packages(&options.directory)?;
     let members = Members::read(&mut plan)?;
     let existing = read_existing_keys(&plan, now.into())?;
-    let roots = existing
-        .iter()
-        .filter_map(|(name, found)| Some((*name, found.root()?)));
+    let roots = existing.iter().filter_map(|(name, found)| Some((*name, found.root()?)));
     let ca = NetworkCa::select(
         &plan,
         roots,
@@ -164,9 +162,7 @@ pub fn bootstrap(
     if let Some(proposal) = &options.proposal
         && proposal.update_deadline <= now
     {
-        return Err(BootstrapError::DeadlinePassed {
-            deadline: proposal.update_deadline,
-        });
+        return Err(BootstrapError::DeadlinePassed { deadline: proposal.update_deadline });
     }
 
     ca.save()?;
@@ -180,13 +176,8 @@ pub fn bootstrap(
         ));
     }
     let mut nodes = Vec::with_capacity(plan.nodes.len());
-    let mut generator = KeyGenerator {
-        plan: &plan,
-        ca: &ca,
-        services,
-        identities: BTreeMap::new(),
-        now,
-    };
+    let mut generator =
+        KeyGenerator { plan: &plan, ca: &ca, services, identities: BTreeMap::new(), now };
     for node in &plan.nodes {
         let mut configuration = install_configuration(node)?;
         if let Some(&digest) = plan.missing_digests.get(node.name()) {
@@ -380,9 +371,7 @@ fn check_identity_not_replaced(
     node: &PlannedNode,
     key: Option<&PublicKey>,
 ) -> Result<(), BootstrapError> {
-    let received = plan
-        .destinations()
-        .map(|(base, _)| base.join(ADDITIONAL_NODE_INFOS_DIRECTORY));
+    let received = plan.destinations().map(|(base, _)| base.join(ADDITIONAL_NODE_INFOS_DIRECTORY));
     for dir in std::iter::once(node.directory.clone()).chain(received) {
         let path = dir.join(node_info_file(node.name()));
         // An expired node info still counts. An empty one, which removes a node, does not.
@@ -472,10 +461,7 @@ impl KeyGenerator<'_> {
         }
         let public = keys.legal_identity().key().public().clone();
         if let Some(first) = self.identities.insert(public, node.name().clone()) {
-            return Err(BootstrapError::SharedKey {
-                first,
-                second: node.name().clone(),
-            });
+            return Err(BootstrapError::SharedKey { first, second: node.name().clone() });
         }
         if change != KeysChange::Kept {
             node.with_certificates_dir(|dir| {
@@ -493,12 +479,9 @@ impl PlannedNode {
         operation: impl FnOnce(&CertificatesDirectory<'_>) -> Result<T, NodeKeysError>,
     ) -> Result<T, BootstrapError> {
         let options = self.configuration.key_options();
-        CertificatesDirectory::new(&options)
-            .and_then(|dir| operation(&dir))
-            .map_err(|source| BootstrapError::Keys {
-                directory: self.directory.clone(),
-                source: Box::new(source),
-            })
+        CertificatesDirectory::new(&options).and_then(|dir| operation(&dir)).map_err(|source| {
+            BootstrapError::Keys { directory: self.directory.clone(), source: Box::new(source) }
+        })
     }
 
     fn notary_info(&self, keys: &NodeKeys) -> Option<NotaryInfo> {
@@ -507,10 +490,7 @@ impl PlannedNode {
             Some(_) => keys.notary_service()?.party(),
             None => keys.party(),
         };
-        Some(NotaryInfo {
-            identity,
-            validating: notary.service.validating,
-        })
+        Some(NotaryInfo { identity, validating: notary.service.validating })
     }
 }
 
@@ -541,13 +521,9 @@ fn publish_node_info(
     keys: &NodeKeys,
     now: Timestamp,
 ) -> Result<PublishedNodeInfo, BootstrapError> {
-    node.configuration
-        .local_node_info(keys)
-        .publish(&node.directory, &[], now)
-        .map_err(|source| BootstrapError::NodeInfo {
-            directory: node.directory.clone(),
-            source: Box::new(source),
-        })
+    node.configuration.local_node_info(keys).publish(&node.directory, &[], now).map_err(|source| {
+        BootstrapError::NodeInfo { directory: node.directory.clone(), source: Box::new(source) }
+    })
 }
 
 /// Writes the CRL, the network parameters and all node infos for every node. Running nodes pick
@@ -568,10 +544,7 @@ fn distribute(
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();
     for (base, parameters_directory) in plan.destinations() {
-        write_if_changed(
-            &parameters_directory.join(CRL_FILE),
-            crl.to_pem().as_bytes(),
-        )?;
+        write_if_changed(&parameters_directory.join(CRL_FILE), crl.to_pem().as_bytes())?;
         let dir = base.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
         fs::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
         for (file, bytes) in &infos {

@@ -352,12 +352,7 @@ impl NodeConfiguration {
         let report = Report::new(options.on_unknown_keys);
         let mut tree = expand_dotted_keys(tree);
         app_files::include(&mut tree, base, &options.environment, &report)?;
-        apply_environment(
-            &mut tree,
-            &options.environment,
-            &options.reserved_variables,
-            &report,
-        );
+        apply_environment(&mut tree, &options.environment, &options.reserved_variables, &report);
         let mut obfuscated_keys = BTreeSet::new();
         let key = options.obfuscation.as_deref();
         deobfuscate(&mut tree, "", key, &report, &mut obfuscated_keys);
@@ -373,10 +368,7 @@ impl NodeConfiguration {
         }
         // Every missing value is reported as a problem, so `finish` has failed if there is one.
         let configuration = decoded.expect("a configuration without problems is complete");
-        Ok(Self {
-            findings,
-            ..configuration
-        })
+        Ok(Self { findings, ..configuration })
     }
 }
 
@@ -394,11 +386,7 @@ fn deobfuscate(
     match &mut value.kind {
         Kind::Object(members) => {
             for (name, member) in members {
-                let path = if path.is_empty() {
-                    name.clone()
-                } else {
-                    format!("{path}.{name}")
-                };
+                let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
                 deobfuscate(member, &path, key, report, obfuscated_keys);
             }
         }
@@ -459,11 +447,7 @@ fn decode(
     };
     let advertised: Vec<_> = p2p.iter().cloned().chain(additional).collect();
     for (index, address) in advertised.iter().enumerate() {
-        let key = if index == 0 {
-            "p2pAddress"
-        } else {
-            "additionalP2PAddresses"
-        };
+        let key = if index == 0 { "p2pAddress" } else { "additionalP2PAddresses" };
         if is_wildcard(address) {
             let reason = format!(
                 "{address} is a wildcard address, but peers need a real address to connect to"
@@ -731,19 +715,12 @@ fn flow_timeout(root: &Section<'_>) -> FlowTimeout {
         backoff_base = defaults.backoff_base;
     }
     section.finish();
-    FlowTimeout {
-        timeout,
-        max_restart_count,
-        backoff_base,
-    }
+    FlowTimeout { timeout, max_restart_count, backoff_base }
 }
 
 fn backchain_limits(root: &Section<'_>) -> BackchainLimits {
     let (section, defaults) = (root.section("backchain"), BackchainLimits::default());
-    let (count, staged) = (
-        defaults.max_transactions,
-        defaults.max_staged_bytes_per_peer,
-    );
+    let (count, staged) = (defaults.max_transactions, defaults.max_staged_bytes_per_peer);
     // A longer backchain could exceed `MAX_ROUNDS`, the fixed limit on the rounds of a transfer.
     let limits = BackchainLimits {
         max_transactions: section.integer_or("maxTransactions", count, 100..=4_000_000),
@@ -773,11 +750,7 @@ fn telemetry(root: &Section<'_>) -> Option<Endpoint> {
     let section = root.section("telemetry");
     let on = section.boolean_or("openTelemetryEnabled", false);
     let endpoint = section.parsed::<Endpoint>("endpoint");
-    for key in [
-        "spanStartEndEventsEnabled",
-        "copyBaggageToTags",
-        "simpleLogTelemetryEnabled",
-    ] {
+    for key in ["spanStartEndEventsEnabled", "copyBaggageToTags", "simpleLogTelemetryEnabled"] {
         section.note_unneeded(
             key,
             "each span is sent once, when it finishes, and only to the collector",
@@ -803,12 +776,7 @@ fn logging(root: &Section<'_>) -> LoggingConfiguration {
         section.integer_or("keptFiles", u64::from(DEFAULT_MAX_ROTATED_FILES), 1..=1000) as u32;
     let json = section.boolean_or("json", false);
     section.finish();
-    LoggingConfiguration {
-        spec,
-        max_file_bytes,
-        kept_files,
-        json,
-    }
+    LoggingConfiguration { spec, max_file_bytes, kept_files, json }
 }
 
 #[cfg(test)]

@@ -168,16 +168,10 @@ impl AppLoader {
             }
         }
         let mut last = lock(&self.scan);
-        for RejectedPackage { file, reason, .. } in scan
-            .rejected
-            .iter()
-            .filter(|it| !last.rejected.contains(it))
+        for RejectedPackage { file, reason, .. } in
+            scan.rejected.iter().filter(|it| !last.rejected.contains(it))
         {
-            tracing::warn!(
-                file,
-                reason,
-                "a package in {CORDAPPS_DIRECTORY}/ is rejected"
-            );
+            tracing::warn!(file, reason, "a package in {CORDAPPS_DIRECTORY}/ is rejected");
         }
         *last = scan;
         Ok(())
@@ -191,11 +185,7 @@ impl AppLoader {
     ) -> Result<Applications, NodeError> {
         let (set, files) = (self.load(store).await?, self.files().await?);
         let (plan, _) = self.admit(set, store, files, |_| async { Ok(()) }).await?;
-        Ok(Applications::with_packages(
-            &self.built_in,
-            &plan.catalog,
-            &plan.loaded,
-        )?)
+        Ok(Applications::with_packages(&self.built_in, &plan.catalog, &plan.loaded)?)
     }
 
     async fn files(&self) -> Result<Vec<PackageFile>, NodeError> {
@@ -212,23 +202,14 @@ impl AppLoader {
         prepare: impl Fn(Store) -> F,
     ) -> Result<(Plan, Scan), NodeError> {
         let catalog = set.applications.catalog.clone();
-        let mut scan = Scan {
-            catalog: catalog.clone(),
-            files: files.clone(),
-            ..Scan::default()
-        };
+        let mut scan = Scan { catalog: catalog.clone(), files: files.clone(), ..Scan::default() };
         let mut plan = Plan::new(catalog, set.loaded, set.applications.schemas.clone());
         let read = move || Vec::from_iter(files.iter().map(|file| (file.name(), file.read())));
         let mut packages = blocking("read packages", read).await?;
         packages.sort_by_key(|(_, read)| read.as_ref().ok().map(Package::version));
         for (file, read) in packages {
             let package = read.as_ref().ok().map(Package::hash);
-            if plan
-                .catalog
-                .entries()
-                .iter()
-                .any(|it| Some(it.package) == package)
-            {
+            if plan.catalog.entries().iter().any(|it| Some(it.package) == package) {
                 continue;
             }
             let (this, before) = (Arc::clone(self), plan.clone());
@@ -245,11 +226,7 @@ impl AppLoader {
                         scan.retry_at = Some(Instant::now() + RETRY_DELAY);
                     }
                     let reason = error_chain(&refusal);
-                    scan.rejected.push(RejectedPackage {
-                        file,
-                        package,
-                        reason,
-                    });
+                    scan.rejected.push(RejectedPackage { file, package, reason });
                 }
             }
         }
@@ -268,11 +245,7 @@ impl AppSet {
             if let Err(error) = configuration.check_app_settings(&[app]) {
                 let reason = error_chain(&error);
                 tracing::error!(reason, "flows that read {file} may fail");
-                self.failures.push(RejectedPackage {
-                    file,
-                    package,
-                    reason,
-                });
+                self.failures.push(RejectedPackage { file, package, reason });
             }
         }
         self
@@ -303,11 +276,7 @@ impl AppSet {
             }
             Applications::with_packages(built_in, catalog, &loaded)
         });
-        Ok(Self {
-            applications: Arc::new(applications?),
-            loaded,
-            failures,
-        })
+        Ok(Self { applications: Arc::new(applications?), loaded, failures })
     }
 }
 
@@ -326,23 +295,14 @@ async fn load_stored(
         }
         admission::load(package, is_used, started)
     };
-    Ok(blocking("load a package", load)
-        .await
-        .unwrap_or_else(|panic| Err(panic.into())))
+    Ok(blocking("load a package", load).await.unwrap_or_else(|panic| Err(panic.into())))
 }
 
 fn load_failure(entry: &Entry, refusal: &Refusal) -> RejectedPackage {
     let file = format!("stored version {} of {}", entry.version, entry.name);
     let reason = error_chain(refusal);
-    tracing::error!(
-        reason,
-        "the node runs without the {file}; install a later version"
-    );
-    RejectedPackage {
-        file,
-        package: Some(entry.package),
-        reason,
-    }
+    tracing::error!(reason, "the node runs without the {file}; install a later version");
+    RejectedPackage { file, package: Some(entry.package), reason }
 }
 
 /// Returns whether the database lists a package of the application `name`.

@@ -390,10 +390,9 @@ impl NodeError {
             Self::Outage(_) => FailureReason::transient("database"),
             Self::AsynchronousReplication { .. } => FailureReason::transient("notary-database"),
             Self::ProcessStalled(_) => FailureReason::transient("lease-lost"),
-            Self::NotaryStore(error) => FailureReason {
-                code: "notary-database",
-                ..FailureReason::from_store_error(error)
-            },
+            Self::NotaryStore(error) => {
+                FailureReason { code: "notary-database", ..FailureReason::from_store_error(error) }
+            }
             Self::NotaryMismatch { .. } | Self::NotaryDatabaseNotShared { .. } => {
                 FailureReason::permanent("notary-database")
             }
@@ -472,10 +471,8 @@ mod tests {
             database: "one notary".to_owned(),
             ours: "another notary".to_owned(),
         };
-        let not_shared = NodeError::NotaryDatabaseNotShared {
-            notary: name("Notary"),
-            other: name("Worker"),
-        };
+        let not_shared =
+            NodeError::NotaryDatabaseNotShared { notary: name("Notary"), other: name("Worker") };
         for error in [mismatch, not_shared] {
             assert!(error.reason().permanent, "{error}");
         }

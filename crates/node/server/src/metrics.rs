@@ -71,10 +71,8 @@ impl MapMetrics {
                 "quorate_network_map_expiration_timestamp",
                 "Unix time at which the network map in use expires.",
             ),
-            listed: metrics.gauge(
-                "quorate_network_map_listed",
-                "1 if the network map lists this node.",
-            ),
+            listed: metrics
+                .gauge("quorate_network_map_listed", "1 if the network map lists this node."),
             outdated: metrics.gauge(
                 "quorate_network_parameters_outdated",
                 "1 if the network uses parameters that this node's operator has not accepted.",
@@ -137,10 +135,8 @@ impl FlowMetrics {
     pub(crate) fn new(metrics: &Metrics) -> Self {
         Self {
             started: metrics.counter("quorate_flows_started_total", "Flows started by clients."),
-            hospitalised: metrics.counter(
-                "quorate_flows_hospitalised_total",
-                "Admissions to the flow hospital.",
-            ),
+            hospitalised: metrics
+                .counter("quorate_flows_hospitalised_total", "Admissions to the flow hospital."),
             checkpoints: metrics.counter(
                 "quorate_flows_checkpoints_total",
                 "Flow steps committed to the database.",
@@ -151,14 +147,10 @@ impl FlowMetrics {
                 DURATION_BUCKETS,
             ),
             finished: metrics.counter("quorate_flows_finished_total", "Flows that have finished."),
-            success: metrics.counter(
-                "quorate_flows_success_total",
-                "Flows that have finished successfully.",
-            ),
-            error: metrics.counter(
-                "quorate_flows_error_total",
-                "Flows that have failed or were killed.",
-            ),
+            success: metrics
+                .counter("quorate_flows_success_total", "Flows that have finished successfully."),
+            error: metrics
+                .counter("quorate_flows_error_total", "Flows that have failed or were killed."),
             duration: metrics.histogram_family(
                 "quorate_flows_duration_seconds",
                 "Time from the start of a flow until it finishes.",
@@ -203,9 +195,7 @@ impl FlowMetrics {
             self.error.inc();
             "failure"
         };
-        self.duration
-            .with_label_values(&[class, outcome])
-            .observe(elapsed.as_secs_f64());
+        self.duration.with_label_values(&[class, outcome]).observe(elapsed.as_secs_f64());
     }
 
     /// Starts timing a request from a flow. The duration is recorded when the timer is dropped.
@@ -225,9 +215,7 @@ impl FlowMetrics {
         let statuses = FlowStatus::ALL.into_iter();
         for status in statuses.filter(|status| !status.is_terminal()) {
             let count = counts.get(&status).copied().unwrap_or(0);
-            self.by_status
-                .with_label_values(&[status.name()])
-                .set(count as i64);
+            self.by_status.with_label_values(&[status.name()]).set(count as i64);
         }
     }
 }
@@ -276,13 +264,9 @@ impl NotaryCheckMetrics {
     /// signature.
     pub(crate) fn record_check(&self, notary: &str, node: &str, millis: Option<u64>) {
         let target = [notary, node];
-        self.healthy
-            .with_label_values(&target)
-            .set(i64::from(millis.is_some()));
+        self.healthy.with_label_values(&target).set(i64::from(millis.is_some()));
         if let Some(millis) = millis {
-            self.millis
-                .with_label_values(&target)
-                .set(gauge_value(millis));
+            self.millis.with_label_values(&target).set(gauge_value(millis));
         }
     }
 }
@@ -360,10 +344,7 @@ impl RouterMetrics {
     pub(crate) fn inbound(&self, count: usize) -> InboundGuard {
         let count = gauge_value(count);
         self.inbound.add(count);
-        InboundGuard {
-            count,
-            gauge: self.inbound.clone(),
-        }
+        InboundGuard { count, gauge: self.inbound.clone() }
     }
 
     pub(crate) fn outbound_total(&self, count: u64) {
@@ -382,14 +363,10 @@ impl RouterMetrics {
         connected: bool,
     ) {
         let labels = &[peer];
-        self.length
-            .with_label_values(labels)
-            .set(gauge_value(length));
+        self.length.with_label_values(labels).set(gauge_value(length));
         let age = age.map_or(0, |age| age.as_secs());
         self.age.with_label_values(labels).set(gauge_value(age));
-        self.connected
-            .with_label_values(labels)
-            .set(i64::from(connected));
+        self.connected.with_label_values(labels).set(i64::from(connected));
     }
 
     /// Removes the series of a queue that another instance now sends.
@@ -428,10 +405,8 @@ impl MaintenanceMetrics {
     pub(crate) fn new(metrics: &Metrics) -> Self {
         const TASK: &[&str] = &["task"];
         Self {
-            windows: metrics.counter(
-                "quorate_maintenance_windows_total",
-                "Maintenance windows that were run.",
-            ),
+            windows: metrics
+                .counter("quorate_maintenance_windows_total", "Maintenance windows that were run."),
             overruns: metrics.counter(
                 "quorate_maintenance_overruns_total",
                 "Maintenance windows that took longer than maintenanceMode.duration.",
@@ -441,10 +416,8 @@ impl MaintenanceMetrics {
                 "Maintenance windows skipped because an earlier one was still running or \
                  their start time had passed.",
             ),
-            running: metrics.gauge(
-                "quorate_maintenance_running",
-                "1 while a maintenance window runs.",
-            ),
+            running: metrics
+                .gauge("quorate_maintenance_running", "1 while a maintenance window runs."),
             duration: metrics.histogram(
                 "quorate_maintenance_duration_seconds",
                 "Duration of maintenance windows.",

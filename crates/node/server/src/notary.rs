@@ -201,8 +201,7 @@ pub async fn recover(
                     let mut unit = spent.binding();
                     // `reset_once` has already recorded the restore in the node's own database.
                     unit.restored = !is_own;
-                    unit.settings
-                        .push((STARTED_SETTING.to_owned(), Some(String::new())));
+                    unit.settings.push((STARTED_SETTING.to_owned(), Some(String::new())));
                     fail::fail_point!("notary_recovery::before_start");
                     writer.commit(unit).await?;
                     fail::fail_point!("notary_recovery::after_start");
@@ -281,8 +280,7 @@ async fn has_stale_progress(store: &Store) -> Result<bool> {
 async fn forget_progress(store: &Store) -> Result<UnitOfWork> {
     let mut unit = UnitOfWork::setting(STARTED_SETTING, None);
     let stored = MemberReport::stored(store).await?.into_keys();
-    unit.settings
-        .extend(stored.map(|name| (member_setting(&name), None)));
+    unit.settings.extend(stored.map(|name| (member_setting(&name), None)));
     Ok(unit)
 }
 
@@ -304,10 +302,7 @@ fn members(node: &OfflineNode, spent: &SpentStates<'_>) -> Vec<X500Name> {
     let names = network.member_names().into_iter();
     let is_other_worker =
         |name: &X500Name| name != own && network.can_act_for(name, spent.notary.name());
-    names
-        .filter(|name| !is_other_worker(name))
-        .cloned()
-        .collect()
+    names.filter(|name| !is_other_worker(name)).cloned().collect()
 }
 
 /// Opens the notary's node, runs `work`, and closes the node's connections.

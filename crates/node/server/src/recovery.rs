@@ -227,9 +227,8 @@ async fn fetch(
     let unasked = restore::unasked_members(node);
     let names = restore::other_members(node);
     let member_count = names.len() as u64;
-    let contacts = names
-        .into_iter()
-        .map(|name| MemberRecovery::contact(node, writer, options, name));
+    let contacts =
+        names.into_iter().map(|name| MemberRecovery::contact(node, writer, options, name));
     let mut contacts = futures::stream::iter(contacts).buffered(MAX_CONCURRENT_CONTACTS);
     let mut members = Vec::new();
     on_progress("Contacting members", 0, member_count);

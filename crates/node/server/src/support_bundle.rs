@@ -204,11 +204,7 @@ async fn status(base: &Path) -> Collected {
 
 async fn diagnostics(base: &Path) -> Collected<Diagnostics> {
     let response = control::send_request(base, &ControlRequest::Diagnostics).await?;
-    let ControlResponse {
-        diagnostics,
-        message,
-        ..
-    } = response;
+    let ControlResponse { diagnostics, message, .. } = response;
     Ok(diagnostics.ok_or(message)?)
 }
 

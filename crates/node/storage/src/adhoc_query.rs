@@ -54,9 +54,7 @@ impl Store {
 /// semicolons.
 fn single_select(sql: &str) -> Result<&str, AdHocQueryError> {
     let invalid = |reason| Err(AdHocQueryError::NotSingleSelect(reason));
-    let text = sql
-        .trim()
-        .trim_end_matches(|c: char| c == ';' || c.is_whitespace());
+    let text = sql.trim().trim_end_matches(|c: char| c == ';' || c.is_whitespace());
     let keyword: String = text.chars().take_while(char::is_ascii_alphabetic).collect();
     if !["SELECT", "WITH", "VALUES"].contains(&keyword.to_ascii_uppercase().as_str()) {
         return invalid("the text does not start with SELECT, WITH or VALUES");
@@ -82,20 +80,11 @@ mod tests {
 
     #[test]
     fn only_a_single_select_is_accepted() {
-        for good in [
-            "select 1",
-            " SELECT ';' ; ",
-            "with a as (select 1) select * from a;",
-        ] {
+        for good in ["select 1", " SELECT ';' ; ", "with a as (select 1) select * from a;"] {
             assert!(single_select(good).is_ok(), "{good}");
         }
-        for bad in [
-            "",
-            "DELETE FROM flows",
-            "select 1; drop table flows",
-            "select 'a",
-            "pragma x",
-        ] {
+        for bad in ["", "DELETE FROM flows", "select 1; drop table flows", "select 'a", "pragma x"]
+        {
             assert!(single_select(bad).is_err(), "{bad}");
         }
     }

@@ -43,10 +43,9 @@ impl SelectList<'_> {
             Field::StateType => "v.state_type".to_owned(),
             Field::Notary => "v.notary".to_owned(),
             Field::Status => "CASE v.status WHEN 0 THEN 'unconsumed' ELSE 'consumed' END".into(),
-            Field::SoftLock => format!(
-                "CASE WHEN l.flow_id IS NULL THEN 'unlocked' ELSE '{}' END",
-                Field::LOCKED
-            ),
+            Field::SoftLock => {
+                format!("CASE WHEN l.flow_id IS NULL THEN 'unlocked' ELSE '{}' END", Field::LOCKED)
+            }
             Field::Column { schema, column } => {
                 let (table, declared) = self.schemas.column(schema, column)?;
                 self.filter.require_row(table);
@@ -107,9 +106,9 @@ impl Output<'_> {
         let fits = |length: usize| length <= MAX_AGGREGATE_VALUE_LENGTH;
         Ok(match *self {
             Self::Count(column) => AggregateValue::Integer(row.count(column)?.into()),
-            Self::Sum(first) => row
-                .wide_sum(first)?
-                .map_or(AggregateValue::Null, AggregateValue::Integer),
+            Self::Sum(first) => {
+                row.wide_sum(first)?.map_or(AggregateValue::Null, AggregateValue::Integer)
+            }
             Self::Average(first) => {
                 AggregateValue::average(row.wide_sum(first)?.unwrap_or(0), row.count(first + 2)?)
             }

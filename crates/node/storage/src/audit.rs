@@ -65,9 +65,7 @@ impl Store {
                        AND recorded_at < $4
                      AND ($5 IS NULL OR username = $5) AND ($6 IS NULL OR action = $6)
                    ORDER BY recorded_at, invocation_id LIMIT $7";
-        let after = after.map_or((i64::MIN, Vec::new()), |(at, id)| {
-            (at.as_micros(), id.to_vec())
-        });
+        let after = after.map_or((i64::MIN, Vec::new()), |(at, id)| (at.as_micros(), id.to_vec()));
         let parameters = values![
             after.0,
             after.1,
@@ -128,11 +126,7 @@ impl Store {
         let sql = "SELECT peer, epoch FROM inbound_marks WHERE begun_at IS NULL LIMIT $1";
         let parameters = values![MAX_CLEANUP_ROWS];
         let undated = self.fetch_all(operation, sql, parameters, key).await?;
-        Ok(Cleanup(Outdated::Epochs {
-            superseded,
-            before,
-            undated,
-        }))
+        Ok(Cleanup(Outdated::Epochs { superseded, before, undated }))
     }
 }
 
@@ -161,10 +155,7 @@ mod tests {
         let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
         let open = OpenConnection::new(options.connect().await.unwrap(), None);
         let mut connection = Connection::Sqlite(ConnectionHandle::new(open, None));
-        connection
-            .script(&crate::migrate::core_sql())
-            .await
-            .unwrap();
+        connection.script(&crate::migrate::core_sql()).await.unwrap();
         let explain = format!("EXPLAIN QUERY PLAN {OUTDATED_FLOWS}");
         let plan = connection.fetch_dynamic("planning", explain, values![1_i64, 1_i64]);
         let plan = Vec::from_iter(plan.await.unwrap().iter().map(|row| row.text(3).unwrap()));

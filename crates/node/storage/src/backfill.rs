@@ -71,15 +71,9 @@ impl BackfillPage {
         let removed = connection
             .execute_batch(OPERATION, &mapped.remove, &[], self.state_keys.clone())
             .await?;
-        connection
-            .execute_batch(OPERATION, &mapped.insert, &[], self.rows.clone())
-            .await?;
-        connection
-            .execute_batch(OPERATION, &INDEX_STATES, &[], self.index_entries.clone())
-            .await?;
-        connection
-            .execute_batch(OPERATION, &SCHEDULE_STATES, &[], self.schedules.clone())
-            .await?;
+        connection.execute_batch(OPERATION, &mapped.insert, &[], self.rows.clone()).await?;
+        connection.execute_batch(OPERATION, &INDEX_STATES, &[], self.index_entries.clone()).await?;
+        connection.execute_batch(OPERATION, &SCHEDULE_STATES, &[], self.schedules.clone()).await?;
         if self.is_last {
             let operation = "marking an application table as backfilled";
             let sql = "UPDATE quorate_migrations SET applied_at = -applied_at
@@ -107,12 +101,7 @@ pub(crate) struct TableScan {
 
 impl TableScan {
     pub(crate) fn new(schema: usize) -> Self {
-        Self {
-            schema,
-            after: (Vec::new(), -1),
-            mapping_error_count: 0,
-            first_mapping_error: None,
-        }
+        Self { schema, after: (Vec::new(), -1), mapping_error_count: 0, first_mapping_error: None }
     }
 
     /// Reads the next page of vault states and converts them into rows of the application's table.
@@ -150,8 +139,7 @@ impl TableScan {
             let mapped = schemas.rows(&state);
             if let Some(schedule) = mapped.schedule {
                 page.schedules.extend(key.iter().cloned());
-                page.schedules
-                    .extend(values![schedule.due_at.as_micros(), schedule.flow]);
+                page.schedules.extend(values![schedule.due_at.as_micros(), schedule.flow]);
             }
             if let Some(error) = mapped.error {
                 self.mapping_error_count += 1;
@@ -163,8 +151,7 @@ impl TableScan {
                     page.rows.extend(columns);
                     if schemas.mapped[schema].table.selection.is_some() {
                         page.index_entries.extend(key.iter().cloned());
-                        page.index_entries
-                            .extend(IndexEntry::columns(mapped.index_entry));
+                        page.index_entries.extend(IndexEntry::columns(mapped.index_entry));
                     }
                 }
             }

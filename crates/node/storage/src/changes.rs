@@ -47,14 +47,8 @@ pub enum Topic {
 
 impl Topic {
     /// All topics, in the order of the variants and of the columns of `write_turn`.
-    const ALL: [Self; 6] = [
-        Self::Inbox,
-        Self::Outbox,
-        Self::Vault,
-        Self::FlowChanges,
-        Self::Requests,
-        Self::Settings,
-    ];
+    const ALL: [Self; 6] =
+        [Self::Inbox, Self::Outbox, Self::Vault, Self::FlowChanges, Self::Requests, Self::Settings];
 
     /// Returns one SQL parameter for each topic: whether `units` may change it.
     pub(crate) fn parameters(units: &[Arc<PreparedUnit>]) -> Vec<Value> {

@@ -91,9 +91,7 @@ pub(crate) struct Database {
 
 impl fmt::Debug for Database {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Database")
-            .field("name", &self.name)
-            .finish_non_exhaustive()
+        f.debug_struct("Database").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
@@ -256,27 +254,15 @@ impl Database {
         purpose: ConnectionPurpose,
         is_pooled: bool,
     ) -> BoxFuture<'_, Result<Connection, Error>> {
-        let (timeout, is_read) = (
-            self.options.connect_timeout,
-            purpose == ConnectionPurpose::Read,
-        );
+        let (timeout, is_read) = (self.options.connect_timeout, purpose == ConnectionPurpose::Read);
         Box::pin(async move {
             let connection = match &self.pools {
-                Pools::Postgres {
-                    servers,
-                    readers,
-                    control,
-                } => {
+                Pools::Postgres { servers, readers, control } => {
                     let pool = is_pooled.then_some(if is_read { readers } else { control });
                     let open = self.open_postgres(servers, purpose);
                     acquire(pool, timeout, open).await.map(Connection::Postgres)
                 }
-                Pools::Sqlite {
-                    options,
-                    readers,
-                    control,
-                    ..
-                } => {
+                Pools::Sqlite { options, readers, control, .. } => {
                     let pool = is_pooled.then_some(if is_read { readers } else { control });
                     let open = open_sqlite(options, purpose, timeout);
                     acquire(pool, timeout, open).await.map(Connection::Sqlite)
@@ -292,10 +278,7 @@ impl Database {
         purpose: ConnectionPurpose,
     ) -> Result<Box<OpenConnection<Postgres>>, sqlx::Error> {
         let mut timeout = self.options.connect_timeout;
-        if matches!(
-            purpose,
-            ConnectionPurpose::Write | ConnectionPurpose::Control
-        ) {
+        if matches!(purpose, ConnectionPurpose::Write | ConnectionPurpose::Control) {
             // The address may move to a new primary before the lease expires.
             timeout = timeout.min(self.options.silence_timeout * 2);
         }
@@ -310,10 +293,7 @@ impl Database {
         purpose: ConnectionPurpose,
         timeout: Duration,
     ) -> Result<Session, sqlx::Error> {
-        let reads = matches!(
-            purpose,
-            ConnectionPurpose::Read | ConnectionPurpose::Control
-        );
+        let reads = matches!(purpose, ConnectionPurpose::Read | ConnectionPurpose::Control);
         let target = match &self.options.url {
             DatabaseUrl::Postgres { target, .. } if reads && self.options.read_only => *target,
             _ => ServerType::Primary,
@@ -386,15 +366,11 @@ impl Database {
 
     pub(crate) async fn close(&self) {
         match &self.pools {
-            Pools::Postgres {
-                readers, control, ..
-            } => {
+            Pools::Postgres { readers, control, .. } => {
                 readers.close().await;
                 control.close().await;
             }
-            Pools::Sqlite {
-                readers, control, ..
-            } => {
+            Pools::Sqlite { readers, control, .. } => {
                 readers.close().await;
                 control.close().await;
             }
@@ -470,15 +446,7 @@ async fn open_sqlite(
 }
 
 fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
-    let DatabaseUrl::Postgres {
-        servers,
-        database,
-        user,
-        password,
-        tls,
-        ..
-    } = &options.url
-    else {
+    let DatabaseUrl::Postgres { servers, database, user, password, tls, .. } = &options.url else {
         let engine = options.url.to_string();
         return Err(UrlError::Engine { engine }.into());
     };
@@ -508,9 +476,7 @@ fn postgres_options(options: &Options) -> Result<Vec<PgConnectOptions>, Error> {
         }
     };
     let servers = servers.iter();
-    Ok(Vec::from_iter(servers.map(|server| {
-        postgres.clone().host(&server.host).port(server.port)
-    })))
+    Ok(Vec::from_iter(servers.map(|server| postgres.clone().host(&server.host).port(server.port))))
 }
 
 /// Validates a schema name, which is inserted into session settings where bind parameters are not
@@ -530,9 +496,8 @@ fn check_schema_name(schema: &str) -> Result<(), Error> {
 /// Returns the SQL that configures a new PostgreSQL session.
 fn session_setup(options: &Options, purpose: ConnectionPurpose) -> String {
     let millis = |duration: Duration| duration.as_millis().to_string();
-    let mut settings: Vec<(&str, String)> = KEEPALIVE
-        .map(|(name, value)| (name, value.to_owned()))
-        .to_vec();
+    let mut settings: Vec<(&str, String)> =
+        KEEPALIVE.map(|(name, value)| (name, value.to_owned())).to_vec();
     let idle = match purpose {
         // A lease candidate that stalls in its transaction must not block the next takeover.
         ConnectionPurpose::Candidate => {

@@ -131,8 +131,7 @@ impl Store {
             Ok((row.state_ref(0)?, notary))
         };
         let parameters = values![tx, index, limit.min(MAX_ROWS)];
-        self.fetch_all("reading unconsumed states", sql, parameters, decode)
-            .await
+        self.fetch_all("reading unconsumed states", sql, parameters, decode).await
     }
 
     /// Returns up to `limit` consumed vault states, ordered by state reference and starting after
@@ -151,8 +150,7 @@ impl Store {
         let (tx, index) = state_values(after);
         let decode = |row: &Row| Ok((row.state_ref(0)?, row.int(2)? > 0));
         let parameters = values![tx, index, limit.min(MAX_ROWS)];
-        self.fetch_all("reading consumed states", sql, parameters, decode)
-            .await
+        self.fetch_all("reading consumed states", sql, parameters, decode).await
     }
 }
 

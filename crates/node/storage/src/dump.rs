@@ -336,9 +336,7 @@ impl Table {
         let mut columns = Vec::new();
         for row in connection.fetch(operation, sql, values![name]).await? {
             let column = row.text(0)?;
-            let is_plain = column
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || c == '_');
+            let is_plain = column.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
             let kind = match row.text(1)?.as_str() {
                 "BIGINT" if is_plain => Kind::Int,
                 "TEXT" if is_plain => Kind::Text,

@@ -311,10 +311,7 @@ pub(crate) trait ErrorContext<T> {
 
 impl<T> ErrorContext<T> for Result<T, sqlx::Error> {
     fn context(self, operation: &'static str) -> Result<T, Error> {
-        self.map_err(|error| Error::Database {
-            operation,
-            source: error.into(),
-        })
+        self.map_err(|error| Error::Database { operation, source: error.into() })
     }
 }
 
@@ -372,12 +369,7 @@ pub(crate) fn is_unavailable(error: &sqlx::Error) -> bool {
         ),
         // PgBouncer reports all errors as protocol violations, so only the text distinguishes them.
         sqlx::Error::Database(db_error) if db_error.code().as_deref() == Some("08P01") => {
-            let permanent = [
-                "authentication failed",
-                "no such",
-                "login rejected",
-                "SSL req",
-            ];
+            let permanent = ["authentication failed", "no such", "login rejected", "SSL req"];
             !(permanent.iter()).any(|text| db_error.message().contains(text))
         }
         sqlx::Error::Database(_) => classify(error) != ErrorClass::Operation,
@@ -414,10 +406,7 @@ fn sqlite_code(code: &str) -> Option<u32> {
 impl Error {
     /// Returns the error for a stored value, described by `what`, that cannot be decoded.
     pub fn corrupt(what: impl Into<String>, reason: impl fmt::Display) -> Self {
-        Self::Corrupt {
-            what: what.into(),
-            reason: reason.to_string(),
-        }
+        Self::Corrupt { what: what.into(), reason: reason.to_string() }
     }
 
     /// Returns the driver's message for a database error, without the name of the operation.

@@ -165,17 +165,12 @@ impl Filter {
                 });
                 join(conditions.collect(), " OR ", FALSE)
             }
-            Criteria::Column {
-                schema,
-                column,
-                op,
-                value,
-            } => self.compare(schemas, (schema, column), *op, value)?,
-            Criteria::LinearIds(ids) => self.has_id(
-                schemas,
-                LINEAR_ID_COLUMN,
-                ids.iter().map(ToString::to_string),
-            ),
+            Criteria::Column { schema, column, op, value } => {
+                self.compare(schemas, (schema, column), *op, value)?
+            }
+            Criteria::LinearIds(ids) => {
+                self.has_id(schemas, LINEAR_ID_COLUMN, ids.iter().map(ToString::to_string))
+            }
             Criteria::ExternalIds(ids) => {
                 let valid = ids.iter().filter(|id| is_external_id(id));
                 self.has_id(schemas, EXTERNAL_ID_COLUMN, valid.cloned())
@@ -206,11 +201,7 @@ impl Filter {
     ) -> String {
         let tables = schemas.mapped.iter().map(|mapped| &mapped.table);
         let tables: Vec<_> = tables
-            .filter(|table| {
-                table
-                    .column(name)
-                    .is_some_and(|it| it.kind == ColumnKind::Text)
-            })
+            .filter(|table| table.column(name).is_some_and(|it| it.kind == ColumnKind::Text))
             .collect();
         if tables.is_empty() {
             return FALSE.into();
@@ -374,9 +365,8 @@ fn join(conditions: Vec<String>, operator: &str, empty: &str) -> String {
         return empty.into();
     }
     if conditions.len() > MAX_LIST_LENGTH {
-        let lists = conditions
-            .chunks(MAX_LIST_LENGTH)
-            .map(|list| join(list.to_vec(), operator, empty));
+        let lists =
+            conditions.chunks(MAX_LIST_LENGTH).map(|list| join(list.to_vec(), operator, empty));
         return join(lists.collect(), operator, empty);
     }
     format!("({})", conditions.join(operator))

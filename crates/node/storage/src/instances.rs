@@ -130,8 +130,7 @@ impl Store {
                 body: row.bytes(2)?,
             })
         };
-        self.fetch_all("reading instance requests", sql, parameters, decode)
-            .await
+        self.fetch_all("reading instance requests", sql, parameters, decode).await
     }
 
     /// Returns the responses to a request so far, each with the partitions that it covers.
@@ -142,8 +141,7 @@ impl Store {
             let partitions = PartitionSet::from_bits(row.int(0)?.cast_unsigned());
             Ok((partitions, row.bytes(1)?))
         };
-        self.fetch_all("reading instance responses", sql, values![&id], decode)
-            .await
+        self.fetch_all("reading instance responses", sql, values![&id], decode).await
     }
 
     /// Returns those of `flows` that are in the database, in no particular order.
@@ -168,8 +166,7 @@ impl Store {
               ORDER BY f.flow_id LIMIT $2"
         );
         let after = after.map_or(Vec::new(), |flow| flow.as_bytes().to_vec());
-        self.fetch_all("reading flows", sql, values![after, MAX_ROWS], stored_flow)
-            .await
+        self.fetch_all("reading flows", sql, values![after, MAX_ROWS], stored_flow).await
     }
 
     /// Returns the number of unfinished flows in each status.
@@ -180,8 +177,7 @@ impl Store {
             let status = FlowStatus::from_name(&row.text(0)?).unwrap_or(FlowStatus::Hospitalised);
             Ok((status, row.count(1)?))
         };
-        self.fetch_all("counting flows", sql, values![], decode)
-            .await
+        self.fetch_all("counting flows", sql, values![], decode).await
     }
 }
 

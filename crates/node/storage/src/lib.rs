@@ -128,11 +128,7 @@ impl Store {
     /// check that the database schema is current. Use [`migrate::check_current`] for that.
     pub async fn connect(options: Options, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
         let schemas = Arc::new(Schemas::new(options.url.engine(), schemas)?);
-        Ok(Self {
-            database: Database::open(options).await?,
-            schemas,
-            guard: None,
-        })
+        Ok(Self { database: Database::open(options).await?, schemas, guard: None })
     }
 
     /// Returns a handle to the same database with other application schemas.
@@ -140,10 +136,7 @@ impl Store {
     /// # Errors
     /// Returns an error if a schema is invalid, or if two schemas conflict.
     pub fn with_schemas(&self, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
-        Ok(Self {
-            schemas: Arc::new(Schemas::new(self.engine(), schemas)?),
-            ..self.clone()
-        })
+        Ok(Self { schemas: Arc::new(Schemas::new(self.engine(), schemas)?), ..self.clone() })
     }
 
     /// Returns the database engine, PostgreSQL or SQLite.

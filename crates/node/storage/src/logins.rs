@@ -41,9 +41,7 @@ impl Store {
         let operation = "revoking a login session";
         let mut connection = begin(self, LOCK_TIMEOUT).await?;
         let sql = "DELETE FROM revoked_logins WHERE expires_at < $1";
-        connection
-            .execute(operation, sql, values![now.as_micros()])
-            .await?;
+        connection.execute(operation, sql, values![now.as_micros()]).await?;
         let sql = "INSERT INTO revoked_logins (id, expires_at) VALUES ($1, $2)
                    ON CONFLICT DO NOTHING";
         let parameters = values![id.to_vec(), expires_at.as_micros()];

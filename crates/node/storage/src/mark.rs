@@ -276,10 +276,8 @@ mod tests {
     async fn newest_slot_need_not_have_the_highest_number() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");
-        let started_at = |micros, batch| Position {
-            started: Timestamp::from_micros(micros),
-            ..position(batch)
-        };
+        let started_at =
+            |micros, batch| Position { started: Timestamp::from_micros(micros), ..position(batch) };
         let slots = [started_at(5, 3), started_at(4, 500)].map(|position| {
             let mut slot = encode(&Slot::V1(Some(position))).unwrap();
             slot.resize(SLOT_BYTES, 0);
@@ -288,11 +286,9 @@ mod tests {
         std::fs::write(&path, slots.concat()).unwrap();
         let mark = Mark::open(path.clone(), false).await.unwrap();
         assert_eq!(mark.position(), Some(started_at(5, 3)));
-        for (valid_from, position) in [
-            (0, started_at(7, 501)),
-            (0, started_at(6, 502)),
-            (8, started_at(8, 20)),
-        ] {
+        for (valid_from, position) in
+            [(0, started_at(7, 501)), (0, started_at(6, 502)), (8, started_at(8, 20))]
+        {
             let valid_from = Timestamp::from_micros(valid_from);
             mark.advance(&position, valid_from, Synced).await.unwrap();
             assert_eq!(stored(&path).await.unwrap(), Some(position));
@@ -368,10 +364,7 @@ mod hostile_tests {
             started: Timestamp::from_micros(4),
             batch: 5,
         };
-        let (old, new) = (
-            Slot::V1(Some(position.clone())),
-            Slot::V2(Some(position), 6),
-        );
+        let (old, new) = (Slot::V1(Some(position.clone())), Slot::V2(Some(position), 6));
         [Slot::V2(None, 0), old, new].map(|slot| encode(&slot).unwrap())
     }
 

@@ -520,11 +520,7 @@ fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
                 // The tables of an application that is not installed are kept. Acquiring the lease
                 // marks them as incomplete.
                 if let Some(known) = known.or((component == CORE).then_some(0)) {
-                    return Err(SchemaError::Newer {
-                        component,
-                        found: version,
-                        known,
-                    });
+                    return Err(SchemaError::Newer { component, found: version, known });
                 }
             }
             MigrationState::Applied(_)
@@ -786,10 +782,7 @@ async fn has_active_instance(connection: &mut Connection) -> Result<bool, Error>
 async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
     let operation = "locking the database for the migration";
     let locked = |holder| {
-        Error::Schema(SchemaError::Locked {
-            holder,
-            command_args: store.command_args().to_owned(),
-        })
+        Error::Schema(SchemaError::Locked { holder, command_args: store.command_args().to_owned() })
     };
     match connection.begin().await {
         Err(error)
@@ -804,9 +797,7 @@ async fn lock(store: &Store, connection: &mut Connection) -> Result<(), Error> {
         return Ok(());
     }
     let sql = "SELECT CAST(pg_try_advisory_xact_lock(CAST($1 AS INTEGER), hashtext($2)) AS TEXT)";
-    if let Some(row) = connection
-        .fetch_one(operation, sql, lock_key(store))
-        .await?
+    if let Some(row) = connection.fetch_one(operation, sql, lock_key(store)).await?
         && row.text(0)? == "true"
     {
         return Ok(());
@@ -844,9 +835,7 @@ pub async fn release_lock(store: &Store) -> Result<u64, Error> {
         return Ok(0);
     }
     let mut connection = store.database().control().await?;
-    let holders = connection
-        .fetch(operation, LOCK_HOLDERS, lock_key(store))
-        .await?;
+    let holders = connection.fetch(operation, LOCK_HOLDERS, lock_key(store)).await?;
     for row in &holders {
         let pid = row.int(0)?;
         let sql = "SELECT CAST(pg_terminate_backend(CAST($1 AS INTEGER)) AS TEXT)";

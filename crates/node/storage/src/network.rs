@@ -139,10 +139,8 @@ impl NetworkStore {
     /// Starts a write transaction, once no other is open. Dropping the session rolls it back.
     pub async fn write(&self) -> Result<Session, Error> {
         let (database, operation) = (self.0.database(), "waiting for the write turn");
-        let mut session = Session {
-            guard: DiscardGuard(Some(database.control().await?)),
-            in_transaction: true,
-        };
+        let mut session =
+            Session { guard: DiscardGuard(Some(database.control().await?)), in_transaction: true };
         let begun = database.queued(session.connection().begin()).await;
         begun.context(operation)?;
         let sql = "UPDATE network_state SET hash = hash";
@@ -182,18 +180,14 @@ impl Session {
     /// Returns the SHA-256 hash of what [`state`](Self::state) would return.
     pub async fn state_hash(&mut self) -> Result<Option<SecureHash>, Error> {
         let sql = "SELECT hash FROM network_state WHERE hash IS NOT NULL";
-        let row = self
-            .first("reading the network map", sql, values![])
-            .await?;
+        let row = self.first("reading the network map", sql, values![]).await?;
         row.map(|row| hash(row.bytes(0)?)).transpose()
     }
 
     /// Returns the bytes last passed to [`put_state`](Self::put_state).
     pub async fn state(&mut self) -> Result<Option<Vec<u8>>, Error> {
         let sql = "SELECT content FROM network_state WHERE hash IS NOT NULL";
-        let row = self
-            .first("reading the network map", sql, values![])
-            .await?;
+        let row = self.first("reading the network map", sql, values![]).await?;
         row.map(|row| row.bytes(0)).transpose()
     }
 
@@ -201,8 +195,7 @@ impl Session {
     pub async fn put_state(&mut self, content: Vec<u8>) -> Result<(), Error> {
         let sql = "UPDATE network_state SET hash = $1, content = $2";
         let parameters = values![SecureHash::sha256(&content).as_bytes(), content];
-        self.execute("storing the network map", sql, parameters)
-            .await
+        self.execute("storing the network map", sql, parameters).await
     }
 
     /// Returns the selected requests, in the order in which they got their status.
@@ -264,8 +257,7 @@ impl Session {
     pub async fn expire_requests(&mut self, time: Timestamp) -> Result<(), Error> {
         let sql = "DELETE FROM network_requests
                    WHERE status IN ('pending', 'rejected') AND changed_at < $1";
-        self.execute("expiring requests", sql, values![time.as_micros()])
-            .await
+        self.execute("expiring requests", sql, values![time.as_micros()]).await
     }
 
     /// Returns all members that have published a node info, sorted by name.
@@ -280,10 +272,7 @@ impl Session {
     pub async fn node(&mut self, name: &X500Name) -> Result<Option<(Node, SignedNodeInfo)>, Error> {
         let sql = "SELECT name, hash, published_at, expires_at, accepted_parameters, signed
                    FROM network_nodes WHERE name = $1";
-        let Some(row) = self
-            .first("reading a node info", sql, values![name])
-            .await?
-        else {
+        let Some(row) = self.first("reading a node info", sql, values![name]).await? else {
             return Ok(None);
         };
         let signed = SignedNodeInfo::decode(&row.bytes(5)?).map_err(corrupt)?;
@@ -318,8 +307,7 @@ impl Session {
     /// Deletes a member's node info, if it has one.
     pub async fn delete_node(&mut self, name: &X500Name) -> Result<(), Error> {
         let sql = "DELETE FROM network_nodes WHERE name = $1";
-        self.execute("deleting a node info", sql, values![name])
-            .await
+        self.execute("deleting a node info", sql, values![name]).await
     }
 
     /// Returns the encoded [`SignedNetworkParameters`] with this hash.
@@ -338,10 +326,7 @@ impl Session {
     }
 
     fn connection(&mut self) -> &mut Connection {
-        self.guard
-            .0
-            .as_mut()
-            .expect("only drop takes the connection")
+        self.guard.0.as_mut().expect("only drop takes the connection")
     }
 
     async fn first(
@@ -350,9 +335,7 @@ impl Session {
         sql: &'static str,
         parameters: Vec<Value>,
     ) -> Result<Option<Row>, Error> {
-        self.connection()
-            .fetch_one(operation, sql, parameters)
-            .await
+        self.connection().fetch_one(operation, sql, parameters).await
     }
 
     async fn execute(
@@ -372,9 +355,7 @@ fn corrupt(reason: impl Display) -> Error {
 }
 
 fn hash(bytes: Vec<u8>) -> Result<SecureHash, Error> {
-    borsh::from_slice(&bytes)
-        .map(SecureHash::from_bytes)
-        .map_err(corrupt)
+    borsh::from_slice(&bytes).map(SecureHash::from_bytes).map_err(corrupt)
 }
 
 fn request(row: &Row) -> Result<Request, Error> {

@@ -145,9 +145,7 @@ pub enum UrlError {
 }
 
 fn malformed(reason: impl Into<String>) -> UrlError {
-    UrlError::Malformed {
-        reason: reason.into(),
-    }
+    UrlError::Malformed { reason: reason.into() }
 }
 
 impl DatabaseUrl {
@@ -174,9 +172,7 @@ impl FromStr for DatabaseUrl {
         match engine.to_ascii_lowercase().as_str() {
             "postgres" | "postgresql" => parse_postgres(rest),
             "sqlite" | "file" => parse_sqlite(rest),
-            other => Err(UrlError::Engine {
-                engine: other.chars().take(32).collect(),
-            }),
+            other => Err(UrlError::Engine { engine: other.chars().take(32).collect() }),
         }
     }
 }
@@ -202,9 +198,7 @@ fn parse_sqlite(rest: &str) -> Result<DatabaseUrl, UrlError> {
 
 fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     let Some(rest) = rest.strip_prefix("//") else {
-        return Err(malformed(
-            "'postgresql:' must be followed by //HOST[:PORT]/DATABASE",
-        ));
+        return Err(malformed("'postgresql:' must be followed by //HOST[:PORT]/DATABASE"));
     };
     let (address, parameters) = rest.split_once('?').unwrap_or((rest, ""));
     let (authority, database) = address.split_once('/').unwrap_or((address, ""));
@@ -215,9 +209,7 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     let servers = server.split(',').map(parse_server);
     let servers = servers.collect::<Result<Vec<_>, _>>()?;
     if servers.len() > MAX_SERVERS {
-        return Err(malformed(format!(
-            "it lists more than {MAX_SERVERS} servers"
-        )));
+        return Err(malformed(format!("it lists more than {MAX_SERVERS} servers")));
     }
     let (mut user, mut password) = (None, None);
     if let Some(credentials) = credentials {
@@ -229,9 +221,7 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
         password = secret.map(percent_decode).transpose()?.map(Secret::new);
     }
     if servers.iter().any(|server| server.host.is_empty()) || database.is_empty() {
-        return Err(malformed(
-            "it lacks a host or a database; expected //HOST[:PORT]/DATABASE",
-        ));
+        return Err(malformed("it lacks a host or a database; expected //HOST[:PORT]/DATABASE"));
     }
     let (mut schema, mut tls, mut root, mut ignored) = (None, None, None, Vec::new());
     let mut target = ServerType::default();
@@ -285,9 +275,7 @@ fn parse_server(server: &str) -> Result<ServerAddress, UrlError> {
     };
     let port = match port {
         None | Some("") => DEFAULT_POSTGRES_PORT,
-        Some(port) => port
-            .parse()
-            .map_err(|_| malformed(format!("'{port}' is not a port")))?,
+        Some(port) => port.parse().map_err(|_| malformed(format!("'{port}' is not a port")))?,
     };
     let host = host.to_owned();
     Ok(ServerAddress { host, port })
@@ -315,9 +303,7 @@ impl fmt::Display for DatabaseUrl {
     /// Formats the URL without user, password and parameters, so that it is safe to log.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Postgres {
-                servers, database, ..
-            } => {
+            Self::Postgres { servers, database, .. } => {
                 let address = |server: &ServerAddress| format!("{}:{}", server.host, server.port);
                 let servers = Vec::from_iter(servers.iter().map(address)).join(",");
                 write!(f, "postgres://{servers}/{database}")
@@ -440,26 +426,14 @@ mod tests {
     fn multi_host_urls_are_parsed() {
         for (parameter, expected) in [
             ("targetServerType=primary", ServerType::Primary),
-            (
-                "targetServerType=preferSecondary",
-                ServerType::PreferStandby,
-            ),
+            ("targetServerType=preferSecondary", ServerType::PreferStandby),
             ("target_session_attrs=read-write", ServerType::Primary),
             ("target_session_attrs=standby", ServerType::Standby),
         ] {
             let url = format!("jdbc:postgresql://me@db1:5433,[::1],db3/ledger?{parameter}");
             let url: DatabaseUrl = url.parse().unwrap();
-            let DatabaseUrl::Postgres {
-                servers, target, ..
-            } = url
-            else {
-                panic!("{url}")
-            };
-            let all = [
-                server("db1", 5433),
-                server("::1", 5432),
-                server("db3", 5432),
-            ];
+            let DatabaseUrl::Postgres { servers, target, .. } = url else { panic!("{url}") };
+            let all = [server("db1", 5433), server("::1", 5432), server("db3", 5432)];
             assert_eq!((servers.as_slice(), target), (all.as_slice(), expected));
         }
     }
@@ -507,10 +481,7 @@ mod tests {
     fn invalid_urls_report_the_reason() {
         for (url, expected) in [
             ("jdbc:h2:file:./persistence", "'h2' is not supported"),
-            (
-                "jdbc:sqlserver://x;databaseName=y",
-                "'sqlserver' is not supported",
-            ),
+            ("jdbc:sqlserver://x;databaseName=y", "'sqlserver' is not supported"),
             ("jdbc:oracle:thin:@x", "'oracle' is not supported"),
             ("node.db", "names no engine"),
             ("postgres:node", "must be followed by //HOST"),

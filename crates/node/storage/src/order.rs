@@ -33,12 +33,7 @@ impl Order {
         let mut keys: Vec<Key> = Vec::new();
         let mut add = |column: &str, kind, nullable, descending| {
             if keys.iter().all(|key| key.column != column) {
-                keys.push(Key {
-                    column: column.to_owned(),
-                    kind,
-                    nullable,
-                    descending,
-                });
+                keys.push(Key { column: column.to_owned(), kind, nullable, descending });
             }
         };
         for Sort { by, descending } in sorts {
@@ -86,8 +81,7 @@ impl Order {
     /// Reads the position of a state from its row, starting at column `first`.
     pub(crate) fn position(&self, row: &Row, first: usize) -> Result<Vec<ColumnValue>, Error> {
         let keys = self.0.iter().zip(first..);
-        keys.map(|(key, column)| row.column_value(column, key.kind))
-            .collect()
+        keys.map(|(key, column)| row.column_value(column, key.kind)).collect()
     }
 
     /// Returns the SQL condition for the states that follow `position`, which is untrusted.

@@ -35,12 +35,7 @@ pub(crate) struct OpenConnection<D: sqlx::Database> {
 
 impl<D: sqlx::Database> OpenConnection<D> {
     pub(crate) fn new(connection: D::Connection, watchdog: Option<Watchdog>) -> Box<Self> {
-        Box::new(Self {
-            connection,
-            watchdog,
-            is_busy: false,
-            last_used: Instant::now(),
-        })
+        Box::new(Self { connection, watchdog, is_busy: false, last_used: Instant::now() })
     }
 
     async fn is_usable(&mut self) -> bool {
@@ -87,10 +82,8 @@ impl<D: sqlx::Database> Pool<D> {
     ) -> SqlResult<(Slot<D>, Option<Box<OpenConnection<D>>>)> {
         let permit = tokio::time::timeout(timeout, Arc::clone(&self.permits).acquire_owned());
         let permit = permit.await.map_err(|_| sqlx::Error::PoolTimedOut)?;
-        let slot = Slot {
-            pool: Arc::clone(self),
-            _permit: permit.map_err(|_| sqlx::Error::PoolClosed)?,
-        };
+        let slot =
+            Slot { pool: Arc::clone(self), _permit: permit.map_err(|_| sqlx::Error::PoolClosed)? };
         let idle = lock(&self.idle).pop();
         if let Some(mut open) = idle
             && open.is_usable().await
@@ -125,11 +118,7 @@ const ATTACHED: &str = "a connection is detached only when its handle is consume
 
 impl<D: sqlx::Database> ConnectionHandle<D> {
     pub(crate) fn new(open: Box<OpenConnection<D>>, slot: Option<Slot<D>>) -> Self {
-        Self {
-            open: Some(open),
-            slot,
-            is_broken: false,
-        }
+        Self { open: Some(open), slot, is_broken: false }
     }
 
     /// Starts a request. Returns the connection and the watchdog that must guard the response. Pass

@@ -53,10 +53,7 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     pub(crate) fn new(envelope: &Envelope) -> Self {
-        Self {
-            peer: envelope.recipient.clone(),
-            envelope: envelope.encode().into(),
-        }
+        Self { peer: envelope.recipient.clone(), envelope: envelope.encode().into() }
     }
 }
 
@@ -194,9 +191,7 @@ impl PreparedUnit {
             ..Self::default()
         };
         if !prepared.app_packages.is_empty() {
-            prepared
-                .settings
-                .push(crate::migrate::require_package_support());
+            prepared.settings.push(crate::migrate::require_package_support());
         }
         let (mut outgoing, mut recordings) = (Vec::new(), Vec::new());
         for step in unit.steps {
@@ -305,15 +300,7 @@ impl PreparedRecording {
                  queries on that table's columns will not find it"
             );
         }
-        Self {
-            tx,
-            bytes: transaction.encode(),
-            transaction,
-            inputs,
-            finality,
-            states,
-            outputs,
-        }
+        Self { tx, bytes: transaction.encode(), transaction, inputs, finality, states, outputs }
     }
 }
 

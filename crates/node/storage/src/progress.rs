@@ -141,10 +141,7 @@ impl Progress {
     ) {
         // The fence check has settled any earlier doubt.
         self.committed = self.known_commit(turn.previous).unwrap_or(self.committed);
-        self.attempted = Commit {
-            turn: turn.number,
-            partitions,
-        };
+        self.attempted = Commit { turn: turn.number, partitions };
         self.valid_from = turn.valid_from;
         if let Some(guard) = self.store.guard().filter(|_| !self.is_recovery) {
             guard.begin_commit(match has_notary_decisions {

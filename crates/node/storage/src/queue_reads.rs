@@ -125,10 +125,7 @@ impl Store {
                 break;
             }
             end = row.count(0)?;
-            let id = InboxId {
-                peer: peer.clone(),
-                sequence: end,
-            };
+            let id = InboxId { peer: peer.clone(), sequence: end };
             let remaining = PartitionSet::from_bits(row.int(1)?.cast_unsigned());
             let inline = row.opt_bytes(2)?;
             let envelope = match inline {

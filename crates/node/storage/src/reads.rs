@@ -185,8 +185,7 @@ pub struct AttachmentRecord {
 
 pub(crate) fn name(row: &Row, column: usize) -> Result<X500Name, Error> {
     let text = row.text(column)?;
-    text.parse()
-        .map_err(|error| Error::corrupt(format!("name '{text}'"), error))
+    text.parse().map_err(|error| Error::corrupt(format!("name '{text}'"), error))
 }
 
 fn page_limit(limit: u32) -> i64 {
@@ -347,8 +346,7 @@ impl Store {
                 started_at: row.timestamp(3)?,
             })
         };
-        self.fetch_all("reading flows", sql, values![page_limit(limit)], decode)
-            .await
+        self.fetch_all("reading flows", sql, values![page_limit(limit)], decode).await
     }
 
     /// Returns the checkpoint and journal of a flow, or `None` if the flow is unknown or has
@@ -400,8 +398,7 @@ impl Store {
         let after = after.map_or("", ClientId::as_str);
         let condition = "finished_at IS NOT NULL AND client_id > $1 AND ($2 IS NULL OR origin = $2)
                          ORDER BY client_id LIMIT $3";
-        self.flows_where(condition, values![after, origin, page_limit(limit)])
-            .await
+        self.flows_where(condition, values![after, origin, page_limit(limit)]).await
     }
 
     async fn flows_where(
@@ -666,11 +663,7 @@ async fn read_outbox(
             messages.push((row.count(0)?, row.bytes(1)?.into()));
         }
     }
-    Ok(OutboxPage {
-        epoch: Some(epoch),
-        messages,
-        truncated: page.len() < rows.len(),
-    })
+    Ok(OutboxPage { epoch: Some(epoch), messages, truncated: page.len() < rows.len() })
 }
 
 pub(crate) fn decode_transaction(tx: TxId, bytes: &[u8]) -> Result<SignedTransaction, Error> {
@@ -743,15 +736,7 @@ fn checkpoint(flow: FlowId, row: &Row, journal: &[Row]) -> Checkpoint {
             (start, FlowStatus::Hospitalised, None)
         }
     };
-    Checkpoint {
-        flow,
-        start,
-        status,
-        header,
-        progress,
-        entries,
-        damage,
-    }
+    Checkpoint { flow, start, status, header, progress, entries, damage }
 }
 
 /// Decodes the entries in a row of a flow's journal, and returns them with their numbers.

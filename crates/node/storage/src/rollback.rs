@@ -422,13 +422,7 @@ impl Store {
                    WHERE database_id = $5 AND (timeline IS DISTINCT FROM $1 OR synchronous <> $2)
                    RETURNING quarantine";
         let instance = protection.instance.as_str();
-        let parameters = values![
-            timeline,
-            replication.synchronous,
-            instance,
-            reason,
-            database
-        ];
+        let parameters = values![timeline, replication.synchronous, instance, reason, database];
         fail::fail_point!("timeline::before_record");
         let row = connection.fetch_one(CHECKING, sql, parameters).await?;
         fail::fail_point!("timeline::after_record");
@@ -457,9 +451,5 @@ pub(crate) fn compare(
     let Some(found) = last_batch.and_then(|batch| u64::try_from(batch).ok()) else {
         return Some(Rollback::TermLost { generation });
     };
-    (found < expected).then_some(Rollback::BatchesLost {
-        generation,
-        found,
-        expected,
-    })
+    (found < expected).then_some(Rollback::BatchesLost { generation, found, expected })
 }

@@ -99,13 +99,9 @@ impl Schemas {
     pub(crate) fn new(engine: Engine, schemas: Vec<MappedSchema>) -> Result<Self, Error> {
         let mut tables: Vec<MappedTable> = Vec::new();
         for schema in schemas {
-            let invalid = |reason: String| SchemaError::Invalid {
-                schema: schema.name.to_owned(),
-                reason,
-            };
-            let table = schema
-                .describe()
-                .map_err(|error| invalid(error.to_string()))?;
+            let invalid =
+                |reason: String| SchemaError::Invalid { schema: schema.name.to_owned(), reason };
+            let table = schema.describe().map_err(|error| invalid(error.to_string()))?;
             if CORE_TABLES.contains(&schema.table) {
                 let reason = format!("the table name {} is reserved for the node", schema.table);
                 return Err(invalid(reason).into());
@@ -130,10 +126,7 @@ impl Schemas {
                 table,
             });
         }
-        Ok(Self {
-            engine,
-            mapped: tables,
-        })
+        Ok(Self { engine, mapped: tables })
     }
 
     /// Marks the tables of applications that are not installed as needing a backfill, because this

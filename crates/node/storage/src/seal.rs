@@ -58,10 +58,7 @@ async fn export<E: From<Error>>(
              ORDER BY tx_id",
             false,
         ),
-        (
-            "SELECT tx_id, idx, consumed_by FROM notary_states ORDER BY tx_id, idx",
-            true,
-        ),
+        ("SELECT tx_id, idx, consumed_by FROM notary_states ORDER BY tx_id, idx", true),
     ] {
         let add_row = |row: Row| -> Result<(), E> {
             match is_state {

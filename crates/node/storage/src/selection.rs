@@ -256,11 +256,7 @@ impl Selector {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
         let deadline = wait.then(|| Instant::now() + self.timeout);
         let locked = |states, extra_change| {
-            Selection::Locked(Selected {
-                states,
-                extra_change,
-                dust: Vec::new(),
-            })
+            Selection::Locked(Selected { states, extra_change, dust: Vec::new() })
         };
         let mut has_attempted = false;
         // A selection that can wait must not overtake those that are already waiting.
@@ -294,11 +290,9 @@ impl Selector {
                     Verdict::Refuse(shortages) => {
                         return Ok((Selection::Insufficient(shortages), None));
                     }
-                    Verdict::Grant {
-                        alternative,
-                        states,
-                        extra_change,
-                    } => (alternative, states, extra_change),
+                    Verdict::Grant { alternative, states, extra_change } => {
+                        (alternative, states, extra_change)
+                    }
                 };
             match self.writer.lock_found(flow, seq, states).await {
                 Ok(states) => {
@@ -356,12 +350,7 @@ impl Selector {
         let verdict = lock(&queue.waiters).ask(ticket, flow, demand.amount, may_wait);
         queue.waiters_changed.notify_one();
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        let entry = QueueEntry {
-            selector: self,
-            key,
-            queue: Arc::clone(queue),
-            ticket,
-        };
+        let entry = QueueEntry { selector: self, key, queue: Arc::clone(queue), ticket };
         (entry, verdict)
     }
 
@@ -394,9 +383,7 @@ impl Selector {
         let mut supplies = Vec::new();
         for criteria in demand.alternatives {
             let search = Search::new(self.store.schemas(), criteria, &demand.target)?;
-            let mut supply = search
-                .supply(&self.store, limit, searcher.needs_totals)
-                .await?;
+            let mut supply = search.supply(&self.store, limit, searcher.needs_totals).await?;
             supply.mark_avoided(&avoided);
             supplies.push(supply);
         }
@@ -456,9 +443,7 @@ impl QueueEntry<'_> {
                 if let Ok(verdict) = verdict.try_recv() {
                     return Ok(verdict);
                 }
-                self.selector
-                    .run_round(&self.queue, &mut searcher, demand)
-                    .await?;
+                self.selector.run_round(&self.queue, &mut searcher, demand).await?;
             }
         };
         // A timeout does not end the wait. It makes the next round grant or refuse the selection.

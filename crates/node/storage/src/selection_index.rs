@@ -41,11 +41,7 @@ impl IndexEntry {
         };
         let pool = pool_key(table, index, notary, value)?;
         let subpool = index.subpool.and_then(value);
-        Some(Self {
-            pool,
-            subpool: subpool.map(|value| extend_key(pool, value)),
-            quantity,
-        })
+        Some(Self { pool, subpool: subpool.map(|value| extend_key(pool, value)), quantity })
     }
 
     /// Returns the values of the columns `pool_key`, `subpool_key` and `quantity`.
@@ -81,26 +77,16 @@ impl IndexRanges {
             Criteria::Notaries(names) if (1..=MAX_RANGES).contains(&names.len()) => Some(names),
             _ => None,
         })?;
-        let allowed = |name: &str| {
-            terms
-                .iter()
-                .find_map(|term| allowed_values(term, schema, name))
-        };
+        let allowed = |name: &str| terms.iter().find_map(|term| allowed_values(term, schema, name));
         let only_value = |name: &str| allowed(name).filter(|all| all.len() == 1)?.pop();
         let pool = |notary| pool_key(table, index, notary, only_value);
         let pools: BTreeSet<i64> = notaries.iter().map(pool).collect::<Option<_>>()?;
         let values = index.subpool.and_then(allowed).unwrap_or_default();
         if !(1..=MAX_RANGES).contains(&(pools.len() * values.len())) {
-            return Some(Self {
-                column: "pool_key",
-                keys: pools,
-            });
+            return Some(Self { column: "pool_key", keys: pools });
         }
         let subpools = |pool: i64| values.iter().map(move |value| extend_key(pool, value));
-        Some(Self {
-            column: "subpool_key",
-            keys: pools.into_iter().flat_map(subpools).collect(),
-        })
+        Some(Self { column: "subpool_key", keys: pools.into_iter().flat_map(subpools).collect() })
     }
 }
 
@@ -119,12 +105,11 @@ fn allowed_values<'a>(
     name: &str,
 ) -> Option<Vec<&'a ColumnValue>> {
     match term {
-        Criteria::Column {
-            schema,
-            column,
-            op: Cmp::Equal,
-            value,
-        } if schema == in_schema && column == name => Some(vec![value]),
+        Criteria::Column { schema, column, op: Cmp::Equal, value }
+            if schema == in_schema && column == name =>
+        {
+            Some(vec![value])
+        }
         Criteria::Or(parts) => {
             let parts = parts.iter().map(|it| allowed_values(it, in_schema, name));
             Some(parts.collect::<Option<Vec<_>>>()?.concat())

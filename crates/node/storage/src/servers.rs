@@ -178,10 +178,7 @@ impl Servers {
                 backend: (row.try_get(2)?, row.try_get(3)?),
             };
             self.observe(server, watchdog.timeline);
-            Ok(Session {
-                connection,
-                watchdog,
-            })
+            Ok(Session { connection, watchdog })
         })
     }
 
@@ -268,10 +265,8 @@ const SERVER_START: &str =
     "CAST(extract(epoch FROM pg_postmaster_start_time()) * 1000000 AS BIGINT)";
 
 /// The settings of a session that only observes a server.
-const MONITOR: SessionSettings<'static> = SessionSettings {
-    application_name: "quorate monitor",
-    setup: "",
-};
+const MONITOR: SessionSettings<'static> =
+    SessionSettings { application_name: "quorate monitor", setup: "" };
 
 impl Watchdog {
     /// Returns whether another server has been promoted in place of this session's server.

@@ -116,10 +116,7 @@ pub struct HistoryHead {
 
 impl HistoryHead {
     /// The head of a history without pages.
-    pub const EMPTY: Self = Self {
-        pages: 0,
-        digest: SecureHash::ZERO,
-    };
+    pub const EMPTY: Self = Self { pages: 0, digest: SecureHash::ZERO };
 
     /// Returns the head after a page with `spends` is appended.
     #[must_use]
@@ -167,8 +164,6 @@ pub struct ReplicaCommit {
 
 impl fmt::Debug for ReplicaCommit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReplicaCommit")
-            .field("version", &self.version)
-            .finish_non_exhaustive()
+        f.debug_struct("ReplicaCommit").field("version", &self.version).finish_non_exhaustive()
     }
 }

@@ -57,8 +57,7 @@ impl Store {
             None => (Vec::new(), -1),
         };
         let parameters = values![tx, index, limit.min(MAX_ROWS)];
-        self.fetch_all(OPERATION, sql, parameters, spent_state)
-            .await
+        self.fetch_all(OPERATION, sql, parameters, spent_state).await
     }
 
     /// Returns the notary's record of a spent state, or `None` if the state is not recorded as
@@ -104,8 +103,7 @@ impl Store {
                 transactions: [row.tx_id(2)?, row.tx_id(3)?],
             })
         };
-        self.fetch_all(OPERATION, sql, values![limit.min(MAX_ROWS)], decode)
-            .await
+        self.fetch_all(OPERATION, sql, values![limit.min(MAX_ROWS)], decode).await
     }
 
     /// Returns how many of the notary's decisions notary recoveries have overridden.
@@ -144,8 +142,7 @@ impl Store {
                    ORDER BY sequence LIMIT $4";
         let parameters = values![peer, int(after)?, max_bytes, limit.min(MAX_ROWS)];
         let decode = |row: &Row| Ok((row.count(0)?, row.bytes(1)?));
-        self.fetch_all("reading the outbox", sql, parameters, decode)
-            .await
+        self.fetch_all("reading the outbox", sql, parameters, decode).await
     }
 }
 
@@ -159,11 +156,7 @@ fn spent_state(row: &Row) -> Result<SpentState, Error> {
         }
         _ => None,
     };
-    Ok(SpentState {
-        state: row.state_ref(0)?,
-        consumed_by: row.tx_id(2)?,
-        request,
-    })
+    Ok(SpentState { state: row.state_ref(0)?, consumed_by: row.tx_id(2)?, request })
 }
 
 #[cfg(test)]

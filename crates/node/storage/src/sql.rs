@@ -181,11 +181,7 @@ pub(crate) struct BatchStatement {
 impl BatchStatement {
     pub(crate) fn new(sql: &str, scalars: usize, columns: &[(&str, Kind)]) -> Self {
         let owned = |(name, kind): &(&str, Kind)| ((*name).to_owned(), *kind);
-        Self {
-            sql: sql.into(),
-            scalars,
-            columns: columns.iter().map(owned).collect(),
-        }
+        Self { sql: sql.into(), scalars, columns: columns.iter().map(owned).collect() }
     }
 
     /// Returns the SQL for PostgreSQL, which passes the input rows as one array per column.
@@ -291,11 +287,7 @@ pub(crate) enum Connection {
 impl ConnectionHandle<Postgres> {
     async fn fetch(&mut self, sql: SqlStr, values: PgArguments) -> SqlResult<Vec<PgRow>> {
         let (connection, watchdog) = self.start_request();
-        let rows = guarded(
-            watchdog,
-            connection.fetch_all(sqlx::query_with(sql, values)),
-        )
-        .await;
+        let rows = guarded(watchdog, connection.fetch_all(sqlx::query_with(sql, values))).await;
         self.finish_request(rows)
     }
 
@@ -359,8 +351,7 @@ impl Connection {
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let values = Parameters::new(self.engine(), values).context(operation)?;
-        self.fetch_with(operation, prepare(self.engine(), sql), values)
-            .await
+        self.fetch_with(operation, prepare(self.engine(), sql), values).await
     }
 
     /// Runs a statement and returns its first row, if any.
@@ -381,8 +372,7 @@ impl Connection {
         values: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
         let values = Parameters::new(self.engine(), values).context(operation)?;
-        self.fetch_with(operation, AssertSqlSafe(sql).into_sql_str(), values)
-            .await
+        self.fetch_with(operation, AssertSqlSafe(sql).into_sql_str(), values).await
     }
 
     /// Runs a query and passes its rows to `visit` as they arrive, so that they need not fit in
@@ -536,9 +526,7 @@ impl Connection {
     /// Commits and starts the next transaction in one round trip. Use this only on PostgreSQL,
     /// where starting a transaction takes no locks.
     pub(crate) async fn commit_and_chain(&mut self) -> SqlResult<()> {
-        self.execute_static("COMMIT AND CHAIN", Vec::new())
-            .await
-            .map(drop)
+        self.execute_static("COMMIT AND CHAIN", Vec::new()).await.map(drop)
     }
 
     pub(crate) async fn rollback(&mut self) -> SqlResult<()> {
@@ -627,18 +615,9 @@ impl<'a> Chunks<'a> {
         rows: Vec<Value>,
     ) -> Self {
         let (sql, partial_row) = (&batch.sql, rows.len() % batch.columns.len());
-        assert_eq!(
-            scalars.len(),
-            batch.scalars,
-            "wrong number of scalar parameters for {sql}"
-        );
+        assert_eq!(scalars.len(), batch.scalars, "wrong number of scalar parameters for {sql}");
         assert_eq!(partial_row, 0, "incomplete input row for {sql}");
-        Self {
-            engine,
-            batch,
-            scalars,
-            rows: rows.into_iter(),
-        }
+        Self { engine, batch, scalars, rows: rows.into_iter() }
     }
 
     fn next(&mut self) -> SqlResult<Option<(SqlStr, Parameters)>> {
@@ -735,11 +714,7 @@ macro_rules! getter {
 
 impl Row {
     fn new(row: DriverRow, operation: &'static str) -> Self {
-        Self {
-            row,
-            first_column: 0,
-            operation,
-        }
+        Self { row, first_column: 0, operation }
     }
 
     /// For a row of a combined result, returns the number of its statement and the index of that

@@ -144,9 +144,7 @@ async fn lock_sqlite(
         return Ok(None);
     };
     let sql = "UPDATE write_turn SET number = number + 1, term = $1 WHERE singleton = 1";
-    connection
-        .execute(TAKING, sql, values![&fence.term])
-        .await?;
+    connection.execute(TAKING, sql, values![&fence.term]).await?;
     let sql = "UPDATE lease_history SET last_batch = $1 WHERE term = $2";
     let parameters = values![row.int(0)?, &fence.term];
     connection.execute(TAKING, sql, parameters).await?;

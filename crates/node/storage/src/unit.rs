@@ -32,9 +32,7 @@ pub struct Relevance {
 impl Relevance {
     /// Creates a filter that matches the states with one of `keys` as a participant.
     pub fn from_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
-        Self {
-            keys: Arc::new(keys.into_iter().collect()),
-        }
+        Self { keys: Arc::new(keys.into_iter().collect()) }
     }
 
     pub(crate) fn is_relevant(&self, participants: &[PublicKey]) -> bool {
@@ -140,26 +138,17 @@ impl UnitOfWork {
 
     /// Creates a unit of work that commits the changes that a flow made since its last checkpoint.
     pub fn step(step: StepCommit) -> Self {
-        Self {
-            steps: vec![step],
-            ..Self::default()
-        }
+        Self { steps: vec![step], ..Self::default() }
     }
 
     /// Creates a unit of work that adds messages from peers to the inbox.
     pub fn receive(received: Vec<Received>) -> Self {
-        Self {
-            received,
-            ..Self::default()
-        }
+        Self { received, ..Self::default() }
     }
 
     /// Creates a unit of work that marks vault states as consumed, each by the given transaction.
     pub fn consumed_elsewhere(states: Vec<(StateRef, TxId)>) -> Self {
-        Self {
-            consumed_elsewhere: states,
-            ..Self::default()
-        }
+        Self { consumed_elsewhere: states, ..Self::default() }
     }
 
     /// Creates the unit of work that must be committed before a database restored from a backup is
@@ -175,62 +164,40 @@ impl UnitOfWork {
     /// * The [positions](crate::Position) of this and all earlier lease terms no longer prove a
     ///   rollback, and the [incarnation](crate::Store::incarnation) changes. A quarantine stays.
     pub fn restored() -> Self {
-        Self {
-            restored: true,
-            paused: true,
-            ..Self::default()
-        }
+        Self { restored: true, paused: true, ..Self::default() }
     }
 
     /// Creates a unit of work that lets instances use a quarantined database again. It needs a
     /// [recovery writer](crate::Store::recovery_writer). After a rollback, commit
     /// [`UnitOfWork::restored()`] first, or the same evidence quarantines the database again.
     pub fn lift_quarantine() -> Self {
-        Self {
-            lift_quarantine: true,
-            ..Self::default()
-        }
+        Self { lift_quarantine: true, ..Self::default() }
     }
 
     /// Creates a unit of work that pauses all unfinished flows. Use it only while no flow is
     /// running, because a running flow does not notice the change.
     pub fn paused() -> Self {
-        Self {
-            paused: true,
-            ..Self::default()
-        }
+        Self { paused: true, ..Self::default() }
     }
 
     /// Creates a unit of work that writes a node setting, or deletes it if `value` is `None`.
     pub fn setting(name: impl Into<String>, value: Option<String>) -> Self {
-        Self {
-            settings: vec![(name.into(), value)],
-            ..Self::default()
-        }
+        Self { settings: vec![(name.into(), value)], ..Self::default() }
     }
 
     /// Creates a unit of work that records an RPC call in the audit log.
     pub fn rpc_invocation(invocation: RpcInvocation) -> Self {
-        Self {
-            rpc_audit: vec![invocation],
-            ..Self::default()
-        }
+        Self { rpc_audit: vec![invocation], ..Self::default() }
     }
 
     /// Creates a unit of work that deletes or replaces the outdated rows in `cleanup`.
     pub fn cleanup(cleanup: Cleanup) -> Self {
-        Self {
-            cleanup: Some(cleanup),
-            ..Self::default()
-        }
+        Self { cleanup: Some(cleanup), ..Self::default() }
     }
 
     /// Creates a unit of work that stores an attachment.
     pub fn attachment(attachment: NewAttachment) -> Self {
-        Self {
-            attachments: vec![attachment],
-            ..Self::default()
-        }
+        Self { attachments: vec![attachment], ..Self::default() }
     }
 }
 
@@ -333,11 +300,9 @@ impl Cleanup {
     pub fn is_empty(&self) -> bool {
         match &self.0 {
             Outdated::RpcAudit(rows) => rows.is_empty(),
-            Outdated::Epochs {
-                superseded,
-                undated,
-                ..
-            } => superseded.is_empty() && undated.is_empty(),
+            Outdated::Epochs { superseded, undated, .. } => {
+                superseded.is_empty() && undated.is_empty()
+            }
             Outdated::Flows(flows) => flows.is_empty(),
             Outdated::Mapped(_) | Outdated::Archived(_) | Outdated::Imported(_) => false,
             Outdated::Staging(transfer) => transfer.is_none(),
@@ -412,9 +377,7 @@ pub struct NotaryCommit {
 
 impl fmt::Debug for NotaryCommit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NotaryCommit")
-            .field("entries", &self.entries)
-            .finish_non_exhaustive()
+        f.debug_struct("NotaryCommit").field("entries", &self.entries).finish_non_exhaustive()
     }
 }
 

@@ -98,13 +98,7 @@ impl Store {
             next = Some(query.cursor_after(&position));
         }
         let states = rows.iter().take(size).map(vault_state);
-        Ok(Page {
-            states: states.collect::<Result<_, _>>()?,
-            total,
-            number,
-            size: page.size,
-            next,
-        })
+        Ok(Page { states: states.collect::<Result<_, _>>()?, total, number, size: page.size, next })
     }
 
     /// Returns up to `limit` (at most [`MAX_UPDATES`]) vault updates after `cursor`, oldest first.
@@ -245,10 +239,7 @@ mod tests {
         let (explain, column, seek, sort) = match engine {
             Engine::Sqlite => ("EXPLAIN QUERY PLAN", 3, "produced_seq", "B-TREE"),
             Engine::Postgres => {
-                connection
-                    .script("ANALYZE vault_states, ids")
-                    .await
-                    .unwrap();
+                connection.script("ANALYZE vault_states, ids").await.unwrap();
                 ("EXPLAIN", 0, "Index Cond: ", "Sort")
             }
         };

@@ -114,9 +114,7 @@ pub struct Writer {
 
 impl std::fmt::Debug for Writer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Writer")
-            .field("fence", &self.fence)
-            .finish_non_exhaustive()
+        f.debug_struct("Writer").field("fence", &self.fence).finish_non_exhaustive()
     }
 }
 
@@ -230,9 +228,7 @@ impl Writer {
     async fn send_lock(&self, prepared: PreparedLock) -> Result<Vec<StateAndRef>, LockError> {
         let (reply, response) = oneshot::channel();
         self.send(Job::Lock(Arc::new(prepared), reply)).await?;
-        response
-            .await
-            .unwrap_or_else(|_| Err(self.stopped_error().into()))
+        response.await.unwrap_or_else(|_| Err(self.stopped_error().into()))
     }
 
     async fn send(&self, job: Job) -> Result<(), CommitError> {
@@ -283,9 +279,7 @@ pub struct WriterService {
 
 impl std::fmt::Debug for WriterService {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("WriterService")
-            .field("fence", &self.fence)
-            .finish_non_exhaustive()
+        f.debug_struct("WriterService").field("fence", &self.fence).finish_non_exhaustive()
     }
 }
 
@@ -519,10 +513,7 @@ impl WriterService {
                         // The group is committed, but its results must not leave the process.
                         let error = Arc::new(error);
                         fail_all(group, &CommitError::Unknown(error.clone()));
-                        fail_all(
-                            groups.drain(..).flatten(),
-                            &CommitError::Fenced(error.clone()),
-                        );
+                        fail_all(groups.drain(..).flatten(), &CommitError::Fenced(error.clone()));
                         return Err(error);
                     }
                 },
@@ -729,10 +720,7 @@ impl WriterService {
         if rejected {
             return Err(AttemptError::Rejected(error.into()));
         }
-        Err(AttemptError::InDoubt(Box::new(InDoubtCommit {
-            results,
-            error,
-        })))
+        Err(AttemptError::InDoubt(Box::new(InDoubtCommit { results, error })))
     }
 
     /// Determines whether an interrupted commit succeeded, reconnecting until the retry timeout
@@ -848,9 +836,7 @@ async fn with_timeout<T>(
     work: impl Future<Output = T>,
 ) -> Result<T, Error> {
     let result = tokio::time::timeout(response_timeout, work).await;
-    result
-        .map_err(|_| response_timeout_error())
-        .context(operation)
+    result.map_err(|_| response_timeout_error()).context(operation)
 }
 
 /// Returns the partitions that a writer with `owned` has once `units` are committed.

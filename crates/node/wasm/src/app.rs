@@ -130,11 +130,7 @@ impl WasmApp {
                 contracts.push(Arc::new(module.contract(&declared.name, predecessors)));
             }
         }
-        let flows = Arc::new(Flows {
-            hash: package.hash(),
-            package,
-            loaded: OnceLock::new(),
-        });
+        let flows = Arc::new(Flows { hash: package.hash(), package, loaded: OnceLock::new() });
         Ok(Self { contracts, flows })
     }
 
@@ -234,14 +230,11 @@ impl FlowPackage for Flows {
     }
 
     fn responders(&self) -> Vec<String> {
-        self.loaded()
-            .map(|it| it.responders.clone())
-            .unwrap_or_default()
+        self.loaded().map(|it| it.responders.clone()).unwrap_or_default()
     }
 
     fn legal_names(&self, flow: &str) -> Vec<String> {
-        self.query(&Input::LegalNames(flow.to_owned()))
-            .unwrap_or_default()
+        self.query(&Input::LegalNames(flow.to_owned())).unwrap_or_default()
     }
 
     fn arguments_schema(&self, flow: &str) -> Option<Value> {
@@ -273,11 +266,7 @@ impl Loaded {
         let bytes = package.flow_module().ok_or(LoadError::NoFlowModule)?;
         let module = Arc::new(FlowModule::compile(bytes)?);
         let declared: Description = module.query(&Input::Describe)?;
-        check_size(
-            "description",
-            encode(&declared).len(),
-            MAX_DESCRIPTION_BYTES,
-        )?;
+        check_size("description", encode(&declared).len(), MAX_DESCRIPTION_BYTES)?;
         if declared.name != app {
             return Err(LoadError::WrongApp(sanitise(declared.name)));
         }
@@ -294,18 +283,10 @@ impl Loaded {
             let map = Mapper::fallible(move |state| {
                 Ok(module.query(&Input::MapState(index, state.clone()))?)
             });
-            let schema = MappedSchema {
-                name,
-                table,
-                versions,
-                state_types,
-                map,
-            };
+            let schema = MappedSchema { name, table, versions, state_types, map };
             check_schema(app, &schema)?;
             let is_full = |state_type| {
-                let mapping = schemas
-                    .iter()
-                    .filter(|it| it.state_types.contains(state_type));
+                let mapping = schemas.iter().filter(|it| it.state_types.contains(state_type));
                 mapping.count() == MAX_SCHEMAS_PER_TYPE
             };
             if schemas.len() == MAX_SCHEMAS || schema.state_types.iter().any(is_full) {
@@ -313,12 +294,7 @@ impl Loaded {
             }
             schemas.push(schema);
         }
-        Ok(Self {
-            module,
-            flows: declared.flows,
-            responders: declared.responders,
-            schemas,
-        })
+        Ok(Self { module, flows: declared.flows, responders: declared.responders, schemas })
     }
 }
 
@@ -375,10 +351,7 @@ struct FlowModule {
 
 impl FlowModule {
     fn compile(bytes: &[u8]) -> Result<Self, SandboxError> {
-        Ok(Self {
-            module: Module::compile(ModuleKind::Flow, bytes)?,
-            idle: Mutex::default(),
-        })
+        Ok(Self { module: Module::compile(ModuleKind::Flow, bytes)?, idle: Mutex::default() })
     }
 
     fn instantiate(&self) -> Result<Instance, SandboxError> {

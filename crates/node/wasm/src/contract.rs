@@ -62,11 +62,7 @@ impl ContractModule {
     /// Returns the module's contract `name`, which upgrades states with the code hashes in
     /// `predecessors`.
     pub fn contract(&self, name: &str, predecessors: Vec<SecureHash>) -> WasmContract {
-        WasmContract {
-            module: self.clone(),
-            name: name.to_owned(),
-            predecessors,
-        }
+        WasmContract { module: self.clone(), name: name.to_owned(), predecessors }
     }
 
     fn call<T: BorshDeserialize>(
@@ -78,10 +74,7 @@ impl ContractModule {
         let size = borsh::object_length(request).unwrap_or(usize::MAX);
         check_size("input", size, MAX_INPUT_BYTES)?;
         let fuel = max_fuel.min(BASE_FUEL + FUEL_PER_REQUEST_BYTE * size as u64);
-        let output = self
-            .module
-            .instantiate()?
-            .call(&canonical::encode(request), fuel)?;
+        let output = self.module.instantiate()?.call(&canonical::encode(request), fuel)?;
         check_size("output", output.len(), MAX_WIRE_BYTES)?;
         borsh::from_slice(&output)
             .map_err(|error| SandboxError::InvalidOutput(sanitise(error.to_string())))

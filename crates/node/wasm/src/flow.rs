@@ -85,14 +85,8 @@ pub(crate) async fn run(
         arguments,
         initiator: sessions.first().map(|it| it.counterparty().clone()),
     };
-    let mut guest = GuestFlow {
-        package,
-        ctx,
-        instance,
-        sessions,
-        usage: Usage::default(),
-        fault: None,
-    };
+    let mut guest =
+        GuestFlow { package, ctx, instance, sessions, usage: Usage::default(), fault: None };
     let fault = match guest.serve(Input::Start(start)).await {
         Ok(Call::Finish(Ok(result))) => match serde_json::from_str::<Value>(&result) {
             Ok(_) => return Ok(result),
@@ -176,8 +170,7 @@ impl GuestFlow<'_> {
                 Some(_) => self.instance.fuel_used() - before,
                 None => TIME_SLICE.max(self.instance.fuel_used() - before),
             };
-            self.charge(fuel, output.as_ref().map_or(0, Vec::len))
-                .await?;
+            self.charge(fuel, output.as_ref().map_or(0, Vec::len)).await?;
             if let Some(output) = output {
                 return Ok(output);
             }
@@ -197,17 +190,9 @@ impl GuestFlow<'_> {
         let operations = usage.calls.max(supervisor.operations());
         check(usage.fuel, MAX_FLOW_FUEL, "units of fuel")?;
         check(operations.into(), MAX_OPERATIONS.into(), "operations")?;
-        check(
-            usage.bytes as u64,
-            MAX_EXCHANGED_BYTES as u64,
-            "bytes of data",
-        )?;
+        check(usage.bytes as u64, MAX_EXCHANGED_BYTES as u64, "bytes of data")?;
         check(self.sessions.len() as u64, MAX_SESSIONS as u64, "sessions")?;
-        check(
-            usage.nested_checks as u64,
-            MAX_NESTED_CHECKS as u64,
-            "nested checks",
-        )?;
+        check(usage.nested_checks as u64, MAX_NESTED_CHECKS as u64, "nested checks")?;
         // The node may still hold the exchanged bytes, as uncommitted messages and journal entries.
         let memory = self.instance.memory_bytes() + usage.bytes;
         supervisor.charge(fuel, TIME_SLICE, memory).await;

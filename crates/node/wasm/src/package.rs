@@ -154,9 +154,7 @@ impl Package {
                 return Err(io::Error::other("it is not a regular file"));
             }
             let mut bytes = Vec::new();
-            File::open(path)?
-                .take(MAX_PACKAGE_BYTES as u64 + 1)
-                .read_to_end(&mut bytes)?;
+            File::open(path)?.take(MAX_PACKAGE_BYTES as u64 + 1).read_to_end(&mut bytes)?;
             Ok(bytes)
         };
         Self::decode(&read().map_err(PackageError::Read)?)
@@ -168,15 +166,11 @@ impl Package {
     /// Returns an error if the package is malformed, too large, unsigned or modified after signing.
     pub fn decode(bytes: &[u8]) -> Result<Self, PackageError> {
         check_size("package", bytes, MAX_PACKAGE_BYTES)?;
-        let bytes = bytes
-            .strip_prefix(MAGIC)
-            .ok_or(PackageError::UnknownFormat)?;
+        let bytes = bytes.strip_prefix(MAGIC).ok_or(PackageError::UnknownFormat)?;
         let malformed = || PackageError::Malformed("header");
         let header = decode_start(bytes, MAX_HEADER_BYTES).ok_or_else(malformed)?;
         // Encoding the header again detects unsorted and repeated signers.
-        let modules = bytes
-            .strip_prefix(encode(&header).as_slice())
-            .ok_or_else(malformed)?;
+        let modules = bytes.strip_prefix(encode(&header).as_slice()).ok_or_else(malformed)?;
         let (manifest, signatures) = header;
         let (contract_module, flow_module) =
             borsh::from_slice(modules).map_err(|_| PackageError::Malformed("code"))?;
@@ -198,8 +192,7 @@ impl Package {
         }
         let message = manifest.signed_bytes();
         for (key, signature) in &signatures {
-            key.verify(&message, signature)
-                .map_err(PackageError::InvalidSignature)?;
+            key.verify(&message, signature).map_err(PackageError::InvalidSignature)?;
         }
         if let Some(module) = &flow_module {
             check_size("flow module", module, ModuleKind::Flow.max_module_bytes())?;
@@ -214,13 +207,7 @@ impl Package {
             Some(module) => declared_contracts(module, &manifest.name)?,
             None => Vec::new(),
         };
-        Ok(Self {
-            manifest,
-            signatures,
-            contracts,
-            contract_module,
-            flow_module,
-        })
+        Ok(Self { manifest, signatures, contracts, contract_module, flow_module })
     }
 
     /// Returns the content of the package file.
@@ -342,9 +329,8 @@ pub fn declare_contracts(
     app: &str,
     contracts: &[ContractDescription],
 ) -> Result<Vec<u8>, PackageError> {
-    let sections = wasm
-        .strip_prefix(WASM_HEADER)
-        .ok_or(PackageError::Malformed("contract module"))?;
+    let sections =
+        wasm.strip_prefix(WASM_HEADER).ok_or(PackageError::Malformed("contract module"))?;
     let mut contracts = contracts.to_vec();
     contracts.sort_by(|a, b| a.name.cmp(&b.name));
     for contract in &mut contracts {
@@ -365,11 +351,7 @@ fn module_start(payload: &[u8]) -> Vec<u8> {
 }
 
 fn declared_contracts(module: &[u8], app: &str) -> Result<Vec<ContractDescription>, PackageError> {
-    check_size(
-        "contract module",
-        module,
-        ModuleKind::Contract.max_module_bytes(),
-    )?;
+    check_size("contract module", module, ModuleKind::Contract.max_module_bytes())?;
     let (abi, owner, contracts): (u32, String, Vec<ContractDescription>) = module
         .get(module_start(&[]).len()..)
         .and_then(|payload| decode_start(payload, MAX_SECTION_BYTES))
@@ -386,10 +368,7 @@ fn declared_contracts(module: &[u8], app: &str) -> Result<Vec<ContractDescriptio
             && name.len() <= MAX_TYPE_NAME_BYTES
             && name.bytes().all(|c| c.is_ascii_graphic());
         if !is_valid {
-            return Err(PackageError::InvalidContractName {
-                app: owner,
-                contract: shorten(name),
-            });
+            return Err(PackageError::InvalidContractName { app: owner, contract: shorten(name) });
         }
         previous = name;
     }

@@ -221,15 +221,10 @@ impl Module {
     /// # Errors
     /// Returns an error if the host cannot allocate the instance's memory.
     pub fn instantiate(&self) -> Result<Instance, SandboxError> {
-        let state = HostState {
-            memory_limit: MAX_INITIAL_MEMORY_BYTES,
-            ..HostState::default()
-        };
+        let state = HostState { memory_limit: MAX_INITIAL_MEMORY_BYTES, ..HostState::default() };
         let mut store = Store::new(self.compiled.engine(), state);
         store.limiter(|state| state);
-        let instance = self
-            .linker
-            .instantiate_and_start(&mut store, &self.compiled);
+        let instance = self.linker.instantiate_and_start(&mut store, &self.compiled);
         let instance = instance.map_err(|error| match &store.data().denied {
             Some(reason) => invalid_module(format!("before its first call, {reason}")),
             None => invalid_module(error),
@@ -243,12 +238,7 @@ impl Module {
         let memory = memory.ok_or_else(|| invalid_module("it does not export its memory"))?;
         store.data_mut().memory = Some(memory);
         store.data_mut().memory_limit = MAX_MEMORY_BYTES;
-        Ok(Instance {
-            call: CallState::Idle,
-            store,
-            entry_point,
-            fuel_limit: 0,
-        })
+        Ok(Instance { call: CallState::Idle, store, entry_point, fuel_limit: 0 })
     }
 }
 
@@ -296,10 +286,7 @@ impl Instance {
         if let CallState::Failed(error) = &self.call {
             return Err(error.clone());
         }
-        assert!(
-            matches!(self.call, CallState::Idle),
-            "a call is in progress"
-        );
+        assert!(matches!(self.call, CallState::Idle), "a call is in progress");
         check_size("input", input.len(), MAX_INPUT_BYTES)?;
         self.store.data_mut().input = input;
         self.store.data_mut().reserve_fuel = fuel;
@@ -322,9 +309,9 @@ impl Instance {
         let progress = match std::mem::replace(&mut self.call, CallState::Idle) {
             CallState::Idle => unreachable!("no call has been started"),
             CallState::Failed(error) => Err(error),
-            CallState::Started => self.run(slice, |store| {
-                entry_point.call_resumable(store, input_length)
-            }),
+            CallState::Started => {
+                self.run(slice, |store| entry_point.call_resumable(store, input_length))
+            }
             CallState::Suspended(call) => {
                 self.run(slice.max(call.required_fuel()), |store| call.resume(store))
             }
@@ -352,9 +339,7 @@ impl Instance {
             }
             Ok(TypedResumableCall::OutOfFuel(call)) => {
                 if call.required_fuel() > state.reserve_fuel {
-                    return Err(SandboxError::OutOfFuel {
-                        limit: self.fuel_limit,
-                    });
+                    return Err(SandboxError::OutOfFuel { limit: self.fuel_limit });
                 }
                 self.call = CallState::Suspended(Box::new(call));
                 Ok(None)
@@ -369,14 +354,12 @@ impl Instance {
             return error.clone();
         }
         match error.as_trap_code() {
-            Some(TrapCode::OutOfFuel) => SandboxError::OutOfFuel {
-                limit: self.fuel_limit,
-            },
+            Some(TrapCode::OutOfFuel) => SandboxError::OutOfFuel { limit: self.fuel_limit },
             Some(TrapCode::StackOverflow) => SandboxError::StackOverflow,
             // Rust keeps a second stack at the start of the memory, which grows towards address 0.
-            Some(TrapCode::MemoryOutOfBounds) => SandboxError::Trap(format!(
-                "{error}; in safe Rust, the cause is a stack overflow"
-            )),
+            Some(TrapCode::MemoryOutOfBounds) => {
+                SandboxError::Trap(format!("{error}; in safe Rust, the cause is a stack overflow"))
+            }
             _ => SandboxError::Trap(error.to_string()),
         }
     }
@@ -413,8 +396,7 @@ struct HostState {
 
 impl HostState {
     fn memory(&self) -> Memory {
-        self.memory
-            .expect("no guest code runs during instantiation")
+        self.memory.expect("no guest code runs during instantiation")
     }
 
     fn deny<T>(&mut self, reason: SandboxError) -> Result<T, LimiterError> {

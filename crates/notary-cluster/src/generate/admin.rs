@@ -121,9 +121,7 @@ impl ClusterAdmin {
             session: &session,
             // The removed worker's machine may be down. An orderer that has not applied the update
             // has no later block to deliver, and cannot commit a record.
-            mode: UpdateMode::Submit {
-                wait_for_all: false,
-            },
+            mode: UpdateMode::Submit { wait_for_all: false },
             cosigners: vec![cosigner],
             force: false,
             files: &DiskFiles(self.directory.clone()),

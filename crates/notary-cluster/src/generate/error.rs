@@ -12,10 +12,7 @@ use quorate_orderer_admin::reconfigure::ReconfigureError;
 
 /// The reason why a cluster cannot be generated or changed.
 #[derive(Debug, thiserror::Error)]
-#[allow(
-    missing_docs,
-    reason = "the messages explain the variants and their fields"
-)]
+#[allow(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum GenerateError {
     #[error(
         "a cluster cannot have {0} machines; use three to tolerate the loss of one, or five to \
@@ -55,10 +52,7 @@ pub enum GenerateError {
     #[error("there is no record key {id}; the keys are {}", .known.join(", "))]
     UnknownKey { id: String, known: Vec<String> },
     #[error("cannot read {}", .path.display())]
-    Read {
-        path: PathBuf,
-        source: Box<dyn Error + Send + Sync>,
-    },
+    Read { path: PathBuf, source: Box<dyn Error + Send + Sync> },
     #[error("cannot write {}", .path.display())]
     Write { path: PathBuf, source: io::Error },
     #[error(transparent)]
@@ -78,10 +72,7 @@ impl GenerateError {
         E: Into<Box<dyn Error + Send + Sync>>,
     {
         let path = path.to_owned();
-        move |source| Self::Read {
-            path,
-            source: source.into(),
-        }
+        move |source| Self::Read { path, source: source.into() }
     }
 
     pub(super) fn write(path: &Path) -> impl FnOnce(io::Error) -> Self + use<> {

@@ -129,16 +129,8 @@ pub(super) fn write(
 }
 
 fn configuration(machine: &Machine) -> String {
-    let (public, private) = (
-        public_interface(&machine.host),
-        private_interface(&machine.host),
-    );
-    let Machine {
-        orderer_port,
-        orderer_admin_port,
-        orderer_operations_port,
-        ..
-    } = machine;
+    let (public, private) = (public_interface(&machine.host), private_interface(&machine.host));
+    let Machine { orderer_port, orderer_admin_port, orderer_operations_port, .. } = machine;
     format!(
         "General:
   ListenAddress: {public}

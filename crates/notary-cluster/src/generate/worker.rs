@@ -81,12 +81,7 @@ impl ClusterSettings {
         number: u32,
         address: &WorkerAddress,
     ) -> Result<Zeroizing<String>> {
-        let WorkerAddress {
-            host,
-            p2p_port,
-            rpc_port,
-            operations_port,
-        } = address;
+        let WorkerAddress { host, p2p_port, rpc_port, operations_port } = address;
         check_host(host)?;
         let (public, private) = (public_interface(host), private_interface(host));
         let name = quote(self.worker_name(number)?.as_str());

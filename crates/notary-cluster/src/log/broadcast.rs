@@ -56,17 +56,9 @@ impl Broadcaster {
             let (submissions, receiver) = mpsc::unbounded_channel();
             let task = keep_connected(channel.clone(), orderer.clone(), receiver);
             scope.spawn(&orderer.address, task);
-            queues.push(Queue {
-                submissions,
-                budget: Arc::new(Semaphore::new(MAX_PENDING_BYTES)),
-            });
+            queues.push(Queue { submissions, budget: Arc::new(Semaphore::new(MAX_PENDING_BYTES)) });
         }
-        Self {
-            channel: channel.clone(),
-            queues,
-            latest: AtomicUsize::new(0),
-            _scope: scope,
-        }
+        Self { channel: channel.clone(), queues, latest: AtomicUsize::new(0), _scope: scope }
     }
 
     /// Submits `record` to the best orderer, and to the next one whenever that fails. If the future
@@ -75,10 +67,7 @@ impl Broadcaster {
         let channel = &self.channel;
         // If no orderer delivers blocks, the worker would never apply the record. Return the cause,
         // so that the worker's status shows it.
-        let readable = channel
-            .deliver_problem()
-            .map(LogError::Unavailable)
-            .map_or(Ok(()), Err);
+        let readable = channel.deliver_problem().map(LogError::Unavailable).map_or(Ok(()), Err);
         // Submit anyway if the channel may have lost blocks. The record then names a block that the
         // channel lacks, which halts the workers that follow the shorter channel.
         let is_behind = channel.orderers.iter().any(|it| it.health().is_behind);
@@ -117,10 +106,7 @@ impl Broadcaster {
         };
         self.latest.store(index, Ordering::Relaxed);
         let (outcome, response) = oneshot::channel();
-        let reply = Reply {
-            outcome,
-            _budget: budget,
-        };
+        let reply = Reply { outcome, _budget: budget };
         // After shutdown this drops the reply, which is reported below.
         let _ = queue.submissions.send((envelope, reply));
         match response.await {

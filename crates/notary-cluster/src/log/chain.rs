@@ -77,11 +77,7 @@ pub(super) fn genesis_position(encoded: &[u8], channel: &str) -> Result<LogPosit
     let envelopes = envelopes(&genesis)?;
     let configuration = configuration(&envelopes).ok_or(BlockFault::NoConfiguration)?;
     validation_policy(&configuration, channel)?;
-    Ok(LogPosition {
-        block: 0,
-        hash: block::header_hash(header),
-        configuration,
-    })
+    Ok(LogPosition { block: 0, hash: block::header_hash(header), configuration })
 }
 
 /// Returns the signed envelope that carries `record`. `nonce` must be fresh random bytes.
@@ -164,10 +160,7 @@ impl Chain {
         }
         (self.position.block, self.position.hash) = (number, hash);
         let records = envelopes.iter().filter_map(|entry| self.record(entry));
-        Ok(Some(LogBlock {
-            position: self.position.clone(),
-            records: records.collect(),
-        }))
+        Ok(Some(LogBlock { position: self.position.clone(), records: records.collect() }))
     }
 
     /// Returns the record in `envelope`, if a worker wrote it. The orderers have already checked

@@ -66,11 +66,7 @@ pub(super) fn follow(
         shutdown: scope.0.shutdown().clone(),
     });
     for (index, orderer) in channel.orderers.iter().enumerate() {
-        let reader = Reader {
-            download: download.clone(),
-            orderer: orderer.clone(),
-            index,
-        };
+        let reader = Reader { download: download.clone(), orderer: orderer.clone(), index };
         scope.spawn(&orderer.address, reader.run());
     }
     blocks.map(move |(block, _budget)| {
@@ -133,11 +129,7 @@ enum Failure {
         "the orderer {address} is behind: it has {height} blocks, but this worker has {next} (if all \
          orderers are behind, the channel has lost blocks; keep the workers' databases)"
     )]
-    Behind {
-        address: String,
-        height: u64,
-        next: u64,
-    },
+    Behind { address: String, height: u64, next: u64 },
     #[error("the orderer {address} has pruned block {block}")]
     Pruned { address: String, block: u64 },
     #[error("the orderer {address} sent an invalid block: {}", error_chain(.fault))]
@@ -190,10 +182,8 @@ fn permanent_error(source_errors: &[Option<SourceError>], next: u64) -> Option<L
     if is_pruned {
         return Some(LogError::Pruned { block: next });
     }
-    (reasons.len() == source_errors.len()).then(|| LogError::InvalidBlock {
-        block: next,
-        reason: reasons.join("; "),
-    })
+    (reasons.len() == source_errors.len())
+        .then(|| LogError::InvalidBlock { block: next, reason: reasons.join("; ") })
 }
 
 /// Reads blocks from one orderer.
@@ -220,12 +210,7 @@ impl Reader {
                 Failure::Call(_) => false,
                 _ => true,
             };
-            sleep(if is_refusal {
-                REFUSAL_DELAY
-            } else {
-                RECONNECT_DELAY
-            })
-            .await;
+            sleep(if is_refusal { REFUSAL_DELAY } else { RECONNECT_DELAY }).await;
         }
     }
 
@@ -246,15 +231,10 @@ impl Reader {
             Failure::Call(DeliverError::Rejected { .. }) | Failure::Behind { .. } => None,
             Failure::Call(_) => match source_errors[self.index].take() {
                 Some(earlier @ SourceError::Unreachable { .. }) => Some(earlier),
-                _ => Some(SourceError::Unreachable {
-                    since: Instant::now(),
-                }),
+                _ => Some(SourceError::Unreachable { since: Instant::now() }),
             },
             Failure::Pruned { block, .. } => Some(SourceError::Pruned { block: *block }),
-            Failure::Invalid { .. } => Some(SourceError::Invalid {
-                block: next,
-                reason,
-            }),
+            Failure::Invalid { .. } => Some(SourceError::Invalid { block: next, reason }),
         };
         permanent_error(&source_errors, next)
     }
@@ -276,10 +256,9 @@ impl Reader {
 
     fn rejected(&self, rejection: Rejection) -> Failure {
         match rejection {
-            Rejection::Copy(fault) => Failure::Invalid {
-                address: self.orderer.address.clone(),
-                fault,
-            },
+            Rejection::Copy(fault) => {
+                Failure::Invalid { address: self.orderer.address.clone(), fault }
+            }
             Rejection::Permanent(error) => Failure::Permanent(error),
         }
     }
@@ -294,11 +273,8 @@ impl Reader {
                 .take_if(|error| matches!(error, SourceError::Unreachable { .. }));
             let next = self.download.next();
             if height < known_height {
-                let behind = Failure::Behind {
-                    address: self.orderer.address.clone(),
-                    height,
-                    next,
-                };
+                let behind =
+                    Failure::Behind { address: self.orderer.address.clone(), height, next };
                 if height.saturating_add(MAX_STREAM_LAG) <= next {
                     return Err(behind);
                 }
@@ -327,11 +303,7 @@ impl Reader {
             best_effort: true,
             tls_certificate_hash: (channel.tls.credentials.as_ref())
                 .map(|credentials| *SecureHash::sha256(credentials.certificate()).as_bytes()),
-            ..SeekRequest::new(
-                &channel.name,
-                SeekTarget::Number(start),
-                SeekTarget::Number(stop),
-            )
+            ..SeekRequest::new(&channel.name, SeekTarget::Number(start), SeekTarget::Number(stop))
         };
         let nonce: [u8; NONCE_BYTES] = channel.entropy.bytes();
         let request = seek.sign(&*channel.signer, &nonce, channel.clock.now_micros());
@@ -423,11 +395,7 @@ impl Reader {
         connection: &Connection,
         which: BlockSelector,
     ) -> Result<(u64, Block), DeliverError> {
-        let request = BlockRequest {
-            which,
-            wait: false,
-            best_effort: true,
-        };
+        let request = BlockRequest { which, wait: false, best_effort: true };
         let channel = &self.download.channel.name;
         let stored = connection.client.fetch_block(channel, request).await?;
         Ok((stored.number().0, stored.block()))
@@ -453,10 +421,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn block_is_pruned_only_if_no_orderer_can_deliver_it() {
         let is_pruned = |source_errors: &[Option<SourceError>], next| {
-            matches!(
-                permanent_error(source_errors, next),
-                Some(LogError::Pruned { block: 7 })
-            )
+            matches!(permanent_error(source_errors, next), Some(LogError::Pruned { block: 7 }))
         };
         assert!(is_pruned(&[PRUNED, PRUNED, PRUNED], 7));
         assert!(permanent_error(&[PRUNED, PRUNED, PRUNED], 8).is_none());
@@ -476,9 +441,6 @@ mod tests {
         assert!(permanent_error(&one_unreachable, 7).is_none());
         assert!(permanent_error(&[invalid(), invalid(), None], 7).is_none());
         let error = permanent_error(&[invalid(), invalid(), invalid()], 7);
-        assert!(matches!(
-            error,
-            Some(LogError::InvalidBlock { block: 7, .. })
-        ));
+        assert!(matches!(error, Some(LogError::InvalidBlock { block: 7, .. })));
     }
 }

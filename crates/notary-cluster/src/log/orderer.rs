@@ -125,10 +125,7 @@ impl Health {
 
 impl Orderer {
     pub(super) fn new(address: &str) -> Self {
-        Self {
-            address: address.to_owned(),
-            health: Mutex::default(),
-        }
+        Self { address: address.to_owned(), health: Mutex::default() }
     }
 
     pub(super) fn health(&self) -> MutexGuard<'_, Health> {

@@ -55,10 +55,7 @@ fn address(host: &str) -> WorkerAddress {
 }
 
 fn run_bootstrapper(network: &Path) -> Result<BootstrapReport, BootstrapError> {
-    let options = BootstrapOptions {
-        directory: network.to_owned(),
-        ..BootstrapOptions::default()
-    };
+    let options = BootstrapOptions { directory: network.to_owned(), ..BootstrapOptions::default() };
     bootstrap(&options, &Clock::system(), &Entropy::system())
 }
 
@@ -126,10 +123,7 @@ fn bootstrapper_rejects_workers_of_different_channels() {
     fs::remove_dir_all(&ours[2].worker_directory).unwrap();
     fs::rename(&theirs[2].worker_directory, &ours[2].worker_directory).unwrap();
     let error = run_bootstrapper(network.path()).unwrap_err();
-    assert!(
-        matches!(error, BootstrapError::NotaryChannelNotShared { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, BootstrapError::NotaryChannelNotShared { .. }), "{error}");
 
     // Key rotation leaves the other cluster's worker alone.
     let admin = ClusterAdmin::open(&plan.admin_directory(network.path())).unwrap();
@@ -238,10 +232,7 @@ async fn start_orderer(directory: &Path) -> (Orderer, Tasks) {
     let context = OrdererContext {
         console: None,
         options: quorate_orderer::config::load(&environment).unwrap().options,
-        version: Version {
-            version: "test".to_owned(),
-            commit: "test".to_owned(),
-        },
+        version: Version { version: "test".to_owned(), commit: "test".to_owned() },
         logs: LogControl::detached(),
         metrics: OrdererMetrics::new(&Metrics::new(), false),
         clock: Clock::system(),
@@ -256,12 +247,9 @@ async fn write_and_read(worker: &Path, bytes: usize) -> [Result<(), DeliverError
     let configuration = load(worker);
     let ordering = configuration.notary_ordering().unwrap();
     let signer = Arc::new(LocalMsp::load(&ordering.msp_directory, &ordering.msp_id).unwrap());
-    let [roots, certificate, key] = [
-        &ordering.tls_root_certificates,
-        &ordering.tls_certificate,
-        &ordering.tls_private_key,
-    ]
-    .map(|path| fs::read(path).unwrap());
+    let [roots, certificate, key] =
+        [&ordering.tls_root_certificates, &ordering.tls_certificate, &ordering.tls_private_key]
+            .map(|path| fs::read(path).unwrap());
     let tasks = Tasks::new("client");
     let context = DeliverContext {
         tls: Some(ClientTls {
@@ -286,15 +274,9 @@ async fn write_and_read(worker: &Path, bytes: usize) -> [Result<(), DeliverError
     };
     let nonce = Entropy::system().bytes::<24>();
     let record = envelope::sign(&header, vec![7; bytes], &nonce, &*signer).unwrap();
-    let request = BlockRequest {
-        which: BlockSelector::Oldest,
-        wait: false,
-        best_effort: true,
-    };
-    let results = [
-        client.submit(record).await,
-        client.fetch_block(CHANNEL, request).await.map(drop),
-    ];
+    let request = BlockRequest { which: BlockSelector::Oldest, wait: false, best_effort: true };
+    let results =
+        [client.submit(record).await, client.fetch_block(CHANNEL, request).await.map(drop)];
     tasks.stop(TIMEOUT).await;
     results
 }

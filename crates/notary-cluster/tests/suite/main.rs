@@ -1,9 +1,5 @@
 //! Tests generated clusters with real orderers.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "tests and their helpers may panic"
-)]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests and their helpers may panic")]
 
 mod generate;

@@ -169,12 +169,7 @@ impl AdminClient {
             }
             _ => return Err(AdminError::InvalidAddress(address)),
         };
-        Ok(Self {
-            address,
-            host,
-            tls,
-            timeout,
-        })
+        Ok(Self { address, host, tls, timeout })
     }
 
     /// Lists the orderer's channels.
@@ -200,8 +195,7 @@ impl AdminClient {
     /// # Errors
     /// Returns an error if the request fails or the orderer rejects it.
     pub async fn join(&self, block: &[u8]) -> Result<ChannelInfoResponse> {
-        self.call(Method::POST, CHANNELS_PATH, Some(form(block)))
-            .await
+        self.call(Method::POST, CHANNELS_PATH, Some(form(block))).await
     }
 
     /// Removes a channel from the orderer and deletes the orderer's data for that channel.
@@ -257,10 +251,7 @@ impl AdminClient {
             return Ok(response);
         }
         let rejection: ErrorBody = self.decode(&response)?;
-        Err(AdminError::Rejected {
-            status: status.as_u16(),
-            reason: rejection.error,
-        })
+        Err(AdminError::Rejected { status: status.as_u16(), reason: rejection.error })
     }
 
     /// Sends a request on a new connection.
@@ -271,13 +262,9 @@ impl AdminClient {
         form: Option<Bytes>,
     ) -> Result<HttpResponse> {
         let work = async {
-            let unreachable = |source| AdminError::Unreachable {
-                address: self.address.clone(),
-                source,
-            };
-            let stream = TcpStream::connect(&self.address)
-                .await
-                .map_err(unreachable)?;
+            let unreachable =
+                |source| AdminError::Unreachable { address: self.address.clone(), source };
+            let stream = TcpStream::connect(&self.address).await.map_err(unreachable)?;
             let _ = stream.set_nodelay(true);
             let request = self.build_request(method, path, form)?;
             let Some(tls) = &self.tls else {
@@ -293,10 +280,7 @@ impl AdminClient {
             self.send(stream, request).await
         };
         timeout(self.timeout, work).await.unwrap_or_else(|_| {
-            Err(AdminError::Timeout {
-                address: self.address.clone(),
-                timeout: self.timeout,
-            })
+            Err(AdminError::Timeout { address: self.address.clone(), timeout: self.timeout })
         })
     }
 
@@ -306,10 +290,7 @@ impl AdminClient {
         path: &str,
         form: Option<Bytes>,
     ) -> Result<Request<Body>> {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(HOST, &self.address);
+        let mut request = Request::builder().method(method).uri(path).header(HOST, &self.address);
         if form.is_some() {
             let content_type = format!("multipart/form-data; boundary={BOUNDARY}");
             request = request.header(CONTENT_TYPE, content_type);
@@ -323,13 +304,9 @@ impl AdminClient {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let http_error = |source| AdminError::Http {
-            address: self.address.clone(),
-            source,
-        };
-        let (mut sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(http_error)?;
+        let http_error = |source| AdminError::Http { address: self.address.clone(), source };
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(http_error)?;
         let exchange = async move {
             let response = sender.send_request(request).await?;
             let status = response.status();
@@ -420,10 +397,7 @@ mod tests {
     #[test]
     fn channel_name_is_percent_encoded() {
         assert_eq!(channel_path("a.b-c"), "/participation/v1/channels/a.b-c");
-        assert_eq!(
-            channel_path("../logspec?x"),
-            "/participation/v1/channels/..%2Flogspec%3Fx"
-        );
+        assert_eq!(channel_path("../logspec?x"), "/participation/v1/channels/..%2Flogspec%3Fx");
     }
 
     #[test]
@@ -434,10 +408,7 @@ mod tests {
             body: Bytes::from_static(b"Client sent an HTTP request to an HTTPS server.\n"),
         };
         let error = client.unexpected_response(&response).to_string();
-        assert!(
-            error.ends_with("pass --ca-file, --client-cert and --client-key"),
-            "{error}"
-        );
+        assert!(error.ends_with("pass --ca-file, --client-cert and --client-key"), "{error}");
     }
 
     #[test]
@@ -446,10 +417,7 @@ mod tests {
         assert!(AdminClient::new("localhost:7053", None, second).is_ok());
         assert!(AdminClient::new("[::1]:7053", None, second).is_ok());
         for invalid in ["localhost", ":7053", "localhost:port"] {
-            assert!(
-                AdminClient::new(invalid, None, second).is_err(),
-                "{invalid}"
-            );
+            assert!(AdminClient::new(invalid, None, second).is_err(), "{invalid}");
         }
     }
 }

@@ -80,10 +80,7 @@ pub enum CryptoError {
 }
 
 fn setting_error(section: impl Into<String>, problem: impl Into<String>) -> CryptoError {
-    CryptoError::Setting {
-        section: section.into(),
-        problem: problem.into(),
-    }
+    CryptoError::Setting { section: section.into(), problem: problem.into() }
 }
 
 /// An in-memory directory tree of generated keys and certificates. Private keys are zeroised on
@@ -123,10 +120,7 @@ pub fn generate(crypto_config: &str, now: OffsetDateTime) -> Result<CryptoMateri
 /// # Errors
 /// Returns an error if a setting is invalid or a file in `base` cannot be read.
 pub fn extend(crypto_config: &str, base: &Path, now: OffsetDateTime) -> Result<CryptoMaterial> {
-    let material = CryptoMaterial {
-        base: Some(base.to_owned()),
-        ..CryptoMaterial::default()
-    };
+    let material = CryptoMaterial { base: Some(base.to_owned()), ..CryptoMaterial::default() };
     build_material(crypto_config, material, now)
 }
 
@@ -274,18 +268,10 @@ impl CryptoMaterial {
             }
             if self.members.contains(&node_dir) {
                 let name = node.common_name;
-                self.warnings
-                    .push(format!("{name} is listed twice; the first entry is used"));
+                self.warnings.push(format!("{name} is listed twice; the first entry is used"));
                 continue;
             }
-            self.add_member(
-                &node_dir,
-                &node.common_name,
-                &node.sans,
-                role,
-                algorithm,
-                &cas,
-            )?;
+            self.add_member(&node_dir, &node.common_name, &node.sans, role, algorithm, &cas)?;
             if !org.enable_node_ous {
                 // Without node OUs, only this file identifies the administrator.
                 let admins = node_dir.join("msp").join("admincerts");
@@ -302,9 +288,7 @@ impl CryptoMaterial {
 
     /// Returns whether `dir` exists under `base`, the directory of previously generated keys.
     fn exists_in_base(&self, dir: &Path) -> bool {
-        self.base
-            .as_ref()
-            .is_some_and(|base| base.join(dir).exists())
+        self.base.as_ref().is_some_and(|base| base.join(dir).exists())
     }
 
     /// Reads a file under `base`, the directory of previously generated keys.

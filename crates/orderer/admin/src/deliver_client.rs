@@ -61,20 +61,13 @@ pub struct BlockRequest {
 impl BlockRequest {
     /// Creates a block request that fails instead of waiting if the block does not exist yet.
     pub(crate) fn immediate(which: BlockSelector) -> Self {
-        Self {
-            which,
-            wait: false,
-            best_effort: false,
-        }
+        Self { which, wait: false, best_effort: false }
     }
 
     /// Creates a block request that fails if the block does not exist yet, and that an orderer
     /// serves even if it knows no Raft leader.
     pub(crate) fn best_effort(which: BlockSelector) -> Self {
-        Self {
-            best_effort: true,
-            ..Self::immediate(which)
-        }
+        Self { best_effort: true, ..Self::immediate(which) }
     }
 }
 
@@ -178,13 +171,7 @@ pub enum DeliverError {
 impl DeliverError {
     /// Returns whether the orderer responded that it knows no leader, or is still starting.
     pub fn is_leaderless(&self) -> bool {
-        matches!(
-            self,
-            Self::Rejected {
-                status: RejectionStatus::ServiceUnavailable,
-                ..
-            }
-        )
+        matches!(self, Self::Rejected { status: RejectionStatus::ServiceUnavailable, .. })
     }
 }
 
@@ -222,11 +209,9 @@ impl DeliverClient {
             .filter(|destination| !destination.host.is_empty())
             .ok_or_else(|| DeliverError::InvalidAddress(address.to_owned()))?;
         let connecting = dial(&destination, context.tls.as_ref(), &context.tasks);
-        let (link, driver) = with_timeout(address, context.timeout, connecting)
-            .await?
-            .map_err(|error| DeliverError::Unreachable {
-                address: address.to_owned(),
-                reason: error.to_string(),
+        let (link, driver) =
+            with_timeout(address, context.timeout, connecting).await?.map_err(|error| {
+                DeliverError::Unreachable { address: address.to_owned(), reason: error.to_string() }
             })?;
         let shutdown = context.tasks.shutdown().clone();
         // The driver exits when the client, which holds the only link, is dropped. Its result can
@@ -238,11 +223,7 @@ impl DeliverClient {
                 result = driver => drop(result),
             }
         });
-        Ok(Self {
-            address: address.to_owned(),
-            link,
-            context,
-        })
+        Ok(Self { address: address.to_owned(), link, context })
     }
 
     /// Returns the public key (DER-encoded SubjectPublicKeyInfo) of the orderer's TLS certificate,
@@ -318,10 +299,7 @@ impl DeliverClient {
     }
 
     fn call_failed(&self, reason: &str) -> DeliverError {
-        DeliverError::CallFailed {
-            address: self.address.clone(),
-            reason: reason.to_owned(),
-        }
+        DeliverError::CallFailed { address: self.address.clone(), reason: reason.to_owned() }
     }
 
     async fn fetch_at(
@@ -360,19 +338,15 @@ impl DeliverClient {
             Some(DeliverResponse::Status(Status::Success)) => {
                 Err(self.invalid_block("received status SUCCESS without a block"))
             }
-            Some(DeliverResponse::Status(status)) => Err(DeliverError::Rejected {
-                address: self.address.clone(),
-                status: status.into(),
-            }),
+            Some(DeliverResponse::Status(status)) => {
+                Err(DeliverError::Rejected { address: self.address.clone(), status: status.into() })
+            }
             None => Err(self.call_failed(NO_RESPONSE)),
         }
     }
 
     fn invalid_block(&self, reason: &str) -> DeliverError {
-        DeliverError::InvalidBlock {
-            address: self.address.clone(),
-            reason: reason.to_owned(),
-        }
+        DeliverError::InvalidBlock { address: self.address.clone(), reason: reason.to_owned() }
     }
 }
 
@@ -381,10 +355,8 @@ async fn with_timeout<T>(
     time_limit: Duration,
     work: impl Future<Output = T>,
 ) -> Result<T, DeliverError> {
-    timeout(time_limit, work)
-        .await
-        .map_err(|_| DeliverError::Timeout {
-            address: address.to_owned(),
-            timeout: GoDuration::from(time_limit).to_string(),
-        })
+    timeout(time_limit, work).await.map_err(|_| DeliverError::Timeout {
+        address: address.to_owned(),
+        timeout: GoDuration::from(time_limit).to_string(),
+    })
 }

@@ -224,19 +224,13 @@ impl ListChange {
     /// Creates a change that adds `element` to a list in the channel configuration.
     #[must_use]
     pub fn adding(element: String) -> Self {
-        Self::Edit(ListEdit {
-            add: vec![element],
-            remove: Vec::new(),
-        })
+        Self::Edit(ListEdit { add: vec![element], remove: Vec::new() })
     }
 
     /// Creates a change that removes `element` from a list in the channel configuration.
     #[must_use]
     pub fn removing(element: String) -> Self {
-        Self::Edit(ListEdit {
-            add: Vec::new(),
-            remove: vec![element],
-        })
+        Self::Edit(ListEdit { add: Vec::new(), remove: vec![element] })
     }
 
     fn apply(&self, list: &mut Vec<String>) {
@@ -281,8 +275,7 @@ impl DesiredConfig {
         if let Some(group) = channel.groups.get_mut(ORDERER_GROUP) {
             self.orderer.apply(group, files)?;
         }
-        self.application
-            .apply(channel.groups.get_mut(APPLICATION_GROUP), files)?;
+        self.application.apply(channel.groups.get_mut(APPLICATION_GROUP), files)?;
         Ok(config)
     }
 }
@@ -356,8 +349,7 @@ impl DesiredRaft {
         }
         let mut metadata: etcdraft::ConfigMetadata = decode(&kind.metadata)?;
         let before = metadata.clone();
-        self.options
-            .apply(metadata.options.get_or_insert_default())?;
+        self.options.apply(metadata.options.get_or_insert_default())?;
         for (address, desired) in &self.consenters {
             change_consenter(&mut metadata.consenters, address, desired.as_ref(), files)?;
         }
@@ -515,9 +507,7 @@ fn change_addresses(
 fn change_anchor_peers(group: &mut ConfigGroup, list: &ListChange) -> Result<()> {
     let mut value: protos::AnchorPeers = read_value(group, "AnchorPeers")?;
     let peers = value.anchor_peers.drain(..);
-    let mut addresses = peers
-        .map(|peer| format!("{}:{}", peer.host, peer.port))
-        .collect();
+    let mut addresses = peers.map(|peer| format!("{}:{}", peer.host, peer.port)).collect();
     list.apply(&mut addresses);
     for address in &addresses {
         let (host, port) = split_address("AnchorPeers", address)?;

@@ -91,10 +91,7 @@ pub(crate) fn setting_error(
     section: impl Into<String>,
     problem: impl Into<String>,
 ) -> GenesisError {
-    GenesisError::Setting {
-        section: section.into(),
-        problem: problem.into(),
-    }
+    GenesisError::Setting { section: section.into(), problem: problem.into() }
 }
 
 /// Loads the MSP directories and certificate files that a `configtx.yaml` profile refers to.
@@ -123,11 +120,7 @@ impl ProfileFiles for DiskFiles {
         let definition = msp_config_from_dir(&path, msp_id)?;
         match check_no_private_key(&definition.config) {
             Ok(()) => Ok(definition),
-            Err(source) => Err(MspDirError::Read {
-                description: "the certificates",
-                path,
-                source,
-            }),
+            Err(source) => Err(MspDirError::Read { description: "the certificates", path, source }),
         }
     }
 
@@ -207,24 +200,12 @@ impl Profile {
         let profile = &self.settings;
         let orderer = profile.orderer.iter().map(|group| &group.organizations);
         let application = profile.application.iter().map(|group| &group.organizations);
-        let consortiums = profile
-            .consortiums
-            .iter()
-            .flatten()
-            .map(|(_, group)| &group.organizations);
-        let all = orderer
-            .chain(application)
-            .chain(consortiums)
-            .flatten()
-            .flatten();
+        let consortiums =
+            profile.consortiums.iter().flatten().map(|(_, group)| &group.organizations);
+        let all = orderer.chain(application).chain(consortiums).flatten().flatten();
         let dirs: BTreeSet<_> = all.filter_map(|org| org.msp_dir.as_ref()).collect();
-        let of_msps = dirs
-            .iter()
-            .flat_map(|dir| msp_dir_warnings(&files.0.join(dir)));
-        let own = self
-            .warnings
-            .iter()
-            .map(|warning| format!("configtx.yaml: {warning}"));
+        let of_msps = dirs.iter().flat_map(|dir| msp_dir_warnings(&files.0.join(dir)));
+        let own = self.warnings.iter().map(|warning| format!("configtx.yaml: {warning}"));
         own.chain(of_msps).collect()
     }
 
@@ -253,18 +234,13 @@ impl Profile {
         let channel_header = common::ChannelHeader {
             r#type: HeaderType::Config as i32,
             version: 1,
-            timestamp: Some(Timestamp {
-                seconds: timestamp,
-                nanos: 0,
-            }),
+            timestamp: Some(Timestamp { seconds: timestamp, nanos: 0 }),
             channel_id: channel.as_str().to_owned(),
             tx_id: tx_id(nonce, &[]),
             ..Default::default()
         };
-        let signature_header = common::SignatureHeader {
-            creator: Vec::new(),
-            nonce: nonce.to_vec(),
-        };
+        let signature_header =
+            common::SignatureHeader { creator: Vec::new(), nonce: nonce.to_vec() };
         let payload = common::Payload {
             header: Some(common::Header {
                 channel_header: channel_header.encode_to_vec(),
@@ -278,10 +254,8 @@ impl Profile {
             last_config: Some(common::LastConfig { index: 0 }),
             consenter_metadata: Vec::new(),
         };
-        let metadata = common::Metadata {
-            value: orderer_metadata.encode_to_vec(),
-            signatures: Vec::new(),
-        };
+        let metadata =
+            common::Metadata { value: orderer_metadata.encode_to_vec(), signatures: Vec::new() };
         let index = common::BlockMetadataIndex::Signatures;
         block::set_metadata(&mut block, index, Bytes::from(metadata.encode_to_vec()));
         Ok(block)
@@ -290,9 +264,7 @@ impl Profile {
     fn channel_group(&self, files: &dyn ProfileFiles) -> Result<ConfigGroup> {
         let profile = &self.settings;
         let mut group = new_group("Channel", profile.policies.as_ref(), &[])?;
-        let hashing = common::HashingAlgorithm {
-            name: "SHA256".to_owned(),
-        };
+        let hashing = common::HashingAlgorithm { name: "SHA256".to_owned() };
         put_value(&mut group, "HashingAlgorithm", ADMINS, &hashing);
         // The block data is hashed as a whole, not as a Merkle tree.
         let structure = common::BlockDataHashingStructure { width: u32::MAX };
@@ -355,13 +327,10 @@ fn orderer_group(orderer: &Orderer, files: &dyn ProfileFiles) -> Result<ConfigGr
         GoDuration(0) => GoDuration(2_000_000_000),
         configured => configured,
     };
-    let timeout = orderer::BatchTimeout {
-        timeout: timeout.to_string(),
-    };
+    let timeout = orderer::BatchTimeout { timeout: timeout.to_string() };
     put_value(&mut group, "BatchTimeout", ADMINS, &timeout);
-    let restrictions = orderer::ChannelRestrictions {
-        max_count: orderer.max_channels.unwrap_or_default(),
-    };
+    let restrictions =
+        orderer::ChannelRestrictions { max_count: orderer.max_channels.unwrap_or_default() };
     put_value(&mut group, "ChannelRestrictions", ADMINS, &restrictions);
     put_capabilities(&mut group, orderer.capabilities.as_ref());
     let consensus = orderer::ConsensusType {
@@ -412,10 +381,7 @@ fn raft_metadata(
         .iter()
         .map(|consenter| raft_consenter(consenter, files))
         .collect::<Result<_, _>>()?;
-    Ok(etcdraft::ConfigMetadata {
-        consenters,
-        options: Some(options),
-    })
+    Ok(etcdraft::ConfigMetadata { consenters, options: Some(options) })
 }
 
 pub(crate) fn raft_consenter(
@@ -456,9 +422,7 @@ fn application_group(application: &Application, files: &dyn ProfileFiles) -> Res
             let policy_ref = policy.clone();
             (name.clone(), protos::ApiResource { policy_ref })
         });
-        let acls = protos::AcLs {
-            acls: acls.collect(),
-        };
+        let acls = protos::AcLs { acls: acls.collect() };
         put_value(&mut group, "ACLs", ADMINS, &acls);
     }
     put_capabilities(&mut group, application.capabilities.as_ref());
@@ -466,10 +430,7 @@ fn application_group(application: &Application, files: &dyn ProfileFiles) -> Res
         let mut org = organization_group("Application", organization, files)?;
         let peers = organization.anchor_peers.iter().flatten();
         let anchor_peers: Vec<_> = peers
-            .map(|peer| protos::AnchorPeer {
-                host: peer.host.clone(),
-                port: peer.port,
-            })
+            .map(|peer| protos::AnchorPeer { host: peer.host.clone(), port: peer.port })
             .collect();
         if !anchor_peers.is_empty() {
             let peers = protos::AnchorPeers { anchor_peers };
@@ -575,17 +536,11 @@ fn load_idemix_msp(
         revocation_pk: read("RevocationPublicKey")?,
         epoch: 0,
     };
-    Ok(msp::MspConfig {
-        r#type: 1,
-        config: config.encode_to_vec(),
-    })
+    Ok(msp::MspConfig { r#type: 1, config: config.encode_to_vec() })
 }
 
 fn empty_group(mod_policy: &str) -> ConfigGroup {
-    ConfigGroup {
-        mod_policy: mod_policy.to_owned(),
-        ..Default::default()
-    }
+    ConfigGroup { mod_policy: mod_policy.to_owned(), ..Default::default() }
 }
 
 /// Creates a configuration group with the given policies, which must include `Admins`,
@@ -636,10 +591,7 @@ pub(crate) fn read_policy(section: &str, policy: &yaml::Policy) -> Result<Config
 fn config_policy(kind: PolicyType, rule: &impl Message, mod_policy: &str) -> ConfigPolicy {
     ConfigPolicy {
         version: 0,
-        policy: Some(common::Policy {
-            r#type: kind as i32,
-            value: rule.encode_to_vec(),
-        }),
+        policy: Some(common::Policy { r#type: kind as i32, value: rule.encode_to_vec() }),
         mod_policy: mod_policy.to_owned(),
     }
 }
@@ -654,11 +606,7 @@ pub(crate) fn put_value(
 }
 
 fn put_encoded(group: &mut ConfigGroup, name: &str, mod_policy: &str, value: Vec<u8>) {
-    let value = ConfigValue {
-        version: 0,
-        value,
-        mod_policy: mod_policy.to_owned(),
-    };
+    let value = ConfigValue { version: 0, value, mod_policy: mod_policy.to_owned() };
     group.values.insert(name.to_owned(), value);
 }
 
@@ -708,6 +656,5 @@ pub(crate) fn parse_number(
 
 pub(crate) fn parse_duration(name: &str, text: &str) -> Result<GoDuration> {
     let advice = "use a duration such as 200ms, 2s or 1m";
-    text.parse()
-        .map_err(|error| setting_error(name, format!("{error}; {advice}")))
+    text.parse().map_err(|error| setting_error(name, format!("{error}; {advice}")))
 }

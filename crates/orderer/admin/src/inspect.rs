@@ -153,9 +153,7 @@ fn list<T>(elements: &[T], render: impl Fn(&T) -> Value) -> Value {
 
 fn object<T>(members: &BTreeMap<String, T>, render: impl Fn(&str, &T) -> Value) -> Value {
     let members = members.iter();
-    members
-        .map(|(name, member)| (name, render(name, member)))
-        .collect()
+    members.map(|(name, member)| (name, render(name, member))).collect()
 }
 
 /// Renders a protobuf enum value as its name, or as its number if the value is unknown.
@@ -284,9 +282,7 @@ fn seek_info(seek: orderer::SeekInfo) -> Value {
 
 fn group(group: &common::ConfigGroup, group_kind: GroupKind) -> Value {
     // The recursion is bounded, because the protobuf decoder limits the nesting depth.
-    let groups = object(&group.groups, |name, inner| {
-        self::group(inner, group_kind.child(name))
-    });
+    let groups = object(&group.groups, |name, inner| self::group(inner, group_kind.child(name)));
     let values = object(&group.values, |name, entry| {
         json!({
             "version": entry.version.to_string(),
@@ -363,10 +359,7 @@ fn decode_value(group_kind: GroupKind, name: &str, encoded: &[u8]) -> Result<Val
         }
         (ApplicationOrg, "AnchorPeers") => {
             let peers = protos::AnchorPeers::decode(encoded)?.anchor_peers;
-            let peers = list(
-                &peers,
-                |peer| json!({ "host": peer.host, "port": peer.port }),
-            );
+            let peers = list(&peers, |peer| json!({ "host": peer.host, "port": peer.port }));
             json!({ "anchor_peers": peers })
         }
         (Consortium, "ChannelCreationPolicy") => policy(&common::Policy::decode(encoded)?),

@@ -97,19 +97,13 @@ pub enum Outcome {
 /// A progress event reported while a channel's configuration is changed. In the events about an
 /// orderer that joins the channel, `address` is the `host:port` of its cluster service.
 #[derive(Clone, Copy)]
-#[allow(
-    missing_docs,
-    reason = "the variants' documentation covers their fields"
-)]
+#[allow(missing_docs, reason = "the variants' documentation covers their fields")]
 pub enum Event<'a> {
     /// No update is needed, because the channel already has the requested configuration.
     Unchanged,
     /// An update to the channel's `current` configuration was computed, but has not been checked
     /// for safety or submitted yet.
-    Proposed {
-        current: &'a ChannelConfig,
-        review: &'a UpdateReview,
-    },
+    Proposed { current: &'a ChannelConfig, review: &'a UpdateReview },
     /// A description of a problem that does not stop the channel reconfiguration.
     Warning(&'a str),
     /// The results of health checks on the channel's current consenters, which run before an update
@@ -128,10 +122,7 @@ pub enum Event<'a> {
     /// The consenters with these addresses have applied the committed configuration update.
     Propagated(&'a [&'a str]),
     /// The new orderer joined the channel, using config block number `block` as its join block.
-    Joined {
-        address: &'a str,
-        block: BlockNumber,
-    },
+    Joined { address: &'a str, block: BlockNumber },
     /// The orderer that is being added as a consenter had already joined the channel.
     AlreadyJoined { address: &'a str },
     /// The new consenter has a system channel, so it cannot join through the participation API. It
@@ -139,22 +130,12 @@ pub enum Event<'a> {
     JoinsThroughSystemChannel { address: &'a str },
     /// The orderer that joined the channel is still copying its blocks, and must reach block number
     /// `last`.
-    CatchingUp {
-        address: &'a str,
-        info: &'a ChannelInfoResponse,
-        last: BlockNumber,
-    },
+    CatchingUp { address: &'a str, info: &'a ChannelInfoResponse, last: BlockNumber },
     /// The joining orderer has copied the channel's existing blocks, and its ledger has `height`.
-    CaughtUp {
-        address: &'a str,
-        height: BlockNumber,
-    },
+    CaughtUp { address: &'a str, height: BlockNumber },
     /// The new orderer is now an active consenter: it knows the Raft leader and has `height`
     /// blocks.
-    Active {
-        address: &'a str,
-        height: BlockNumber,
-    },
+    Active { address: &'a str, height: BlockNumber },
 }
 
 impl Reconfiguration<'_> {
@@ -191,10 +172,7 @@ impl Reconfiguration<'_> {
 
     async fn execute(&self, current: &CurrentConfig, proposal: Proposal) -> Result<Outcome> {
         let review = &proposal.review;
-        self.emit(Event::Proposed {
-            current: &current.config,
-            review,
-        });
+        self.emit(Event::Proposed { current: &current.config, review });
         let change = self.validate(current, &review.next).await?;
         match self.mode {
             UpdateMode::DryRun => Ok(Outcome::Checked),
@@ -206,9 +184,7 @@ impl Reconfiguration<'_> {
                 Err(ReconfigureError::SignaturesMissing)
             }
             UpdateMode::Submit { wait_for_all } => {
-                let block = self
-                    .submit(current, &proposal, &change, wait_for_all)
-                    .await?;
+                let block = self.submit(current, &proposal, &change, wait_for_all).await?;
                 Ok(Outcome::Committed { block })
             }
         }

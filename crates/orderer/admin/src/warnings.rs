@@ -60,10 +60,7 @@ fn add_ca_warnings(config: &ChannelConfig, out: &mut Vec<String>) {
                  identities are invalid, and Fabric 2.5 cannot load this configuration"
             ));
         }
-        let mut all = cas
-            .iter()
-            .chain(msp.tls_roots())
-            .chain(msp.tls_intermediates());
+        let mut all = cas.iter().chain(msp.tls_roots()).chain(msp.tls_intermediates());
         if let Some(ca) = all.find(|ca| ca.public_key().is_weak()) {
             out.push(format!(
                 "the CA {} of {id} has an RSA key of less than 2048 bits, which is unsafe; \
@@ -99,10 +96,9 @@ fn add_consenter_warnings(config: &ChannelConfig, now: UnixTime, out: &mut Vec<S
                  certificate does not match the host name ({reason})"
             ));
         }
-        for (role, pem) in [
-            ("client", &consenter.client_tls_cert),
-            ("server", &consenter.server_tls_cert),
-        ] {
+        for (role, pem) in
+            [("client", &consenter.client_tls_cert), ("server", &consenter.server_tls_cert)]
+        {
             let Ok(certificate) = Certificate::from_pem(pem) else {
                 continue;
             };

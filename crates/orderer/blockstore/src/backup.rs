@@ -129,11 +129,7 @@ pub fn unfinished(location: &Path) -> Result<BTreeSet<String>, StoreError> {
     let path = location.join(UNFINISHED_FILE);
     match fs::read_to_string(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(BTreeSet::new()),
-        text => Ok(text
-            .context("read", &path)?
-            .lines()
-            .map(Into::into)
-            .collect()),
+        text => Ok(text.context("read", &path)?.lines().map(Into::into).collect()),
     }
 }
 
@@ -218,9 +214,7 @@ impl ChainOnDisk {
                 newest = Some(config);
             }
         }
-        newest.ok_or_else(|| BackupError::NoConfiguration {
-            channel: self.channel.clone(),
-        })
+        newest.ok_or_else(|| BackupError::NoConfiguration { channel: self.channel.clone() })
     }
 
     /// Builds the error that reports a fork at block `number`, whose hash is `ours` in this chain

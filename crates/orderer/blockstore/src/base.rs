@@ -169,9 +169,6 @@ mod tests {
                 decoded += 1;
             }
         });
-        assert!(
-            decoded > samples.len(),
-            "no mutated input reached the parser"
-        );
+        assert!(decoded > samples.len(), "no mutated input reached the parser");
     }
 }

@@ -38,11 +38,9 @@ impl StoredBlock {
         let encoded = match &block.metadata {
             Some(_) => block.encode_to_vec(),
             // The block file format cannot distinguish absent metadata from empty metadata.
-            None => Block {
-                metadata: Some(BlockMetadata::default()),
-                ..block.clone()
+            None => {
+                Block { metadata: Some(BlockMetadata::default()), ..block.clone() }.encode_to_vec()
             }
-            .encode_to_vec(),
         };
         Self::with_encoding(block, encoded.into())
     }
@@ -62,10 +60,7 @@ impl StoredBlock {
     }
 
     fn with_encoding(block: &Block, encoded: Bytes) -> Result<Self, BlockFormatError> {
-        let header = block
-            .header
-            .as_ref()
-            .ok_or(BlockFormatError::Missing("header"))?;
+        let header = block.header.as_ref().ok_or(BlockFormatError::Missing("header"))?;
         // Copy the hashes, because shared slices would keep the whole source buffer alive.
         let header = BlockHeader {
             number: header.number,

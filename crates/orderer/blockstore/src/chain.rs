@@ -139,16 +139,8 @@ impl BlockStore {
         max_file_bytes: u64,
         metrics: Option<Box<dyn ChainMetrics>>,
     ) -> Result<Self, StoreError> {
-        let RecoveredChain {
-            index,
-            file,
-            size,
-            newest,
-            base,
-        } = recovery::open(dir, channel)?;
-        let height = newest
-            .as_ref()
-            .map_or(base.first, |block| block.number() + 1);
+        let RecoveredChain { index, file, size, newest, base } = recovery::open(dir, channel)?;
+        let height = newest.as_ref().map_or(base.first, |block| block.number() + 1);
         let writer = Writer {
             state: WriterState::Ready(None),
             file,
@@ -334,11 +326,7 @@ impl BlockStore {
         let base = inner.base.load_full();
         let synced = self.synced_height();
         let Some(first_block) = inner.first_block_after_prune(&base, below, synced)? else {
-            return Ok(PruneSummary {
-                first: base.first.0,
-                files: 0,
-                bytes: 0,
-            });
+            return Ok(PruneSummary { first: base.first.0, files: 0, bytes: 0 });
         };
         let file = inner.location(first_block)?.file;
         let last_pruned = self.read_existing(BlockNumber(first_block.0 - 1))?;
@@ -372,11 +360,7 @@ impl BlockStore {
             bytes,
             "Pruned old blocks from the ledger"
         );
-        Ok(PruneSummary {
-            first: first_block.0,
-            files,
-            bytes,
-        })
+        Ok(PruneSummary { first: first_block.0, files, bytes })
     }
 
     /// Returns the number of the first block that [`BlockStore::prune`] would keep, and the number
@@ -394,8 +378,7 @@ impl BlockStore {
     }
 
     fn read_existing(&self, number: BlockNumber) -> Result<Arc<StoredBlock>, StoreError> {
-        self.read(number)?
-            .ok_or_else(|| self.inner.index.corrupt_entry(number.0))
+        self.read(number)?.ok_or_else(|| self.inner.index.corrupt_entry(number.0))
     }
 
     /// Rejects all further writes to the chain and wakes the tasks that wait for new blocks, before
@@ -463,9 +446,7 @@ impl Inner {
         // The index stores a record's length in 32 bits. No channel's size limits allow a block
         // this large.
         if block.encoded().len() > u32::MAX as usize / 2 {
-            return Err(not_next(
-                "the block exceeds the size limit of 2 GiB".to_owned(),
-            ));
+            return Err(not_next("the block exceeds the size limit of 2 GiB".to_owned()));
         }
         Ok(())
     }
@@ -552,9 +533,7 @@ impl Inner {
     }
 
     fn read(&self, number: BlockNumber) -> Result<StoredBlock, StoreError> {
-        let removed = || StoreError::Removed {
-            channel: self.channel.clone(),
-        };
+        let removed = || StoreError::Removed { channel: self.channel.clone() };
         if lock(&self.height_sender).is_none() {
             return Err(removed());
         }
@@ -622,9 +601,7 @@ impl Inner {
         }
         let (mut next, mut file, mut offset) = match valid_entry {
             Some(location) => {
-                let body = self
-                    .readers
-                    .read(location.file, location.offset, location.length)?;
+                let body = self.readers.read(location.file, location.offset, location.length)?;
                 let block = format::decode_body(&body).map_err(|_| damaged())?;
                 let number = block.header.as_ref().map_or(0, |header| header.number);
                 let next = number.checked_add(1).ok_or_else(damaged)?;
@@ -720,13 +697,10 @@ impl Writer {
                     Err(error) => Err(inner.stop_writes(self, error)),
                 }
             }
-            WriterState::Stopped { reason } => Err(StoreError::Stopped {
-                channel: inner.channel.clone(),
-                reason: reason.clone(),
-            }),
-            WriterState::Removed => Err(StoreError::Removed {
-                channel: inner.channel.clone(),
-            }),
+            WriterState::Stopped { reason } => {
+                Err(StoreError::Stopped { channel: inner.channel.clone(), reason: reason.clone() })
+            }
+            WriterState::Removed => Err(StoreError::Removed { channel: inner.channel.clone() }),
         }
     }
 }

@@ -167,9 +167,7 @@ pub fn copy(
         Ok((dir.dev(), dir.ino()))
     };
     if file_id(from)? == file_id(to)? {
-        return Err(CopyError::SameDirectory {
-            path: to.to_owned(),
-        });
+        return Err(CopyError::SameDirectory { path: to.to_owned() });
     }
     for dir in to.ancestors().take(3).filter(|ancestor| ancestor.is_dir()) {
         files::sync_dir(dir)?;
@@ -249,24 +247,16 @@ fn reaches(dir: &Path, channel: &str, last: u32, base: &ChainBase) -> Result<boo
 /// Converts a `ContentMismatch` error to `SignatureMismatch` if the affected blocks have equal
 /// header hashes, which means that only their metadata differs.
 fn refine_mismatch(error: CopyError, source: &Path, copy: &Path, channel: &str) -> CopyError {
-    let CopyError::ContentMismatch {
-        block, from, to, ..
-    } = &error
-    else {
+    let CopyError::ContentMismatch { block, from, to, .. } = &error else {
         return error;
     };
     let numbers = BTreeSet::from([*block, block.saturating_add(1)]);
     let hashes = |dir| header_hashes(dir, channel, &numbers).unwrap_or_default();
     let (ours, theirs) = (hashes(source), hashes(copy));
-    let mut common = ours
-        .iter()
-        .filter_map(|(number, hash)| Some((hash, theirs.get(number)?)))
-        .peekable();
+    let mut common =
+        ours.iter().filter_map(|(number, hash)| Some((hash, theirs.get(number)?))).peekable();
     if common.peek().is_some() && common.all(|(ours, theirs)| ours == theirs) {
-        return CopyError::SignatureMismatch {
-            from: from.clone(),
-            to: to.clone(),
-        };
+        return CopyError::SignatureMismatch { from: from.clone(), to: to.clone() };
     }
     error
 }
@@ -345,10 +335,7 @@ impl SourceReader {
                     Some(ScanItem::Record(record)) => record,
                     None => break,
                     // The newest block may still be being written.
-                    Some(ScanItem::Truncated {
-                        has_more_files: false,
-                        ..
-                    }) => break,
+                    Some(ScanItem::Truncated { has_more_files: false, .. }) => break,
                     Some(ScanItem::Truncated { file, offset, .. }) => {
                         return Err(self.damaged(file, offset, "the record is truncated"));
                     }
@@ -430,9 +417,7 @@ fn extend_file(from: &Path, to: &Path, verified: &VerifiedFile) -> Result<u64, C
     let target = (&target_file, to.as_path());
     let common = existing_len.min(verified.length);
     if let Some(offset) = first_difference(source, target, 0..common)? {
-        let index = verified
-            .record_offsets
-            .partition_point(|start| *start <= offset);
+        let index = verified.record_offsets.partition_point(|start| *start <= offset);
         return Err(CopyError::ContentMismatch {
             block: verified.first + (index as u64).saturating_sub(1),
             from,
@@ -462,11 +447,8 @@ fn first_difference(
     for (offset, length) in files::chunks(range) {
         left_bytes.resize(length, 0);
         right_bytes.resize(length, 0);
-        left.read_exact_at(&mut left_bytes, offset)
-            .context("read", left_path)?;
-        right
-            .read_exact_at(&mut right_bytes, offset)
-            .context("read", right_path)?;
+        left.read_exact_at(&mut left_bytes, offset).context("read", left_path)?;
+        right.read_exact_at(&mut right_bytes, offset).context("read", right_path)?;
         let mut pairs = left_bytes.iter().zip(&right_bytes);
         if let Some(index) = pairs.position(|(left, right)| left != right) {
             return Ok(Some(offset + index as u64));

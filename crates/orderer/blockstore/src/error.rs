@@ -120,11 +120,7 @@ pub enum StoreError {
 
 impl StoreError {
     pub(super) fn io(operation: &'static str, path: impl AsRef<Path>, source: io::Error) -> Self {
-        Self::Io {
-            operation,
-            path: path.as_ref().to_owned(),
-            source,
-        }
+        Self::Io { operation, path: path.as_ref().to_owned(), source }
     }
 
     pub(super) fn corrupt(channel: &str, path: &Path, offset: u64, reason: &str) -> Self {

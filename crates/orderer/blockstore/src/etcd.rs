@@ -106,10 +106,7 @@ pub enum EtcdError {
 }
 
 fn unusable(path: &Path, reason: impl ToString) -> EtcdError {
-    EtcdError::Unusable {
-        path: path.to_owned(),
-        reason: reason.to_string(),
-    }
+    EtcdError::Unusable { path: path.to_owned(), reason: reason.to_string() }
 }
 
 /// The reason why a record with a correct checksum cannot be replayed.
@@ -159,10 +156,7 @@ impl EtcdFiles<'_> {
         };
         let (start_term, start) = state.start();
         let Some(first) = segments.iter().rposition(|&(_, index)| index <= start.0) else {
-            return Err(unusable(
-                &dir,
-                "its snapshot is missing from Consensus.SnapDir",
-            ));
+            return Err(unusable(&dir, "its snapshot is missing from Consensus.SnapDir"));
         };
         let mut checksum = None;
         for &(sequence, index) in &segments[first..] {
@@ -170,11 +164,7 @@ impl EtcdFiles<'_> {
             read_segment(&path, sequence == last, &mut checksum, &mut state)?;
         }
         // A leader's snapshot replaces the whole log, but the replaced entries stay in the file.
-        if state
-            .entries
-            .first()
-            .is_some_and(|entry| entry.term < start_term.0)
-        {
+        if state.entries.first().is_some_and(|entry| entry.term < start_term.0) {
             state.entries.clear();
         }
         // A torn write can keep the first entries of a term and lose the hard state after them.
@@ -200,31 +190,16 @@ impl EtcdFiles<'_> {
             let (term, index) = (snapshot.term.0, snapshot.index.0);
             let snapshot = eraftpb::Snapshot::from(snapshot);
             let members = raftpb::encode_conf_state(snapshot.get_metadata().get_conf_state());
-            wal.put(
-                SNAPSHOT,
-                SnapshotMark {
-                    index,
-                    term,
-                    members,
-                }
-                .encode_to_vec(),
-            );
+            wal.put(SNAPSHOT, SnapshotMark { index, term, members }.encode_to_vec());
             let data = Bytes::from(raftpb::encode_snapshot(&snapshot));
             let checksum = crc32c::crc32c(&data);
             let file = SnapshotFile { checksum, data }.encode_to_vec();
-            create(
-                self.snap_dir,
-                channel,
-                &file_name(term, index, ".snap"),
-                &file,
-            )?;
+            create(self.snap_dir, channel, &file_name(term, index, ".snap"), &file)?;
         }
         for entry in &state.entries {
             wal.put(ENTRY, raftpb::encode_entry(entry));
         }
-        let eraftpb::HardState {
-            term, vote, commit, ..
-        } = state.hard_state;
+        let eraftpb::HardState { term, vote, commit, .. } = state.hard_state;
         wal.put(HARD_STATE, HardState { term, vote, commit }.encode_to_vec());
         create(self.wal_dir, channel, &file_name(0, 0, ".wal"), &wal.bytes)
     }
@@ -317,11 +292,7 @@ fn read_up_to(input: impl Read, limit: u64) -> io::Result<Bytes> {
 /// Returns the newest intact snapshot. Like Fabric, it skips damaged files.
 fn newest_snapshot(dir: &Path) -> Result<Option<Snapshot>, StoreError> {
     let names = list_names(dir)?;
-    for name in names
-        .iter()
-        .rev()
-        .filter(|name| numbers(name, ".snap").is_some())
-    {
+    for name in names.iter().rev().filter(|name| numbers(name, ".snap").is_some()) {
         let path = dir.join(name);
         let bytes = File::open(&path).and_then(|file| read_up_to(file, MAX_RECORD_BYTES));
         if let Ok(file) = SnapshotFile::decode(bytes.context("read", &path)?)
@@ -348,9 +319,7 @@ fn read_segment(
     loop {
         let damaged = move || unusable(path, format!("the record at offset {offset} is damaged"));
         let header = read_up_to(&mut input, 8).context("read", path)?;
-        let header = header
-            .first_chunk()
-            .map_or(0, |bytes| u64::from_le_bytes(*bytes));
+        let header = header.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         // A segment gets its name only after its first records are durable.
         if header == 0 && offset > 0 && is_zero_filled(&file, offset + 8).context("read", path)? {
             return Ok(());
@@ -392,11 +361,7 @@ fn read_segment(
 fn leading_record(frame: Bytes) -> Option<Record> {
     let (mut record, mut fields) = (Record::default(), FieldReader::new(&frame));
     for number in 1..=3 {
-        let field = fields
-            .next()
-            .ok()
-            .flatten()
-            .filter(|field| field.number == number);
+        let field = fields.next().ok().flatten().filter(|field| field.number == number);
         match (number, field.map(|field| field.value)) {
             (1, Some(Value::Varint(kind))) => record.kind = kind as i64,
             (2, Some(Value::Varint(checksum))) => record.checksum = checksum as u32,
@@ -419,18 +384,11 @@ fn replay(record: Record, state: &mut MemberState) -> Result<(), RecordError> {
                 return Err(RecordError::Gap(entry.index));
             }
             state.entries.truncate(kept as usize);
-            state
-                .entries
-                .extend((entry.index > start.0).then_some(entry));
+            state.entries.extend((entry.index > start.0).then_some(entry));
         }
         HARD_STATE => {
             let HardState { term, vote, commit } = HardState::decode(record.data)?;
-            state.hard_state = eraftpb::HardState {
-                term,
-                vote,
-                commit,
-                ..Default::default()
-            };
+            state.hard_state = eraftpb::HardState { term, vote, commit, ..Default::default() };
         }
         SNAPSHOT => {
             let mark = SnapshotMark::decode(record.data)?;
@@ -462,14 +420,8 @@ impl SegmentWriter {
     fn put(&mut self, kind: i64, data: Vec<u8>) {
         self.checksum = crc32c::crc32c_append(self.checksum, &data);
         let (checksum, data) = (self.checksum, data.into());
-        let record = Record {
-            kind,
-            checksum,
-            data,
-        }
-        .encode_to_vec();
-        self.bytes
-            .extend(frame_header(record.len() as u64).to_le_bytes());
+        let record = Record { kind, checksum, data }.encode_to_vec();
+        self.bytes.extend(frame_header(record.len() as u64).to_le_bytes());
         self.bytes.extend(record);
         self.bytes.resize(self.bytes.len().next_multiple_of(8), 0);
     }

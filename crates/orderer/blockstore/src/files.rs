@@ -122,9 +122,7 @@ pub(super) fn open_for_writing(dir: &Path, number: u32) -> Result<File, StoreErr
 
 /// Fsyncs a directory, which makes the creation, renaming and deletion of its files durable.
 pub(super) fn sync_dir(dir: &Path) -> Result<(), StoreError> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .context("sync", dir)
+    File::open(dir).and_then(|dir| dir.sync_all()).context("sync", dir)
 }
 
 /// Copies a byte range of a block file to the same offsets in `target`, and syncs `target`.
@@ -136,12 +134,8 @@ pub(super) fn copy_and_sync(
     let mut buffer = Vec::new();
     for (offset, length) in chunks(range) {
         buffer.resize(length, 0);
-        source
-            .read_exact_at(&mut buffer, offset)
-            .context("read", source_path)?;
-        target
-            .write_all_at(&buffer, offset)
-            .context("write", target_path)?;
+        source.read_exact_at(&mut buffer, offset).context("read", source_path)?;
+        target.write_all_at(&buffer, offset).context("write", target_path)?;
     }
     target.sync_all().context("sync", target_path)
 }
@@ -171,10 +165,7 @@ pub(super) struct BlockFileReader {
 
 impl BlockFileReader {
     pub(super) fn new(dir: &Path) -> Self {
-        Self {
-            dir: dir.to_owned(),
-            open_files: Mutex::default(),
-        }
+        Self { dir: dir.to_owned(), open_files: Mutex::default() }
     }
 
     /// Reads `length` bytes at `offset` of block file `number`.
@@ -213,12 +204,8 @@ impl BlockFileReader {
         };
         let offset = offset + start as u64;
         let body = self.read(number, offset, length)?;
-        let location = RecordLocation {
-            file: number,
-            offset,
-            length,
-            checksum: crc32c::crc32c(&body),
-        };
+        let location =
+            RecordLocation { file: number, offset, length, checksum: crc32c::crc32c(&body) };
         Ok(RecordRead::Complete(location, body))
     }
 

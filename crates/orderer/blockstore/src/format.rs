@@ -150,11 +150,7 @@ mod tests {
         let hash = || proptest::collection::vec(any::<u8>(), 0..40).prop_map(Bytes::from);
         (any::<u64>(), hash(), hash(), items(), items()).prop_map(
             |(number, data_hash, previous_hash, data, metadata)| Block {
-                header: Some(BlockHeader {
-                    number,
-                    data_hash,
-                    previous_hash,
-                }),
+                header: Some(BlockHeader { number, data_hash, previous_hash }),
                 data: Some(BlockData { data }),
                 metadata: Some(BlockMetadata { metadata }),
             },

@@ -92,11 +92,7 @@ impl BlockIndex {
     }
 
     fn from_file(path: PathBuf, file: File) -> Result<(Self, Option<Watermarks>), StoreError> {
-        let index = Self {
-            path,
-            file,
-            watermarks: Mutex::default(),
-        };
+        let index = Self { path, file, watermarks: Mutex::default() };
         let mut header = [0; HEADER_BYTES as usize];
         let is_complete = index.read_at(&mut header, 0)?;
         let watermarks = decode_header(&header).filter(|_| is_complete);
@@ -188,9 +184,7 @@ impl BlockIndex {
     fn update_header(&self, change: impl FnOnce(&mut Watermarks)) -> Result<(), StoreError> {
         let mut watermarks = lock(&self.watermarks);
         change(&mut watermarks);
-        self.file
-            .write_all_at(&encode_header(&watermarks), 0)
-            .context("write", &self.path)
+        self.file.write_all_at(&encode_header(&watermarks), 0).context("write", &self.path)
     }
 
     /// Returns the error for a block whose index entry is invalid and cannot be repaired.
@@ -207,10 +201,7 @@ impl BlockIndex {
 fn entry_offset(number: u64) -> u64 {
     // Saturate on overflow. The resulting offset is beyond the end of any file, so no entry is
     // found.
-    number
-        .saturating_mul(ENTRY_BYTES)
-        .saturating_add(HEADER_BYTES)
-        .min(i64::MAX as u64)
+    number.saturating_mul(ENTRY_BYTES).saturating_add(HEADER_BYTES).min(i64::MAX as u64)
 }
 
 fn encode_header(watermarks: &Watermarks) -> [u8; HEADER_BYTES as usize] {

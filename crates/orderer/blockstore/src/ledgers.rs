@@ -121,10 +121,7 @@ impl Ledgers {
         };
         for channel in ledgers.inner.removals.channels()? {
             check_name(&channel)?;
-            tracing::info!(
-                channel,
-                "Resuming the interrupted removal of the channel's ledger"
-            );
+            tracing::info!(channel, "Resuming the interrupted removal of the channel's ledger");
             ledgers.remove(&channel)?;
         }
         Ok(ledgers)
@@ -302,9 +299,7 @@ impl Ledgers {
 
 impl std::fmt::Debug for Ledgers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Ledgers")
-            .field("chains", &self.inner.chains)
-            .finish_non_exhaustive()
+        f.debug_struct("Ledgers").field("chains", &self.inner.chains).finish_non_exhaustive()
     }
 }
 
@@ -312,10 +307,9 @@ impl std::fmt::Debug for Ledgers {
 fn lock_dir(location: &Path) -> Result<File, StoreError> {
     let path = location.join(LOCK_FILE);
     disk::lock(&path).map_err(|error| match error.kind() {
-        ErrorKind::WouldBlock => StoreError::InUse {
-            location: location.to_owned(),
-            holder: error.to_string(),
-        },
+        ErrorKind::WouldBlock => {
+            StoreError::InUse { location: location.to_owned(), holder: error.to_string() }
+        }
         _ => StoreError::io("lock", &path, error),
     })
 }
@@ -333,8 +327,5 @@ pub(super) fn check_name(name: &str) -> Result<(), StoreError> {
     } else {
         return Ok(());
     };
-    Err(StoreError::InvalidName {
-        name: name.to_owned(),
-        reason: reason.to_owned(),
-    })
+    Err(StoreError::InvalidName { name: name.to_owned(), reason: reason.to_owned() })
 }

@@ -137,9 +137,7 @@ fn remove(dir: &Path, name: &str) -> Result<(), StoreError> {
     let path = dir.join(name);
     match fs::remove_file(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed
-            .context("remove", &path)
-            .and_then(|()| sync_dir(dir)),
+        removed => removed.context("remove", &path).and_then(|()| sync_dir(dir)),
     }
 }
 
@@ -162,11 +160,7 @@ pub(super) fn set_aside(root: &Path, dir: &str, names: &[String]) -> Result<(), 
         fail::fail_point!("takeover::after_move");
     }
     sync_dir(&to)?;
-    tracing::info!(
-        "Moved Fabric's files from {} to {}",
-        from.display(),
-        to.display()
-    );
+    tracing::info!("Moved Fabric's files from {} to {}", from.display(), to.display());
     sync_dir(&from)
 }
 

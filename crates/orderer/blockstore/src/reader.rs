@@ -97,10 +97,7 @@ impl ChainReader {
     /// Returns the size of the block files that the scan has not reached, for progress reports.
     #[must_use]
     pub fn remaining_bytes(&self) -> u64 {
-        let files = self
-            .files
-            .clone()
-            .flat_map(|file| self.path(file).metadata());
+        let files = self.files.clone().flat_map(|file| self.path(file).metadata());
         files.map(|file| file.len()).sum()
     }
 
@@ -166,11 +163,7 @@ impl ChainReader {
                 RecordRead::Truncated => {
                     self.position = None;
                     let has_more_files = !self.files.is_empty();
-                    return Ok(Some(ScanItem::Truncated {
-                        file,
-                        offset,
-                        has_more_files,
-                    }));
+                    return Ok(Some(ScanItem::Truncated { file, offset, has_more_files }));
                 }
                 RecordRead::Complete(location, body) => {
                     let end = location.end();

@@ -92,13 +92,7 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
     if count == 0 {
         index.clear()?;
         index.reset_watermarks(Watermarks::default())?;
-        return Ok(RecoveredChain {
-            index,
-            file: 0,
-            size: 0,
-            newest: None,
-            base,
-        });
+        return Ok(RecoveredChain { index, file: 0, size: 0, newest: None, base });
     }
     let scanner = ChainScanner {
         dir,
@@ -139,34 +133,21 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
     }
     // Blocks found above the durable watermark may exist only in the page cache.
     if trusted_height != height || scanner.synced != Some(height) {
-        let from = if start_file == end.file {
-            start_offset
-        } else {
-            0
-        };
+        let from = if start_file == end.file { start_offset } else { 0 };
         fail::fail_point!("recovery::before_rewrite_tail");
         rewrite_and_sync(dir, end.file, from..end.offset)?;
         fail::fail_point!("recovery::after_rewrite_tail");
         files::sync_dir(dir)?;
         index.truncate(height)?;
         fail::fail_point!("recovery::after_truncate_index");
-        index.reset_watermarks(Watermarks {
-            synced: height,
-            indexed: 0,
-        })?;
+        index.reset_watermarks(Watermarks { synced: height, indexed: 0 })?;
         fail::fail_point!("recovery::before_sync_index");
         index.sync_entries(height)?;
         fail::fail_point!("recovery::after_sync_index");
     } else if index.entry_count()? != height {
         index.truncate(height)?;
     }
-    Ok(RecoveredChain {
-        index,
-        file: end.file,
-        size: end.offset,
-        newest: end.newest,
-        base,
-    })
+    Ok(RecoveredChain { index, file: end.file, size: end.offset, newest: end.newest, base })
 }
 
 /// Rewrites and syncs a byte range of the last block file. After a failed write-back, the kernel
@@ -201,7 +182,10 @@ enum ScannedRecord {
     Truncated(String),
     /// The block file record is complete, but is not the block expected at this position of the
     /// chain.
-    Invalid { reason: String, reaches_end: bool },
+    Invalid {
+        reason: String,
+        reaches_end: bool,
+    },
 }
 
 impl ChainScanner<'_> {
@@ -234,8 +218,7 @@ impl ChainScanner<'_> {
             return Ok(None);
         };
         let mut record = vec![0; prefix.len() + location.length as usize];
-        file.read_exact_at(&mut record, start)
-            .context("read", &path)?;
+        file.read_exact_at(&mut record, start).context("read", &path)?;
         let mut head = Bytes::from(record);
         let body = head.split_off(prefix.len());
         if head != prefix || crc32c::crc32c(&body) != location.checksum {
@@ -285,10 +268,7 @@ impl ChainScanner<'_> {
                         self.truncate_torn_tail(&position, size, reason, may_be_torn)?;
                         return Ok(position);
                     }
-                    ScannedRecord::Invalid {
-                        reason,
-                        reaches_end,
-                    } => {
+                    ScannedRecord::Invalid { reason, reaches_end } => {
                         let may_be_torn = match self.synced {
                             Some(synced) => position.height >= synced,
                             None => {
@@ -354,10 +334,7 @@ impl ChainScanner<'_> {
             )));
         }
         let reaches_end = length == remaining;
-        let invalid = |reason| ScannedRecord::Invalid {
-            reason,
-            reaches_end,
-        };
+        let invalid = |reason| ScannedRecord::Invalid { reason, reaches_end };
         let block = match format::decode_body(&body) {
             Ok(block) => block,
             Err(error) => return Ok(invalid(error.0.to_owned())),
@@ -369,12 +346,8 @@ impl ChainScanner<'_> {
         let Ok(length) = u32::try_from(length) else {
             return Ok(invalid("the record is too large".to_owned()));
         };
-        let location = RecordLocation {
-            file: position.file,
-            offset,
-            length,
-            checksum: crc32c::crc32c(&body),
-        };
+        let location =
+            RecordLocation { file: position.file, offset, length, checksum: crc32c::crc32c(&body) };
         // No block hash covers the metadata, but the index may still have the record's original
         // checksum.
         if let Ok(Some(written)) = self.index.get(block.number().0)

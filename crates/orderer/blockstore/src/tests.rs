@@ -24,23 +24,16 @@ const CHANNEL: &str = "fixture";
 
 fn recorded_file(number: usize) -> Vec<u8> {
     let root = env!("CARGO_MANIFEST_DIR");
-    fs::read(format!(
-        "{root}/../../../fixtures/fabric/chain/{number:02}.block"
-    ))
-    .unwrap()
+    fs::read(format!("{root}/../../../fixtures/fabric/chain/{number:02}.block")).unwrap()
 }
 
 /// Returns the 32 blocks of the chain recorded from Fabric.
 pub(crate) fn recorded_blocks() -> Vec<StoredBlock> {
-    (0..32)
-        .map(|number| StoredBlock::decode(recorded_file(number).into()).unwrap())
-        .collect()
+    (0..32).map(|number| StoredBlock::decode(recorded_file(number).into()).unwrap()).collect()
 }
 
 fn next_block(chain: &[StoredBlock], envelope: String) -> Block {
-    let previous = chain
-        .last()
-        .map_or(&[][..], |block| &block.header_hash()[..]);
+    let previous = chain.last().map_or(&[][..], |block| &block.header_hash()[..]);
     let number = BlockNumber(chain.len() as u64);
     rules::new_block(number, previous, vec![Bytes::from(envelope)])
 }
@@ -201,10 +194,7 @@ fn block_file_matches_fabric_format() {
         assert_eq!(block.encoded(), &file);
     }
     let newest = blocks[31].block();
-    assert_eq!(
-        store.last_config_number(),
-        Some(rules::last_config(&newest).unwrap())
-    );
+    assert_eq!(store.last_config_number(), Some(rules::last_config(&newest).unwrap()));
 }
 
 #[test]
@@ -377,10 +367,7 @@ fn corrupt_length_is_not_treated_as_torn_tail() {
     let original = LedgerDir::with_blocks(&blocks);
     let start = fabric_file(&blocks[..10]).len();
     let mut bytes = fs::read(original.file(0)).unwrap();
-    assert!(
-        bytes[start + 1] < 0x80,
-        "the length prefix must be two bytes long"
-    );
+    assert!(bytes[start + 1] < 0x80, "the length prefix must be two bytes long");
     // Setting the continuation bit extends the length into the block number, so it points beyond
     // the end of the file.
     bytes[start + 1] |= 0x80;
@@ -615,10 +602,8 @@ async fn height_watch_reports_growth_and_removal() {
     ledgers.remove(CHANNEL).unwrap();
     assert!(height.changed().await.is_err());
     assert!(store.watch_height().changed().await.is_err());
-    for error in [
-        store.append(&blocks[1]).unwrap_err(),
-        store.read(BlockNumber::ZERO).unwrap_err(),
-    ] {
+    for error in [store.append(&blocks[1]).unwrap_err(), store.read(BlockNumber::ZERO).unwrap_err()]
+    {
         assert!(matches!(error, StoreError::Removed { .. }), "{error:?}");
     }
     assert!(!dir.chain_dir().exists());
@@ -667,10 +652,7 @@ fn join_blocks_are_written_atomically() {
     let blocks = ledgers.join_blocks().unwrap();
     assert_eq!(blocks.keys().collect::<Vec<_>>(), ["one", "two"]);
     assert_eq!(blocks["one"], "second");
-    assert!(
-        join_dir.join("three.join~").exists(),
-        "the file is Fabric's"
-    );
+    assert!(join_dir.join("three.join~").exists(), "the file is Fabric's");
     ledgers.remove_join_block("one").unwrap();
     ledgers.remove_join_block("one").unwrap();
     assert_eq!(ledgers.join_blocks().unwrap().len(), 1);
@@ -695,10 +677,7 @@ fn channel_names_cannot_escape_ledger_dir() {
     let too_long = "x".repeat(250);
     for name in ["", ".", "..", "../x", "a/b", "a\0b", ".hidden", &too_long] {
         let assert_rejected = |result: Result<(), StoreError>| {
-            assert!(
-                matches!(result, Err(StoreError::InvalidName { .. })),
-                "{name:?}"
-            );
+            assert!(matches!(result, Err(StoreError::InvalidName { .. })), "{name:?}");
         };
         assert_rejected(ledgers.get_or_create(name).map(drop));
         assert_rejected(ledgers.remove(name));
@@ -709,18 +688,12 @@ fn channel_names_cannot_escape_ledger_dir() {
     fs::create_dir(dir.path().join("chains/not a channel")).unwrap();
     ledgers.get_or_create("Legacy_Channel.1").unwrap();
     ledgers.get_or_create("a-channel").unwrap();
-    assert_eq!(
-        ledgers.channels().unwrap(),
-        ["Legacy_Channel.1", "a-channel"]
-    );
+    assert_eq!(ledgers.channels().unwrap(), ["Legacy_Channel.1", "a-channel"]);
 }
 
 #[test]
 fn malformed_blocks_are_rejected() {
-    let header_only = Block {
-        header: Some(Default::default()),
-        ..Block::default()
-    };
+    let header_only = Block { header: Some(Default::default()), ..Block::default() };
     for (block, part) in [(Block::default(), "header"), (header_only, "data")] {
         let error = StoredBlock::decode(block.encode_to_vec().into()).unwrap_err();
         assert_eq!(error, BlockFormatError::Missing(part));
@@ -753,10 +726,8 @@ fn blocks_with_last_config(count: u64) -> Vec<StoredBlock> {
     for number in 0..count {
         let mut block = next_block(&blocks, format!("envelope of block {number}"));
         let index = if number < 5 { 0 } else { 5 };
-        let metadata = Metadata {
-            value: LastConfig { index }.encode_to_vec(),
-            signatures: Vec::new(),
-        };
+        let metadata =
+            Metadata { value: LastConfig { index }.encode_to_vec(), signatures: Vec::new() };
         let encoded = metadata.encode_to_vec().into();
         rules::set_metadata(&mut block, BlockMetadataIndex::LastConfig, encoded);
         blocks.push(StoredBlock::new(&block).unwrap());
@@ -786,11 +757,9 @@ fn prune_deletes_whole_files_and_only_advances() {
                 Ok(Some(read)) if number == 0 || number == 5 || number >= pruned.first => {
                     assert_eq!(*read, *block);
                 }
-                Err(StoreError::Pruned {
-                    number: rejected,
-                    first,
-                    ..
-                }) => assert_eq!((rejected.0, first.0), (number, pruned.first)),
+                Err(StoreError::Pruned { number: rejected, first, .. }) => {
+                    assert_eq!((rejected.0, first.0), (number, pruned.first))
+                }
                 other => panic!("block {number}: {other:?}"),
             }
         }
@@ -824,10 +793,7 @@ fn prune_deletes_whole_files_and_only_advances() {
     // Pruning everything keeps the block file that is being written.
     let all = reopened.prune(BlockNumber::MAX).unwrap();
     assert!(all.first > pruned.first && all.first < 52, "{all:?}");
-    assert_eq!(
-        *reopened.read(BlockNumber(51)).unwrap().unwrap(),
-        blocks[51]
-    );
+    assert_eq!(*reopened.read(BlockNumber(51)).unwrap().unwrap(), blocks[51]);
     reopened.append(&blocks[52]).unwrap();
 }
 
@@ -841,10 +807,7 @@ fn pruned_chain_without_valid_base_is_rejected() {
     let original = fs::read(&base).unwrap();
     for offset in (0..original.len()).step_by(stride()) {
         fs::write(&base, flipped(&original, offset, 0x10)).unwrap();
-        assert!(
-            matches!(dir.store(), Err(StoreError::Corrupt { .. })),
-            "{offset}"
-        );
+        assert!(matches!(dir.store(), Err(StoreError::Corrupt { .. })), "{offset}");
     }
     fs::remove_file(&base).unwrap();
     assert!(matches!(dir.store(), Err(StoreError::Corrupt { .. })));
@@ -865,11 +828,8 @@ fn corrupt_index_entry_is_repaired_on_read() {
     // The newest blocks are served from memory.
     store.read(BlockNumber(49)).unwrap();
     drop(store);
-    let store = Ledgers::open_with_file_size(dir.path(), 500)
-        .unwrap()
-        .get(CHANNEL)
-        .unwrap()
-        .unwrap();
+    let store =
+        Ledgers::open_with_file_size(dir.path(), 500).unwrap().get(CHANNEL).unwrap().unwrap();
     for number in [22u64, 0, 1, 20] {
         let read = store.read(BlockNumber(number)).unwrap().unwrap();
         assert_eq!(*read, blocks[usize::try_from(number).unwrap()]);
@@ -902,28 +862,18 @@ fn index_repair_rejects_the_largest_block_number() {
     block.header.as_mut().unwrap().number = u64::MAX;
     let record = fabric_record(&block);
     fs::write(dir.file(0), &record).unwrap();
-    let location = index::RecordLocation {
-        file: 0,
-        offset: 1,
-        length: u32::from(record[0]),
-        checksum: 0,
-    };
+    let location =
+        index::RecordLocation { file: 0, offset: 1, length: u32::from(record[0]), checksum: 0 };
     let (index, _) = index::BlockIndex::open(&dir.chain_dir()).unwrap();
     index.put(1, &location).unwrap();
     index.truncate(2).unwrap();
-    assert!(matches!(
-        store.read(BlockNumber(2)),
-        Err(StoreError::CorruptIndex { .. })
-    ));
+    assert!(matches!(store.read(BlockNumber(2)), Err(StoreError::CorruptIndex { .. })));
 }
 
 #[test]
 fn truncated_record_at_the_largest_block_number_does_not_overflow() {
     let dir = LedgerDir::with_blocks(&small_blocks(1));
-    let base = base::ChainBase {
-        first: BlockNumber::MAX,
-        ..Default::default()
-    };
+    let base = base::ChainBase { first: BlockNumber::MAX, ..Default::default() };
     base.write(&dir.chain_dir()).unwrap();
     fs::write(dir.file(0), [0x80]).unwrap();
     fs::write(dir.file(1), []).unwrap();
@@ -952,10 +902,7 @@ fn copy_is_incremental_and_opens_as_chain() {
     // A chain cannot be copied over a longer copy of itself.
     let (behind, _) = store_with_small_files(&blocks[..40]);
     let error = behind.copy_to(&backup).unwrap_err();
-    assert!(
-        matches!(error, CopyError::DestinationAhead { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, CopyError::DestinationAhead { .. }), "{error}");
 
     // After pruning, an existing copy keeps its older blocks, a new copy starts at the chain's
     // first block, and a copy with a gap is rejected.
@@ -963,18 +910,12 @@ fn copy_is_incremental_and_opens_as_chain() {
     let pruned = store.prune(BlockNumber(25)).unwrap();
     append_all(&store, &blocks[50..]);
     assert_eq!(run().unwrap().height, 60);
-    assert_eq!(
-        backup.snapshot().store().unwrap().first_block(),
-        BlockNumber::ZERO
-    );
+    assert_eq!(backup.snapshot().store().unwrap().first_block(), BlockNumber::ZERO);
     let fresh = LedgerDir::new();
     let copied = dir.copy_to(&fresh).unwrap();
     assert_eq!((copied.first, copied.height), (pruned.first, 60));
     let opened = fresh.store().unwrap();
-    assert_eq!(
-        (opened.first_block().0, opened.height().0),
-        (pruned.first, 60)
-    );
+    assert_eq!((opened.first_block().0, opened.height().0), (pruned.first, 60));
     let short = LedgerDir::new();
     let (short_chain, _) = store_with_small_files(&blocks[..5]);
     short_chain.copy_to(&short).unwrap();
@@ -1000,14 +941,8 @@ fn copy_is_incremental_and_opens_as_chain() {
     // A symbolic link to the source is detected as the same directory.
     let link = short.path().join("link");
     std::os::unix::fs::symlink(dir.chain_dir(), &link).unwrap();
-    let error = copy(
-        &dir.chain_dir(),
-        &link,
-        CHANNEL,
-        CopyExtent::All,
-        &mut |_, _| {},
-    )
-    .unwrap_err();
+    let error =
+        copy(&dir.chain_dir(), &link, CHANNEL, CopyExtent::All, &mut |_, _| {}).unwrap_err();
     assert!(matches!(error, CopyError::SameDirectory { .. }), "{error}");
 }
 
@@ -1017,15 +952,8 @@ fn archive_contains_only_complete_files() {
     let (dir, store) = store_with_small_files(&blocks);
     let archive = LedgerDir::new();
     let (from, to) = (dir.chain_dir(), archive.chain_dir());
-    let archive_below = |number| {
-        copy(
-            &from,
-            &to,
-            CHANNEL,
-            CopyExtent::WholeFilesBelow(number),
-            &mut |_, _| {},
-        )
-    };
+    let archive_below =
+        |number| copy(&from, &to, CHANNEL, CopyExtent::WholeFilesBelow(number), &mut |_, _| {});
     let copied = archive_below(30).unwrap();
     assert_eq!(
         (BlockNumber(copied.height), copied.files),
@@ -1054,21 +982,13 @@ fn copy_rejects_forks_and_corruption() {
     }
     let (forked, _) = store_with_small_files(&fork);
     let error = forked.copy_to(&backup).unwrap_err();
-    assert!(
-        matches!(error, CopyError::ContentMismatch { block: 11..=12, .. }),
-        "{error}"
-    );
+    assert!(matches!(error, CopyError::ContentMismatch { block: 11..=12, .. }), "{error}");
     // Build the same blocks with another orderer's signatures.
-    let resigned_blocks: Vec<StoredBlock> = blocks
-        .iter()
-        .map(|stored| with_signatures(stored.block(), b"of another"))
-        .collect();
+    let resigned_blocks: Vec<StoredBlock> =
+        blocks.iter().map(|stored| with_signatures(stored.block(), b"of another")).collect();
     let (other_ledger, _) = store_with_small_files(&resigned_blocks);
     let error = other_ledger.copy_to(&backup).unwrap_err();
-    assert!(
-        matches!(error, CopyError::SignatureMismatch { .. }),
-        "{error}"
-    );
+    assert!(matches!(error, CopyError::SignatureMismatch { .. }), "{error}");
 
     // Corrupt the source at offsets throughout a block file.
     let path = dir.file(2);

@@ -61,10 +61,7 @@ impl DirectoryDisk {
         let lock = lock(&path.join(LOCK_FILE_NAME)).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => io::Error::new(
                 io::ErrorKind::WouldBlock,
-                format!(
-                    "{} is in use by {error}; stop that process first",
-                    path.display()
-                ),
+                format!("{} is in use by {error}; stop that process first", path.display()),
             ),
             _ => error,
         })?;
@@ -79,19 +76,13 @@ impl DirectoryDisk {
 /// Returns [`io::ErrorKind::WouldBlock`] if another process holds the lock, with a message that
 /// only identifies that process. Also returns an error if the file cannot be opened or locked.
 pub fn lock(path: &Path) -> io::Result<fs::File> {
-    let mut file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .read(true)
-        .write(true)
-        .open(path)?;
+    let mut file =
+        OpenOptions::new().create(true).truncate(false).read(true).write(true).open(path)?;
     match file.try_lock() {
         Ok(()) => {
             // The process id is only informational, so a failed write (such as on a full disk) is
             // ignored.
-            let _ = file
-                .set_len(0)
-                .and_then(|()| writeln!(file, "{}", std::process::id()));
+            let _ = file.set_len(0).and_then(|()| writeln!(file, "{}", std::process::id()));
             Ok(file)
         }
         Err(TryLockError::Error(error)) => Err(error),

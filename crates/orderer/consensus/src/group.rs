@@ -225,13 +225,8 @@ impl Group {
     /// which should be reported to the operator. Any other error affects only this message.
     pub fn step(&mut self, mut message: Message) -> Result<(), GroupError> {
         let (kind, from) = (message.get_msg_type(), RaftId(message.from));
-        let rejection = |reason| {
-            Err(GroupError::InvalidMessage {
-                from,
-                kind: format!("{kind:?}"),
-                reason,
-            })
-        };
+        let rejection =
+            |reason| Err(GroupError::InvalidMessage { from, kind: format!("{kind:?}"), reason });
         if let Err(reason) = validation::validate_message(self.options.id, &message) {
             return rejection(reason);
         }
@@ -305,19 +300,14 @@ impl Group {
         match step_result {
             Ok(()) => Ok(()),
             Err(raft::Error::StepPeerNotFound) => Err(GroupError::NotMember { from }),
-            Err(_) => rejection(MessageError::Invalid(
-                "the Raft library rejected the message",
-            )),
+            Err(_) => rejection(MessageError::Invalid("the Raft library rejected the message")),
         }
     }
 
     /// Proposes an entry. Only the leader accepts proposals, and followers do not forward them. The
     /// entry appears in [`Ready::committed`] once it is committed, but a new leader may drop it.
     pub fn propose(&mut self, data: Bytes) -> Result<(), GroupError> {
-        self.append(Entry {
-            data,
-            ..Default::default()
-        })
+        self.append(Entry { data, ..Default::default() })
     }
 
     /// Proposes a membership change. Only the leader accepts the proposal, and only if all earlier
@@ -342,9 +332,7 @@ impl Group {
     fn append(&mut self, entry: Entry) -> Result<(), GroupError> {
         self.ensure_leader()?;
         if entry.data.len() > MAX_ENTRY_BYTES {
-            return Err(GroupError::TooLarge {
-                bytes: entry.data.len(),
-            });
+            return Err(GroupError::TooLarge { bytes: entry.data.len() });
         }
         let message = Message {
             msg_type: MessageType::MsgPropose,
@@ -352,9 +340,7 @@ impl Group {
             entries: vec![entry].into(),
             ..Default::default()
         };
-        self.node
-            .step(message)
-            .map_err(|_| GroupError::Transferring)
+        self.node.step(message).map_err(|_| GroupError::Transferring)
     }
 
     fn ensure_leader(&self) -> Result<(), GroupError> {
@@ -382,11 +368,7 @@ impl Group {
     /// Reports whether a snapshot message was successfully sent to member `to`. Call this for every
     /// snapshot message, or replication to that member stalls.
     pub fn report_snapshot(&mut self, to: RaftId, sent: bool) {
-        let status = if sent {
-            SnapshotStatus::Finish
-        } else {
-            SnapshotStatus::Failure
-        };
+        let status = if sent { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
         self.node.report_snapshot(to.0, status);
     }
 
@@ -406,18 +388,12 @@ impl Group {
                 last_index: last_index(&bootstrap_write.entries),
                 snapshot_index: None,
             });
-            return Ok(Some(Ready {
-                number,
-                write: Some(bootstrap_write),
-                ..Default::default()
-            }));
+            return Ok(Some(Ready { number, write: Some(bootstrap_write), ..Default::default() }));
         }
         // The group must not vote, acknowledge or apply anything until its bootstrap write is
         // durable.
-        let awaits_first_write = self
-            .pending_writes
-            .front()
-            .is_some_and(|write| write.raft_ready_number.is_none());
+        let awaits_first_write =
+            self.pending_writes.front().is_some_and(|write| write.raft_ready_number.is_none());
         if awaits_first_write || (!self.node.has_ready() && !self.recovery_state_changed) {
             return Ok(None);
         }
@@ -425,10 +401,7 @@ impl Group {
         // Building the ready read committed entries from the WAL, which may have failed.
         self.check_wal_failure()?;
 
-        let mut ready = Ready {
-            number: self.next_number(),
-            ..Default::default()
-        };
+        let mut ready = Ready { number: self.next_number(), ..Default::default() };
         let installed = (!raft.snapshot().is_empty()).then(|| Snapshot::from(raft.snapshot()));
         let entries = raft.take_entries();
         ready.committed = raft
@@ -520,10 +493,7 @@ impl Group {
     /// earlier batches are durable.
     pub fn persisted(&mut self, number: u64) {
         let (mut raft, mut last, mut installed) = (None, LogIndex::ZERO, None);
-        while let Some(write) = self
-            .pending_writes
-            .pop_front_if(|write| write.number <= number)
-        {
+        while let Some(write) = self.pending_writes.pop_front_if(|write| write.number <= number) {
             raft = write.raft_ready_number.or(raft);
             installed = write.snapshot_index.or(installed);
             // Installing a snapshot discards the entries of earlier writes.
@@ -576,10 +546,7 @@ impl Group {
             .pending_changes
             .pop_front()
             .expect("each committed membership change is applied exactly once");
-        assert_eq!(
-            change, expected,
-            "membership changes must be applied in commit order"
-        );
+        assert_eq!(change, expected, "membership changes must be applied in commit order");
         let oldest = self.membership_history.front();
         if oldest.is_some_and(|&(snapshot_index, _)| index <= snapshot_index) {
             return self.node.store().members().to_vec();
@@ -621,14 +588,8 @@ impl Group {
     /// member set.
     pub fn take_snapshot(&mut self, index: LogIndex, data: Bytes) -> Result<WalWrite, GroupError> {
         let (applied, store) = (LogIndex(self.node.raft.raft_log.applied), self.node.store());
-        let previous = store
-            .newest_snapshot()
-            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
-        let rejection = GroupError::InvalidSnapshotIndex {
-            index,
-            applied,
-            previous,
-        };
+        let previous = store.newest_snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let rejection = GroupError::InvalidSnapshotIndex { index, applied, previous };
         if data.len() > MAX_ENTRY_BYTES {
             return Err(GroupError::TooLarge { bytes: data.len() });
         }
@@ -640,28 +601,15 @@ impl Group {
         while history.get(1).is_some_and(|&(since, _)| since <= index) {
             history.pop_front();
         }
-        let (since, members) = history
-            .front_mut()
-            .expect("the membership history is never empty");
+        let (since, members) = history.front_mut().expect("the membership history is never empty");
         *since = index;
-        let snapshot = Snapshot {
-            index,
-            term,
-            members: members.clone(),
-            data,
-        };
+        let snapshot = Snapshot { index, term, members: members.clone(), data };
         let store = self.node.mut_store();
         let keep_from = (index.0 + 1).saturating_sub(CATCH_UP_ENTRIES);
         store.compact(snapshot.clone(), keep_from);
-        let compact = Compaction {
-            snapshot,
-            keep_from: store.first_index(),
-            prev_term: store.prev_term(),
-        };
-        Ok(WalWrite {
-            compact: Some(compact),
-            ..Default::default()
-        })
+        let compact =
+            Compaction { snapshot, keep_from: store.first_index(), prev_term: store.prev_term() };
+        Ok(WalWrite { compact: Some(compact), ..Default::default() })
     }
 
     /// Returns the group's newest snapshot, if any.
@@ -735,9 +683,7 @@ impl Group {
         if self.failure.is_none() {
             self.failure = self.node.store().take_failure();
         }
-        self.failure
-            .clone()
-            .map_or(Ok(()), |failure| Err(GroupError::Wal(failure)))
+        self.failure.clone().map_or(Ok(()), |failure| Err(GroupError::Wal(failure)))
     }
 
     /// Returns whether a campaign must wait for pending writes.
@@ -806,10 +752,7 @@ impl From<&raft::eraftpb::Snapshot> for Snapshot {
 
 impl From<&Snapshot> for raft::eraftpb::Snapshot {
     fn from(snapshot: &Snapshot) -> Self {
-        let mut message = Self {
-            data: snapshot.data.clone(),
-            ..Default::default()
-        };
+        let mut message = Self { data: snapshot.data.clone(), ..Default::default() };
         let metadata = message.mut_metadata();
         metadata.index = snapshot.index.0;
         metadata.term = snapshot.term.0;
@@ -824,11 +767,7 @@ fn committed(entry: Entry) -> Result<CommittedEntry, EntryError> {
         None if entry.data.is_empty() => CommittedKind::Empty,
         None => CommittedKind::Data(entry.data),
     };
-    Ok(CommittedEntry {
-        index: LogIndex(entry.index),
-        term: Term(entry.term),
-        kind,
-    })
+    Ok(CommittedEntry { index: LogIndex(entry.index), term: Term(entry.term), kind })
 }
 
 /// Removes forwarded proposals and redundant acknowledgements from outgoing messages. The
@@ -864,10 +803,7 @@ fn coalesce_appends(messages: Vec<Message>, max_bytes: u64) -> Vec<Message> {
     };
     let mut coalesced: Vec<Message> = Vec::with_capacity(messages.len());
     for next in messages {
-        match coalesced
-            .iter_mut()
-            .rfind(|previous| previous.to == next.to)
-        {
+        match coalesced.iter_mut().rfind(|previous| previous.to == next.to) {
             Some(previous) if is_contiguous(previous, &next) => {
                 previous.commit = next.commit;
                 previous.entries.extend(next.entries);

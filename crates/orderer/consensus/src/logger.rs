@@ -45,11 +45,7 @@ impl Drain for TracingDrain {
             return Ok(());
         }
         let mut text = format!("{:x} {}", self.id.0, record.msg());
-        let mut pairs = PairWriter {
-            message: record.msg().to_string(),
-            text: &mut text,
-            count: 0,
-        };
+        let mut pairs = PairWriter { message: record.msg().to_string(), text: &mut text, count: 0 };
         // Writing to a string does not fail.
         let _ = record.kv().serialize(record, &mut pairs);
         if pairs.count > 0 {

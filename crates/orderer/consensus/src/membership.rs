@@ -126,9 +126,7 @@ fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), EntryError> {
     match kind {
         ADD_NODE => Ok((MembershipChange::Add(RaftId(member)), context)),
         REMOVE_NODE => Ok((MembershipChange::Remove(RaftId(member)), context)),
-        _ => Err(Malformed(
-            "the membership change neither adds nor removes a member",
-        )),
+        _ => Err(Malformed("the membership change neither adds nor removes a member")),
     }
 }
 
@@ -137,11 +135,7 @@ pub(crate) fn to_raft(change: MembershipChange) -> ConfChangeV2 {
         MembershipChange::Add(member) => (ConfChangeType::AddNode, member),
         MembershipChange::Remove(member) => (ConfChangeType::RemoveNode, member),
     };
-    let single = ConfChangeSingle {
-        change_type,
-        node_id: member.0,
-        ..Default::default()
-    };
+    let single = ConfChangeSingle { change_type, node_id: member.0, ..Default::default() };
     let mut changes = ConfChangeV2::default();
     changes.set_changes(vec![single].into());
     changes
@@ -180,10 +174,7 @@ mod tests {
 
     #[test]
     fn encoding_matches_etcd() {
-        assert_eq!(
-            &encode(MembershipChange::Add(RaftId(3)), b"")[..],
-            [0x08, 0, 0x10, 0, 0x18, 3]
-        );
+        assert_eq!(&encode(MembershipChange::Add(RaftId(3)), b"")[..], [0x08, 0, 0x10, 0, 0x18, 3]);
         assert_eq!(
             &encode(MembershipChange::Remove(RaftId(300)), b"x")[..],
             [0x08, 0, 0x10, 1, 0x18, 0xac, 2, 0x22, 1, b'x']
@@ -193,18 +184,12 @@ mod tests {
     #[test]
     fn only_add_and_remove_are_decoded() {
         let decoded = |bytes: &[u8]| decode(&Bytes::copy_from_slice(bytes));
-        assert_eq!(
-            decoded(&[0x18, 7]),
-            Ok((MembershipChange::Add(RaftId(7)), Bytes::new()))
-        );
+        assert_eq!(decoded(&[0x18, 7]), Ok((MembershipChange::Add(RaftId(7)), Bytes::new())));
         assert!(decoded(&[0x10, 2, 0x18, 7]).is_err());
         assert!(decoded(&[0x10, 0]).is_err());
         assert!(decoded(&[0x18]).is_err());
         assert!(
-            decoded(&[
-                0x22, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01
-            ])
-            .is_err()
+            decoded(&[0x22, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01]).is_err()
         );
     }
 

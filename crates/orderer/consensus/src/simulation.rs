@@ -81,13 +81,7 @@ impl SimDisk {
     /// lost.
     pub fn crash(&self) {
         let mut inner = self.lock();
-        let Inner {
-            rng,
-            names,
-            durable_names,
-            files,
-            ..
-        } = &mut *inner;
+        let Inner { rng, names, durable_names, files, .. } = &mut *inner;
         for content in files.iter_mut() {
             let mut after = std::mem::take(&mut content.durable);
             let keep = rng.random_range(0..4);
@@ -167,11 +161,7 @@ impl SimDisk {
     }
 
     fn handle(&self, inner: &Inner, file: usize) -> Arc<dyn File> {
-        Arc::new(SimFile {
-            disk: self.clone(),
-            epoch: inner.epoch,
-            file,
-        })
+        Arc::new(SimFile { disk: self.clone(), epoch: inner.epoch, file })
     }
 }
 
@@ -289,9 +279,7 @@ impl File for SimFile {
             }
             let content = &mut inner.files[self.file];
             write(&mut content.live, offset as usize, bytes);
-            content
-                .unsynced
-                .push(UnsyncedChange::Write(offset as usize, bytes.to_vec()));
+            content.unsynced.push(UnsyncedChange::Write(offset as usize, bytes.to_vec()));
             Ok(result?)
         })
     }
@@ -301,9 +289,7 @@ impl File for SimFile {
             inner.count_operation()?;
             let content = &mut inner.files[self.file];
             content.live.truncate(length as usize);
-            content
-                .unsynced
-                .push(UnsyncedChange::Truncate(length as usize));
+            content.unsynced.push(UnsyncedChange::Truncate(length as usize));
             Ok(())
         })
     }

@@ -25,9 +25,7 @@ impl SnapshotFiles {
     /// Opens the snapshot directory `dir`, creating it if necessary, and removes incomplete
     /// snapshot files.
     pub fn open(dir: impl AsRef<Path>) -> io::Result<Self> {
-        let files = Self {
-            dir: dir.as_ref().to_path_buf(),
-        };
+        let files = Self { dir: dir.as_ref().to_path_buf() };
         fs::create_dir_all(&files.dir)?;
         for (_, index, path) in files.list()? {
             if let Err(reason) = decode_snapshot_file(&fs::read(&path)?, index) {
@@ -145,9 +143,8 @@ mod tests {
 
     fn names(dir: &Path) -> Vec<String> {
         let entries = fs::read_dir(dir).unwrap();
-        let mut names: Vec<_> = entries
-            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
-            .collect();
+        let mut names: Vec<_> =
+            entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }

@@ -156,11 +156,7 @@ impl WalOptions {
     pub fn with_size_limit(bytes: u64, salt: [u8; 16]) -> Self {
         let bytes = bytes.max(MIN_WAL_BYTES);
         // The files can grow to twice the size of the live data, plus a few segments.
-        Self {
-            segment_bytes: (bytes / 16).min(16 << 20),
-            max_live_bytes: bytes / 4,
-            salt,
-        }
+        Self { segment_bytes: (bytes / 16).min(16 << 20), max_live_bytes: bytes / 4, salt }
     }
 }
 
@@ -331,19 +327,11 @@ pub enum WalDefect {
 
 impl WalError {
     fn io(operation: &'static str, file: String, error: io::Error) -> Self {
-        Self::Io {
-            operation,
-            file,
-            source: Arc::new(error),
-        }
+        Self::Io { operation, file, source: Arc::new(error) }
     }
 
     fn corrupt(file: String, offset: u64, reason: WalDefect) -> Self {
-        Self::Corrupt {
-            file,
-            offset,
-            reason,
-        }
+        Self::Corrupt { file, offset, reason }
     }
 }
 
@@ -403,10 +391,7 @@ impl Wal {
             .name("quorate-log".to_owned())
             .spawn(move || run_writer(wal_writer, &receiver))
             .map_err(|error| WalError::io("start the WAL writer thread for", location, error))?;
-        let writer = WriterHandle::Thread {
-            sender: Some(sender),
-            thread: Some(thread),
-        };
+        let writer = WriterHandle::Thread { sender: Some(sender), thread: Some(thread) };
         let inner = Arc::new(Inner { shared, writer });
         Ok((Self { inner }, recovered))
     }
@@ -434,20 +419,12 @@ impl Wal {
     /// Queues a write and calls `on_durable` when it is durable or has failed. The writes of one
     /// group become durable in order. Blocks if [`MAX_QUEUED_WRITES`] writes are already queued.
     pub fn append(&self, group: GroupId, write: WalWrite, on_durable: OnDurable) {
-        self.submit(WriteRequest {
-            group,
-            write: Some(write),
-            on_durable,
-        });
+        self.submit(WriteRequest { group, write: Some(write), on_durable });
     }
 
     /// Removes a group and all its data from the WAL. Removing an unknown group succeeds.
     pub fn remove(&self, group: GroupId, on_durable: OnDurable) {
-        self.submit(WriteRequest {
-            group,
-            write: None,
-            on_durable,
-        });
+        self.submit(WriteRequest { group, write: None, on_durable });
     }
 
     /// Returns the current state of a group as it would be recovered by reopening the WAL, or
@@ -472,20 +449,14 @@ impl Wal {
         };
         let snapshot = group_view.snapshot(group)?;
         let snapshot_index = snapshot.as_ref().map_or(0, |snapshot| snapshot.index.0);
-        let mut found = RecoveredGroup {
-            snapshot,
-            ..group_view.state
-        };
+        let mut found = RecoveredGroup { snapshot, ..group_view.state };
         let mut next = found.first_index.max(snapshot_index + 1);
         while next <= found.last_index {
             for entry in self.read_entries(group, next..found.last_index + 1, MAX_BATCH_BYTES)? {
                 next = entry.index + 1;
-                let change =
-                    membership::change_in(&entry).map_err(|reason| WalError::Inconsistent {
-                        group,
-                        reason: reason.into(),
-                        segments: 1,
-                    })?;
+                let change = membership::change_in(&entry).map_err(|reason| {
+                    WalError::Inconsistent { group, reason: reason.into(), segments: 1 }
+                })?;
                 found
                     .membership_changes
                     .extend(change.map(|change| (LogIndex(entry.index), change)));
@@ -527,9 +498,8 @@ impl Wal {
     fn submit(&self, request: WriteRequest) {
         match &self.inner.writer {
             WriterHandle::Thread { sender, .. } => {
-                let sender = sender
-                    .as_ref()
-                    .expect("the sender exists until the last handle is dropped");
+                let sender =
+                    sender.as_ref().expect("the sender exists until the last handle is dropped");
                 if let Err(returned) = sender.send(Box::new(request)) {
                     (returned.0.on_durable)(Err(WalError::Closed));
                 }

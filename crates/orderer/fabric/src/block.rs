@@ -239,9 +239,7 @@ pub fn new_block(number: BlockNumber, previous_hash: &[u8], envelopes: Vec<Bytes
             data_hash: Bytes::copy_from_slice(&data_hash(&data)),
         }),
         data: Some(data),
-        metadata: Some(BlockMetadata {
-            metadata: vec![Bytes::new(); METADATA_ENTRIES],
-        }),
+        metadata: Some(BlockMetadata { metadata: vec![Bytes::new(); METADATA_ENTRIES] }),
     }
 }
 
@@ -280,10 +278,7 @@ pub fn check_link(previous: &BlockHeader, block: &Block) -> Result<(), BlockErro
     check_data_hash(block)?;
     let header = header(block)?;
     if previous.number.checked_add(1) != Some(header.number) {
-        return Err(BlockError::Sequence {
-            previous: previous.number,
-            number: header.number,
-        });
+        return Err(BlockError::Sequence { previous: previous.number, number: header.number });
     }
     let computed = header_hash(previous);
     if header.previous_hash != computed[..] {
@@ -413,9 +408,7 @@ pub fn sign(
     nonce: &[u8],
     signer: &dyn Signer,
 ) -> Result<(), SignError> {
-    let last_config = LastConfig {
-        index: last_config.0,
-    };
+    let last_config = LastConfig { index: last_config.0 };
     let value = OrdererBlockMetadata {
         last_config: Some(last_config),
         consenter_metadata: unsigned_metadata(consenter),
@@ -489,13 +482,11 @@ fn resolve_signatures(
         signatures.push((signature_header, signer.creator, signature.signature));
     }
     let value = metadata.value;
-    Ok(signatures
-        .into_iter()
-        .map(move |(signature_header, identity, signature)| SignedData {
-            data: signature_input(&value, &signature_header, header).into(),
-            identity,
-            signature: signature.into(),
-        }))
+    Ok(signatures.into_iter().map(move |(signature_header, identity, signature)| SignedData {
+        data: signature_input(&value, &signature_header, header).into(),
+        identity,
+        signature: signature.into(),
+    }))
 }
 
 /// Verifies the block's signatures against the channel's `/Channel/Orderer/BlockValidation` policy.
@@ -507,7 +498,5 @@ pub fn verify_signatures(block: &Block, policy: &Policy) -> Result<(), BlockErro
     let membership = policy.membership();
     let signatures = resolve_signatures(block, |id| membership.consenter(id))?;
     let signers = verified_identities(membership, signatures);
-    policy
-        .evaluate_identities(&signers)
-        .map_err(|source| BlockError::Signatures { number, source })
+    policy.evaluate_identities(&signers).map_err(|source| BlockError::Signatures { number, source })
 }

@@ -212,9 +212,8 @@ impl ChannelConfig {
             return org_endpoints;
         }
         let organisations = self.orderer.organisations.values();
-        let all_cas: Arc<[Certificate]> = organisations
-            .flat_map(|org| self.org_tls_cas(org).to_vec())
-            .collect();
+        let all_cas: Arc<[Certificate]> =
+            organisations.flat_map(|org| self.org_tls_cas(org).to_vec()).collect();
         self.orderer_addresses
             .iter()
             .map(|address| OrdererEndpoint {
@@ -368,12 +367,7 @@ impl ParsedConfig {
         elements::elements(Some(group))
             .context("error converting config to map")
             .context(context)?;
-        Ok(Self {
-            channel_id: channel_id.to_owned(),
-            channel,
-            policies,
-            config,
-        })
+        Ok(Self { channel_id: channel_id.to_owned(), channel, policies, config })
     }
 
     /// Converts the parsed configuration into a [`ChannelConfig`], provided that it has an orderer
@@ -381,9 +375,7 @@ impl ParsedConfig {
     fn into_supported(self) -> Result<ChannelConfig, ConfigError> {
         let channel = self.channel;
         let Some(orderer) = channel.orderer else {
-            return Err(ConfigError::incompatible(
-                "config does not contain orderer config",
-            ));
+            return Err(ConfigError::incompatible("config does not contain orderer config"));
         };
         orderer.capabilities.check_supported()?;
         channel.capabilities.check_supported()?;
@@ -548,10 +540,7 @@ fn parse_config_envelope(envelope: &RawEnvelope) -> Result<(String, ConfigEnvelo
     let parts =
         EnvelopeParts::parse(envelope).map_err(|error| ConfigError::new(error.to_string()))?;
     if !parts.channel_header.has_type(HeaderType::Config) {
-        return reject(format!(
-            "unexpected header type: {}",
-            parts.channel_header.header_type
-        ));
+        return reject(format!("unexpected header type: {}", parts.channel_header.header_type));
     }
     let config = decode(&parts.data).context("failed to unmarshal config envelope from payload")?;
     Ok((parts.channel_header.channel_id, config))

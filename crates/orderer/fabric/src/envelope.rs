@@ -73,9 +73,7 @@ impl RawEnvelope {
         // and use minimal varints. Apart from the order, comparing the total length suffices,
         // because every deviation takes more bytes.
         let ordered = (signature.is_empty() || payload.start < signature.start)
-            && unknown
-                .first()
-                .is_none_or(|first| first.start >= payload.end.max(signature.end));
+            && unknown.first().is_none_or(|first| first.start >= payload.end.max(signature.end));
         if ordered && known_bytes == known_len(payload.len(), signature.len()) {
             return Ok(Self {
                 payload: received.slice(payload),
@@ -110,11 +108,7 @@ impl RawEnvelope {
             out.extend_from_slice(field);
         }
         let encoded = Bytes::from(out);
-        Self {
-            payload: encoded.slice(payload),
-            signature: encoded.slice(signature),
-            encoded,
-        }
+        Self { payload: encoded.slice(payload), signature: encoded.slice(signature), encoded }
     }
 
     /// Returns the encoded envelope, as it is stored in blocks and forwarded to other orderers.
@@ -141,10 +135,7 @@ impl RawEnvelope {
     /// Converts the envelope to the generated protobuf type, for embedding in other messages.
     /// Unknown fields are lost.
     pub fn to_proto(&self) -> common::Envelope {
-        common::Envelope {
-            payload: self.payload.clone(),
-            signature: self.signature.clone(),
-        }
+        common::Envelope { payload: self.payload.clone(), signature: self.signature.clone() }
     }
 }
 
@@ -156,11 +147,7 @@ impl From<&common::Envelope> for RawEnvelope {
 
 /// Returns the encoded length of an envelope that has no unknown fields.
 fn known_len(payload: usize, signature: usize) -> usize {
-    [payload, signature]
-        .into_iter()
-        .filter(|length| *length > 0)
-        .map(wire::bytes_field_len)
-        .sum()
+    [payload, signature].into_iter().filter(|length| *length > 0).map(wire::bytes_field_len).sum()
 }
 
 /// Shows only sizes, because payloads are large and contain client data.

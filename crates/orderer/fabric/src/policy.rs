@@ -148,20 +148,14 @@ impl Policies {
         group: &ConfigGroup,
         membership: Arc<Membership>,
     ) -> Result<Self, PolicyError> {
-        Ok(Self {
-            membership,
-            manager: Arc::new(PolicyManager::read(root.to_owned(), group)?),
-        })
+        Ok(Self { membership, manager: Arc::new(PolicyManager::read(root.to_owned(), group)?) })
     }
 
     /// Returns the policy at an absolute path (`/Channel/Application/Writers`) or at a path
     /// relative to this group (`Application/Writers`).
     #[must_use]
     pub fn get(&self, path: &str) -> Option<Policy> {
-        Some(Policy {
-            membership: self.membership.clone(),
-            node: self.manager.get(path)?.clone(),
-        })
+        Some(Policy { membership: self.membership.clone(), node: self.manager.get(path)?.clone() })
     }
 
     /// Returns the policies of the sub-group at `path`, relative to this group.
@@ -171,10 +165,7 @@ impl Policies {
         for name in path {
             manager = manager.managers.get(*name)?;
         }
-        Some(Self {
-            membership: self.membership.clone(),
-            manager: manager.clone(),
-        })
+        Some(Self { membership: self.membership.clone(), manager: manager.clone() })
     }
 
     /// Returns the path of this configuration group, without a leading slash.
@@ -223,18 +214,12 @@ impl PolicyManager {
             };
             policies.insert(name.clone(), Arc::new(node));
         }
-        Ok(Self {
-            path,
-            policies,
-            managers,
-        })
+        Ok(Self { path, policies, managers })
     }
 
     fn get(&self, path: &str) -> Option<&Arc<PolicyNode>> {
         let relative = match path.strip_prefix('/') {
-            Some(absolute) => absolute
-                .strip_prefix(self.path.as_str())?
-                .strip_prefix('/')?,
+            Some(absolute) => absolute.strip_prefix(self.path.as_str())?.strip_prefix('/')?,
             None => path,
         };
         self.get_relative(relative)
@@ -271,11 +256,7 @@ impl ImplicitPolicy {
             // or an attack, so here it is never satisfied.
             Err(_) => parts.len() + 1,
         };
-        Ok(Self {
-            name: definition.sub_policy,
-            required,
-            parts,
-        })
+        Ok(Self { name: definition.sub_policy, required, parts })
     }
 
     /// Counts the satisfied sub-policies of an implicit meta policy, stopping once the required

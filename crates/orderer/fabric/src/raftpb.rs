@@ -207,18 +207,11 @@ fn check_message(message: &Message) -> Result<(), RaftpbError> {
     if message.from == 0 {
         return reject(format!("{kind:?} without a sender"));
     }
-    let numbers = [
-        message.term,
-        message.log_term,
-        message.index,
-        message.commit,
-        message.reject_hint,
-    ];
+    let numbers =
+        [message.term, message.log_term, message.index, message.commit, message.reject_hint];
     let too_large = |number: &u64| *number > MAX_TERM_OR_INDEX;
     if let Some(number) = numbers.into_iter().find(too_large) {
-        return reject(format!(
-            "{kind:?} with the out-of-range term or index number {number}"
-        ));
+        return reject(format!("{kind:?} with the out-of-range term or index number {number}"));
     }
     if kind == MsgAppend {
         check_entries(message)?;
@@ -245,10 +238,8 @@ fn check_entries(message: &Message) -> Result<(), RaftpbError> {
             return reject("Message", reason);
         }
         if entry.term < term || entry.term > message.term {
-            let reason = format!(
-                "entry {index} has the invalid term {} after term {term}",
-                entry.term
-            );
+            let reason =
+                format!("entry {index} has the invalid term {} after term {term}", entry.term);
             return reject("Message", reason);
         }
         term = entry.term;
@@ -495,11 +486,7 @@ fn read_fields(
 ) -> Result<(), RaftpbError> {
     let mut fields = FieldReader::new(message);
     while let Some(next) = fields.next().map_err(|Malformed| malformed(message_name))? {
-        let value = FieldValue {
-            message_name,
-            message,
-            value: next.value,
-        };
+        let value = FieldValue { message_name, message, value: next.value };
         field(next.number, value)?;
     }
     Ok(())

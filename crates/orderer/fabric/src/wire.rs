@@ -55,10 +55,7 @@ impl<'a> FieldReader<'a> {
     }
 
     /// Returns the next field, or `None` at the end of the message.
-    #[expect(
-        clippy::should_implement_trait,
-        reason = "callers use `?` on the result"
-    )]
+    #[expect(clippy::should_implement_trait, reason = "callers use `?` on the result")]
     pub fn next(&mut self) -> Result<Option<Field>, Malformed> {
         if self.offset == self.message.len() {
             return Ok(None);
@@ -73,11 +70,7 @@ impl<'a> FieldReader<'a> {
                 Value::Other
             }
         };
-        Ok(Some(Field {
-            number,
-            value,
-            span: start..self.offset,
-        }))
+        Ok(Some(Field { number, value, span: start..self.offset }))
     }
 
     fn tag(&mut self) -> Result<(u32, u8), Malformed> {
@@ -189,10 +182,7 @@ mod tests {
             0x2c, // 5: a group that contains a varint and a group
         ];
         let fields = read_all(&message).unwrap();
-        assert_eq!(
-            fields.iter().map(|f| f.number).collect::<Vec<_>>(),
-            [1, 2, 3, 4, 5]
-        );
+        assert_eq!(fields.iter().map(|f| f.number).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
         assert_eq!(fields[0].value, Value::Varint(150));
         assert_eq!(fields[1].value, Value::Bytes(5..7));
         assert_eq!(fields[4].span, 21..27);
@@ -205,12 +195,8 @@ mod tests {
             &[0x00, 0x01],           // field number 0
             &[0x08],                 // missing value
             &[0x12, 0x02, 0x01],     // truncated value
-            &[
-                0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01,
-            ], // length 2^64-1
-            &[
-                0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02,
-            ], // 65 bits
+            &[0x12, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x01], // length 2^64-1
+            &[0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02], // 65 bits
             &[0x0e],                 // wire type 6
             &[0x0c],                 // group end without a start
             &[0x0b, 0x14],           // mismatched group end

@@ -43,10 +43,7 @@ pub struct YamlError {
 
 impl YamlError {
     fn new(problem: impl fmt::Display) -> Self {
-        Self {
-            place: None,
-            problem: problem.to_string(),
-        }
+        Self { place: None, problem: problem.to_string() }
     }
 
     /// Sets the position of the error, unless it already has one.
@@ -62,19 +59,12 @@ impl de::Error for YamlError {
     }
 
     fn unknown_variant(value: &str, expected: &'static [&'static str]) -> Self {
-        let names: Vec<_> = expected
-            .iter()
-            .copied()
-            .filter(|name| !name.is_empty())
-            .collect();
+        let names: Vec<_> = expected.iter().copied().filter(|name| !name.is_empty()).collect();
         Self::new(format!("expected {}, found {value:?}", names.join(" or ")))
     }
 
     fn unknown_field(_: &str, expected: &'static [&'static str]) -> Self {
-        Self::new(format!(
-            "unknown key; expected one of {}",
-            expected.join(", ")
-        ))
+        Self::new(format!("unknown key; expected one of {}", expected.join(", ")))
     }
 
     fn missing_field(key: &'static str) -> Self {
@@ -82,9 +72,7 @@ impl de::Error for YamlError {
     }
 
     fn duplicate_field(key: &'static str) -> Self {
-        Self::new(format!(
-            "the key {key} appears twice in different case; remove one"
-        ))
+        Self::new(format!("the key {key} appears twice in different case; remove one"))
     }
 }
 
@@ -112,10 +100,7 @@ pub fn parse<T: DeserializeOwned>(
     text: &str,
     dialect: Dialect<'_>,
 ) -> Result<(T, Vec<String>), YamlError> {
-    let context = Context {
-        dialect,
-        warnings: RefCell::default(),
-    };
+    let context = Context { dialect, warnings: RefCell::default() };
     let value = decode::decode(tree::read(text, &context)?, &context)?;
     let warnings = context.warnings.into_inner().into_iter();
     let warnings = warnings.map(|(line, text)| format!("line {line}: {text}"));

@@ -114,16 +114,10 @@ pub(crate) struct Forwarded {
     /// The name of the channel to which the forwarded transaction was submitted.
     pub channel: String,
     /// The Raft ID of the consenter that forwarded the transaction.
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "only the protocol tests check it")
-    )]
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the protocol tests check it"))]
     pub from: RaftId,
     /// The configuration sequence at which the sender claims to have validated the transaction.
-    #[cfg_attr(
-        not(test),
-        expect(dead_code, reason = "only the protocol tests check it")
-    )]
+    #[cfg_attr(not(test), expect(dead_code, reason = "only the protocol tests check it"))]
     pub last_validation_seq: u64,
     /// The only Raft term in which the transaction may be ordered, see [`Transaction::term`].
     pub term: Option<Term>,
@@ -277,17 +271,12 @@ impl ChannelMembers {
             let ongoing = self.overlaps.get(&member.id)?;
             return (now < ongoing.until).then(|| ongoing.clone());
         }
-        Some(RotationOverlap {
-            previous: previous_keys.clone(),
-            until: now + ROTATION_OVERLAP,
-        })
+        Some(RotationOverlap { previous: previous_keys.clone(), until: now + ROTATION_OVERLAP })
     }
 
     /// Returns whether `client_key` differs from the configured client key of consenter `id`.
     fn is_previous_client_key(&self, id: RaftId, client_key: &[u8]) -> bool {
-        self.keys
-            .get(&id)
-            .is_some_and(|keys| keys.client != client_key)
+        self.keys.get(&id).is_some_and(|keys| keys.client != client_key)
     }
 
     /// Returns whether consenter `id` presents a server key other than its configured one. Returns
@@ -354,10 +343,7 @@ impl Transport {
     /// Returns the gRPC service that passes other orderers' messages to `dispatch`.
     #[must_use]
     pub(crate) fn service(&self, dispatch: Arc<dyn Dispatch>) -> StepService {
-        StepService {
-            core: self.core.clone(),
-            dispatch,
-        }
+        StepService { core: self.core.clone(), dispatch }
     }
 
     /// Replaces the consenters of a channel with `members`, which includes this orderer. Streams to
@@ -440,8 +426,7 @@ impl Transport {
                 core.drain_removed(removed.clone());
             }
         }
-        core.channels_mut()
-            .insert(channel.to_owned(), Arc::new(updated));
+        core.channels_mut().insert(channel.to_owned(), Arc::new(updated));
     }
 
     /// Removes a channel. Its streams end, and callers get an error that the channel does not
@@ -556,10 +541,9 @@ impl Transport {
             .send_and_wait(request, requires_response, Instant::now() + timeout)
             .await;
         delivered.map_err(|error| match error {
-            SendError::Rejected(Rejection {
-                status: Status::ServiceUnavailable,
-                info,
-            }) => ForwardError::Failed(info),
+            SendError::Rejected(Rejection { status: Status::ServiceUnavailable, info }) => {
+                ForwardError::Failed(info)
+            }
             SendError::Rejected(rejection) => ForwardError::Rejected(rejection),
             SendError::ResponsesUnsupported => ForwardError::Unsupported,
             SendError::Timeout => ForwardError::Failed(format!(
@@ -573,9 +557,7 @@ impl Transport {
 
 impl TransportState {
     fn channels_mut(&self) -> RwLockWriteGuard<'_, HashMap<String, Arc<ChannelMembers>>> {
-        self.channels
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.channels.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn channels(&self) -> RwLockReadGuard<'_, HashMap<String, Arc<ChannelMembers>>> {
@@ -588,9 +570,7 @@ impl TransportState {
 
     /// Returns whether a TLS client's public key belongs to a consenter of any channel.
     fn is_known_client(&self, client_key: &[u8]) -> bool {
-        self.channels()
-            .values()
-            .any(|consenters| consenters.by_client_key.contains_key(client_key))
+        self.channels().values().any(|consenters| consenters.by_client_key.contains_key(client_key))
     }
 
     /// Returns the Raft ID of the consenter with `client_key`, or the error that Fabric returns for
@@ -659,9 +639,8 @@ impl TransportState {
     }
 
     fn lookup(&self, channel: &str, id: RaftId) -> Result<Arc<RemoteConsenter>, LookupError> {
-        let consenters = self
-            .consenters(channel)
-            .ok_or_else(|| LookupError::Channel(channel.to_owned()))?;
+        let consenters =
+            self.consenters(channel).ok_or_else(|| LookupError::Channel(channel.to_owned()))?;
         let remote = consenters.by_id.get(&id).cloned();
         remote.ok_or_else(|| LookupError::Member(id, channel.to_owned()))
     }
@@ -705,10 +684,7 @@ impl TransportState {
         let connection = Arc::new(Connection::new(destination.clone(), dialler));
         let (context, kind) = (self.context.clone(), StreamKind::Heartbeats);
         let heartbeats = SendQueue::new(context, "", RaftId::NONE, kind, connection.clone());
-        let new = Arc::new(Route {
-            connection,
-            heartbeats,
-        });
+        let new = Arc::new(Route { connection, heartbeats });
         routes.insert(destination.clone(), Arc::downgrade(&new));
         new
     }

@@ -160,9 +160,7 @@ pub enum OptionsError {
 impl Default for Options {
     /// Returns the settings that an empty `orderer.yaml` in the working directory would produce.
     fn default() -> Self {
-        parse("", Path::new(""), &BTreeMap::new())
-            .expect("an empty configuration is valid")
-            .options
+        parse("", Path::new(""), &BTreeMap::new()).expect("an empty configuration is valid").options
     }
 }
 
@@ -275,9 +273,7 @@ impl Options {
 }
 
 fn conflict_error(problem: &str) -> OptionsError {
-    OptionsError::Conflict {
-        problem: problem.to_owned(),
-    }
+    OptionsError::Conflict { problem: problem.to_owned() }
 }
 
 /// Finds `orderer.yaml` and parses it with [`parse`]. Searches the directory named by
@@ -292,24 +288,16 @@ pub fn load(environment: &BTreeMap<String, String>) -> Result<LoadedConfig, Opti
         _ => CONFIG_DIRECTORIES.iter().map(PathBuf::from).collect(),
     };
     let names = [CONFIG_FILE, "orderer.yml"];
-    for (dir, name) in directories
-        .iter()
-        .flat_map(|dir| names.map(|name| (dir, name)))
-    {
+    for (dir, name) in directories.iter().flat_map(|dir| names.map(|name| (dir, name))) {
         let path = dir.join(name);
-        let unreadable = |source| OptionsError::Unreadable {
-            path: path.clone(),
-            source,
-        };
+        let unreadable = |source| OptionsError::Unreadable { path: path.clone(), source };
         let file = match File::open(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => return Err(unreadable(error)),
         };
         let mut bytes = Vec::new();
-        file.take(MAX_CONFIG_BYTES + 1)
-            .read_to_end(&mut bytes)
-            .map_err(unreadable)?;
+        file.take(MAX_CONFIG_BYTES + 1).read_to_end(&mut bytes).map_err(unreadable)?;
         if bytes.len() as u64 > MAX_CONFIG_BYTES {
             return Err(OptionsError::Yaml {
                 path,

@@ -69,9 +69,7 @@ impl OrdererView {
     pub async fn failed_checks(&self) -> Vec<(String, String)> {
         let checks = self.operations.health.run().await.into_iter();
         let failed = checks.filter(|(_, outcome)| outcome.is_err());
-        failed
-            .map(|(name, outcome)| (name, describe_check(&outcome)))
-            .collect()
+        failed.map(|(name, outcome)| (name, describe_check(&outcome))).collect()
     }
 
     /// Returns the role and expiry time of each of the orderer's own certificates.
@@ -90,9 +88,7 @@ impl OrdererView {
 
     /// Returns the names of all channels.
     pub fn channel_names(&self) -> Vec<String> {
-        self.registrar()
-            .map(|registrar| registrar.channels())
-            .unwrap_or_default()
+        self.registrar().map(|registrar| registrar.channels()).unwrap_or_default()
     }
 
     /// Returns a channel's recent leaders, or `None` unless this orderer is one of its consenters.

@@ -35,9 +35,8 @@ pub(crate) use timing::{SampleBatch, SampleRegistry};
 pub use timing::{Timing, Timings};
 
 /// The default Prometheus histogram buckets, in seconds, which Fabric uses for most durations.
-pub const DEFAULT_BUCKETS: &[f64] = &[
-    0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0,
-];
+pub const DEFAULT_BUCKETS: &[f64] =
+    &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// The histogram buckets of Fabric's ledger metrics, in seconds.
 pub const LEDGER_BUCKETS: &[f64] = &[0.005, 0.01, 0.015, 0.05, 0.1, 1.0, 10.0];
@@ -304,11 +303,7 @@ pub struct MaintenanceMetrics {
 impl Replication {
     /// Updates a channel's replication gauges, or removes them if `progress` is `None`.
     pub(crate) fn set_progress(&self, channel: &str, progress: Option<&Progress>) {
-        let families = [
-            &self.target_height,
-            &self.blocks_per_second,
-            &self.seconds_left,
-        ];
+        let families = [&self.target_height, &self.blocks_per_second, &self.seconds_left];
         let Some(progress) = progress else {
             for family in families {
                 family.remove([channel]);
@@ -347,8 +342,7 @@ impl MetricsBuilder {
     fn name<const N: usize>(&mut self, name: &'static str, labels: [&'static str; N]) -> String {
         let prometheus = name.replace('.', "_");
         let labels = labels.to_vec();
-        self.names
-            .insert(prometheus.clone(), StatsdName { name, labels });
+        self.names.insert(prometheus.clone(), StatsdName { name, labels });
         prometheus
     }
 
@@ -503,9 +497,7 @@ impl OrdererMetrics {
     /// Exports `version` as the label of the `fabric_version` metric.
     pub fn set_version(&self, version: &str) {
         let help = "The active version of Fabric.";
-        let family = self
-            .registry
-            .gauge_family("fabric_version", help, &["version"]);
+        let family = self.registry.gauge_family("fabric_version", help, &["version"]);
         family.with_label_values(&[version]).set(1);
     }
 
@@ -597,10 +589,8 @@ fn cluster(builder: &mut MetricsBuilder) -> Cluster {
             "cluster.comm.egress_tls_connection_count",
             "Count of TLS connections to other nodes.",
         ),
-        ingress_stream_count: builder.gauge(
-            "cluster.comm.ingress_stream_count",
-            "Count of streams from other nodes.",
-        ),
+        ingress_stream_count: builder
+            .gauge("cluster.comm.ingress_stream_count", "Count of streams from other nodes."),
         msg_dropped_count: builder.counters(
             "cluster.comm.msg_dropped_count",
             "Count of messages dropped.",
@@ -760,10 +750,8 @@ fn etcd(registry: &Metrics) -> Etcd {
             "The latency distributions of fsync called by the WAL.",
             ETCD_BUCKETS,
         ),
-        wal_write_bytes: registry.gauge(
-            "etcd_disk_wal_write_bytes_total",
-            "Total number of bytes written to the WAL.",
-        ),
+        wal_write_bytes: registry
+            .gauge("etcd_disk_wal_write_bytes_total", "Total number of bytes written to the WAL."),
         wal_write: registry.histogram(
             "etcd_disk_wal_write_duration_seconds",
             "The latency distributions of writes to the WAL.",

@@ -143,9 +143,7 @@ impl RegistrarContext {
 
     fn is_member(&self, config: &ChannelConfig) -> bool {
         let consenters = &config.raft_metadata().consenters;
-        consenters
-            .iter()
-            .any(|consenter| self.is_own_certificate(&consenter.server_tls_cert))
+        consenters.iter().any(|consenter| self.is_own_certificate(&consenter.server_tls_cert))
     }
 
     /// Returns the WAL state of a Raft group, either as recovered at startup or as left by an
@@ -270,11 +268,7 @@ impl Registrar {
         tasks: &Tasks,
     ) -> Result<Self, RegistrarError> {
         let (requests, incoming) = mpsc::channel(MAX_REQUESTS);
-        let registrar = Self {
-            context: Arc::new(context),
-            table: Arc::default(),
-            requests,
-        };
+        let registrar = Self { context: Arc::new(context), table: Arc::default(), requests };
         let mut task = RegistrarTask::new(registrar.clone(), tasks);
         task.open().await?;
         if task.system.is_some() {

@@ -237,18 +237,10 @@ impl Orderer {
     /// Returns an error if the configuration is invalid, a port cannot be bound, or the data on
     /// disk cannot be opened. At that point only the operations endpoint may have served requests.
     pub async fn start(context: OrdererContext) -> Result<Self, OrdererError> {
-        let OrdererContext {
-            options,
-            metrics,
-            clock,
-            tasks,
-            ..
-        } = &context;
+        let OrdererContext { options, metrics, clock, tasks, .. } = &context;
         let general = options.general.clone();
-        let local = blocking("loading the identity", move || {
-            LocalIdentity::load(&general)
-        })
-        .await??;
+        let local =
+            blocking("loading the identity", move || LocalIdentity::load(&general)).await??;
         check_expiry(&local, options, clock)?;
         let tls = TlsConfigs::load(options, clock)?;
         let mut certificates = vec![("enrollment", local.expires_at)];
@@ -314,18 +306,10 @@ impl Orderer {
         if options.metrics.provider == MetricsProvider::Statsd {
             statsd::start(tasks, &options.metrics.statsd, metrics.clone());
         }
-        state.store(Arc::new(OverviewState {
-            registrar: Some(registrar.clone()),
-            certificates,
-        }));
+        state.store(Arc::new(OverviewState { registrar: Some(registrar.clone()), certificates }));
         readiness.set_reporter(move || readiness_report(&channels));
         info!(target: LOG_TARGET, "Beginning to serve requests");
-        Ok(Self {
-            registrar,
-            ledgers,
-            addresses,
-            clock: context.clock,
-        })
+        Ok(Self { registrar, ledgers, addresses, clock: context.clock })
     }
 
     /// Returns the addresses on which the orderer listens.
@@ -419,14 +403,7 @@ impl OrdererContext {
         signer: Arc<dyn Signer>,
         tls: &TlsConfigs,
     ) -> RegistrarContext {
-        let Self {
-            options,
-            metrics,
-            clock,
-            entropy,
-            tasks,
-            ..
-        } = self;
+        let Self { options, metrics, clock, entropy, tasks, .. } = self;
         let general = &options.general;
         let transport = Transport::new(
             TransportOptions::from_config(general),
@@ -436,17 +413,11 @@ impl OrdererContext {
             metrics,
             tasks,
         );
-        let rules = ValidationRules {
-            no_expiration_checks: general.authentication.no_expiration_checks,
-        };
+        let rules =
+            ValidationRules { no_expiration_checks: general.authentication.no_expiration_checks };
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        let checker = MessageValidator::new(
-            threads,
-            rules,
-            signer.clone(),
-            entropy.clone(),
-            clock.clone(),
-        );
+        let checker =
+            MessageValidator::new(threads, rules, signer.clone(), entropy.clone(), clock.clone());
         RegistrarContext {
             ledgers: storage.ledgers,
             log: storage.log,
@@ -547,11 +518,8 @@ impl Ports {
         } else {
             None
         };
-        let ports = Self {
-            general: general_listener,
-            cluster: cluster_listener,
-            admin: admin_endpoint,
-        };
+        let ports =
+            Self { general: general_listener, cluster: cluster_listener, admin: admin_endpoint };
         Ok((ports, operations_endpoint))
     }
 

@@ -82,12 +82,7 @@ pub fn parse_name(text: &[u8]) -> Option<(&str, String)> {
     }
     values.truncate(length);
     // SAFETY: The host accepts and writes only UTF-8.
-    Some(unsafe {
-        (
-            str::from_utf8_unchecked(text),
-            String::from_utf8_unchecked(values),
-        )
-    })
+    Some(unsafe { (str::from_utf8_unchecked(text), String::from_utf8_unchecked(values)) })
 }
 
 /// Returns whether `key` is a valid public key of the signature scheme with the code `scheme`.

@@ -73,9 +73,7 @@ unsafe impl GlobalAlloc for Allocator {
         match size_class(layout) {
             // SAFETY: The block is unused, and has the size and alignment for an address.
             Some(class) => unsafe {
-                block
-                    .cast::<*mut u8>()
-                    .write(self.free[class].replace(block))
+                block.cast::<*mut u8>().write(self.free[class].replace(block))
             },
             // SAFETY: The block came from `alloc_large`, with this layout.
             None => unsafe { dealloc_large(block, layout) },

@@ -78,10 +78,8 @@ impl Hsm {
     /// Returns an error if the library cannot be loaded, the token is missing, the PIN is rejected
     /// or the HSM is unavailable.
     pub fn open(options: &Options) -> Result<Self, HsmError> {
-        let hsm = Self {
-            token: options.token.clone(),
-            workers: Arc::new(WorkerPool::start(options)?),
-        };
+        let hsm =
+            Self { token: options.token.clone(), workers: Arc::new(WorkerPool::start(options)?) };
         hsm.workers.run(true, |_| Ok(()))?;
         Ok(hsm)
     }
@@ -108,8 +106,7 @@ impl Hsm {
     /// unsupported.
     pub fn public_key(&self, label: &str) -> Result<Option<PublicKey>, HsmError> {
         let label = label.to_owned();
-        self.workers
-            .run(true, move |session| session.public_key(&label))
+        self.workers.run(true, move |session| session.public_key(&label))
     }
 
     /// Generates a key pair whose private key cannot be extracted, and returns the public key.
@@ -122,9 +119,7 @@ impl Hsm {
         let owned_label = label.to_owned();
         // This check also repairs a broken session. The generation itself must not be retried,
         // because that could create two keys.
-        let exists = self
-            .workers
-            .run(true, move |session| session.has_label(&owned_label))?;
+        let exists = self.workers.run(true, move |session| session.has_label(&owned_label))?;
         if exists {
             return Err(HsmError::LabelTaken {
                 token: self.token.clone(),
@@ -132,8 +127,7 @@ impl Hsm {
             });
         }
         let label = label.to_owned();
-        self.workers
-            .run(false, move |session| session.generate(&label, scheme))
+        self.workers.run(false, move |session| session.generate(&label, scheme))
     }
 
     /// Returns a signing key backed by the key pair with this label, after checking that its public
@@ -175,18 +169,14 @@ impl Hsm {
     ) -> Result<Option<SigningKey>, HsmError> {
         let name = KeyName::Id(id.to_vec());
         let key = self.remote_key(name.clone(), public);
-        let found = self.workers.run(true, move |session| {
-            session.find_unique(ObjectClass::PRIVATE_KEY, &name)
-        })?;
+        let found = self
+            .workers
+            .run(true, move |session| session.find_unique(ObjectClass::PRIVATE_KEY, &name))?;
         Ok(found.map(|_| key))
     }
 
     fn remote_key(&self, name: KeyName, public: &PublicKey) -> SigningKey {
-        let signer = HsmSigner {
-            hsm: self.clone(),
-            name,
-            scheme: public.scheme(),
-        };
+        let signer = HsmSigner { hsm: self.clone(), name, scheme: public.scheme() };
         SigningKey::remote(public.clone(), Arc::new(signer))
     }
 }
@@ -203,9 +193,7 @@ impl RemoteSigner for HsmSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
         let (name, scheme, message) = (self.name.clone(), self.scheme, message.to_vec());
         let sign = move || {
-            self.hsm
-                .workers
-                .run(true, move |session| session.sign(&name, scheme, &message))
+            self.hsm.workers.run(true, move |session| session.sign(&name, scheme, &message))
         };
         run_blocking(sign).map_err(RemoteError::from)
     }
@@ -226,9 +214,5 @@ fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     use tokio::runtime::{Handle, RuntimeFlavor};
     let is_multi_thread_runtime = Handle::try_current()
         .is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if is_multi_thread_runtime {
-        tokio::task::block_in_place(work)
-    } else {
-        work()
-    }
+    if is_multi_thread_runtime { tokio::task::block_in_place(work) } else { work() }
 }

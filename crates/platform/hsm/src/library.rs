@@ -83,11 +83,8 @@ impl Pkcs11Library {
         idempotent: bool,
         work: &dyn Fn(&mut TokenSession) -> Result<T, HsmError>,
     ) -> Result<T, HsmError> {
-        let strategies = [
-            SessionStrategy::ReuseIdle,
-            SessionStrategy::OpenNew,
-            SessionStrategy::RestartLibrary,
-        ];
+        let strategies =
+            [SessionStrategy::ReuseIdle, SessionStrategy::OpenNew, SessionStrategy::RestartLibrary];
         let mut last_error = HsmError::Unavailable {
             reason: "no session could be opened before the timeout".to_owned(),
         };
@@ -96,9 +93,8 @@ impl Pkcs11Library {
                 break;
             }
             let mut work_started = false;
-            let outcome = self
-                .acquire(config, pin_rejected, strategy, deadline)
-                .and_then(|mut session| {
+            let outcome =
+                self.acquire(config, pin_rejected, strategy, deadline).and_then(|mut session| {
                     work_started = true;
                     let result = work(&mut session);
                     let healthy = !matches!(&result, Err(error) if error.is_connection_error());
@@ -223,10 +219,7 @@ fn open_session(
     pin_rejected: &AtomicBool,
     generation: u64,
 ) -> Result<TokenSession, HsmError> {
-    let pin_error = |reason: String| HsmError::PinRejected {
-        token: config.token.clone(),
-        reason,
-    };
+    let pin_error = |reason: String| HsmError::PinRejected { token: config.token.clone(), reason };
     if pin_rejected.load(Ordering::Acquire) {
         return Err(pin_error("in an earlier attempt".to_owned()));
     }
@@ -239,10 +232,8 @@ fn open_session(
         }
         available.push(label);
     }
-    let slot = found.ok_or_else(|| HsmError::TokenMissing {
-        token: config.token.clone(),
-        available,
-    })?;
+    let slot =
+        found.ok_or_else(|| HsmError::TokenMissing { token: config.token.clone(), available })?;
     let session = context.open_rw_session(slot)?;
     let pin = AuthPin::new(config.pin.expose().to_owned().into());
     match session.login(UserType::User, Some(&pin)) {

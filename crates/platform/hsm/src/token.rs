@@ -56,12 +56,7 @@ pub(crate) struct TokenSession {
 
 impl TokenSession {
     pub(crate) const fn new(session: Session, token: String, generation: u64) -> Self {
-        Self {
-            session,
-            token,
-            generation,
-            handles: BTreeMap::new(),
-        }
+        Self { session, token, generation, handles: BTreeMap::new() }
     }
 
     /// Signs `message` with the private key that has this name, and returns the 64-byte signature.
@@ -122,10 +117,9 @@ impl TokenSession {
         match *self.find(class, name)? {
             [] => Ok(None),
             [handle] => Ok(Some(handle)),
-            _ => Err(HsmError::AmbiguousLabel {
-                token: self.token.clone(),
-                label: name.to_string(),
-            }),
+            _ => {
+                Err(HsmError::AmbiguousLabel { token: self.token.clone(), label: name.to_string() })
+            }
         }
     }
 
@@ -162,9 +156,7 @@ impl TokenSession {
         let mut keys = Vec::new();
         let handles = self.session.find_objects(&template)?;
         for handle in handles.into_iter().take(MAX_LISTED_KEYS) {
-            let attributes = self
-                .session
-                .get_attributes(handle, &[AttributeType::Label])?;
+            let attributes = self.session.get_attributes(handle, &[AttributeType::Label])?;
             let Some(Attribute::Label(label)) = attributes.into_iter().next() else {
                 continue;
             };
@@ -196,11 +188,7 @@ impl TokenSession {
         // point also starts with 0x04.
         let unwrap_point = |length: usize| {
             let has_header = point.len() == length + 2 && point[0] == OCTET_STRING;
-            if has_header && usize::from(point[1]) == length {
-                &point[2..]
-            } else {
-                &point[..]
-            }
+            if has_header && usize::from(point[1]) == length { &point[2..] } else { &point[..] }
         };
         let public = if parameters == P256_PARAMETERS {
             PublicKey::from_uncompressed_point(unwrap_point(65)).ok()
@@ -243,13 +231,10 @@ impl TokenSession {
             Attribute::Label(label.as_bytes().to_vec()),
             Attribute::Id(identifier),
         ];
-        let (public, _) = self
-            .session
-            .generate_key_pair(&mechanism, &public, &private)?;
-        self.read_public_key(public)?
-            .ok_or_else(|| HsmError::UnsupportedKeyType {
-                token: self.token.clone(),
-                label: label.to_owned(),
-            })
+        let (public, _) = self.session.generate_key_pair(&mechanism, &public, &private)?;
+        self.read_public_key(public)?.ok_or_else(|| HsmError::UnsupportedKeyType {
+            token: self.token.clone(),
+            label: label.to_owned(),
+        })
     }
 }

@@ -48,9 +48,7 @@ pub(crate) struct WorkerPool {
 
 impl fmt::Debug for WorkerPool {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkerPool")
-            .field("timeout", &self.timeout)
-            .finish_non_exhaustive()
+        f.debug_struct("WorkerPool").field("timeout", &self.timeout).finish_non_exhaustive()
     }
 }
 
@@ -64,11 +62,7 @@ impl WorkerPool {
         });
         let (jobs, job_receiver) = sync_channel::<Job>(MAX_QUEUED_REQUESTS);
         let job_receiver = Arc::new(Mutex::new(job_receiver));
-        let mut pool = Self {
-            jobs: Some(jobs),
-            threads: Vec::new(),
-            timeout: options.timeout,
-        };
+        let mut pool = Self { jobs: Some(jobs), threads: Vec::new(), timeout: options.timeout };
         for number in 0..options.sessions.max(1) {
             let (context, job_receiver) = (Arc::clone(&context), Arc::clone(&job_receiver));
             let thread = thread::Builder::new()
@@ -105,21 +99,16 @@ impl WorkerPool {
             // The caller may already have timed out.
             let _ = result_sender.send(result);
         });
-        let stopped_error = || HsmError::Unavailable {
-            reason: "the HSM worker threads have stopped".to_owned(),
-        };
+        let stopped_error =
+            || HsmError::Unavailable { reason: "the HSM worker threads have stopped".to_owned() };
         let jobs = self.jobs.as_ref().ok_or_else(stopped_error)?;
         jobs.try_send(job).map_err(|error| match error {
-            TrySendError::Full(_) => HsmError::Busy {
-                limit: MAX_QUEUED_REQUESTS,
-            },
+            TrySendError::Full(_) => HsmError::Busy { limit: MAX_QUEUED_REQUESTS },
             TrySendError::Disconnected(_) => stopped_error(),
         })?;
         let remaining = deadline.saturating_duration_since(Instant::now());
         let result = result_receiver.recv_timeout(remaining);
-        result.map_err(|_| HsmError::TimedOut {
-            after: self.timeout,
-        })?
+        result.map_err(|_| HsmError::TimedOut { after: self.timeout })?
     }
 }
 

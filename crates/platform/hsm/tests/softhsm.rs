@@ -110,10 +110,7 @@ fn concurrent_signing_survives_token_outages() {
         let wait_for_more = |counter: &AtomicUsize, more: usize| {
             let target = counter.load(Ordering::SeqCst) + more;
             while counter.load(Ordering::SeqCst) < target {
-                assert!(
-                    Instant::now() < deadline,
-                    "{signed:?} signed, {failed:?} failed"
-                );
+                assert!(Instant::now() < deadline, "{signed:?} signed, {failed:?} failed");
                 std::thread::sleep(Duration::from_millis(1));
             }
         };

@@ -40,10 +40,8 @@ impl CertificateAuthority {
     #[must_use]
     pub fn development() -> Self {
         // 2024-01-01 to 2124-01-01, longer than any development network will exist.
-        let validity = Validity {
-            not_before: UnixTime(1_704_067_200),
-            not_after: UnixTime(4_859_740_800),
-        };
+        let validity =
+            Validity { not_before: UnixTime(1_704_067_200), not_after: UnixTime(4_859_740_800) };
         let key = |purpose: &str| {
             let seed = SecureHash::sha256_parts(&[DEVELOPMENT_SEED, purpose.as_bytes()]);
             KeyPair::ed25519_from_seed(seed.as_bytes())
@@ -83,10 +81,7 @@ impl CertificateAuthority {
     ) -> Result<Self, IssueError> {
         let with_common_name = |common_name| {
             name.with_common_name(common_name)
-                .map_err(|source| IssueError::Name {
-                    name: name.clone(),
-                    source,
-                })
+                .map_err(|source| IssueError::Name { name: name.clone(), source })
         };
         let root = Identity::self_signed(&with_common_name("Root CA")?, root_key.into(), validity)?;
         let signer = |common_name, role, key: KeyPair| {

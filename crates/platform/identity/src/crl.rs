@@ -231,9 +231,7 @@ impl Crl {
     #[must_use]
     pub fn revocations(&self) -> Vec<Revocation> {
         let entries = self.0.revoked.clone().into_iter();
-        entries
-            .map(|(serial, time)| Revocation { serial, time })
-            .collect()
+        entries.map(|(serial, time)| Revocation { serial, time }).collect()
     }
 
     pub(crate) fn serials(&self) -> impl Iterator<Item = &SerialNumber> {

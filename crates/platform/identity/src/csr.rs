@@ -88,16 +88,11 @@ impl Csr {
         };
         let mut attributes = vec![attribute(ROLE_OID_NUMBERS, der::INTEGER, &[role.number()])];
         if let Some(email) = email {
-            attributes.push(attribute(
-                EMAIL_OID_NUMBERS,
-                der::IA5_STRING,
-                email.as_bytes(),
-            ));
+            attributes.push(attribute(EMAIL_OID_NUMBERS, der::IA5_STRING, email.as_bytes()));
         }
         let params = profile(name, Some(role), path_length(Some(role)));
-        let request = sign_with(name, key, |key| {
-            params.serialize_request_with_attributes(key, attributes)
-        })?;
+        let request =
+            sign_with(name, key, |key| params.serialize_request_with_attributes(key, attributes))?;
         Self::parse(request.der()).map_err(|error| build_error(name, &error))
     }
 
@@ -127,13 +122,7 @@ impl Csr {
             return Err(CsrError::Email);
         }
         let email = (!email.is_empty()).then(|| String::from_utf8_lossy(email).into_owned());
-        Ok(Self {
-            der,
-            name,
-            email,
-            role,
-            public_key,
-        })
+        Ok(Self { der, name, email, role, public_key })
     }
 
     /// Returns the requested legal name.
@@ -208,11 +197,6 @@ impl<'a> Fields<'a> {
             }
         }
         roles.dedup();
-        (version == [0] && info.is_empty()).then_some(Self {
-            subject,
-            spki,
-            email,
-            roles,
-        })
+        (version == [0] && info.is_empty()).then_some(Self { subject, spki, email, roles })
     }
 }

@@ -137,14 +137,8 @@ mod tests {
             empty.to_string(),
             "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855"
         );
-        assert_eq!(
-            empty.to_string().to_lowercase().parse::<SecureHash>(),
-            Ok(empty)
-        );
-        assert_eq!(
-            SecureHash::sha256_parts(&[b"ab", b"c"]),
-            SecureHash::sha256(b"abc")
-        );
+        assert_eq!(empty.to_string().to_lowercase().parse::<SecureHash>(), Ok(empty));
+        assert_eq!(SecureHash::sha256_parts(&[b"ab", b"c"]), SecureHash::sha256(b"abc"));
         assert_eq!(
             SecureHash::double_hash(b"hello").to_string(),
             "9595C9DF90075148EB06860365DF33584B75BFF782A510C6CD4883A419833D50"
@@ -168,10 +162,7 @@ mod tests {
     #[test]
     fn invalid_hash_is_rejected() {
         for text in ["", "E3", &"g".repeat(64), &"a".repeat(63), &"é".repeat(32)] {
-            assert_eq!(
-                text.parse::<SecureHash>(),
-                Err(HashFormatError { length: text.len() })
-            );
+            assert_eq!(text.parse::<SecureHash>(), Err(HashFormatError { length: text.len() }));
         }
         assert!(serde_json::from_str::<SecureHash>("\"00\"").is_err());
         assert!(borsh::from_slice::<SecureHash>(&[0; 31]).is_err());

@@ -166,10 +166,8 @@ impl Identity {
         let leaf = issue(subject, self.name(), self.key(), Some(self.path().leaf()))?;
         let mut certificates = vec![leaf];
         certificates.extend_from_slice(self.path().certificates());
-        CertificatePath::new(certificates).map_err(|source| IssueError::ReadBack {
-            subject: subject.name.clone(),
-            source,
-        })
+        CertificatePath::new(certificates)
+            .map_err(|source| IssueError::ReadBack { subject: subject.name.clone(), source })
     }
 
     /// Certifies `key` for `role` under this identity's own name, and returns the resulting
@@ -198,9 +196,7 @@ impl Identity {
             });
         }
         Ok(Validity {
-            not_before: now
-                .plus_days(-BACKDATING_DAYS)
-                .max(issuer_validity.not_before),
+            not_before: now.plus_days(-BACKDATING_DAYS).max(issuer_validity.not_before),
             not_after: now.plus_days(days).min(issuer_validity.not_after),
         })
     }
@@ -271,10 +267,8 @@ pub(crate) fn profile(
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     }
     if role == Some(CertRole::Tls) {
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     }
     if let Some(role) = role {
         params.custom_extensions = vec![CustomExtension::from_oid_content(
@@ -312,10 +306,8 @@ pub(crate) fn issue(
         };
         params.signed_by(&RcgenKey::new(subject.key, None), &issuer)
     })?;
-    Certificate::from_der(certificate.der()).map_err(|source| IssueError::ReadBack {
-        subject: subject.name.clone(),
-        source,
-    })
+    Certificate::from_der(certificate.der())
+        .map_err(|source| IssueError::ReadBack { subject: subject.name.clone(), source })
 }
 
 /// Runs an `rcgen` operation that signs with the key of `signer`, and converts its error.
@@ -326,19 +318,13 @@ pub(crate) fn sign_with<T>(
 ) -> Result<T, IssueError> {
     let key = RcgenKey::new(key.public(), Some(key));
     operation(&key).map_err(|error| match key.failure.into_inner() {
-        Some(source) => IssueError::Signing {
-            issuer: signer.clone(),
-            source,
-        },
+        Some(source) => IssueError::Signing { issuer: signer.clone(), source },
         None => build_error(signer, &error),
     })
 }
 
 pub(crate) fn build_error(subject: &X500Name, reason: &dyn std::error::Error) -> IssueError {
-    IssueError::Build {
-        subject: subject.clone(),
-        reason: reason.to_string(),
-    }
+    IssueError::Build { subject: subject.clone(), reason: reason.to_string() }
 }
 
 pub(crate) fn date_time(time: UnixTime) -> Result<OffsetDateTime, rcgen::Error> {

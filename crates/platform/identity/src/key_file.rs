@@ -151,9 +151,7 @@ struct Content {
 impl Content {
     fn add_file(&mut self, file: &Path, password: &str) -> Result<(), KeyFileError> {
         let mut bytes = Zeroizing::new(Vec::new());
-        File::open(file)?
-            .take(MAX_KEY_STORE_BYTES + 1)
-            .read_to_end(&mut bytes)?;
+        File::open(file)?.take(MAX_KEY_STORE_BYTES + 1).read_to_end(&mut bytes)?;
         if bytes.len() as u64 > MAX_KEY_STORE_BYTES {
             Err(KeyFileError::TooLarge)
         } else if pem::first(&bytes).is_some() {
@@ -173,17 +171,15 @@ impl Content {
                 self.certificates.push((None, block.bytes));
             } else if block.label.ends_with("PRIVATE KEY") {
                 let key = to_pkcs8(&block.label, &Zeroizing::new(block.bytes));
-                self.keys
-                    .push((None, key.ok_or(KeyFileError::UnsupportedKey)?));
+                self.keys.push((None, key.ok_or(KeyFileError::UnsupportedKey)?));
             }
         }
         Ok(())
     }
 
     fn add_pkcs12(&mut self, bytes: &[u8], password: &str) -> Result<(), KeyFileError> {
-        let limits = Pkcs12Limits::default()
-            .max_kdf_cost(MAX_PKCS12_ITERATIONS)
-            .allow_scrypt(false);
+        let limits =
+            Pkcs12Limits::default().max_kdf_cost(MAX_PKCS12_ITERATIONS).allow_scrypt(false);
         let archive = Pkcs12Archive::from_pkcs12_with_limits(bytes, password, &limits)?;
         for bag in archive.keys {
             let key = Zeroizing::new(bag.key.as_der().to_vec());
@@ -247,10 +243,7 @@ pub fn assemble(
     certificates: Vec<Vec<u8>>,
 ) -> Result<Entry, KeyFileError> {
     let public = private_key.as_ref().map(|key| public_key_of(key));
-    Ok(Entry {
-        certificates: order(public.transpose()?.as_deref(), &certificates)?,
-        private_key,
-    })
+    Ok(Entry { certificates: order(public.transpose()?.as_deref(), &certificates)?, private_key })
 }
 
 /// Returns `existing` with other certificates for the same key, which may be in an HSM. Only a
@@ -324,9 +317,7 @@ fn chain_of(
             .copied()
             .filter(|c| c.subject().to_string() == current.issuer().to_string());
         let fallback = named.clone().find(|c| c.subject() != current.subject());
-        next = named
-            .find(|c| current.verify_signature(Some(c.public_key())).is_ok())
-            .or(fallback);
+        next = named.find(|c| current.verify_signature(Some(c.public_key())).is_ok()).or(fallback);
     }
     Ok(chain)
 }
@@ -334,10 +325,7 @@ fn chain_of(
 /// Encodes the certificates of an entry, followed by its unencrypted private key.
 #[must_use]
 pub fn to_pem(entry: &Entry) -> Zeroizing<String> {
-    let blocks = entry
-        .certificates
-        .iter()
-        .map(|der| pem::encode("CERTIFICATE", der));
+    let blocks = entry.certificates.iter().map(|der| pem::encode("CERTIFICATE", der));
     let mut text = Zeroizing::new(String::from_iter(blocks));
     if let Some(key) = &entry.private_key {
         text.push_str(&Zeroizing::new(pem::encode("PRIVATE KEY", key)));
@@ -351,10 +339,8 @@ pub fn to_pem(entry: &Entry) -> Zeroizing<String> {
 /// # Errors
 /// Returns an error if the entry is malformed, or PKCS#12 cannot represent the alias or password.
 pub fn to_pkcs12(entry: &Entry, alias: &str, password: &str) -> Result<Vec<u8>, KeyFileError> {
-    let certificates = entry
-        .certificates
-        .iter()
-        .map(|der| p12_keystore::Certificate::from_der(der));
+    let certificates =
+        entry.certificates.iter().map(|der| p12_keystore::Certificate::from_der(der));
     let certificates = certificates.collect::<Result<Vec<_>, _>>()?;
     let mut store = p12_keystore::KeyStore::new();
     if let Some(key) = &entry.private_key {

@@ -261,10 +261,7 @@ impl KeyStore {
     }
 
     fn insert(&mut self, alias: &str, certificates: Vec<Vec<u8>>, key: Option<Zeroizing<Vec<u8>>>) {
-        let entry = Entry {
-            certificates,
-            private_key: key,
-        };
+        let entry = Entry { certificates, private_key: key };
         self.insert_entry(alias, entry);
     }
 
@@ -353,9 +350,8 @@ impl KeyStore {
             lanes: KDF_LANES,
             salt: BASE64.encode(salt),
         };
-        let key = kdf
-            .derive(password, &salt)
-            .expect("the built-in key derivation parameters are valid");
+        let key =
+            kdf.derive(password, &salt).expect("the built-in key derivation parameters are valid");
         let entries = self.entries.iter().map(|(alias, entry)| {
             let seal_key = |private: &Zeroizing<Vec<u8>>| {
                 seal_bytes(&key, &private_key_purpose(alias), private)
@@ -473,9 +469,7 @@ impl SealedFile {
     }
 
     fn open(self, path: &Path, password: &str) -> Result<KeyStore, KeyStoreError> {
-        let salt = BASE64
-            .decode(&self.kdf.salt)
-            .map_err(|_| corrupt(path, "invalid salt"))?;
+        let salt = BASE64.decode(&self.kdf.salt).map_err(|_| corrupt(path, "invalid salt"))?;
         let key = self
             .kdf
             .derive(password, &salt)
@@ -544,20 +538,13 @@ fn open_bytes(key: &RandomizedNonceKey, purpose: &str, sealed: &str) -> Option<Z
     let (nonce, sealed) = bytes.split_at_checked(NONCE_LEN)?;
     let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
     let mut sealed = Zeroizing::new(sealed.to_vec());
-    let length = key
-        .open_in_place(nonce, Aad::from(purpose.as_bytes()), &mut sealed)
-        .ok()?
-        .len();
+    let length = key.open_in_place(nonce, Aad::from(purpose.as_bytes()), &mut sealed).ok()?.len();
     sealed.truncate(length);
     Some(sealed)
 }
 
 fn write_error(path: &Path, source: io::Error) -> KeyStoreError {
-    KeyStoreError::Io {
-        path: path.to_owned(),
-        action: "written",
-        source,
-    }
+    KeyStoreError::Io { path: path.to_owned(), action: "written", source }
 }
 
 fn corrupt(path: &Path, detail: impl Into<String>) -> KeyStoreError {
@@ -605,21 +592,13 @@ impl KeyStoreReader {
         let (path, alias) = (self.path.clone(), alias.to_owned());
         let key = match (self.store.private_key(&alias), hsm_lookup) {
             (Some(pkcs8), None) => {
-                KeyPair::from_pkcs8(pkcs8)
-                    .map(SigningKey::from)
-                    .map_err(|source| KeyStoreError::Key {
-                        path: path.clone(),
-                        alias: alias.clone(),
-                        source,
-                    })?
-            }
-            (None, Some(find)) => {
-                find(certificates.public_key()).map_err(|source| KeyStoreError::Hsm {
-                    path: path.clone(),
-                    alias: alias.clone(),
-                    source,
+                KeyPair::from_pkcs8(pkcs8).map(SigningKey::from).map_err(|source| {
+                    KeyStoreError::Key { path: path.clone(), alias: alias.clone(), source }
                 })?
             }
+            (None, Some(find)) => find(certificates.public_key()).map_err(|source| {
+                KeyStoreError::Hsm { path: path.clone(), alias: alias.clone(), source }
+            })?,
             (Some(_), Some(_)) => return Err(KeyStoreError::KeyInFile { path, alias }),
             (None, None) => return Err(KeyStoreError::KeyNotInFile { path, alias }),
         };
@@ -665,11 +644,7 @@ pub fn read_trust_store(path: &Path, password: &str) -> Result<TrustStore, KeySt
             match Certificate::from_der(der) {
                 Ok(root) => roots.push(root),
                 Err(source) => {
-                    return Err(KeyStoreError::Certificate {
-                        path,
-                        alias,
-                        source,
-                    });
+                    return Err(KeyStoreError::Certificate { path, alias, source });
                 }
             }
         }
@@ -692,9 +667,7 @@ pub fn write_trust_store(
     trust: &TrustStore,
 ) -> Result<(), KeyStoreError> {
     let mut store = KeyStore::read_or_new(path, password)?;
-    store
-        .entries
-        .retain(|alias, _| !alias.starts_with(ROOT_ALIAS));
+    store.entries.retain(|alias, _| !alias.starts_with(ROOT_ALIAS));
     for (number, root) in (1..).zip(trust.roots()) {
         let alias = match number {
             1 => ROOT_ALIAS.to_owned(),
@@ -708,11 +681,7 @@ pub fn write_trust_store(
 fn read_limited(path: &Path) -> Result<Vec<u8>, KeyStoreError> {
     let read_error = |source: io::Error| match source.kind() {
         io::ErrorKind::NotFound => KeyStoreError::Missing { path: path.into() },
-        _ => KeyStoreError::Io {
-            path: path.to_owned(),
-            action: "read",
-            source,
-        },
+        _ => KeyStoreError::Io { path: path.to_owned(), action: "read", source },
     };
     let mut bytes = Vec::new();
     File::open(path)
@@ -734,7 +703,5 @@ pub(crate) fn create_private_dir(directory: &Path) -> Result<(), KeyStoreError> 
     builder.recursive(true);
     #[cfg(unix)]
     std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
-    builder
-        .create(directory)
-        .map_err(|source| write_error(directory, source))
+    builder.create(directory).map_err(|source| write_error(directory, source))
 }

@@ -170,10 +170,7 @@ impl PublicKey {
     /// # Errors
     /// Returns [`KeyError::InvalidPublicKey`] if the bytes are not a valid key of `scheme`.
     pub fn from_bytes(scheme: SignatureScheme, bytes: &[u8]) -> Result<Self, KeyError> {
-        let invalid = || KeyError::InvalidPublicKey {
-            scheme,
-            length: bytes.len(),
-        };
+        let invalid = || KeyError::InvalidPublicKey { scheme, length: bytes.len() };
         if bytes.len() != scheme.key_bytes() {
             return Err(invalid());
         }
@@ -217,14 +214,10 @@ impl PublicKey {
     /// form.
     pub fn verify(&self, message: &[u8], signature: &Signature) -> Result<(), SignatureError> {
         if self.scheme() == SignatureScheme::EcdsaP256 && signature.0[32..] > P256_HALF_ORDER[..] {
-            return Err(SignatureError::HighS {
-                key: self.to_string_short(),
-            });
+            return Err(SignatureError::HighS { key: self.to_string_short() });
         }
         if !self.0.verify(message, signature) {
-            return Err(SignatureError::Mismatch {
-                key: self.to_string_short(),
-            });
+            return Err(SignatureError::Mismatch { key: self.to_string_short() });
         }
         Ok(())
     }
@@ -336,10 +329,7 @@ impl Signature {
     /// Returns [`SignatureError::WrongLength`] if the input is not 64 bytes long.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, SignatureError> {
         let length = bytes.len();
-        bytes
-            .try_into()
-            .map(Self)
-            .map_err(|_| SignatureError::WrongLength { length })
+        bytes.try_into().map(Self).map_err(|_| SignatureError::WrongLength { length })
     }
 
     /// Returns the 64 bytes of the signature.

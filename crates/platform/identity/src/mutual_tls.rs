@@ -96,9 +96,7 @@ impl Credentials {
             return Err(MutualTlsError::KeyMismatch);
         }
         let certified = CertifiedKey::new(chain, key);
-        Ok(Self {
-            certified: Arc::new(certified),
-        })
+        Ok(Self { certified: Arc::new(certified) })
     }
 
     /// Returns the DER encoding of the leaf certificate.

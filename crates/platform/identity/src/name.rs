@@ -254,15 +254,13 @@ impl X500Name {
     /// Returns the organisation (`O`).
     #[must_use]
     pub fn organisation(&self) -> &str {
-        self.get(Attribute::Organisation)
-            .expect("every name has an organisation")
+        self.get(Attribute::Organisation).expect("every name has an organisation")
     }
 
     /// Returns the locality (`L`).
     #[must_use]
     pub fn locality(&self) -> &str {
-        self.get(Attribute::Locality)
-            .expect("every name has a locality")
+        self.get(Attribute::Locality).expect("every name has a locality")
     }
 
     /// Returns the state or province (`ST`), if present.
@@ -274,22 +272,18 @@ impl X500Name {
     /// Returns the country code (`C`).
     #[must_use]
     pub fn country(&self) -> &str {
-        self.get(Attribute::Country)
-            .expect("every name has a country")
+        self.get(Attribute::Country).expect("every name has a country")
     }
 
     /// Returns the value of an attribute, if the name has it.
     #[must_use]
     pub fn get(&self, attribute: Attribute) -> Option<&str> {
-        self.attributes()
-            .find_map(|(candidate, value)| (candidate == attribute).then_some(value))
+        self.attributes().find_map(|(candidate, value)| (candidate == attribute).then_some(value))
     }
 
     /// Returns the name's attributes and their values, in canonical order.
     pub fn attributes(&self) -> impl Iterator<Item = (Attribute, &str)> {
-        let all = Attribute::ALL
-            .into_iter()
-            .zip(self.0.values.split(VALUE_END));
+        let all = Attribute::ALL.into_iter().zip(self.0.values.split(VALUE_END));
         all.filter(|(_, value)| !value.is_empty())
     }
 
@@ -407,9 +401,7 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     if attribute == Attribute::Country {
         return match COUNTRIES.binary_search(&value) {
             Ok(_) => Ok(()),
-            Err(_) => Err(NameError::UnknownCountry {
-                code: excerpt(value),
-            }),
+            Err(_) => Err(NameError::UnknownCountry { code: excerpt(value) }),
         };
     }
     let length = value.chars().count();
@@ -418,10 +410,7 @@ fn check_value(attribute: Attribute, value: &str) -> Result<(), NameError> {
     }
     let is_forbidden = |&(index, c): &(usize, char)| !is_allowed_char(index, c);
     if let Some((_, character)) = value.chars().enumerate().find(is_forbidden) {
-        return Err(NameError::ForbiddenCharacter {
-            attribute,
-            character,
-        });
+        return Err(NameError::ForbiddenCharacter { attribute, character });
     }
     if value.starts_with(' ') || value.ends_with(' ') || value.contains("  ") {
         return Err(NameError::Spaces(attribute));
@@ -486,9 +475,9 @@ impl FromStr for X500Name {
         }
         let mut builder = NameBuilder::default();
         for part in text::split_attributes(text) {
-            let (keyword, value) = part.split_once('=').ok_or_else(|| NameError::Malformed {
-                part: excerpt(part.trim()),
-            })?;
+            let (keyword, value) = part
+                .split_once('=')
+                .ok_or_else(|| NameError::Malformed { part: excerpt(part.trim()) })?;
             let keyword = match keyword.trim() {
                 // Java accepts this alias, which Windows tools print.
                 "S" | "s" => "ST",
@@ -497,9 +486,7 @@ impl FromStr for X500Name {
             let attribute = Attribute::ALL
                 .into_iter()
                 .find(|attribute| attribute.keyword().eq_ignore_ascii_case(keyword))
-                .ok_or_else(|| NameError::UnknownAttribute {
-                    keyword: excerpt(keyword),
-                })?;
+                .ok_or_else(|| NameError::UnknownAttribute { keyword: excerpt(keyword) })?;
             // Only plain spaces are trimmed, so that a tab or a line break is reported as an error.
             let value = text::read_value(value.trim_matches(' '));
             builder.set(attribute, value.ok_or(NameError::Quoting(attribute))?)?;

@@ -50,12 +50,7 @@ pub enum KeyPurpose {
 
 impl KeyPurpose {
     /// All uses of a node's keys: node CA, legal identity, notary service and TLS.
-    pub const ALL: [Self; 4] = [
-        Self::NodeCa,
-        Self::LegalIdentity,
-        Self::NotaryService,
-        Self::Tls,
-    ];
+    pub const ALL: [Self; 4] = [Self::NodeCa, Self::LegalIdentity, Self::NotaryService, Self::Tls];
 
     /// Returns the key's alias in a key store, which is also its default label in an HSM.
     #[must_use]
@@ -166,10 +161,7 @@ impl NodeKeys {
         let generate_key = |purpose, scheme| {
             provider
                 .generate_key(purpose, scheme)
-                .map_err(|source| IssueError::Key {
-                    subject: name.clone(),
-                    source,
-                })
+                .map_err(|source| IssueError::Key { subject: name.clone(), source })
         };
         let key = generate_key(KeyPurpose::NodeCa, scheme)?;
         let path = ca.certify(CertRole::NodeCa, name, key.public(), now)?;
@@ -220,8 +212,7 @@ impl NodeKeys {
         self.tls = self.node_ca.issue_end_entity(CertRole::Tls, tls, now)?;
         let identity = self.legal_identity.key().clone();
         self.legal_identity =
-            self.node_ca
-                .issue_end_entity(CertRole::LegalIdentity, identity, now)?;
+            self.node_ca.issue_end_entity(CertRole::LegalIdentity, identity, now)?;
         Ok(self)
     }
 
@@ -286,9 +277,7 @@ impl NodeKeys {
     #[must_use]
     pub fn served_names(&self) -> Vec<X500Name> {
         let service = self.notary_service.as_ref().map(|s| s.name().clone());
-        std::iter::once(self.name().clone())
-            .chain(service)
-            .collect()
+        std::iter::once(self.name().clone()).chain(service).collect()
     }
 
     /// Validates the node's own certificate paths as a peer would, so that invalid certificates are
@@ -376,12 +365,7 @@ impl NodeKeys {
         key_store_password: &str,
         trust_store_password: &str,
     ) -> Result<Self, KeyStoreError> {
-        Self::load_with(
-            &FileKeyProvider,
-            directory,
-            key_store_password,
-            trust_store_password,
-        )
+        Self::load_with(&FileKeyProvider, directory, key_store_password, trust_store_password)
     }
 
     /// Like [`NodeKeys::load`], but uses `provider` to locate private keys that are kept in an HSM.
@@ -397,9 +381,7 @@ impl NodeKeys {
     ) -> Result<Self, KeyStoreError> {
         let identity = |store: &KeyStoreReader, purpose: KeyPurpose| {
             let find = |public: &PublicKey| provider.find_key(purpose, public);
-            let hsm_lookup = provider
-                .is_in_hsm(purpose)
-                .then_some(&find as &HsmKeyLookup<'_>);
+            let hsm_lookup = provider.is_in_hsm(purpose).then_some(&find as &HsmKeyLookup<'_>);
             store.identity(purpose.alias(), hsm_lookup)
         };
         let trust =

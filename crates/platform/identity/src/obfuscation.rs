@@ -133,9 +133,8 @@ impl ObfuscationKey {
         let mut out = Zeroizing::new(String::new());
         let mut rest = value;
         while let Some((before, marked)) = rest.split_once(OBFUSCATED_START) {
-            let (obfuscated, after) = marked
-                .split_once(MARKER_END)
-                .ok_or(ObfuscationError::Malformed)?;
+            let (obfuscated, after) =
+                marked.split_once(MARKER_END).ok_or(ObfuscationError::Malformed)?;
             out.push_str(before);
             out.push_str(&self.decrypt(obfuscated)?);
             rest = after;
@@ -146,9 +145,7 @@ impl ObfuscationKey {
 
     fn decrypt(&self, obfuscated: &str) -> Result<Zeroizing<String>, ObfuscationError> {
         let malformed = |_| ObfuscationError::Malformed;
-        let (nonce, sealed) = obfuscated
-            .split_once(':')
-            .ok_or(ObfuscationError::Malformed)?;
+        let (nonce, sealed) = obfuscated.split_once(':').ok_or(ObfuscationError::Malformed)?;
         let nonce = BASE64.decode(nonce).map_err(malformed)?;
         let nonce: [u8; NONCE_LEN] = nonce.try_into().map_err(|_| ObfuscationError::Malformed)?;
         let mut sealed = Zeroizing::new(BASE64.decode(sealed).map_err(malformed)?);
@@ -164,9 +161,7 @@ impl ObfuscationKey {
 /// Returns whether a configuration string contains an encrypted secret, `<{nonce:ciphertext}>`.
 #[must_use]
 pub fn is_obfuscated(value: &str) -> bool {
-    value
-        .split_once(OBFUSCATED_START)
-        .is_some_and(|(_, rest)| rest.contains(MARKER_END))
+    value.split_once(OBFUSCATED_START).is_some_and(|(_, rest)| rest.contains(MARKER_END))
 }
 
 /// Returns whether a configuration string contains a still unencrypted `<encrypt{secret}>` marker.
@@ -186,14 +181,8 @@ mod tests {
             "// a comment\na = \"x;<encrypt{p{a}s$s}>\" # <{\nb = \"<encrypt{}>-<encrypt{ü}>\"";
         let (obfuscated, count) = key.obfuscate(text).expect("the markers are well formed");
         assert_eq!(count, 3);
-        assert!(
-            !obfuscated.contains("p{a}s$s") && !is_marked(&obfuscated),
-            "{obfuscated}"
-        );
-        assert!(
-            obfuscated.starts_with("// a comment\na = \"x;<{"),
-            "{obfuscated}"
-        );
+        assert!(!obfuscated.contains("p{a}s$s") && !is_marked(&obfuscated), "{obfuscated}");
+        assert!(obfuscated.starts_with("// a comment\na = \"x;<{"), "{obfuscated}");
         let lines: Vec<_> = obfuscated.lines().collect();
         let value = |line: usize| lines[line].split('"').nth(1).unwrap();
         assert_eq!(key.reveal(value(1)).unwrap().as_str(), "x;p{a}s$s");

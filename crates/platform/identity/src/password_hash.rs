@@ -36,10 +36,7 @@ impl PasswordHash {
     /// `None` if the password is longer than Argon2 allows or the random generator fails.
     #[must_use]
     pub fn generate(password: &str) -> Option<Self> {
-        Argon2::default()
-            .hash_password(password.as_bytes())
-            .ok()
-            .map(Self)
+        Argon2::default().hash_password(password.as_bytes()).ok().map(Self)
     }
 
     /// Parses a PHC string.
@@ -51,9 +48,7 @@ impl PasswordHash {
         let params = Params::try_from(&hash).map_err(|_| PasswordHashError::Malformed)?;
         if hash.hash.is_none()
             || Algorithm::try_from(hash.algorithm.as_str()).is_err()
-            || hash
-                .version
-                .is_some_and(|version| Version::try_from(version).is_err())
+            || hash.version.is_some_and(|version| Version::try_from(version).is_err())
         {
             return Err(PasswordHashError::Malformed);
         }
@@ -69,9 +64,7 @@ impl PasswordHash {
     /// Returns whether this is a hash of `password`.
     #[must_use]
     pub fn verify(&self, password: &str) -> bool {
-        Argon2::default()
-            .verify_password(password.as_bytes(), &self.0)
-            .is_ok()
+        Argon2::default().verify_password(password.as_bytes(), &self.0).is_ok()
     }
 }
 

@@ -198,9 +198,7 @@ impl<'a> Chain<'a> {
             issuer: path[path.len() - 1].issuer().clone(),
             root: roots[0].subject().clone(),
         })?;
-        let below = path
-            .strip_suffix(std::slice::from_ref(root))
-            .unwrap_or(path);
+        let below = path.strip_suffix(std::slice::from_ref(root)).unwrap_or(path);
         Ok(Self { below, root })
     }
 
@@ -215,19 +213,14 @@ impl<'a> Chain<'a> {
         let leaf = self.below.first().ok_or(PathError::Empty)?;
         let (subject, role) = (leaf.subject().clone(), leaf.role());
         if role != Some(expected) {
-            return Err(PathError::WrongRole {
-                subject,
-                role,
-                expected,
-            });
+            return Err(PathError::WrongRole { subject, role, expected });
         }
         let usage = leaf.extensions();
         let is_ca = usage.is_ca && usage.signs_certificates;
         let (allowed, required) = match expected {
-            CertRole::DoormanCa => (
-                is_ca && usage.signs_crls,
-                "CA:TRUE and the key usages keyCertSign and cRLSign",
-            ),
+            CertRole::DoormanCa => {
+                (is_ca && usage.signs_crls, "CA:TRUE and the key usages keyCertSign and cRLSign")
+            }
             CertRole::NodeCa => (is_ca, "CA:TRUE and the key usage keyCertSign"),
             _ => (usage.signs_data, "the key usage digitalSignature"),
         };
@@ -269,11 +262,9 @@ impl<'a> Chain<'a> {
 
 fn check_path_length(ca: &Certificate, found: usize) -> Result<(), PathError> {
     match ca.extensions().max_intermediates {
-        Some(allowed) if found > allowed as usize => Err(PathError::TooLong {
-            issuer: ca.subject().clone(),
-            allowed,
-            found,
-        }),
+        Some(allowed) if found > allowed as usize => {
+            Err(PathError::TooLong { issuer: ca.subject().clone(), allowed, found })
+        }
         _ => Ok(()),
     }
 }
@@ -326,9 +317,7 @@ fn check_issuer(certificate: &Certificate, issuer: &Certificate) -> Result<(), P
 /// runs from the leaf to the certificate that `issuer` issued.
 fn check_ca_constraints(issuer: &Certificate, chain: &[Certificate]) -> Result<(), PathError> {
     let extensions = issuer.extensions();
-    let issued = chain
-        .last()
-        .expect("the chain below an issuer is never empty");
+    let issued = chain.last().expect("the chain below an issuer is never empty");
     if !extensions.is_ca || !extensions.signs_certificates {
         return Err(PathError::NotACa {
             issuer: issuer.subject().clone(),

@@ -8,10 +8,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD};
 
 /// Standard base64 that ignores the unused bits of the last digit, as Go does.
-const BASE64: GeneralPurpose = GeneralPurpose::new(
-    &base64::alphabet::STANDARD,
-    PAD.with_decode_allow_trailing_bits(true),
-);
+const BASE64: GeneralPurpose =
+    GeneralPurpose::new(&base64::alphabet::STANDARD, PAD.with_decode_allow_trailing_bits(true));
 
 /// The maximum number of malformed PEM blocks that are skipped while searching for a valid one.
 const MAX_MALFORMED_BLOCKS: usize = 16;
@@ -128,11 +126,7 @@ fn block(text: &[u8]) -> ParseOutcome<'_> {
     let Ok(bytes) = BASE64.decode(digits) else {
         return Malformed;
     };
-    let block = Block {
-        label: String::from_utf8_lossy(label).into_owned(),
-        encrypted,
-        bytes,
-    };
+    let block = Block { label: String::from_utf8_lossy(label).into_owned(), encrypted, bytes };
     Valid(block, after)
 }
 
@@ -152,9 +146,7 @@ fn find_after_newline(text: &[u8], marker: &[u8]) -> Option<usize> {
 }
 
 fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
-    haystack
-        .windows(needle.len())
-        .position(|window| window == needle)
+    haystack.windows(needle.len()).position(|window| window == needle)
 }
 
 #[cfg(test)]
@@ -184,11 +176,7 @@ mod tests {
             "-----BEGIN A-----\n!!!!\n-----END A-----\n",
             "-----BEGIN A\nAAAA\n-----END A-----\n",
         ] {
-            assert_eq!(
-                bytes(&format!("{malformed}{valid}")).unwrap(),
-                b"sound",
-                "{malformed}"
-            );
+            assert_eq!(bytes(&format!("{malformed}{valid}")).unwrap(), b"sound", "{malformed}");
             assert_eq!(bytes(malformed), None);
         }
         let many = "-----BEGIN A-----\n!\n-----END A-----\n".repeat(MAX_MALFORMED_BLOCKS + 1);

@@ -116,9 +116,7 @@ impl RpcIdentity {
         };
         let mut params =
             CertificateParams::new(host_names.to_vec()).map_err(RpcTlsError::Generate)?;
-        params
-            .distinguished_name
-            .push(DnType::CommonName, "Quorate RPC");
+        params.distinguished_name.push(DnType::CommonName, "Quorate RPC");
         params.not_before = to_date_time(now.plus_days(-crate::ca::BACKDATING_DAYS))?;
         params.not_after = to_date_time(now.plus_days(RPC_CERTIFICATE_DAYS))?;
         let key = rcgen::KeyPair::generate().map_err(RpcTlsError::Generate)?;
@@ -137,9 +135,8 @@ impl RpcIdentity {
     pub fn from_pem(certificates: &[u8], key: &[u8]) -> Result<Self, RpcTlsError> {
         Ok(Self {
             certificates: certificates_from_pem(certificates)?,
-            key: PrivateKeyDer::from_pem_slice(key).map_err(|_| RpcTlsError::Pem {
-                expected: "private key",
-            })?,
+            key: PrivateKeyDer::from_pem_slice(key)
+                .map_err(|_| RpcTlsError::Pem { expected: "private key" })?,
         })
     }
 
@@ -243,18 +240,13 @@ pub fn rpc_client_config(
 ) -> Result<Arc<ClientConfig>, RpcTlsError> {
     let trusted = certificates_from_pem(trust_pem)?;
     if trusted.len() > MAX_TRUSTED_CERTIFICATES {
-        return Err(RpcTlsError::TrustCount {
-            count: trusted.len(),
-        });
+        return Err(RpcTlsError::TrustCount { count: trusted.len() });
     }
     let mut roots = RootCertStore::empty();
     for (index, certificate) in trusted.iter().enumerate() {
         roots
             .add(certificate.clone())
-            .map_err(|source| RpcTlsError::Trust {
-                position: index + 1,
-                source,
-            })?;
+            .map_err(|source| RpcTlsError::Trust { position: index + 1, source })?;
     }
     let web_pki = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider())
         .build()

@@ -100,10 +100,7 @@ pub struct SigningKey(KeyLocation);
 #[derive(Clone)]
 enum KeyLocation {
     Local(KeyPair),
-    Remote {
-        public: PublicKey,
-        signer: Arc<dyn RemoteSigner>,
-    },
+    Remote { public: PublicKey, signer: Arc<dyn RemoteSigner> },
 }
 
 impl From<KeyPair> for SigningKey {
@@ -173,9 +170,7 @@ impl SigningKey {
             }
         }
         .map_err(|_| wrong_key())?;
-        public
-            .verify(message, &signature)
-            .map_err(|_| wrong_key())?;
+        public.verify(message, &signature).map_err(|_| wrong_key())?;
         Ok(signature)
     }
 
@@ -303,10 +298,7 @@ mod tests {
         let busy = Arc::new(RwLock::new(()));
         let pair = KeyPair::generate(SignatureScheme::Ed25519);
         let public = pair.public().clone();
-        let hsm = BlockingSigner {
-            pair,
-            busy: busy.clone(),
-        };
+        let hsm = BlockingSigner { pair, busy: busy.clone() };
         let key = SigningKey::remote(public, Arc::new(hsm)).for_tls();
         let (done, outcomes) = mpsc::channel();
         let busy_guard = busy.write().unwrap();

@@ -107,12 +107,7 @@ impl TlsParty {
     /// peers with `trust`.
     #[must_use]
     pub fn new(identity: Identity, trust: TrustStore) -> Self {
-        Self {
-            identity,
-            trust,
-            served_names: Vec::new(),
-            versions: PROTOCOL_VERSIONS,
-        }
+        Self { identity, trust, served_names: Vec::new(), versions: PROTOCOL_VERSIONS }
     }
 
     /// Creates a node's TLS endpoint from its TLS key, its trust store and the legal
@@ -159,10 +154,7 @@ impl TlsParty {
     /// Builds the TLS configuration for a listener, which requires a client certificate.
     #[must_use]
     pub fn server_config(&self, clock: Clock) -> Arc<ServerConfig> {
-        let verifier = Arc::new(PathVerifier {
-            trust: self.trust.clone(),
-            expected: None,
-        });
+        let verifier = Arc::new(PathVerifier { trust: self.trust.clone(), expected: None });
         let resolver = Arc::new(SniResolver {
             hosts: self.served_names.iter().map(X500Name::sni_hash).collect(),
             certified: Arc::new(certified_key(&self.identity)),
@@ -351,11 +343,7 @@ struct SniResolver {
 
 impl ResolvesServerCert for SniResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let serves = |name: &str| {
-            self.hosts
-                .iter()
-                .any(|host| host.eq_ignore_ascii_case(name))
-        };
+        let serves = |name: &str| self.hosts.iter().any(|host| host.eq_ignore_ascii_case(name));
         let served = self.hosts.is_empty() || hello.server_name().is_none_or(serves);
         served.then(|| self.certified.clone())
     }

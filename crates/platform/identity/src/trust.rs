@@ -66,15 +66,11 @@ struct IssuerRevocations {
 
 impl IssuerRevocations {
     fn is_current(&self, time: UnixTime) -> bool {
-        self.crls
-            .first()
-            .is_some_and(|crl| time <= crl.next_update())
+        self.crls.first().is_some_and(|crl| time <= crl.next_update())
     }
 
     fn add(&mut self, crl: &Crl) -> Result<bool, CrlError> {
-        let new = crl
-            .serials()
-            .filter(|serial| !self.serials.contains(serial));
+        let new = crl.serials().filter(|serial| !self.serials.contains(serial));
         let new = Vec::from_iter(new.cloned());
         if new.is_empty() && self.is_current(crl.next_update()) {
             return Ok(false);
@@ -85,11 +81,8 @@ impl IssuerRevocations {
         }
         self.serials.extend(new);
         self.crls.retain(|held| !crl.covers(held));
-        let later = self
-            .crls
-            .partition_point(|held| held.next_update() > crl.next_update());
-        self.crls
-            .insert(later.min(MAX_CRLS_PER_ISSUER - 1), crl.clone());
+        let later = self.crls.partition_point(|held| held.next_update() > crl.next_update());
+        self.crls.insert(later.min(MAX_CRLS_PER_ISSUER - 1), crl.clone());
         self.crls.truncate(MAX_CRLS_PER_ISSUER);
         Ok(true)
     }
@@ -106,21 +99,14 @@ impl TrustStore {
         if !(1..=MAX_ROOTS).contains(&roots.len()) {
             return Err(TrustError::RootCount(roots.len()));
         }
-        match roots
-            .iter()
-            .find(|root| root.role().is_some() || !root.extensions().is_ca)
-        {
+        match roots.iter().find(|root| root.role().is_some() || !root.extensions().is_ca) {
             Some(other) => Err(TrustError::NotARoot(other.subject().clone())),
             None => Ok(Self::new_unchecked(roots)),
         }
     }
 
     fn new_unchecked(roots: Vec<Certificate>) -> Self {
-        Self {
-            roots: roots.into(),
-            revocations: Arc::default(),
-            strict: false,
-        }
+        Self { roots: roots.into(), revocations: Arc::default(), strict: false }
     }
 
     /// Returns the roots in their original order. There is at least one.
@@ -156,10 +142,7 @@ impl TrustStore {
         chain.validate(now)?;
         self.check_chain(&chain, now, false)?;
         let key = crl.issuer().key_hash();
-        let mut state = self
-            .revocations
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.revocations.write().unwrap_or_else(PoisonError::into_inner);
         let issuers = &mut state.by_issuer_key;
         if issuers.len() >= MAX_CRL_ISSUERS
             && !issuers.contains_key(&key)
@@ -206,11 +189,7 @@ impl TrustStore {
             let (subject, issuer) = (certificate.subject().clone(), ca.subject().clone());
             if held.is_some_and(|held| held.serials.contains(certificate.serial())) {
                 let serial = certificate.serial().clone();
-                return Err(PathError::Revoked {
-                    subject,
-                    issuer,
-                    serial,
-                });
+                return Err(PathError::Revoked { subject, issuer, serial });
             }
             let is_doorman = ca.role() == Some(CertRole::DoormanCa);
             is_member |= is_doorman;
@@ -223,9 +202,7 @@ impl TrustStore {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Revocations> {
-        self.revocations
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.revocations.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -38,10 +38,8 @@ impl Clock {
     /// Creates a clock that stays at `wall_micros` (microseconds since the Unix epoch) until the
     /// returned [`ManualClock`] moves it.
     pub fn manual(wall_micros: i64) -> (Clock, ManualClock) {
-        let (sender, receiver) = watch::channel(ManualTime {
-            wall_micros,
-            monotonic: Duration::ZERO,
-        });
+        let (sender, receiver) =
+            watch::channel(ManualTime { wall_micros, monotonic: Duration::ZERO });
         let clock = Clock(Source::Manual(receiver));
         (clock, ManualClock(Arc::new(sender)))
     }
@@ -93,10 +91,7 @@ impl Clock {
             if let Some(sleep) = system {
                 sleep.await;
             } else if let Source::Manual(mut manual_time) = source
-                && manual_time
-                    .wait_for(|now| now.monotonic >= deadline)
-                    .await
-                    .is_err()
+                && manual_time.wait_for(|now| now.monotonic >= deadline).await.is_err()
             {
                 std::future::pending::<()>().await;
             }
@@ -140,8 +135,7 @@ impl ManualClock {
     /// Sets the wall-clock time, to simulate an adjustment by an operator or NTP. Monotonic time
     /// does not change.
     pub fn set_wall_micros(&self, wall_micros: i64) {
-        self.0
-            .send_modify(|manual_time| manual_time.wall_micros = wall_micros);
+        self.0.send_modify(|manual_time| manual_time.wall_micros = wall_micros);
     }
 }
 

@@ -94,8 +94,7 @@ impl fmt::Display for ConfigError {
             [only] => write!(f, "{only}"),
             all => {
                 write!(f, "the configuration has {} problems", all.len())?;
-                all.iter()
-                    .try_for_each(|problem| write!(f, "\n  {problem}"))
+                all.iter().try_for_each(|problem| write!(f, "\n  {problem}"))
             }
         }
     }
@@ -174,10 +173,7 @@ pub struct DecodeSummary {
 impl Report {
     /// Creates an empty report of configuration problems, with the given policy for unknown keys.
     pub fn new(on_unknown_keys: OnUnknownKeys) -> Self {
-        Self {
-            on_unknown_keys,
-            ..Self::default()
-        }
+        Self { on_unknown_keys, ..Self::default() }
     }
 
     /// Makes configuration keys match in any letter case, as Fabric's do. If a key is given in
@@ -228,11 +224,7 @@ impl Report {
     }
 
     fn add_setting(&self, key: String, value: impl Into<String>, origin: Option<Origin>) {
-        self.settings.borrow_mut().push(Setting {
-            key,
-            value: value.into(),
-            origin,
-        });
+        self.settings.borrow_mut().push(Setting { key, value: value.into(), origin });
     }
 
     /// Returns whether no configuration errors have been recorded so far.
@@ -267,11 +259,7 @@ impl Report {
 fn push_limited(list: &RefCell<Vec<Problem>>, origin: Option<Origin>, key: String, reason: String) {
     let mut list = list.borrow_mut();
     if list.len() < MAX_PROBLEMS {
-        list.push(Problem {
-            origin,
-            key,
-            reason,
-        });
+        list.push(Problem { origin, key, reason });
     }
 }
 

@@ -93,10 +93,7 @@ mod tests {
         assert_ne!(first.bytes::<8>(), clone.bytes::<8>());
         // The first output of xoshiro256++ for seed 0. A different generator would silently change
         // every simulation.
-        assert_eq!(
-            u64::from_le_bytes(Entropy::seeded(0).bytes()),
-            5_987_356_902_031_041_503
-        );
+        assert_eq!(u64::from_le_bytes(Entropy::seeded(0).bytes()), 5_987_356_902_031_041_503);
     }
 
     #[test]

@@ -66,11 +66,7 @@ pub struct Error {
 
 impl Error {
     fn new(origin: &Origin, reason: impl Into<String>) -> Self {
-        Self {
-            origin: origin.clone(),
-            reason: reason.into(),
-            source: None,
-        }
+        Self { origin: origin.clone(), reason: reason.into(), source: None }
     }
 }
 
@@ -94,16 +90,11 @@ impl MissingVariables {
     }
 
     fn into_error(mut self) -> Option<Error> {
-        self.0
-            .sort_by_key(|(origin, ..)| (origin.line, origin.column));
+        self.0.sort_by_key(|(origin, ..)| (origin.line, origin.column));
         let mut remaining = self.0.into_iter();
         let (origin, _, mut reason) = remaining.next()?;
         for (number, (origin, name, _)) in remaining.enumerate() {
-            reason.push_str(if number == 0 {
-                ". Also undefined: "
-            } else {
-                ", "
-            });
+            reason.push_str(if number == 0 { ". Also undefined: " } else { ", " });
             reason.push_str(&format!("`{}` at {origin}", name.escape_debug()));
         }
         Some(Error::new(&origin, reason))
@@ -129,18 +120,14 @@ impl Environment {
 
     /// Iterates over all variables as name and value pairs, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.variables
-            .iter()
-            .map(|(name, value)| (name.as_str(), value.as_str()))
+        self.variables.iter().map(|(name, value)| (name.as_str(), value.as_str()))
     }
 }
 
 impl<N: Into<String>, V: Into<String>> FromIterator<(N, V)> for Environment {
     fn from_iter<I: IntoIterator<Item = (N, V)>>(variables: I) -> Self {
-        let variables = variables
-            .into_iter()
-            .map(|(name, value)| (name.into(), value.into()))
-            .collect();
+        let variables =
+            variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         Self { variables }
     }
 }
@@ -194,11 +181,7 @@ fn parse(
 ) -> Result<(Value, Vec<PathBuf>), Error> {
     let (root, missing, included_files) =
         parser::Parser::new(text, source.clone(), dir, environment).parse_root()?;
-    let start = Origin {
-        source,
-        line: 1,
-        column: 1,
-    };
+    let start = Origin { source, line: 1, column: 1 };
     let value = resolve::resolve(&root, missing, &start, environment)?;
     Ok((value, included_files))
 }
@@ -246,9 +229,7 @@ fn read_text(path: &Path) -> Result<String, ReadFileError> {
     }
     String::from_utf8(bytes).map_err(|error| {
         let valid = &error.as_bytes()[..error.utf8_error().valid_up_to()];
-        ReadFileError::NotUtf8 {
-            line: valid.iter().filter(|byte| **byte == b'\n').count() + 1,
-        }
+        ReadFileError::NotUtf8 { line: valid.iter().filter(|byte| **byte == b'\n').count() + 1 }
     })
 }
 

@@ -13,14 +13,10 @@ pub fn host_name() -> io::Result<String> {
     let uname = rustix::system::uname();
     match uname.nodename().to_str() {
         Ok(name) if !name.is_empty() => Ok(name.to_owned()),
-        Ok(_) => Err(io::Error::new(
-            io::ErrorKind::NotFound,
-            "the host name is empty",
-        )),
-        Err(_) => Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the host name is not valid UTF-8",
-        )),
+        Ok(_) => Err(io::Error::new(io::ErrorKind::NotFound, "the host name is empty")),
+        Err(_) => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "the host name is not valid UTF-8"))
+        }
     }
 }
 

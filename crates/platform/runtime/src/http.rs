@@ -34,9 +34,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Serves `router` in the background until `tasks` shuts down. On shutdown, idle connections are
 /// closed and in-flight requests get a limited time to finish.
 pub fn serve(listener: Listener, tasks: &Tasks, router: Router) {
-    serve_with(listener, tasks, move |tcp| {
-        ready(Some((tcp, router.clone())))
-    });
+    serve_with(listener, tasks, move |tcp| ready(Some((tcp, router.clone()))));
 }
 
 /// Like [`serve`], but first runs `handshake` on each connection. It returns the stream and the
@@ -134,11 +132,7 @@ mod tests {
         }
         let mut response = String::new();
         let mut new_stream = send_request(address, "/").await;
-        let read = timeout(
-            HEADER_READ_TIMEOUT * 3,
-            new_stream.read_to_string(&mut response),
-        )
-        .await;
+        let read = timeout(HEADER_READ_TIMEOUT * 3, new_stream.read_to_string(&mut response)).await;
         read.expect("the new connection is served").unwrap();
         assert!(response.ends_with("here"), "{response}");
         assert_eq!(

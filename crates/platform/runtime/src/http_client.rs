@@ -209,20 +209,11 @@ impl HttpClient {
         if url.is_https() && !self.has_roots {
             return Err(HttpError::NoRoots(url.to_string()));
         }
-        let client = if url.is_loopback() {
-            &self.direct
-        } else {
-            &self.proxied
-        };
+        let client = if url.is_loopback() { &self.direct } else { &self.proxied };
         let failed =
             |error: reqwest::Error| HttpError::Request(url.to_string(), error.without_url().into());
         let request = client.request(method, url.0.clone());
-        let mut incoming = request
-            .headers(headers)
-            .body(body)
-            .send()
-            .await
-            .map_err(failed)?;
+        let mut incoming = request.headers(headers).body(body).send().await.map_err(failed)?;
         let mut response = HttpResponse::default();
         *response.status_mut() = incoming.status();
         *response.headers_mut() = incoming.headers().clone();
@@ -245,11 +236,7 @@ pub fn excerpt(body: &[u8]) -> String {
 fn successful_body(url: &HttpUrl, response: HttpResponse) -> Result<Vec<u8>, HttpError> {
     let status = response.status();
     if !status.is_success() {
-        return Err(HttpError::Status(
-            url.to_string(),
-            status,
-            excerpt(response.body()),
-        ));
+        return Err(HttpError::Status(url.to_string(), status, excerpt(response.body())));
     }
     Ok(response.into_body())
 }
@@ -314,9 +301,6 @@ mod tests {
         }
         assert!(HttpUrl::from_str("http://[::1]:80").unwrap().is_loopback());
         assert_eq!(HttpUrl::from_str("host:80"), Err(HttpUrlError::Invalid));
-        assert_eq!(
-            HttpUrl::from_str("http://a:b@host"),
-            Err(HttpUrlError::UnsupportedPart)
-        );
+        assert_eq!(HttpUrl::from_str("http://a:b@host"), Err(HttpUrlError::UnsupportedPart));
     }
 }

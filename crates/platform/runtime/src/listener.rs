@@ -70,11 +70,7 @@ impl Listener {
             }
             bound
         };
-        bound.await.map_err(|source| BindError {
-            endpoint,
-            address: address.to_owned(),
-            source,
-        })
+        bound.await.map_err(|source| BindError { endpoint, address: address.to_owned(), source })
     }
 
     /// Binds an IP address and port.
@@ -90,11 +86,7 @@ impl Listener {
         // process are still in TIME_WAIT.
         socket.set_reuseaddr(true)?;
         socket.bind(address)?;
-        Ok(Self {
-            endpoint,
-            address: socket.local_addr()?,
-            socket: socket.listen(BACKLOG)?,
-        })
+        Ok(Self { endpoint, address: socket.local_addr()?, socket: socket.listen(BACKLOG)? })
     }
 
     /// Returns the server's name for logs and errors, such as `operations endpoint`.
@@ -164,10 +156,7 @@ where
             Err(error) => error,
         };
         if let ConnectionAborted | ConnectionRefused | ConnectionReset = error.kind() {
-            tracing::debug!(
-                endpoint,
-                "a connection was closed before it was accepted: {error}"
-            );
+            tracing::debug!(endpoint, "a connection was closed before it was accepted: {error}");
         } else {
             tracing::warn!(
                 endpoint,
@@ -211,14 +200,8 @@ pub struct Evicted;
 impl<T> Slots<T> {
     /// Creates a connection limit of `limit` slots. A `limit` of 0 is treated as 1.
     pub fn new(limit: usize) -> Self {
-        let occupied = Occupied {
-            next_id: 0,
-            by_id: BTreeMap::new(),
-        };
-        Self {
-            limit: limit.max(1),
-            occupied: Arc::new(Mutex::new(occupied)),
-        }
+        let occupied = Occupied { next_id: 0, by_id: BTreeMap::new() };
+        Self { limit: limit.max(1), occupied: Arc::new(Mutex::new(occupied)) }
     }
 
     /// Returns the number of open connections that count towards the limit.
@@ -240,9 +223,7 @@ impl<T> Slots<T> {
             occupied: self.occupied.clone(),
         };
         occupied.next_id += 1;
-        occupied
-            .by_id
-            .insert(slot.id, (state, slot.evicted.clone()));
+        occupied.by_id.insert(slot.id, (state, slot.evicted.clone()));
         Some(slot)
     }
 }

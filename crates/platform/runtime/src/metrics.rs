@@ -30,9 +30,8 @@ pub const DURATION_BUCKETS: &[f64] = &[
 ];
 
 /// Histogram buckets for the number of items in a batch.
-pub const BATCH_BUCKETS: &[f64] = &[
-    1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0,
-];
+pub const BATCH_BUCKETS: &[f64] =
+    &[1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0, 512.0, 1024.0];
 
 /// The metrics registry of a process. Cheap to clone.
 #[derive(Clone, Default)]
@@ -54,8 +53,7 @@ impl Metrics {
 
     /// Returns the counter called `name`, registering it on first use.
     pub fn counter(&self, name: &str, help: &str) -> IntCounter {
-        self.counter_family(name, help, &[])
-            .with_label_values::<&str>(&[])
+        self.counter_family(name, help, &[]).with_label_values::<&str>(&[])
     }
 
     /// Returns the counter of fractional seconds called `name`, registering it on first use.
@@ -70,8 +68,7 @@ impl Metrics {
 
     /// Returns the gauge called `name`, registering it on first use.
     pub fn gauge(&self, name: &str, help: &str) -> IntGauge {
-        self.gauge_family(name, help, &[])
-            .with_label_values::<&str>(&[])
+        self.gauge_family(name, help, &[]).with_label_values::<&str>(&[])
     }
 
     /// Returns the labelled gauge family called `name`, registering it on first use.
@@ -82,8 +79,7 @@ impl Metrics {
     /// Returns the histogram called `name`, registering it on first use. `buckets` can be
     /// [`DURATION_BUCKETS`], [`BATCH_BUCKETS`] or a custom list.
     pub fn histogram(&self, name: &str, help: &str, buckets: &[f64]) -> Histogram {
-        self.histogram_family(name, help, buckets, &[])
-            .with_label_values::<&str>(&[])
+        self.histogram_family(name, help, buckets, &[]).with_label_values::<&str>(&[])
     }
 
     /// Returns the labelled histogram family called `name`, registering it on first use.
@@ -114,19 +110,14 @@ impl Metrics {
     /// Panics if one of the collector's metric names is already registered, which is a programming
     /// error.
     pub fn register(&self, collector: Box<dyn Collector>) {
-        self.inner
-            .registry
-            .register(collector)
-            .expect("each metric name is registered only once");
+        self.inner.registry.register(collector).expect("each metric name is registered only once");
     }
 
     /// Resets the gauges whose names satisfy `is_selected`. A gauge without labels becomes 0. A
     /// family with labels loses all its series.
     pub fn reset_gauges(&self, is_selected: impl Fn(&str) -> bool) {
         let families_by_name = lock(&self.inner.families_by_name);
-        let selected = families_by_name
-            .iter()
-            .filter(|(name, _)| is_selected(name));
+        let selected = families_by_name.iter().filter(|(name, _)| is_selected(name));
         for family in selected.filter_map(|(_, family)| family.downcast_ref::<IntGaugeVec>()) {
             match family.get_metric_with_label_values::<&str>(&[]) {
                 Ok(unlabelled) => unlabelled.set(0),
@@ -187,9 +178,7 @@ mod tests {
             .gauge_family("quorate_queue", "Queue.", &["peer"])
             .with_label_values(&["PartyB"])
             .set(3);
-        metrics
-            .histogram("quorate_batch", "Batch.", BATCH_BUCKETS)
-            .observe(5.0);
+        metrics.histogram("quorate_batch", "Batch.", BATCH_BUCKETS).observe(5.0);
         let text = metrics.render();
         for line in [
             "quorate_commits 2\n",

@@ -141,11 +141,7 @@ pub struct ReadinessReport {
 impl ReadinessReport {
     /// Creates a `/readyz` report with only the ready flag and the status word.
     pub fn new(ready: bool, status: impl Into<String>) -> Self {
-        Self {
-            ready,
-            status: status.into(),
-            detail: Map::new(),
-        }
+        Self { ready, status: status.into(), detail: Map::new() }
     }
 
     /// Adds a field to the JSON body of the `/readyz` response.
@@ -179,9 +175,7 @@ impl Readiness {
     /// Creates a readiness state that reports not ready, with the status `starting`.
     pub fn new() -> Self {
         let starting: Reporter = Arc::new(|| ReadinessReport::new(false, "starting"));
-        Self {
-            reporter: Arc::new(Mutex::new(starting)),
-        }
+        Self { reporter: Arc::new(Mutex::new(starting)) }
     }
 
     /// Sets a fixed readiness report, which applies until it is replaced.
@@ -249,10 +243,7 @@ impl Operations {
             .route("/healthz/detailed", get(healthz_detailed))
             .route("/readyz", get(readyz))
             .route("/metrics", get(metrics))
-            .route(
-                "/logspec",
-                get(async |state: Shared| state.logspec()).put(write_logspec),
-            )
+            .route("/logspec", get(async |state: Shared| state.logspec()).put(write_logspec))
             .route("/version", get(async |state: Shared| state.version()))
             .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
             .with_state(Arc::new(self))
@@ -290,11 +281,7 @@ impl Operations {
             .map(|(name, outcome)| json!({"component": name, "reason": describe_check(&outcome)}))
             .collect();
         let (code, status) = availability(failed_checks.is_empty());
-        let body = Body {
-            status,
-            time: self.clock.rfc3339(),
-            failed_checks,
-        };
+        let body = Body { status, time: self.clock.rfc3339(), failed_checks };
         go_json::response(code, &body)
     }
 
@@ -330,10 +317,8 @@ fn availability(is_available: bool) -> (StatusCode, &'static str) {
 
 async fn healthz(State(operations): Shared, RawQuery(query): RawQuery) -> Response {
     let query = query.unwrap_or_default();
-    let excluded: Vec<&str> = query
-        .split('&')
-        .filter_map(|part| part.strip_prefix("exclude="))
-        .collect();
+    let excluded: Vec<&str> =
+        query.split('&').filter_map(|part| part.strip_prefix("exclude=")).collect();
     operations.healthz(&excluded).await
 }
 
@@ -347,10 +332,8 @@ async fn readyz(State(operations): Shared, RawQuery(query): RawQuery) -> Respons
 async fn healthz_detailed(State(operations): Shared) -> Response {
     let outcomes = operations.health.run().await;
     let (code, status) = availability(outcomes.values().all(Result::is_ok));
-    let checks: BTreeMap<&String, String> = outcomes
-        .iter()
-        .map(|(name, outcome)| (name, describe_check(outcome)))
-        .collect();
+    let checks: BTreeMap<&String, String> =
+        outcomes.iter().map(|(name, outcome)| (name, describe_check(outcome))).collect();
     let body = json!({
         "status": status,
         "time": operations.clock.rfc3339(),

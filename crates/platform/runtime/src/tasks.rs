@@ -117,21 +117,14 @@ impl Shutdown {
     }
 
     fn with_token(token: CancellationToken, parent: Option<Shutdown>) -> Self {
-        let inner = Arc::new(ShutdownInner {
-            token,
-            request: OnceLock::new(),
-            parent,
-        });
+        let inner = Arc::new(ShutdownInner { token, request: OnceLock::new(), parent });
         Self { inner }
     }
 
     /// Requests shutdown on this signal and all child signals created from it. Only the first
     /// reason is kept.
     pub fn request(&self, reason: impl Into<ShutdownReason>) {
-        self.trigger(ShutdownRequest {
-            reason: reason.into(),
-            failure: None,
-        });
+        self.trigger(ShutdownRequest { reason: reason.into(), failure: None });
     }
 
     /// Requests shutdown because of an error. The error can later be retrieved with
@@ -172,8 +165,7 @@ impl Shutdown {
         if !self.is_requested() {
             return None;
         }
-        self.ancestors()
-            .find_map(|signal| signal.inner.request.get())
+        self.ancestors().find_map(|signal| signal.inner.request.get())
     }
 
     /// Iterates over this shutdown signal, its parent, and so on up to the root signal.
@@ -396,9 +388,7 @@ impl Tasks {
     /// Do not call this from a task of the same group, which would wait for itself. If the returned
     /// future is dropped early, shutdown stays requested and the tasks keep running.
     pub async fn stop(&self, timeout: Duration) -> StopReport {
-        self.inner
-            .shutdown
-            .request(format!("{} is being stopped", self.inner.name));
+        self.inner.shutdown.request(format!("{} is being stopped", self.inner.name));
         let drained = tokio::time::timeout_at(Instant::now() + timeout, drain(self.inner.clone()))
             .await
             .is_ok();
@@ -409,8 +399,7 @@ impl Tasks {
             report.aborted.extend(registry.running.values().cloned());
         });
         if !drained {
-            self.inner
-                .for_each_group(&mut |inner| lock(&inner.join_set).abort_all());
+            self.inner.for_each_group(&mut |inner| lock(&inner.join_set).abort_all());
             // A task that outlives this timeout is blocking without awaiting. The report already
             // lists it.
             let _ = tokio::time::timeout(ABORT_TIMEOUT, drain(self.inner.clone())).await;
@@ -450,10 +439,7 @@ impl Tasks {
             registry.running.insert(id, name.clone());
             id
         };
-        let guard = Registration {
-            group: Arc::downgrade(&self.inner),
-            id,
-        };
+        let guard = Registration { group: Arc::downgrade(&self.inner), id };
         let group = Arc::downgrade(&self.inner);
         let shutdown = self.inner.shutdown.clone();
         let mut set = lock(&self.inner.join_set);
@@ -472,10 +458,7 @@ impl Tasks {
                 Err(payload) => Some(format!("panicked: {}", panic_text(payload.as_ref()))),
             };
             if let Some(outcome) = outcome {
-                let failure = TaskFailure {
-                    task: name,
-                    outcome,
-                };
+                let failure = TaskFailure { task: name, outcome };
                 tracing::error!(task = %failure.task, essential, "{failure}");
                 if essential {
                     shutdown.root().request(failure.to_string());
@@ -505,11 +488,8 @@ impl Inner {
     /// Calls `visit` for this task group and then for each descendant that still exists.
     fn for_each_group(self: &Arc<Self>, visit: &mut dyn FnMut(&Arc<Inner>)) {
         visit(self);
-        let children: Vec<_> = lock(&self.registry)
-            .children
-            .iter()
-            .filter_map(Weak::upgrade)
-            .collect();
+        let children: Vec<_> =
+            lock(&self.registry).children.iter().filter_map(Weak::upgrade).collect();
         for child in children {
             child.for_each_group(visit);
         }
@@ -579,10 +559,7 @@ where
         Ok(Err(payload)) => format!("panicked: {}", panic_text(payload.as_ref())),
         Err(_) => "was cancelled: the process is stopping".to_owned(),
     };
-    Err(TaskFailure {
-        task: name.to_owned(),
-        outcome,
-    })
+    Err(TaskFailure { task: name.to_owned(), outcome })
 }
 
 #[cfg(test)]
@@ -615,14 +592,8 @@ mod tests {
         bridge.spawn("bridge PartyB", std::future::pending::<()>());
         tasks.spawn("pump", std::future::pending::<()>());
         let report = tasks.stop(Duration::from_millis(20)).await;
-        assert_eq!(
-            report.aborted,
-            ["node/messaging/bridge PartyB", "node/pump"]
-        );
-        assert!(
-            tasks.running().is_empty(),
-            "aborted tasks must be awaited too"
-        );
+        assert_eq!(report.aborted, ["node/messaging/bridge PartyB", "node/pump"]);
+        assert!(tasks.running().is_empty(), "aborted tasks must be awaited too");
     }
 
     #[tokio::test]
@@ -635,9 +606,7 @@ mod tests {
             "broken",
             std::future::poll_fn(|_| -> std::task::Poll<()> { panic!("index 7") }),
         );
-        tasks.spawn("failing", async {
-            Err::<(), _>(DiskError(std::io::Error::other("EIO")))
-        });
+        tasks.spawn("failing", async { Err::<(), _>(DiskError(std::io::Error::other("EIO"))) });
         while !tasks.running().is_empty() {
             tokio::task::yield_now().await;
         }
@@ -740,9 +709,7 @@ mod tests {
     #[tokio::test]
     async fn blocking_work_returns_its_value_or_its_panic() {
         assert_eq!(blocking("sum", || 1 + 1).await, Ok(2));
-        let failure = blocking("bad", || -> u8 { panic!("no") })
-            .await
-            .unwrap_err();
+        let failure = blocking("bad", || -> u8 { panic!("no") }).await.unwrap_err();
         assert_eq!(failure.to_string(), "task `bad` panicked: no");
     }
 }

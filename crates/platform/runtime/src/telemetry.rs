@@ -136,10 +136,7 @@ pub struct LogControl {
 impl LogControl {
     /// Creates a handle that is not attached to any logger, for tests.
     pub fn detached() -> Self {
-        Self {
-            spec: Arc::default(),
-            filter: None,
-        }
+        Self { spec: Arc::default(), filter: None }
     }
 
     /// Returns the log levels currently in effect, as a logging specification.
@@ -171,9 +168,7 @@ impl LogControl {
 
 impl fmt::Debug for LogControl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("LogControl")
-            .field(&self.spec().to_string())
-            .finish()
+        f.debug_tuple("LogControl").field(&self.spec().to_string()).finish()
     }
 }
 
@@ -206,23 +201,15 @@ pub fn build(options: &Options) -> Result<(Dispatch, LogControl), Error> {
     let file = match &options.file {
         None => None,
         Some(file) => {
-            let writer = RollingFile::open(file).map_err(|source| Error::File {
-                path: file.path.clone(),
-                source,
-            })?;
+            let writer = RollingFile::open(file)
+                .map_err(|source| Error::File { path: file.path.clone(), source })?;
             Some(layer(Arc::new(writer), &options.layout))
         }
     };
     let counter_layer = options.metrics.as_ref().map(EntryCounterLayer::new);
-    let subscriber = Registry::default()
-        .with(filter)
-        .with(counter_layer)
-        .with(console)
-        .with(file);
-    let control = LogControl {
-        spec: Arc::new(Mutex::new(options.spec.clone())),
-        filter: Some(handle),
-    };
+    let subscriber = Registry::default().with(filter).with(counter_layer).with(console).with(file);
+    let control =
+        LogControl { spec: Arc::new(Mutex::new(options.spec.clone())), filter: Some(handle) };
     Ok((Dispatch::new(subscriber), control))
 }
 
@@ -291,19 +278,11 @@ mod tests {
     use super::*;
 
     fn file_options(path: &std::path::Path) -> Options {
-        Options {
-            console: None,
-            file: Some(FileOptions::new(path)),
-            ..Options::default()
-        }
+        Options { console: None, file: Some(FileOptions::new(path)), ..Options::default() }
     }
 
     fn lines(path: &std::path::Path) -> Vec<String> {
-        std::fs::read_to_string(path)
-            .unwrap()
-            .lines()
-            .map(str::to_owned)
-            .collect()
+        std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
     }
 
     #[test]
@@ -329,11 +308,7 @@ mod tests {
             lines[0]
         );
         assert!(lines[1].starts_with("[WARN ] "), "{}", lines[1]);
-        assert!(
-            lines[1].ends_with("other - within {flow.id=7}"),
-            "{}",
-            lines[1]
-        );
+        assert!(lines[1].ends_with("other - within {flow.id=7}"), "{}", lines[1]);
     }
 
     /// Libraries emit a trace event for every network frame that they send, so disabled events must
@@ -401,10 +376,7 @@ mod tests {
 
     #[test]
     fn unmatched_loggers_are_reported() {
-        let options = Options {
-            console: None,
-            ..Options::default()
-        };
+        let options = Options { console: None, ..Options::default() };
         let (dispatch, control) = build(&options).unwrap();
         tracing::dispatcher::with_default(&dispatch, || {
             tracing::info!(target: "quorate_messaging::bridge", "a");
@@ -417,10 +389,7 @@ mod tests {
     fn json_layout_writes_valid_json() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("node.log");
-        let options = Options {
-            layout: Layout::Json,
-            ..file_options(&path)
-        };
+        let options = Options { layout: Layout::Json, ..file_options(&path) };
         let (dispatch, _) = build(&options).unwrap();
         tracing::dispatcher::with_default(&dispatch, || tracing::info!(n = 1, "hello"));
         let line: serde_json::Value = serde_json::from_str(&lines(&path)[0]).unwrap();
@@ -462,10 +431,7 @@ mod tests {
         assert_eq!(&tail[4..5], "-");
         assert_eq!(&tail[19..28], &format!("{} UTC ", &tail[19..23]), "{tail}");
         let rest = &tail[28..];
-        assert!(
-            rest.starts_with("[orderer.consensus.etcdraft] tests -> INFO 0"),
-            "{rest}"
-        );
+        assert!(rest.starts_with("[orderer.consensus.etcdraft] tests -> INFO 0"), "{rest}");
         assert!(
             rest.ends_with(
                 "\u{1b}[0m Raft leader changed: 0 -> 1 channel=c1 node=2 snapshot=\"a b\""
@@ -479,11 +445,7 @@ mod tests {
             "{}",
             lines[3]
         );
-        assert!(
-            lines[3].contains("[orderer] tests -> ERRO "),
-            "{}",
-            lines[3]
-        );
+        assert!(lines[3].contains("[orderer] tests -> ERRO "), "{}", lines[3]);
         let text = metrics.render();
         for counter in ["checked", "written"] {
             for (level, count) in [("info", 1), ("debug", 2), ("error", 1)] {

@@ -75,10 +75,7 @@ impl FromStr for Endpoint {
     type Err = EndpointError;
 
     fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let invalid = |reason| EndpointError {
-            text: text.chars().take(100).collect(),
-            reason,
-        };
+        let invalid = |reason| EndpointError { text: text.chars().take(100).collect(), reason };
         if !text.starts_with("http://") {
             return Err(invalid(
                 "only http:// is supported (use a local collector for encryption)",
@@ -154,9 +151,7 @@ impl From<Span> for SpanData {
             dropped_attributes_count: 0,
             events: SpanEvents::default(),
             links: SpanLinks::default(),
-            status: span
-                .error
-                .map_or(Status::Unset, |error| Status::error(truncate(&error))),
+            status: span.error.map_or(Status::Unset, |error| Status::error(truncate(&error))),
             instrumentation_scope: InstrumentationScope::builder("quorate").build(),
         }
     }
@@ -204,10 +199,7 @@ impl Traces {
             "quorate_traces_dropped_total",
             "Spans dropped because the collector was unreachable or too slow.",
         );
-        let sent = metrics.counter(
-            "quorate_traces_sent_total",
-            "Spans accepted by the collector.",
-        );
+        let sent = metrics.counter("quorate_traces_sent_total", "Spans accepted by the collector.");
         // Explicit settings take precedence over `OTEL_*` variables, and the empty resource builder
         // does not read them.
         let retries = RetryPolicy::recommended()
@@ -224,14 +216,8 @@ impl Traces {
         let resource = Resource::builder_empty().with_attributes(resource.iter().map(attribute));
         client.set_resource(&resource.build());
         let (queue, spans) = mpsc::channel(MAX_QUEUED_SPANS);
-        let exporter = Exporter {
-            endpoint,
-            client,
-            spans,
-            in_flight: 0,
-            sent,
-            dropped: dropped.clone(),
-        };
+        let exporter =
+            Exporter { endpoint, client, spans, in_flight: 0, sent, dropped: dropped.clone() };
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("traces", exporter.run(shutdown));
         Self(Some(SpanSender { queue, dropped }))
@@ -275,8 +261,7 @@ impl Exporter {
             () = deadline => {}
         }
         self.spans.close();
-        self.dropped
-            .inc_by(self.in_flight + self.spans.len() as u64);
+        self.dropped.inc_by(self.in_flight + self.spans.len() as u64);
     }
 
     /// Exports spans in batches, until shutdown has been requested and the queue is empty.
@@ -304,11 +289,7 @@ impl Exporter {
             self.in_flight = batch.len() as u64;
             let batch = batch.into_iter().map(SpanData::from).collect();
             let result = self.client.export(batch).await;
-            let counter = if result.is_ok() {
-                &self.sent
-            } else {
-                &self.dropped
-            };
+            let counter = if result.is_ok() { &self.sent } else { &self.dropped };
             counter.inc_by(std::mem::take(&mut self.in_flight));
             // Warn only once per outage, because only spans are lost.
             if let (Err(error), false) = (&result, outage_logged) {

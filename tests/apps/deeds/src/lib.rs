@@ -84,16 +84,9 @@ impl Flow for Sell {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let (me, notary) = (
-            ctx.me().owning_key,
-            ctx.notaries().await?.remove(0).identity,
-        );
+        let (me, notary) = (ctx.me().owning_key, ctx.notaries().await?.remove(0).identity);
         let code = ctx.contract(Deed::CONTRACT).await?.code;
-        let deed = Deed {
-            issuer: me.clone(),
-            owner: me.clone(),
-            upgrades: 0,
-        };
+        let deed = Deed { issuer: me.clone(), owner: me.clone(), upgrades: 0 };
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&deed, code, notary))
             .add_command(Command::new(COMMAND, [me.clone()]));
@@ -120,30 +113,14 @@ impl Responder for Buy {
     const INITIATED_BY: &'static str = Sell::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let (me, seller) = (
-            ctx.me().owning_key,
-            ctx.party(session.counterparty()).await?,
-        );
-        let issued = receive_transaction(&ctx, &session, SignaturePolicy::All)
-            .await?
-            .transaction;
+        let (me, seller) = (ctx.me().owning_key, ctx.party(session.counterparty()).await?);
+        let issued = receive_transaction(&ctx, &session, SignaturePolicy::All).await?.transaction;
         let old_deed = issued.wire().outputs_with_refs().remove(0);
-        ctx.record(
-            vec![issued],
-            StatesToRecord::None,
-            quorate_flow::Finality::Final,
-        )
-        .await?;
+        ctx.record(vec![issued], StatesToRecord::None, quorate_flow::Finality::Final).await?;
         let coins = ctx.lock_states(Criteria::of_type(Cash::TYPE), LockTarget::Count(1), 1);
         let old_coin = coins.await?.remove(0);
-        let deed = Deed {
-            owner: me.clone(),
-            ..old_deed.read().map_err(failed)?
-        };
-        let coin = Cash {
-            owner: seller.clone(),
-            ..old_coin.read().map_err(failed)?
-        };
+        let deed = Deed { owner: me.clone(), ..old_deed.read().map_err(failed)? };
+        let coin = Cash { owner: seller.clone(), ..old_coin.read().map_err(failed)? };
         let builder = TransactionBuilder::new(old_deed.state.notary.clone())
             .add_command(Command::new(COMMAND, [seller.owning_key]))
             .add_command(cash::move_command([me]));

@@ -87,10 +87,7 @@ impl App for Notes {
     fn schemas(&self) -> Vec<MappedSchema> {
         let columns = vec![Column::required("body", ColumnKind::Text)];
         let length = Column::nullable("length", ColumnKind::BigInt);
-        let versions = [
-            SchemaChange::AddTable { columns },
-            SchemaChange::AddColumn(length),
-        ];
+        let versions = [SchemaChange::AddTable { columns }, SchemaChange::AddColumn(length)];
         vec![MappedSchema {
             name: "notes",
             table: "notes",
@@ -116,24 +113,16 @@ impl Flow for Write {
     type Output = u32;
 
     async fn call(self, ctx: Context) -> Result<u32, FlowError> {
-        let (notary, key) = (
-            ctx.notaries().await?.remove(0).identity,
-            ctx.me().owning_key,
-        );
+        let (notary, key) = (ctx.notaries().await?.remove(0).identity, ctx.me().owning_key);
         let code = ctx.contract(Note::CONTRACT).await?.code;
         let command = Command::new(Self::NAME, [key.clone()]);
         let mut builder = TransactionBuilder::new(notary.clone()).add_command(command);
         for text in self.texts {
             misbehave("flow", &text);
-            let note = Note {
-                author: key.clone(),
-                text,
-            };
+            let note = Note { author: key.clone(), text };
             builder = builder.add_output(TransactionState::new(&note, code, notary.clone()));
         }
-        let wire = builder
-            .build(ctx.entropy().await?)
-            .expect("the transaction is valid");
+        let wire = builder.build(ctx.entropy().await?).expect("the transaction is valid");
         let signatures = ctx.sign(wire.id(), vec![key]).await?;
         let signed = SignedTransaction::new(wire, signatures).expect("the signature is valid");
         finalise(&ctx, &signed, &[]).await?;

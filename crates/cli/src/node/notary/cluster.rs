@@ -70,11 +70,7 @@ pub(super) struct GenerateArguments {
     name: X500Name,
     /// DNS names or IPv4 addresses of three or five machines, separated by commas. By default, the
     /// cluster runs on this machine
-    #[arg(
-        long,
-        value_delimiter = ',',
-        default_value = "127.0.0.1,127.0.0.1,127.0.0.1"
-    )]
+    #[arg(long, value_delimiter = ',', default_value = "127.0.0.1,127.0.0.1,127.0.0.1")]
     hosts: Vec<String>,
     /// Verify whole transactions. The workers then need the network's applications
     #[arg(long)]
@@ -122,19 +118,12 @@ pub(super) async fn run(command: Command, dev_mode: bool) -> Result<ExitCode> {
             rpc_port,
             operations_port,
         }) => {
-            let address = WorkerAddress {
-                host,
-                p2p_port,
-                rpc_port,
-                operations_port,
-            };
+            let address = WorkerAddress { host, p2p_port, rpc_port, operations_port };
             add_worker(&admin.open()?, &address)?;
         }
-        Command::Cluster(ClusterCommand::RemoveWorker {
-            admin,
-            number,
-            timeout,
-        }) => remove_worker(&admin.open()?, number, Duration::from_secs(timeout)).await?,
+        Command::Cluster(ClusterCommand::RemoveWorker { admin, number, timeout }) => {
+            remove_worker(&admin.open()?, number, Duration::from_secs(timeout)).await?
+        }
         Command::RotateKey(Phase::Add { admin }) => {
             let cluster = admin.open()?;
             let (id, updated) = cluster.add_key()?;
@@ -170,10 +159,7 @@ fn generate_cluster(arguments: GenerateArguments, dev_mode: bool) -> Result<()> 
         "{} holds the channel's CA keys. Back it up, and copy it to no machine.\n",
         plan.admin_directory(&arguments.dir).display()
     );
-    show!(
-        "Next, run: quorate network bootstrap --dir {}",
-        arguments.dir.display()
-    );
+    show!("Next, run: quorate network bootstrap --dir {}", arguments.dir.display());
     show!("Then copy each machine's two directories to it, and start its servers:");
     for (machine, directories) in plan.machines.iter().zip(&generated) {
         show!(

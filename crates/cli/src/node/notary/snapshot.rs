@@ -37,10 +37,9 @@ pub(super) async fn run(command: Command, node: NodeOptions) -> Result<ExitCode>
     let (verb, snapshot) = match &command {
         Command::Create { file } => ("Created", snapshot::create(node, file, &on_progress).await),
         Command::Verify { file } => ("Verified", snapshot::verify(node, file, &on_progress).await),
-        Command::Restore { file } => (
-            "Restored",
-            snapshot::restore(node, file, &on_progress).await,
-        ),
+        Command::Restore { file } => {
+            ("Restored", snapshot::restore(node, file, &on_progress).await)
+        }
     };
     drop(progress);
     let snapshot = snapshot?;

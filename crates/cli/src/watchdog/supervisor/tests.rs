@@ -23,10 +23,7 @@ struct Harness {
 
 impl Harness {
     fn new(limits: SupervisorLimits) -> Self {
-        let mut harness = Self {
-            supervisor: Supervisor::new(limits),
-            now: Duration::ZERO,
-        };
+        let mut harness = Self { supervisor: Supervisor::new(limits), now: Duration::ZERO };
         assert_eq!(harness.fire_timer(), [Action::Start]);
         harness
     }
@@ -97,10 +94,7 @@ fn restarts_outside_window_are_ignored() {
 
 #[test]
 fn zero_max_restarts_never_gives_up() {
-    let mut harness = Harness::new(SupervisorLimits {
-        max_restarts: 0,
-        ..limits()
-    });
+    let mut harness = Harness::new(SupervisorLimits { max_restarts: 0, ..limits() });
     for _ in 0..1000 {
         harness.assert_restarts_after(ChildExit::Code(1));
     }

@@ -33,13 +33,8 @@ pub(super) struct ActionQuery {
 }
 
 impl Action {
-    const ALL: [Self; 5] = [
-        Self::HandOver,
-        Self::Prefer,
-        Self::ClearPreference,
-        Self::Drain,
-        Self::Undrain,
-    ];
+    const ALL: [Self; 5] =
+        [Self::HandOver, Self::Prefer, Self::ClearPreference, Self::Drain, Self::Undrain];
 
     fn label(self) -> &'static str {
         match self {
@@ -79,11 +74,7 @@ impl Action {
         let generation = generation.map(|it| it.to_string()).unwrap_or_default();
         format::url(
             "instance-action",
-            &[
-                ("action", &action),
-                ("instance", &target.instance),
-                ("generation", &generation),
-            ],
+            &[("action", &action), ("instance", &target.instance), ("generation", &generation)],
         )
     }
 }
@@ -91,15 +82,8 @@ impl Action {
 /// Returns the actions that the user can take on `target`.
 pub(super) fn links(history: &History, target: &InstanceStatus, session: &Session) -> Vec<Link> {
     let is_offered = |it: &Action| it.applies(history, target) && session.may_call(it.method());
-    let link = |action: Action| Link {
-        label: action.label(),
-        url: action.url(target),
-    };
-    Action::ALL
-        .into_iter()
-        .filter(is_offered)
-        .map(link)
-        .collect()
+    let link = |action: Action| Link { label: action.label(), url: action.url(target) };
+    Action::ALL.into_iter().filter(is_offered).map(link).collect()
 }
 
 pub(super) async fn confirm(
@@ -119,13 +103,8 @@ pub(super) async fn confirm(
         return Err(error.with_remedy("open the Failover page again"));
     };
     let name = history.label(&target.instance);
-    let mut effects = Effects {
-        history: &history,
-        target,
-        name,
-        paragraphs: Vec::new(),
-        stopping: None,
-    };
+    let mut effects =
+        Effects { history: &history, target, name, paragraphs: Vec::new(), stopping: None };
     let verb = match action {
         Action::HandOver => "Hand over from",
         Action::ClearPreference => "Stop preferring",
@@ -150,26 +129,12 @@ pub(super) async fn perform(
     let (action, instance, generation) = (query.action, query.instance.clone(), query.generation);
     let (preferred, drained) = (action == Action::Prefer, action == Action::Drain);
     match action {
-        Action::HandOver => {
-            session
-                .call(methods::HandOver {
-                    instance,
-                    generation,
-                })
-                .await
-        }
+        Action::HandOver => session.call(methods::HandOver { instance, generation }).await,
         Action::Prefer | Action::ClearPreference => {
-            session
-                .call(methods::SetInstancePreferred {
-                    instance,
-                    preferred,
-                })
-                .await
+            session.call(methods::SetInstancePreferred { instance, preferred }).await
         }
         Action::Drain | Action::Undrain => {
-            session
-                .call(methods::SetInstanceDrained { instance, drained })
-                .await
+            session.call(methods::SetInstanceDrained { instance, drained }).await
         }
     }?;
     let result = match action {
@@ -179,10 +144,7 @@ pub(super) async fn perform(
         Action::Drain => "is now drained",
         Action::Undrain => "can take work again",
     };
-    Ok(done(
-        PAGE,
-        format!("The instance {} {result}.", query.instance),
-    ))
+    Ok(done(PAGE, format!("The instance {} {result}.", query.instance)))
 }
 
 /// The description of what an action on `target` will do, given the state of all instances.
@@ -229,8 +191,7 @@ impl<'a> Effects<'a> {
     /// Returns the other instances that are running.
     fn others(&self) -> impl Iterator<Item = &'a InstanceStatus> + use<'a> {
         let (all, target) = (&self.history.data.instances, self.target);
-        all.iter()
-            .filter(move |it| it.instance != target.instance && it.role != "down")
+        all.iter().filter(move |it| it.instance != target.instance && it.role != "down")
     }
 
     fn names(&self, filter: fn(&&InstanceStatus) -> bool, separator: &str) -> String {
@@ -257,14 +218,10 @@ impl<'a> Effects<'a> {
             return;
         }
         if self.others().all(|it| it.drained) {
-            self.add(format!(
-                "All standbys are drained, so the lease returns to {name} at once."
-            ));
+            self.add(format!("All standbys are drained, so the lease returns to {name} at once."));
         } else if self.target.preferred {
             let delay = millis(data.failback_delay_millis);
-            self.add(format!(
-                "{name} is preferred, so the lease returns to it after {delay}."
-            ));
+            self.add(format!("{name} is preferred, so the lease returns to it after {delay}."));
         }
     }
 
@@ -285,9 +242,7 @@ impl<'a> Effects<'a> {
 
     fn fail_back(&mut self) {
         let delay = millis(self.history.data.failback_delay_millis);
-        self.add(format!(
-            "It takes over as soon as it has been running as a standby for {delay}."
-        ));
+        self.add(format!("It takes over as soon as it has been running as a standby for {delay}."));
         self.stopping = self.others().find(|it| it.role == "active");
     }
 
@@ -305,9 +260,7 @@ impl<'a> Effects<'a> {
                 "{name} keeps working for now, because all other instances are down or drained."
             ));
         } else {
-            self.add(format!(
-                "{name} passes {work} to {successors}, and becomes a standby."
-            ));
+            self.add(format!("{name} passes {work} to {successors}, and becomes a standby."));
             self.stopping = Some(target);
         }
         self.add("Until you undrain it, it takes work only if no other instance can.");

@@ -30,9 +30,7 @@ pub(super) fn round_up(seconds: u64) -> u64 {
         .chain(parts.map(|minutes| minutes * MINUTE))
         .chain([1, 2, 3, 6, 12].map(|hours| hours * HOUR));
     let days = seconds.div_ceil(DAY).min(MAX_DAYS);
-    lengths
-        .find(|length| *length >= seconds)
-        .unwrap_or(days * DAY)
+    lengths.find(|length| *length >= seconds).unwrap_or(days * DAY)
 }
 
 #[derive(Deserialize)]
@@ -62,10 +60,7 @@ impl RangeQuery {
         let preset = |range: &'static str| {
             let label = if range.is_empty() { "Auto" } else { range };
             let url = format::url(PAGE, &[("range", range)]);
-            (
-                Link { label, url },
-                self.until.is_none() && self.range == range,
-            )
+            (Link { label, url }, self.until.is_none() && self.range == range)
         };
         [""].into_iter().chain(PRESETS).map(preset).collect()
     }
@@ -73,10 +68,7 @@ impl RangeQuery {
 
 fn parse_seconds(text: &str) -> Option<u64> {
     let in_unit = |(suffix, unit): (char, u64)| {
-        text.strip_suffix(suffix)?
-            .parse::<u64>()
-            .ok()?
-            .checked_mul(unit)
+        text.strip_suffix(suffix)?.parse::<u64>().ok()?.checked_mul(unit)
     };
     let seconds = UNITS.into_iter().find_map(in_unit);
     seconds.filter(|seconds| (1..=MAX_DAYS * DAY).contains(seconds))
@@ -88,9 +80,7 @@ fn automatic_seconds(history: &FailoverHistory, until: Timestamp) -> u64 {
     let Some(last) = starts.clone().max() else {
         return HOUR;
     };
-    let first = starts
-        .filter(|at| last.since(*at) <= AUTOMATIC_SPREAD)
-        .min();
+    let first = starts.filter(|at| last.since(*at) <= AUTOMATIC_SPREAD).min();
     let seconds = until.since(first.unwrap_or(last)).as_secs();
     // The margin shows the owner before the first transfer.
     let seconds = MINUTE.max(seconds + seconds / 10);
@@ -111,10 +101,7 @@ impl Range {
         let period = end.since(start);
         let length = Duration::from_secs(round_up((period.as_secs() + 1) * 3));
         let until = end + length.saturating_sub(period) / 2;
-        Self {
-            from: until - length,
-            until,
-        }
+        Self { from: until - length, until }
     }
 
     pub(super) fn length(self) -> Duration {
@@ -132,10 +119,7 @@ impl Range {
     }
 
     pub(super) fn ending_at(self, until: Timestamp) -> Self {
-        Self {
-            from: until - self.length(),
-            until,
-        }
+        Self { from: until - self.length(), until }
     }
 
     pub(super) fn url(self) -> String {
@@ -153,9 +137,7 @@ impl Range {
 
     fn url_until(self, until: &str) -> String {
         let seconds = self.length().as_secs();
-        let unit = UNITS
-            .into_iter()
-            .find(|(_, unit)| seconds.is_multiple_of(*unit));
+        let unit = UNITS.into_iter().find(|(_, unit)| seconds.is_multiple_of(*unit));
         let (suffix, unit) = unit.unwrap_or(('s', 1));
         let range = format!("{}{suffix}", seconds / unit);
         format::url(PAGE, &[("range", &range), ("until", until)])

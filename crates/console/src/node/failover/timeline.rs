@@ -76,21 +76,14 @@ fn percent(value: f64) -> String {
 
 impl Span {
     fn new(start: f64, end: f64) -> Self {
-        Self {
-            start: percent(start),
-            end: percent(end),
-            width: percent((end - start).max(0.0)),
-        }
+        Self { start: percent(start), end: percent(end), width: percent((end - start).max(0.0)) }
     }
 }
 
 impl Timeline {
     pub(super) fn new(history: &History, range: Range, changes: &[Change<'_>]) -> Self {
         let data = &history.data;
-        let periods = data
-            .periods
-            .iter()
-            .filter(|it| range.overlaps(it.from, it.until));
+        let periods = data.periods.iter().filter(|it| range.overlaps(it.from, it.until));
         let running = data.instances.iter().filter(|it| it.role != "down");
         let owners = periods.clone().rev().map(|it| &it.instance);
         let mut names = Vec::new();
@@ -159,21 +152,15 @@ fn gaps(
     let gap = |change: &Change<'_>| {
         let transfer = change.transfer;
         let (start, end) = (range.percent(transfer.lost_at), range.percent(change.end));
-        let x = start
-            .midpoint(end)
-            .clamp(LABEL_WIDTH / 2.0, 100.0 - LABEL_WIDTH / 2.0);
-        let has_room = labelled
-            .iter()
-            .all(|other| (other - x).abs() >= LABEL_WIDTH);
+        let x = start.midpoint(end).clamp(LABEL_WIDTH / 2.0, 100.0 - LABEL_WIDTH / 2.0);
+        let has_room = labelled.iter().all(|other| (other - x).abs() >= LABEL_WIDTH);
         labelled.extend(has_room.then_some(x));
         let lane = |name: &Option<String>| baseline(name.as_ref()?);
         let is_inside = transfer.lost_at >= range.from && change.end <= range.until;
         Gap {
             span: Span::new(start, end),
             tone: change.tone,
-            connector: lane(&transfer.from)
-                .zip(lane(&transfer.to))
-                .filter(|_| is_inside),
+            connector: lane(&transfer.from).zip(lane(&transfer.to)).filter(|_| is_inside),
             label_x: has_room.then(|| percent(x)),
             title: change.title,
             length: change.gap.clone().unwrap_or_default(),
@@ -195,12 +182,8 @@ fn ticks(range: Range) -> Vec<Tick> {
         };
         let x = range.percent(time);
         // A label at the edge would be cut off.
-        (x.min(100.0 - x) >= LABEL_WIDTH / 4.0).then(|| Tick {
-            x: percent(x),
-            label: label.to_owned(),
-        })
+        (x.min(100.0 - x) >= LABEL_WIDTH / 4.0)
+            .then(|| Tick { x: percent(x), label: label.to_owned() })
     };
-    (first..=first + MAX_TICKS as i64)
-        .filter_map(tick)
-        .collect()
+    (first..=first + MAX_TICKS as i64).filter_map(tick).collect()
 }

@@ -130,21 +130,12 @@ pub(super) async fn confirm_one(
     Query(Target { action, id }): Query<Target>,
 ) -> Result<Page, PageError> {
     session.require(action.spec().method)?;
-    let Spec {
-        name, verb, effect, ..
-    } = action.spec();
-    let details = session.call(methods::FlowDetails {
-        flow_id: id.clone(),
-    });
-    let class = details
-        .await
-        .map(|it| format!(" ({})", it.flow.status.class));
+    let Spec { name, verb, effect, .. } = action.spec();
+    let details = session.call(methods::FlowDetails { flow_id: id.clone() });
+    let class = details.await.map(|it| format!(" ({})", it.flow.status.class));
     let confirmation = Confirmation {
         question: format!("{verb} this flow?"),
-        effects: vec![
-            format!("Flow {id}{}", class.unwrap_or_default()),
-            effect.to_owned(),
-        ],
+        effects: vec![format!("Flow {id}{}", class.unwrap_or_default()), effect.to_owned()],
         button: format!("{verb} flow"),
         is_destructive: action == Action::Kill,
         action_url: format!("flow-action?action={name}&id={id}"),
@@ -160,10 +151,9 @@ pub(super) async fn apply_to_one(
     let url = format!("flow?id={id}");
     Ok(match action.apply(&session, id).await? {
         true => done(&url, format!("{} the flow.", action.spec().past)),
-        false => done(
-            &url,
-            "Nothing was changed, because the flow has finished or changed its state.",
-        ),
+        false => {
+            done(&url, "Nothing was changed, because the flow has finished or changed its state.")
+        }
     })
 }
 
@@ -226,20 +216,12 @@ fn describe(query: &FlowQuery) -> String {
     let conditions = [
         Some(format!(
             "the state is {}",
-            states
-                .join(" or ")
-                .replacen(" or ", ", ", commas)
-                .to_lowercase()
+            states.join(" or ").replacen(" or ", ", ", commas).to_lowercase()
         )),
         query.class.as_ref().map(|it| format!("the type is {it}")),
         query.party.as_ref().map(|it| format!("a party is {it}")),
-        query
-            .text
-            .as_ref()
-            .map(|it| format!("the text “{it}” occurs")),
-        query
-            .suspended_before
-            .map(|it| format!("the last step was before {}", format::time(it))),
+        query.text.as_ref().map(|it| format!("the text “{it}” occurs")),
+        query.suspended_before.map(|it| format!("the last step was before {}", format::time(it))),
     ];
     let conditions = Vec::from_iter(conditions.into_iter().flatten());
     format!("Filter: {}.", conditions.join("; "))
@@ -251,17 +233,12 @@ pub(super) async fn confirm_all(
     Query(filter): Query<Filter>,
 ) -> Result<Response, PageError> {
     session.require(scope.action.spec().method)?;
-    let Spec {
-        name, verb, effect, ..
-    } = scope.action.spec();
+    let Spec { name, verb, effect, .. } = scope.action.spec();
     let mut query = scope.query(&filter)?;
     let page = find(&session, &query).await?;
     let cancel_url = filter.url("flows", &[]);
     let Some(newest) = page.flows.first().map(|flow| flow.status.started_at) else {
-        return Ok(done(
-            &cancel_url,
-            format!("The filter matches no flow to {name}."),
-        ));
+        return Ok(done(&cancel_url, format!("The filter matches no flow to {name}.")));
     };
     query.started_before = Some(newest + Duration::from_micros(1));
     let button = format!("{verb} {}", format::count(total(&page), "flow"));
@@ -310,11 +287,7 @@ pub(super) async fn apply_to_all(
             let id = flow.status.flow_id;
             (action.apply(session, id.clone()).await, id)
         });
-        for (outcome, id) in calls
-            .buffered(MAX_CONCURRENT_CALLS)
-            .collect::<Vec<_>>()
-            .await
-        {
+        for (outcome, id) in calls.buffered(MAX_CONCURRENT_CALLS).collect::<Vec<_>>().await {
             match outcome {
                 Ok(true) => applied += 1,
                 Ok(false) => skipped += 1,

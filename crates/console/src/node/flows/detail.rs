@@ -64,12 +64,7 @@ pub(super) async fn page(
     session: Session,
     Query(Key { id }): Query<Key>,
 ) -> Result<Page, PageError> {
-    let details = match session
-        .call(methods::FlowDetails {
-            flow_id: id.clone(),
-        })
-        .await
-    {
+    let details = match session.call(methods::FlowDetails { flow_id: id.clone() }).await {
         // This is how the open page of a responder flow ends, so it is not an error.
         Err(error) if error.code == ErrorCode::NotFound => {
             return Page::new(SECTION, "Flow", &Gone { id });
@@ -85,10 +80,7 @@ pub(super) async fn page(
         is_truncated: details.timeline_truncated,
         arguments: details.arguments.as_ref().map(json),
         result: (status.state == FlowState::Completed).then(result),
-        error: status
-            .error
-            .as_ref()
-            .map(|it| format::truncate(it, MAX_TEXT_CHARS)),
+        error: status.error.as_ref().map(|it| format::truncate(it, MAX_TEXT_CHARS)),
         buttons: Action::buttons(&session, &[status.state], |name| {
             format!("flow-action?action={name}&id={id}")
         }),
@@ -118,10 +110,9 @@ fn steps(details: &FlowDetails) -> Vec<Step> {
             FlowEventKind::Waiting => step(at, &format!("Waiting for {text}"), "neutral"),
             FlowEventKind::Hospitalised => step(at, &format!("Hospitalised: {text}"), "bad"),
             FlowEventKind::Paused => step(at, "Paused by an operator", "warn"),
-            FlowEventKind::Transaction => Step {
-                transaction: Some(text.clone()),
-                ..step(at, "Transaction", "info")
-            },
+            FlowEventKind::Transaction => {
+                Step { transaction: Some(text.clone()), ..step(at, "Transaction", "info") }
+            }
         }
     }));
     let (label, tone) = badge(&status.state);

@@ -46,16 +46,9 @@ pub(super) fn fields(
 ) -> Vec<Field> {
     let schema = flow.schema.as_ref().unwrap_or(&Value::Null);
     let properties = Vec::from_iter(schema["properties"].as_object().into_iter().flatten());
-    let has_variants = ["oneOf", "anyOf", "allOf"]
-        .iter()
-        .any(|it| schema.get(it).is_some());
+    let has_variants = ["oneOf", "anyOf", "allOf"].iter().any(|it| schema.get(it).is_some());
     if has_variants || (properties.is_empty() && schema["additionalProperties"] != false) {
-        return vec![Field::new(
-            None,
-            &serde_json::json!({ "type": "object" }),
-            None,
-            form,
-        )];
+        return vec![Field::new(None, &serde_json::json!({ "type": "object" }), None, form)];
     }
     let required = strings(&schema["required"]);
     let mut fields = Vec::from_iter(properties.into_iter().map(|(name, property)| {
@@ -67,9 +60,7 @@ pub(super) fn fields(
     }));
     // Unlike `properties`, `required` keeps the order of declaration.
     fields.sort_by_key(|field| {
-        let position = required
-            .iter()
-            .position(|it| field.argument.as_ref() == Some(it));
+        let position = required.iter().position(|it| field.argument.as_ref() == Some(it));
         position.unwrap_or(usize::MAX)
     });
     fields
@@ -113,9 +104,7 @@ impl Field {
             argument: argument.map(str::to_owned),
             label: label(argument.unwrap_or("arguments")),
             help: format!("{} {hint}", description(property)),
-            placeholder: example
-                .map(|it| format!("For example {it}"))
-                .unwrap_or_default(),
+            placeholder: example.map(|it| format!("For example {it}")).unwrap_or_default(),
             is_required: false,
             is_list,
             choices: name_choices(&options, &values),
@@ -164,10 +153,7 @@ impl Field {
 pub(super) fn description(schema: &Value) -> String {
     let text = schema["description"].as_str().unwrap_or_default();
     let paragraph = text.split("\n\n").next().unwrap_or_default();
-    paragraph
-        .replace("[`", "")
-        .replace("`]", "")
-        .replace('`', "")
+    paragraph.replace("[`", "").replace("`]", "").replace('`', "")
 }
 
 fn strings(list: &Value) -> Vec<String> {
@@ -200,10 +186,7 @@ fn kind(schema: &Value) -> Kind {
         Kind::Number
     } else if has_type(schema, "boolean") {
         Kind::Boolean
-    } else if ["type", "oneOf", "anyOf", "$ref"]
-        .iter()
-        .any(|it| schema.get(it).is_some())
-    {
+    } else if ["type", "oneOf", "anyOf", "$ref"].iter().any(|it| schema.get(it).is_some()) {
         Kind::Json
     } else {
         Kind::Unknown
@@ -235,23 +218,11 @@ mod tests {
         let list = |item| json!({ "type": "array", "items": { "type": item } });
         let choice = json!({ "oneOf": [{ "type": "string", "const": "1" }] });
         for (schema, input, expected) in [
-            (
-                json!({ "type": ["number", "string"] }),
-                "0.10",
-                Some(json!("0.10")),
-            ),
-            (
-                json!({ "type": ["integer", "null"] }),
-                " 7 ",
-                Some(json!(7)),
-            ),
+            (json!({ "type": ["number", "string"] }), "0.10", Some(json!("0.10"))),
+            (json!({ "type": ["integer", "null"] }), " 7 ", Some(json!(7))),
             (json!({ "type": "integer" }), "[]", None),
             (json!({ "type": "boolean" }), "false", Some(json!(false))),
-            (
-                json!({ "anyOf": [choice, { "type": "null" }] }),
-                "1",
-                Some(json!("1")),
-            ),
+            (json!({ "anyOf": [choice, { "type": "null" }] }), "1", Some(json!("1"))),
             (list("string"), "a\r\n\r\n2", Some(json!(["a", "2"]))),
             (list("object"), "[{}]", Some(json!([{}]))),
             (json!({ "type": "object" }), "{", None),

@@ -9,12 +9,8 @@ use super::now;
 use crate::format;
 use crate::page::PageError;
 
-pub(super) const UNFINISHED: [FlowState; 4] = [
-    FlowState::Running,
-    FlowState::Suspended,
-    FlowState::Hospitalised,
-    FlowState::Paused,
-];
+pub(super) const UNFINISHED: [FlowState; 4] =
+    [FlowState::Running, FlowState::Suspended, FlowState::Hospitalised, FlowState::Paused];
 
 /// An empty field sets no condition.
 #[derive(Clone, Default, Deserialize)]

@@ -57,11 +57,8 @@ impl Listing {
     async fn load(session: &Session, filter: &Filter, path: &str) -> Result<Self, PageError> {
         let query = filter.query()?;
         let (states, is_first) = (query.states.clone(), query.after.is_none());
-        let FlowPage {
-            flows,
-            remaining,
-            next,
-        } = session.call(methods::QueryFlows { query }).await?;
+        let FlowPage { flows, remaining, next } =
+            session.call(methods::QueryFlows { query }).await?;
         let states = match is_first && remaining == 0 {
             true => flows.iter().map(|flow| flow.status.state).collect(),
             false if states.is_empty() => UNFINISHED.to_vec(),
@@ -108,15 +105,8 @@ pub(super) async fn flows(
         states: choices(STATES, &[&filter.state]),
         parties: name_choices(&parties, &[&filter.party]),
         waits: choices(WAITS, &[&filter.suspended]),
-        orders: choices(
-            [("longestSuspended", "Longest suspended")],
-            &[&filter.order],
-        ),
-        classes: listing
-            .flows
-            .iter()
-            .map(|it| it.status.class.clone())
-            .collect(),
+        orders: choices([("longestSuspended", "Longest suspended")], &[&filter.order]),
+        classes: listing.flows.iter().map(|it| it.status.class.clone()).collect(),
         filter,
         listing,
     };
@@ -126,22 +116,9 @@ pub(super) async fn flows(
 /// Returns a flow's error, or what it is doing.
 fn activity(flow: &FlowEntry) -> String {
     let status = &flow.status;
-    let wait = status
-        .waiting_for
-        .as_ref()
-        .map(|it| format!("Waiting for {it}"));
-    let progress = status
-        .progress
-        .clone()
-        .filter(|_| !status.state.is_finished());
-    shorten(
-        &status
-            .error
-            .clone()
-            .or(wait)
-            .or(progress)
-            .unwrap_or_default(),
-    )
+    let wait = status.waiting_for.as_ref().map(|it| format!("Waiting for {it}"));
+    let progress = status.progress.clone().filter(|_| !status.state.is_finished());
+    shorten(&status.error.clone().or(wait).or(progress).unwrap_or_default())
 }
 
 fn shorten(message: &str) -> String {
@@ -172,11 +149,8 @@ pub(super) async fn hospital(
     session: Session,
     Query(filter): Query<Filter>,
 ) -> Result<Page, PageError> {
-    let filter = Filter {
-        state: "hospitalised".to_owned(),
-        after: filter.after,
-        ..Filter::default()
-    };
+    let filter =
+        Filter { state: "hospitalised".to_owned(), after: filter.after, ..Filter::default() };
     let listing = Listing::load(&session, &filter, "hospital").await?;
     let is_small = filter.after.is_empty() && listing.remaining <= MAX_SNAPSHOT_FLOWS;
     let retrying = match is_small && session.may_call(Method::HospitalSnapshot) {
@@ -196,12 +170,7 @@ pub(super) async fn hospital(
 async fn retrying(session: &Session) -> RpcResult<Retrying> {
     let snapshot = session.call(methods::HospitalSnapshot {});
     let snapshot = tokio::time::timeout(SNAPSHOT_TIMEOUT, snapshot).await;
-    let late = |_| {
-        RpcError::new(
-            ErrorCode::TimedOut,
-            "an instance has not reported its flows yet",
-        )
-    };
+    let late = |_| RpcError::new(ErrorCode::TimedOut, "an instance has not reported its flows yet");
     let mut records = snapshot.map_err(late)??;
     records.retain(|record| record.treatment == "retry");
     records.sort_by_key(|record| record.admitted_at);

@@ -78,14 +78,9 @@ impl Graph {
         }
         let height = columns.iter().map(|it| it.1).max().unwrap_or(0) + 2 * MARGIN - ROW_GAP;
         let centres = |column: usize| {
-            columns
-                .get(column)
-                .into_iter()
-                .flat_map(move |(slots, used)| {
-                    slots
-                        .iter()
-                        .map(move |(slot, y)| (*slot, y + (height - used) / 2))
-                })
+            columns.get(column).into_iter().flat_map(move |(slots, used)| {
+                slots.iter().map(move |(slot, y)| (*slot, y + (height - used) / 2))
+            })
         };
         let (mut nodes, mut edges) = (Vec::new(), Vec::new());
         for column in 0..column_count {
@@ -127,12 +122,7 @@ impl Graph {
 
 /// Returns a vertex for each transaction, followed by one for each set of omitted parents.
 fn vertices(backchain: &[TransactionSummary]) -> Vec<Vertex<'_>> {
-    let vertex = |summary, omitted| Vertex {
-        summary,
-        omitted,
-        parents: Vec::new(),
-        column: 0,
-    };
+    let vertex = |summary, omitted| Vertex { summary, omitted, parents: Vec::new(), column: 0 };
     let mut vertices = Vec::from_iter(backchain.iter().map(|summary| vertex(summary, None)));
     let index_of = |id: &TxId| backchain.iter().position(|it| it.id == *id);
     for (index, summary) in backchain.iter().enumerate() {
@@ -185,20 +175,10 @@ mod tests {
 
     #[test]
     fn a_shared_parent_is_drawn_once_after_all_its_children() {
-        let backchain = [
-            transaction(0, &[1, 2]),
-            transaction(1, &[8, 9]),
-            transaction(2, &[1]),
-        ];
+        let backchain = [transaction(0, &[1, 2]), transaction(1, &[8, 9]), transaction(2, &[1])];
         let graph = Graph::new(&backchain, &Names::default());
-        let boxes = graph
-            .nodes
-            .iter()
-            .map(|it| (it.summary.id.as_bytes()[0], it.omitted));
-        assert_eq!(
-            Vec::from_iter(boxes),
-            [(0, None), (2, None), (1, None), (1, Some(2))]
-        );
+        let boxes = graph.nodes.iter().map(|it| (it.summary.id.as_bytes()[0], it.omitted));
+        assert_eq!(Vec::from_iter(boxes), [(0, None), (2, None), (1, None), (1, Some(2))]);
         assert!(graph.nodes.is_sorted_by(|a, b| a.x + BOX_WIDTH < b.x));
         assert_eq!(graph.edges.iter().filter(|it| it.has_arrow).count(), 4);
         assert!(!graph.is_complete);

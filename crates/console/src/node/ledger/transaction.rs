@@ -80,20 +80,13 @@ pub(super) async fn page(
 ) -> Result<Page, PageError> {
     let id: TxId = id.parse().map_err(PageError::invalid)?;
     let title = format!("Transaction {}", format::short_id(id));
-    let details = session
-        .call(methods::TransactionDetails { id, offset })
-        .await?;
+    let details = session.call(methods::TransactionDetails { id, offset }).await?;
     let Some(signed) = &details.signed else {
         return Page::new(super::SECTION, title, &ArchivedPage { id });
     };
     let (wire, offset) = (signed.wire(), offset as usize);
     let outputs = Vec::from_iter((0..wire.outputs().len() as u32).map(|it| StateRef::new(id, it)));
-    let shown = outputs
-        .iter()
-        .skip(offset)
-        .take(PAGE_SIZE)
-        .copied()
-        .collect();
+    let shown = outputs.iter().skip(offset).take(PAGE_SIZE).copied().collect();
     let query = VaultQuery::new(Criteria::All.and(Criteria::Refs(shown)));
     let (vault, backchain, names) = tokio::join!(
         session.call(methods::VaultQuery { query }),

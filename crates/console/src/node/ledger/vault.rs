@@ -18,12 +18,8 @@ use crate::page::{Page, PageError};
 const PAGE_SIZE: u32 = 25;
 
 /// The values and labels of the status filter.
-const STATUSES: [(&str, &str); 4] = [
-    ("", "Unconsumed"),
-    ("locked", "Soft-locked"),
-    ("consumed", "Consumed"),
-    ("all", "All"),
-];
+const STATUSES: [(&str, &str); 4] =
+    [("", "Unconsumed"), ("locked", "Soft-locked"), ("consumed", "Consumed"), ("all", "All")];
 
 /// The query string. An empty value selects the default.
 #[derive(Default, Deserialize)]
@@ -58,16 +54,12 @@ impl Filter {
         match self.state_type.trim() {
             "" => {}
             name if name.contains(char::is_control) => {
-                return Err(PageError::invalid(
-                    "a state type cannot contain control characters",
-                ));
+                return Err(PageError::invalid("a state type cannot contain control characters"));
             }
             name => all.push(Criteria::of_type(name)),
         }
         if !self.party.is_empty() {
-            let found = names
-                .parties()
-                .find(|(_, name)| name.as_str() == self.party);
+            let found = names.parties().find(|(_, name)| name.as_str() == self.party);
             let (key, _) = found.ok_or_else(|| {
                 PageError::invalid(format!("cannot find '{}' in the network map", self.party))
             })?;
@@ -117,26 +109,16 @@ pub(super) async fn page(
     let names = Names::load(&session).await;
     let query = VaultQuery {
         criteria: filter.criteria(&names)?,
-        sort: vec![Sort {
-            by: SortKey::Recorded,
-            descending: true,
-        }],
+        sort: vec![Sort { by: SortKey::Recorded, descending: true }],
         page: PageRequest {
             after: (!filter.after.is_empty()).then(|| PageCursor(filter.after.clone())),
             ..PageRequest::first(PAGE_SIZE)
         },
     };
     let page = session.call(methods::VaultQuery { query }).await?;
-    let parties = names
-        .parties()
-        .map(|(key, name)| (name.to_string(), names.of(key)));
+    let parties = names.parties().map(|(key, name)| (name.to_string(), names.of(key)));
     let mut parties: Vec<_> = parties.collect();
     parties.sort();
-    let content = VaultPage {
-        filter,
-        names,
-        parties,
-        page,
-    };
+    let content = VaultPage { filter, names, parties, page };
     Page::new(super::SECTION, "Vault", &content)
 }

@@ -35,10 +35,7 @@ impl Names {
     /// Reads the network map. If the user may not, keys are shown instead of names.
     pub(super) async fn load(session: &Session) -> Self {
         let nodes = session.call(methods::NetworkMapSnapshot {}).await;
-        let identities = nodes
-            .into_iter()
-            .flatten()
-            .flat_map(|it| it.legal_identities);
+        let identities = nodes.into_iter().flatten().flat_map(|it| it.legal_identities);
         Self::new(identities.map(|identity| identity.party))
     }
 
@@ -88,10 +85,7 @@ impl Names {
             Some(content) => self.content_fields(content),
             None => {
                 let size = format::count(state.data.len(), "byte");
-                vec![(
-                    "data".into(),
-                    format!("{size} that no installed application can decode"),
-                )]
+                vec![("data".into(), format!("{size} that no installed application can decode"))]
             }
         }
     }
@@ -112,11 +106,7 @@ impl Names {
     fn value(&self, value: &Value) -> String {
         if let Some(text) = value.as_str() {
             let text = format::truncate(text, MAX_VALUE_CHARS);
-            return if is_amount(&text) {
-                format::number(text)
-            } else {
-                text
-            };
+            return if is_amount(&text) { format::number(text) } else { text };
         }
         match Party::deserialize(value) {
             Ok(party) => self.of_party(&party),
@@ -174,18 +164,8 @@ impl Summary {
     pub(super) fn new(summary: &api::TransactionSummary, names: &Names) -> Self {
         let mut outputs = Vec::new();
         if let Some(outline) = &summary.outline {
-            for api::Holding {
-                amount,
-                unit,
-                owner,
-                ..
-            } in &outline.holdings
-            {
-                outputs.push(format!(
-                    "{} {unit} to {}",
-                    format::number(amount),
-                    names.of(owner)
-                ));
+            for api::Holding { amount, unit, owner, .. } in &outline.holdings {
+                outputs.push(format!("{} {unit} to {}", format::number(amount), names.of(owner)));
             }
             match (outline.output_count as usize).saturating_sub(outputs.len()) {
                 all if outputs.is_empty() => outputs.push(format::count(all, "output")),

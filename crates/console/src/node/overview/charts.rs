@@ -19,18 +19,12 @@ const FLOW_CHARTS: [Definition; 3] = [
     (
         "Throughput",
         "flows/s",
-        [
-            ("Completed", |it| rate(it, it.completed)),
-            ("Failed", |it| rate(it, it.failed)),
-        ],
+        [("Completed", |it| rate(it, it.completed)), ("Failed", |it| rate(it, it.failed))],
     ),
     (
         "Flow latency",
         "ms",
-        [
-            ("Mean", |it| millis(it.mean_micros)),
-            ("p95 (estimate)", |it| millis(it.p95_micros)),
-        ],
+        [("Mean", |it| millis(it.mean_micros)), ("p95 (estimate)", |it| millis(it.p95_micros))],
     ),
     (
         "Queue depth",
@@ -85,9 +79,8 @@ fn moving_average(
     let point = |end: usize| {
         let window = samples[..=end].iter().rev().take(WINDOW_SAMPLES);
         let values = window.take_while(|it| it.active).filter_map(value);
-        let (sum, count) = values.fold((0.0_f64, 0.0_f64), |(sum, count), it| {
-            (sum + it, count + 1.0)
-        });
+        let (sum, count) =
+            values.fold((0.0_f64, 0.0_f64), |(sum, count), it| (sum + it, count + 1.0));
         (count > 0.0).then(|| (sum / count * 10.0).round() / 10.0)
     };
     (0..samples.len()).map(point).collect()
@@ -111,10 +104,7 @@ pub(super) struct Chart {
 impl Charts {
     /// `name` is the short name of the responding instance.
     pub(super) fn new(node: &NodeOverview, name: &str) -> Self {
-        let own = node
-            .instances
-            .iter()
-            .find(|it| it.instance == node.instance);
+        let own = node.instances.iter().find(|it| it.instance == node.instance);
         let partitions = format::count(own.map_or(0, |own| own.partitions.len()), "partition");
         let first_active = node.activity.iter().position(|sample| sample.active);
         let samples = &node.activity[first_active.unwrap_or(node.activity.len())..];
@@ -130,18 +120,10 @@ impl Charts {
                 format::duration(last.at.since(first.at))
             );
             let is_notary = node.notaries.iter().any(|notary| notary.kind.is_some());
-            let definitions = if is_notary {
-                NOTARY_CHARTS
-            } else {
-                FLOW_CHARTS
-            };
+            let definitions = if is_notary { NOTARY_CHARTS } else { FLOW_CHARTS };
             charts.extend(definitions.map(|definition| Chart::new(definition, samples)));
         }
-        Self {
-            scope,
-            charts,
-            is_active: own.is_some_and(|own| own.role == "active"),
-        }
+        Self { scope, charts, is_active: own.is_some_and(|own| own.role == "active") }
     }
 }
 
@@ -156,11 +138,6 @@ impl Chart {
         let times = Vec::from_iter(samples.iter().map(|sample| sample.at.as_seconds()));
         let series = lines.map(|(label, values)| json!({ "label": label, "values": values }));
         let json = json!({ "times": times, "series": series }).to_string();
-        Self {
-            title,
-            unit,
-            headline,
-            json,
-        }
+        Self { title, unit, headline, json }
     }
 }

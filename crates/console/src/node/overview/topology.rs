@@ -71,11 +71,7 @@ impl Topology {
             tile.url = tile.url.filter(|_| has_all_pages);
         }
         let height = ROW_HEIGHT * storage.len().max(instances.len()).max(network.len());
-        let column = |title, lines, tiles| Column {
-            title,
-            tiles,
-            lines,
-        };
+        let column = |title, lines, tiles| Column { title, tiles, lines };
         Self {
             columns: [
                 column("Storage", lines(&storage, &instances, height), storage),
@@ -107,10 +103,7 @@ fn lines(left: &[Tile], right: &[Tile], height: usize) -> Vec<(&'static str, Str
         let (top, bend) = (middle - tiles.len() * ROW_HEIGHT / 2, (x + hub) / 2);
         for (row, tile) in tiles.iter().enumerate().filter(|(_, it)| !it.is_replica) {
             let y = top + row * ROW_HEIGHT + ROW_HEIGHT / 2;
-            lines.push((
-                tile.tone,
-                format!("M{x} {y}C{bend} {y} {bend} {middle} {hub} {middle}"),
-            ));
+            lines.push((tile.tone, format!("M{x} {y}C{bend} {y} {bend} {middle} {hub} {middle}")));
         }
     }
     // Working connections are drawn on top.
@@ -119,20 +112,13 @@ fn lines(left: &[Tile], right: &[Tile], height: usize) -> Vec<(&'static str, Str
 }
 
 fn partition_path(partitions: impl Iterator<Item = u32>) -> String {
-    partitions
-        .map(|it| format!("M{it} 0h.75v1h-.75z"))
-        .collect()
+    partitions.map(|it| format!("M{it} 0h.75v1h-.75z")).collect()
 }
 
 fn database_tile(database: &DatabaseOverview, name: &str) -> Tile {
     let (status, tone, detail) = match database {
-        DatabaseOverview {
-            quarantine: Some(_),
-            ..
-        } => ("quarantined", "bad", "needs a recovery"),
-        DatabaseOverview {
-            failure: Some(_), ..
-        } => ("unreachable", "bad", "state unknown"),
+        DatabaseOverview { quarantine: Some(_), .. } => ("quarantined", "bad", "needs a recovery"),
+        DatabaseOverview { failure: Some(_), .. } => ("unreachable", "bad", "state unknown"),
         _ if replica_tile(database).is_some() => ("up", "ok", "primary"),
         _ => ("up", "ok", "no replica"),
     };
@@ -186,26 +172,16 @@ fn instance_tiles(node: &NodeOverview) -> Vec<Tile> {
             ..more_tile(rest.len(), "instances", "failover")
         });
     }
-    shown
-        .into_iter()
-        .map(|it| instance_tile(node, it))
-        .chain(summary)
-        .collect()
+    shown.into_iter().map(|it| instance_tile(node, it)).chain(summary).collect()
 }
 
 fn instance_tile(node: &NodeOverview, instance: &InstanceOverview) -> Tile {
-    let is_known = node
-        .databases
-        .first()
-        .is_some_and(|it| it.failure.is_none());
+    let is_known = node.databases.first().is_some_and(|it| it.failure.is_none());
     let details = [
         is_known.then(|| format::count(instance.partitions.len(), "partition")),
         instance.drained.then(|| "drained".to_owned()),
         instance.preferred.then(|| "preferred".to_owned()),
-        instance
-            .release
-            .as_ref()
-            .map(|release| format!("v{release}")),
+        instance.release.as_ref().map(|release| format!("v{release}")),
     ];
     Tile {
         icon: INSTANCE_ICON,
@@ -230,35 +206,14 @@ fn network_tiles(node: &NodeOverview) -> Vec<Tile> {
         tiles
     };
     let notaries = node.notaries.iter().map(notary_tile).collect();
-    let mut tiles = limited(
-        notaries,
-        node.notaries.len(),
-        MAX_NOTARY_ROWS,
-        "notaries",
-        "notary",
-    );
-    let (peers, rows) = (
-        node.peers.iter().map(peer_tile).collect(),
-        MAX_ROWS - tiles.len(),
-    );
-    tiles.extend(limited(
-        peers,
-        node.peer_count as usize,
-        rows,
-        "peers",
-        "network",
-    ));
+    let mut tiles = limited(notaries, node.notaries.len(), MAX_NOTARY_ROWS, "notaries", "notary");
+    let (peers, rows) = (node.peers.iter().map(peer_tile).collect(), MAX_ROWS - tiles.len());
+    tiles.extend(limited(peers, node.peer_count as usize, rows, "peers", "network"));
     tiles
 }
 
 fn notary_tile(notary: &NotaryOverview) -> Tile {
-    let count = |state| {
-        notary
-            .workers
-            .iter()
-            .filter(|it| it.reachability == state)
-            .count()
-    };
+    let count = |state| notary.workers.iter().filter(|it| it.reachability == state).count();
     let (all, up) = (notary.workers.len(), count(Reachability::Up));
     let (status, tone) = match (up, count(Reachability::Unknown)) {
         _ if up == all => ("up".to_owned(), "ok"),
@@ -266,11 +221,7 @@ fn notary_tile(notary: &NotaryOverview) -> Tile {
         (0, _) => ("not probed".to_owned(), "neutral"),
         _ => (format!("{up} of {all} up"), "warn"),
     };
-    let kind = if notary.kind.is_some() {
-        "This node's notary"
-    } else {
-        "Notary"
-    };
+    let kind = if notary.kind.is_some() { "This node's notary" } else { "Notary" };
     Tile {
         icon: NOTARY_ICON,
         name: notary.name.organisation().to_owned(),
@@ -339,10 +290,7 @@ mod tests {
         let topology = Topology::new(&serde_json::from_value(node).unwrap(), true);
         let names = |column: Column| Vec::from_iter(column.tiles.into_iter().map(|it| it.name));
         let [_, instances, peers] = topology.columns.map(names);
-        assert_eq!(
-            instances,
-            ["m00", "m01", "m02", "m50", "m60", "59 more instances"]
-        );
+        assert_eq!(instances, ["m00", "m01", "m02", "m50", "m60", "59 more instances"]);
         assert_eq!(peers[MAX_ROWS - 1..], ["1,995 more peers"]);
     }
 }

@@ -134,11 +134,7 @@ impl MeasuredNetwork {
                 "the package is not the cash application; build it from apps/cash"
             );
         }
-        Ok(Self {
-            network,
-            payments: 0,
-            results: Measurements::default(),
-        })
+        Ok(Self { network, payments: 0, results: Measurements::default() })
     }
 
     /// Restarts PartyA, and measures the time from the start of its process until it is ready.
@@ -175,10 +171,7 @@ impl MeasuredNetwork {
         let clients = [&payers[0], &recipient.client().await?];
         let held = holdings::settle(clients, "GBP".parse()?, expected, SETTLE_TIMEOUT).await?;
         let held = held.map(|holding| holding.quantity);
-        ensure!(
-            held == expected,
-            "the balances are {held:?}, not {expected:?}"
-        );
+        ensure!(held == expected, "the balances are {held:?}, not {expected:?}");
         let rate = run.latencies.len() as f64 / run.window.as_secs_f64();
         self.results.flows_per_second.push(rate);
         Ok(())
@@ -198,10 +191,7 @@ impl fmt::Display for Report {
         writeln!(f, "Settings    {database} with durable commits{warning}")?;
         for (name, results) in [("Native", &self.native), ("Package", &self.package)] {
             let (rates, times) = (&results.flows_per_second, &results.startup_millis);
-            writeln!(
-                f,
-                "{name:<11} {rates:.0?} flows per second, startup in {times:.0?} ms"
-            )?;
+            writeln!(f, "{name:<11} {rates:.0?} flows per second, startup in {times:.0?} ms")?;
         }
         write!(
             f,

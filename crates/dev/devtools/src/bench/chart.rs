@@ -17,9 +17,7 @@ const ROW: f64 = 20.0;
 /// The number of intervals between the labels of an axis.
 const TICKS: u32 = 4;
 /// The Okabe-Ito palette, which colour-blind readers can tell apart.
-const COLOURS: [&str; 6] = [
-    "#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00",
-];
+const COLOURS: [&str; 6] = ["#0072b2", "#e69f00", "#009e73", "#cc79a7", "#56b4e9", "#d55e00"];
 
 /// One plot, with a named line for each series of points.
 pub(super) struct Panel {
@@ -50,12 +48,7 @@ impl Panel {
             let (x_label, y_label) = ((x_max * share).round(), y_max * share);
             svg += &format!("<path d='M0 {y}H{WIDTH}' stroke='#ddd'/>\n");
             svg += &text(-8.0, y + 4.0, "text-anchor='end'", &y_label.to_string());
-            svg += &text(
-                x,
-                HEIGHT + 18.0,
-                "text-anchor='middle'",
-                &x_label.to_string(),
-            );
+            svg += &text(x, HEIGHT + 18.0, "text-anchor='middle'", &x_label.to_string());
         }
         for (index, (name, line)) in self.lines.iter().enumerate() {
             let colour = COLOURS[index % COLOURS.len()];
@@ -82,12 +75,7 @@ pub(super) fn render(x_label: &str, panels: &[Panel]) -> String {
         let (y, elements) = (top(index), panel.render());
         svg += &format!("<g transform='translate({MARGIN} {y})'>\n{elements}</g>\n");
     }
-    svg += &text(
-        MARGIN + WIDTH / 2.0,
-        height - 12.0,
-        "text-anchor='middle'",
-        x_label,
-    );
+    svg += &text(MARGIN + WIDTH / 2.0, height - 12.0, "text-anchor='middle'", x_label);
     document(height, &svg)
 }
 
@@ -157,10 +145,7 @@ mod tests {
 
     #[test]
     fn bars_are_proportional_and_text_is_escaped() {
-        let group = BarGroup {
-            title: "Rate".to_owned(),
-            bars: vec![("A", 400.0), ("B", 100.0)],
-        };
+        let group = BarGroup { title: "Rate".to_owned(), bars: vec![("A", 400.0), ("B", 100.0)] };
         let svg = render_bars(&[group], "R&D <1>");
         for part in ["width='560'", "width='140'", ">R&amp;D &lt;1></text>"] {
             assert_contains(&svg, part);

@@ -78,14 +78,7 @@ struct Timing {
 }
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
-    let Arguments {
-        states,
-        flows,
-        channels,
-        requests,
-        only,
-        ..
-    } = arguments;
+    let Arguments { states, flows, channels, requests, only, .. } = arguments;
     let nodes = ["Notary", "PartyA", "PartyB"].map(NodeSpec::single).into();
     let mut network = LocalNetwork::prepare(&arguments.network.spec(slow_cash::program, nodes))?;
     let mut report = Report {
@@ -151,16 +144,7 @@ async fn measure(
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            machine,
-            release,
-            database,
-            states,
-            flows,
-            channels,
-            requests,
-            ..
-        } = self;
+        let Self { machine, release, database, states, flows, channels, requests, .. } = self;
         let warning = build_warning(self.optimised);
         write!(
             f,
@@ -172,18 +156,9 @@ impl fmt::Display for Report {
             if !timings.is_empty() {
                 write!(f, "\n\n{title}\n median ms    max ms     KiB  page")?;
             }
-            for Timing {
-                page,
-                bytes,
-                median_millis,
-                max_millis,
-            } in timings
-            {
+            for Timing { page, bytes, median_millis, max_millis } in timings {
                 let size = bytes.div_ceil(1024);
-                write!(
-                    f,
-                    "\n{median_millis:>10.1}{max_millis:>10.1}{size:>8}  /{page:.68}"
-                )?;
+                write!(f, "\n{median_millis:>10.1}{max_millis:>10.1}{size:>8}  /{page:.68}")?;
             }
         }
         Ok(())

@@ -213,10 +213,7 @@ async fn pay(
     });
     let mut results = stream::iter(payments).buffer_unordered(arguments.clients.into());
     let processes = ProcessMonitor::from_network(network);
-    let mut run = Run {
-        expected_balances: [FUNDS; PARTIES.len()],
-        ..Run::default()
-    };
+    let mut run = Run { expected_balances: [FUNDS; PARTIES.len()], ..Run::default() };
     let mut window_start = Instant::now();
     while let Some(result) = results.next().await {
         match result {
@@ -241,11 +238,7 @@ async fn pay(
                 per_second: f64::from(run.completed - before)
                     / (window_start - start).as_secs_f64(),
                 memory: processes.memory()?,
-                databases: network
-                    .nodes
-                    .iter()
-                    .map(database_size)
-                    .collect::<Result<_>>()?,
+                databases: network.nodes.iter().map(database_size).collect::<Result<_>>()?,
             });
         }
     }
@@ -308,20 +301,12 @@ impl fmt::Display for Report {
         for sample in &run.samples {
             let stored = mebibytes(sample.databases.iter().map(|size| size.bytes).sum());
             let (payments, per_second) = (sample.payments, sample.per_second);
-            write!(
-                f,
-                "\n{payments:>10}  {per_second:>10.1}  {stored:>13.1}{:10}",
-                ""
-            )?;
+            write!(f, "\n{payments:>10}  {per_second:>10.1}  {stored:>13.1}{:10}", "")?;
             for usage in &sample.memory {
                 write!(f, " {:>10.1}", mebibytes(usage.resident_bytes))?;
             }
         }
-        writeln!(
-            f,
-            "\n\nPayments    {} completed, {} failed",
-            run.completed, run.failed
-        )?;
+        writeln!(f, "\n\nPayments    {} completed, {} failed", run.completed, run.failed)?;
         if let Some(failure) = &run.first_failure {
             writeln!(f, "            first failure: {failure}")?;
         }

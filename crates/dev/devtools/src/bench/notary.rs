@@ -69,9 +69,7 @@ struct Report {
 }
 
 pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
-    let directory = tempfile::Builder::new()
-        .prefix("quorate-notary-")
-        .tempdir()?;
+    let directory = tempfile::Builder::new().prefix("quorate-notary-").tempdir()?;
     let machine = MachineInfo::inspect(directory.path())?;
     let postgres = match arguments.database {
         Engine::Sqlite => None,
@@ -79,9 +77,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     };
     let url: DatabaseUrl = match &postgres {
         Some(postgres) => postgres.create_database("notary")?.parse()?,
-        None => DatabaseUrl::Sqlite {
-            path: directory.path().join("notary.db"),
-        },
+        None => DatabaseUrl::Sqlite { path: directory.path().join("notary.db") },
     };
     let load = Load::new(arguments.inputs, arguments.clients)?;
     let requests = u64::from(arguments.requests);
@@ -135,10 +131,7 @@ fn print_report(report: &Report) {
     };
     let cluster = &report.cluster;
     cluster.empty.print("Cluster");
-    println!(
-        "  ratio     {:.0}% of the single notary",
-        percent(&cluster.empty, &report.single)
-    );
+    println!("  ratio     {:.0}% of the single notary", percent(&cluster.empty, &report.single));
     println!(
         "  disk      {} bytes per transaction on each worker, {} on each orderer",
         cluster.worker_bytes_per_transaction, cluster.orderer_bytes_per_transaction

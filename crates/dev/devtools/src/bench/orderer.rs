@@ -222,11 +222,8 @@ async fn prepare(
     spares: usize,
     committed: bool,
 ) -> Result<(LocalOrderers, Settings)> {
-    let signers = if arguments.channels.is_some() || arguments.kill_leader {
-        1
-    } else {
-        arguments.signers
-    };
+    let signers =
+        if arguments.channels.is_some() || arguments.kill_leader { 1 } else { arguments.signers };
     let plan = ClusterSpec {
         directory: arguments.dir.clone(),
         keep: false,
@@ -366,10 +363,7 @@ async fn apply_load(
         .filter(|(at, _)| (started_at..ended_at).contains(at))
         .map(|(_, latency)| *latency)
         .collect();
-    ensure!(
-        !latencies.is_empty(),
-        "no block was received during the measurement"
-    );
+    ensure!(!latencies.is_empty(), "no block was received during the measurement");
     latencies.sort_unstable();
     let seconds = (ended_at - started_at).as_secs_f64();
     let orderers: f64 = cpu
@@ -434,9 +428,8 @@ impl BroadcastSender {
         let (mut count, mut total) = (0_u32, 0);
         loop {
             let stopping = self.workload.stop.load(Ordering::Relaxed) || total == self.limit;
-            let is_due = self
-                .interval
-                .is_none_or(|interval| started_at.elapsed() >= interval * count);
+            let is_due =
+                self.interval.is_none_or(|interval| started_at.elapsed() >= interval * count);
             if !stopping && is_due && pending < self.in_flight {
                 let number = numbers.next().context("the message pool is empty")?;
                 self.workload.send_times[number]
@@ -471,10 +464,7 @@ impl BroadcastSender {
             let response = response?.context("the orderer closed the Broadcast stream")?;
             let status = response.status();
             if status != Status::Success {
-                bail!(
-                    "the orderer rejected a message: {status:?} {}",
-                    response.info
-                );
+                bail!("the orderer rejected a message: {status:?} {}", response.info);
             }
             pending -= 1;
         }
@@ -526,11 +516,7 @@ impl fmt::Display for Settings {
             self.block,
             self.bytes,
             self.signers,
-            if self.committed_acks {
-                "committed"
-            } else {
-                "enqueued"
-            }
+            if self.committed_acks { "committed" } else { "enqueued" }
         )
     }
 }

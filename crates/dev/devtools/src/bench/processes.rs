@@ -52,10 +52,7 @@ impl ProcessMonitor {
     pub(super) fn from_cluster(cluster: &LocalOrderers) -> Self {
         let orderers = cluster.orderers.iter();
         let running = orderers.filter_map(|orderer| Some((orderer.label.clone(), orderer.pid()?)));
-        Self {
-            nodes: running.collect(),
-            postgres: None,
-        }
+        Self { nodes: running.collect(), postgres: None }
     }
 
     /// Returns the CPU seconds that each process has used so far.
@@ -168,10 +165,7 @@ fn total_busy_seconds() -> Result<f64> {
         .collect();
     // The columns are user, nice, system, idle, iowait, irq, softirq and steal. Skip idle and
     // iowait. Guest time is included in user and nice.
-    let busy: u64 = [0, 1, 2, 5, 6, 7]
-        .iter()
-        .filter_map(|index| ticks.get(*index))
-        .sum();
+    let busy: u64 = [0, 1, 2, 5, 6, 7].iter().filter_map(|index| ticks.get(*index)).sum();
     Ok(busy as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
@@ -192,10 +186,8 @@ mod tests {
     #[test]
     fn reports_own_usage_and_finds_children() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
-        let monitor = ProcessMonitor {
-            nodes: vec![("this".to_owned(), std::process::id())],
-            postgres: None,
-        };
+        let monitor =
+            ProcessMonitor { nodes: vec![("this".to_owned(), std::process::id())], postgres: None };
         let running = child_pids(std::process::id());
         let memory = monitor.memory().expect("memory usage is readable");
         child.kill().expect("the child is running");

@@ -156,15 +156,8 @@ impl fmt::Display for ScenarioReport {
         let Latency { p50, p99, max } = self.latency_millis;
         writeln!(f)?;
         writeln!(f, "{:<20} {:>8.1} per second", self.flow, self.per_second)?;
-        writeln!(
-            f,
-            "  latency     p50 {p50:.1} ms, p99 {p99:.1} ms, max {max:.1} ms"
-        )?;
-        writeln!(
-            f,
-            "  flows       {} completed, {} failed",
-            self.completed, self.failed
-        )?;
+        writeln!(f, "  latency     p50 {p50:.1} ms, p99 {p99:.1} ms, max {max:.1} ms")?;
+        writeln!(f, "  flows       {} completed, {} failed", self.completed, self.failed)?;
         if let Some(failure) = &self.first_failure {
             writeln!(f, "              first failure: {failure}")?;
         }
@@ -243,11 +236,7 @@ pub(super) fn format_memory(label: &str, usages: &[MemoryUsage]) -> String {
 
 /// Returns the text that marks a benchmark report as coming from a debug build, or nothing.
 pub(super) fn build_warning(optimised: bool) -> &'static str {
-    if optimised {
-        ""
-    } else {
-        " (WITHOUT OPTIMISATION)"
-    }
+    if optimised { "" } else { " (WITHOUT OPTIMISATION)" }
 }
 
 pub(super) fn millis(duration: Duration) -> f64 {

@@ -87,9 +87,7 @@ impl Flow for Wait {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         if self.in_hospital {
-            return Err(FlowError::NeedsOperator(
-                "the benchmark requested it".into(),
-            ));
+            return Err(FlowError::NeedsOperator("the benchmark requested it".into()));
         }
         ctx.sleep(Duration::from_secs(86_400)).await
     }

@@ -112,11 +112,7 @@ impl CashDemo {
         let recipient = self.network.node(to).name.clone();
         let arguments =
             json!({ "amount": amount, "currency": self.currency, "recipient": recipient });
-        let payer = if from == PARTY_A {
-            &self.client_a
-        } else {
-            &self.client_b
-        };
+        let payer = if from == PARTY_A { &self.client_a } else { &self.client_b };
         let (paid, elapsed) = run_flow::<Payment, PaymentResult>(payer, arguments).await?;
         self.print_transaction(paid.tx, elapsed).await
     }
@@ -153,9 +149,8 @@ impl CashDemo {
             let id = ClientId::new(format!("demo {}: payment {number}", self.steps))?;
             let arguments = arguments.clone();
             payments.spawn(async move {
-                let flow = client
-                    .start_flow_with_client_id(id, IssueAndPay::NAME, arguments)
-                    .await?;
+                let flow =
+                    client.start_flow_with_client_id(id, IssueAndPay::NAME, arguments).await?;
                 let result = flow.result(FLOW_TIMEOUT).await?;
                 let at = Instant::now();
                 flow.remove_client_id().await?;
@@ -174,10 +169,7 @@ impl CashDemo {
         while let Some(payment) = payments.try_join_next() {
             done.push(payment??);
         }
-        println!(
-            "    killed       process {process}, after {} payments had completed",
-            done.len()
-        );
+        println!("    killed       process {process}, after {} payments had completed", done.len());
         let elapsed = HumanDuration(node.start().await?);
         let process = node.pid();
         println!("    restarted    process {process}, ready after {elapsed}");

@@ -29,11 +29,7 @@ pub(super) async fn run(mut plan: NetworkSpec) -> Result<ExitCode> {
     println!("PartyA and the notary each have a PostgreSQL primary with an asynchronous replica.");
     println!();
     let replicated = |name| NodeSpec::single(name).with_replica(ReplicationMode::Asynchronous);
-    plan.nodes = vec![
-        replicated(NOTARY),
-        replicated(PARTY_A),
-        NodeSpec::single(PARTY_B),
-    ];
+    plan.nodes = vec![replicated(NOTARY), replicated(PARTY_A), NodeSpec::single(PARTY_B)];
     let mut network = LocalNetwork::prepare(&plan)?;
     network.start().await?;
     print_nodes(&network, "node", 8);

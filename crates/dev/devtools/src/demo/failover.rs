@@ -214,14 +214,10 @@ impl FailoverDemo {
             expected_b: 0,
             issued: None,
             completed: Vec::new(),
-            changes: vec![LeaseChange {
-                new_holder: FIRST,
-                reason: "was started first",
-            }],
+            changes: vec![LeaseChange { new_holder: FIRST, reason: "was started first" }],
             rpc_addresses,
         };
-        demo.timeline
-            .start_step("PartyB-1 is active, PartyB-2 is on standby");
+        demo.timeline.start_step("PartyB-1 is active, PartyB-2 is on standby");
         demo.check_standby(SECOND).await?;
         demo.check_lease().await?;
         Ok(demo)
@@ -258,10 +254,7 @@ impl FailoverDemo {
         let expected = self.changes.last().map(|change| change.new_holder);
         let is_correct =
             expected == Some(holder) && generation == self.changes.len() as u64 && !lease.released;
-        self.timeline.check(
-            is_correct,
-            "the lease has an unexpected holder or generation",
-        );
+        self.timeline.check(is_correct, "the lease has an unexpected holder or generation");
         Ok(())
     }
 
@@ -288,19 +281,14 @@ impl FailoverDemo {
         self.timeline.record_now(text);
         self.vault_tracker.wait_for_transaction(paid.tx).await?;
         let served_by = [initial, self.active_instance().await?];
-        self.timeline
-            .print_note("served by", &format_served_by(served_by));
+        self.timeline.print_note("served by", &format_served_by(served_by));
         let expected = self.changes.last().map_or("", |change| change.new_holder);
         self.timeline.check(
             served_by[0] == served_by[1] && served_by[0].label == expected,
             "the payment should have been served by the other instance",
         );
         self.expected_b += PAID;
-        self.completed.push(CompletedPayment {
-            letter: Some(letter),
-            tx: paid.tx,
-            served_by,
-        });
+        self.completed.push(CompletedPayment { letter: Some(letter), tx: paid.tx, served_by });
         self.check_balances().await
     }
 
@@ -322,9 +310,7 @@ impl FailoverDemo {
         });
         // The client id lets the client reattach to the flow on the other instance.
         payments.spawn(async move {
-            let flow = client_b
-                .start_flow_with_client_id(id, Payment::NAME, back)
-                .await?;
+            let flow = client_b.start_flow_with_client_id(id, Payment::NAME, back).await?;
             await_payment(flow, PARTY_B).await
         });
         Ok(payments)
@@ -349,16 +335,8 @@ impl FailoverDemo {
                 self.timeline.seconds_since_start(recorded)
             );
             self.timeline.record(at, text);
-            self.expected_b += if payer == PARTY_A {
-                PAID_DURING_FAILOVER
-            } else {
-                -PAID_BACK
-            };
-            self.completed.push(CompletedPayment {
-                letter: None,
-                tx,
-                served_by: [old, last],
-            });
+            self.expected_b += if payer == PARTY_A { PAID_DURING_FAILOVER } else { -PAID_BACK };
+            self.completed.push(CompletedPayment { letter: None, tx, served_by: [old, last] });
         }
         self.check_lease().await?;
         self.check_balances().await
@@ -421,9 +399,7 @@ impl FailoverDemo {
         let exited_at = Instant::now();
         let console = node.console();
         let last_line = console.lines().last().unwrap_or_default();
-        let last_line = last_line
-            .split_once(": ")
-            .map_or(last_line, |(_, reason)| reason);
+        let last_line = last_line.split_once(": ").map_or(last_line, |(_, reason)| reason);
         if status.signal().is_some() {
             let text = format!(
                 "{} had already killed process {process}, which held the database file lock",
@@ -433,8 +409,7 @@ impl FailoverDemo {
         } else {
             let text = format!("kill -CONT {process}: it resumes with unread messages");
             self.timeline.record(continued, text);
-            self.timeline
-                .record(exited_at, format!("{label} exits: {last_line}"));
+            self.timeline.record(exited_at, format!("{label} exits: {last_line}"));
         }
         self.timeline.check(
             !status.success(),
@@ -456,25 +431,19 @@ impl FailoverDemo {
         let term = self.monitor.wait_for_new_term(before).await?;
         let last = self.monitor.terms()[before - 1].last_response;
         let gap = HumanDuration(term.first_response.saturating_duration_since(last));
-        self.timeline
-            .record(last, format!("last response from {old}"));
+        self.timeline.record(last, format!("last response from {old}"));
         let text = format!("first response from {new_holder}: a gap of {gap}");
         self.timeline.record(term.first_response, text);
-        let active = ActiveInstance {
-            label: instance_label(&term.instance)?,
-            generation: term.generation,
-        };
-        self.timeline.check(
-            active.label == new_holder,
-            "the other instance should have taken over",
-        );
+        let active =
+            ActiveInstance { label: instance_label(&term.instance)?, generation: term.generation };
+        self.timeline
+            .check(active.label == new_holder, "the other instance should have taken over");
         Ok(active)
     }
 
     async fn restart(&mut self) -> Result<()> {
         let label = other_instance(self.active_instance().await?.label);
-        self.timeline
-            .start_step(&format!("{label} is restarted as a standby"));
+        self.timeline.start_step(&format!("{label} is restarted as a standby"));
         self.timeline.record_now(format!("{label} is started"));
         self.network.node(label).start_standby().await?;
         self.timeline.record_now(format!("{label} is on standby"));
@@ -507,18 +476,15 @@ impl FailoverDemo {
 
     async fn hand_over(&mut self) -> Result<()> {
         let active = self.active_instance().await?.label;
-        self.timeline
-            .start_step(&format!("`quorate node handover` on {active}"));
+        self.timeline.start_step(&format!("`quorate node handover` on {active}"));
         let before = self.monitor.terms().len();
         let directory = self.network.node(active).directory.clone();
-        self.timeline
-            .record_now(format!("handover requested from {active}"));
+        self.timeline.record_now(format!("handover requested from {active}"));
         let response = control::send_request(&directory, &ControlRequest::HandOver).await?;
         let message = &response.message;
         self.timeline.record_now(format!("{active}: {message}"));
         ensure!(response.ok, "{active} did not hand over: {message}");
-        self.wait_for_takeover(before, active, "handed over")
-            .await?;
+        self.wait_for_takeover(before, active, "handed over").await?;
         self.check_standby(active).await?;
         self.check_lease().await
     }
@@ -544,11 +510,7 @@ struct PaymentOutcome {
 
 async fn await_payment(flow: RunningFlow, payer: &'static str) -> Result<PaymentOutcome> {
     let paid: PaymentResult = serde_json::from_value(flow.result(FLOW_TIMEOUT).await?)?;
-    Ok(PaymentOutcome {
-        payer,
-        tx: paid.tx,
-        at: Instant::now(),
-    })
+    Ok(PaymentOutcome { payer, tx: paid.tx, at: Instant::now() })
 }
 
 /// Returns the demo's label for an instance name of the form `machineName:directory`.
@@ -568,9 +530,5 @@ fn format_served_by([first, last]: [ActiveInstance; 2]) -> String {
     let name = |ActiveInstance { label, generation }| {
         format!("{label} under lease generation {generation}")
     };
-    if first == last {
-        name(first)
-    } else {
-        format!("{}, then {}", name(first), name(last))
-    }
+    if first == last { name(first) } else { format!("{}, then {}", name(first), name(last)) }
 }

@@ -30,10 +30,7 @@ pub(super) async fn run(mut plan: NetworkSpec, mode: Mode, load: &LoadOptions) -
     let started_at = Instant::now();
     let (count, placement) = match mode {
         Mode::HotHot => (3, "All instances are active and divide the partitions."),
-        _ => (
-            2,
-            "The active instance owns them all, and the standby is fully started.",
-        ),
+        _ => (2, "The active instance owns them all, and the standby is fully started."),
     };
     let party_b = NodeSpec::in_mode(PARTY_B, mode, count).with_default_intervals();
     plan.nodes.push(party_b);
@@ -50,11 +47,7 @@ pub(super) async fn run(mut plan: NetworkSpec, mode: Mode, load: &LoadOptions) -
     demo.drain().await?;
     demo.compare().await?;
     demo.store.close().await;
-    let party_b = Vec::from_iter(
-        demo.network
-            .instances(PARTY_B)
-            .map(|node| node.rpc_address()),
-    );
+    let party_b = Vec::from_iter(demo.network.instances(PARTY_B).map(|node| node.rpc_address()));
     let addresses = [demo.network.node(PARTY_A).rpc_address(), party_b.join(",")];
     shut_down(&mut demo.network, &addresses).await?;
     let correct = demo.timeline.is_correct();

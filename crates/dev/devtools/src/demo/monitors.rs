@@ -100,10 +100,7 @@ impl VaultMonitor {
                 sender.send_modify(|recorded| recorded.push((update.tx, update.recorded_at)));
             }
         });
-        Ok(Self {
-            recorded,
-            _task: task,
-        })
+        Ok(Self { recorded, _task: task })
     }
 
     /// Returns the ids of the transactions in the vault updates, in the order received.
@@ -115,9 +112,7 @@ impl VaultMonitor {
     pub(super) async fn wait_for_transaction(&mut self, tx: TxId) -> Result<Timestamp> {
         let recorded_at =
             |recorded: &[RecordedTransaction]| Some(recorded.iter().find(|(id, _)| *id == tx)?.1);
-        let appeared = self
-            .recorded
-            .wait_for(|recorded| recorded_at(recorded).is_some());
+        let appeared = self.recorded.wait_for(|recorded| recorded_at(recorded).is_some());
         let recorded = timeout(FLOW_TIMEOUT, appeared)
             .await
             .with_context(|| format!("transaction {tx} was not recorded"))??;

@@ -45,11 +45,7 @@ pub(super) async fn run(mut plan: NetworkSpec) -> Result<ExitCode> {
         }
     }
     let subject = "Refusals, digests, ledgers and balances";
-    Ok(print_verdict(
-        demo.timeline.is_correct(),
-        subject,
-        started_at,
-    ))
+    Ok(print_verdict(demo.timeline.is_correct(), subject, started_at))
 }
 
 struct Demo {
@@ -148,9 +144,7 @@ impl Demo {
         let timeline = &mut self.timeline;
         timeline.start_step("Final consistency checks");
         let clients = self.clients.each_ref();
-        self.payers
-            .audit(timeline, clients, &mut self.vault)
-            .await?;
+        self.payers.audit(timeline, clients, &mut self.vault).await?;
         let statuses = self.cluster.settled_statuses().await?;
         for (label, status) in WORKERS.iter().zip(&statuses) {
             let text = format!("digest {} after {} pages", status.digest, status.pages);

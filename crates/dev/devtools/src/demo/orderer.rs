@@ -90,11 +90,7 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
         if same { "identical" } else { "DIFFERENT" }
     ));
     cluster.stop().await?;
-    Ok(if same && lost == 0 && duplicates == 0 {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(if same && lost == 0 && duplicates == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Waits until all orderers have the same number of blocks, and returns that number.
@@ -104,10 +100,7 @@ async fn wait_for_equal_heights(cluster: &LocalOrderers) -> Result<u64> {
         for orderer in &cluster.orderers {
             heights.push(orderer.height(CHANNEL).await?);
         }
-        ensure!(
-            heights.iter().all(|height| *height == heights[0]),
-            "they have {heights:?}"
-        );
+        ensure!(heights.iter().all(|height| *height == heights[0]), "they have {heights:?}");
         anyhow::Ok(heights[0])
     };
     let description = "the orderers have equal heights";

@@ -96,13 +96,7 @@ impl Payers {
                 }
             });
         }
-        Self {
-            currency,
-            paid: Vec::new(),
-            completed,
-            stop,
-            _tasks: tasks,
-        }
+        Self { currency, paid: Vec::new(), completed, stop, _tasks: tasks }
     }
 
     /// Lets the clients pay for a while, until each has completed another payment. Prints the
@@ -119,10 +113,7 @@ impl Payers {
         let recent = &self.paid[reported..];
         let durations = recent.iter().map(|paid| paid.finished_at - paid.started_at);
         let slowest = HumanDuration(durations.max().unwrap_or_default());
-        let text = format!(
-            "{} completed, none failed; the slowest took {slowest}",
-            recent.len()
-        );
+        let text = format!("{} completed, none failed; the slowest took {slowest}", recent.len());
         timeline.print_note("payments", &text);
         Ok(())
     }

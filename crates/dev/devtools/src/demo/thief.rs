@@ -65,12 +65,7 @@ impl Thief {
             Entropy::system(),
         )?;
         let tasks = Tasks::new("thief");
-        Ok(Self {
-            keys,
-            queues,
-            messaging: messaging.start(&tasks),
-            tasks,
-        })
+        Ok(Self { keys, queues, messaging: messaging.start(&tasks), tasks })
     }
 
     /// Asks `worker` to sign a new transaction with the inputs of `original`. Returns the error in
@@ -91,10 +86,8 @@ impl Thief {
         }
         let payload = NotarisationPayload::filtered(&builder.build(Entropy::system().bytes())?)?;
         let key = self.keys.legal_identity().key();
-        let request = NotarisationMessage {
-            request_signature: payload.request().try_sign(key)?,
-            payload,
-        };
+        let request =
+            NotarisationMessage { request_signature: payload.request().try_sign(key)?, payload };
         let request = request.encode();
         let digest = RequestDigest::new(self.keys.name(), &request);
         let decision = async {
@@ -159,10 +152,7 @@ impl Queues {
     fn push(&self, peer: &X500Name, envelope: &Envelope) {
         let mut sent = lock(&self.sent);
         let queue = sent.entry(peer.clone()).or_default();
-        queue.push(Outgoing {
-            sequence: queue.len() as u64 + 1,
-            body: envelope.encode().into(),
-        });
+        queue.push(Outgoing { sequence: queue.len() as u64 + 1, body: envelope.encode().into() });
     }
 }
 

@@ -61,11 +61,7 @@ impl Balancer {
         let mut tasks = JoinSet::new();
         tasks.spawn(check_health(backends, sender));
         tasks.spawn(accept(listener, selected.clone()));
-        Ok(Self {
-            address,
-            selected,
-            _tasks: tasks,
-        })
+        Ok(Self { address, selected, _tasks: tasks })
     }
 
     /// Returns the address on which the balancer listens.

@@ -53,9 +53,8 @@ pub fn command(network: &LocalNetwork, organisation: &str, frontend: &Ports) -> 
             variables.push((format!("NODE{number}_{service}_PORT"), port.to_string()));
         }
     }
-    let lines: String = (variables.iter())
-        .map(|(name, value)| format!("{name}={value}\n"))
-        .collect();
+    let lines: String =
+        (variables.iter()).map(|(name, value)| format!("{name}={value}\n")).collect();
     write_file(&network.path().join(ENV_FILE), &lines)?;
     let file = network.path().join(CONFIG_FILE);
     write_file(&file, CONFIGURATION)?;
@@ -83,6 +82,5 @@ pub async fn start(
 pub(crate) fn restart_command(directory: &Path) -> Option<String> {
     let [variables, file] = [ENV_FILE, CONFIG_FILE].map(|name| directory.join(name));
     let (variables, path) = (variables.display(), file.display());
-    file.exists()
-        .then(|| format!("env $(cat {variables}) haproxy -f {path}"))
+    file.exists().then(|| format!("env $(cat {variables}) haproxy -f {path}"))
 }

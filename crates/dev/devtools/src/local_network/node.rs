@@ -131,12 +131,7 @@ impl LocalNode {
     pub(crate) async fn check_packages_accepted(&self, packages: &[PathBuf]) -> Result<()> {
         for rejected in self.client().await?.installed_apps().await?.rejected {
             if packages.iter().any(|path| path.ends_with(&rejected.file)) {
-                bail!(
-                    "{} rejected {}: {}",
-                    self.label,
-                    rejected.file,
-                    rejected.reason
-                );
+                bail!("{} rejected {}: {}", self.label, rejected.file, rejected.reason);
             }
         }
         Ok(())
@@ -289,8 +284,7 @@ impl LocalNode {
 
     /// Waits until the node instance reports `role`, such as standby. Returns the time waited.
     pub async fn wait_for_role(&mut self, role: &str) -> Result<Duration> {
-        self.wait_for_readiness(role, |_, report| report["status"] == role)
-            .await
+        self.wait_for_readiness(role, |_, report| report["status"] == role).await
     }
 
     /// Polls `/readyz` until its status and report satisfy `condition`. Fails if the process exits.

@@ -128,10 +128,7 @@ impl NodeSpec {
 
     /// Describes a node with `count` identical instances.
     pub fn in_mode(organisation: &'static str, mode: Mode, count: usize) -> Self {
-        Self {
-            mode,
-            ..Self::hot_cold(organisation, &vec![""; count])
-        }
+        Self { mode, ..Self::hot_cold(organisation, &vec![""; count]) }
     }
 
     /// Uses the lease intervals that a node in this mode has by default.
@@ -253,10 +250,7 @@ database {{ runMigration = true }}
                 "enterpriseConfiguration {{ mutualExclusionConfiguration {{\n  on = true\n\
                  {settings}}} }}\n"
             ),
-            mode => format!(
-                "highAvailability {{\n  mode = {}\n{settings}}}\n",
-                mode.name()
-            ),
+            mode => format!("highAvailability {{\n  mode = {}\n{settings}}}\n", mode.name()),
         }
     }
 }
@@ -283,13 +277,7 @@ impl Ports {
     }
 
     pub(super) fn free_on(host: Ipv4Addr) -> Self {
-        Self {
-            host,
-            p2p: free_port(),
-            rpc: free_port(),
-            web: free_port(),
-            operations: free_port(),
-        }
+        Self { host, p2p: free_port(), rpc: free_port(), web: free_port(), operations: free_port() }
     }
 }
 
@@ -313,10 +301,7 @@ impl DatabaseLocation {
         let (class, settings) = match self {
             Self::Sqlite(path) => (
                 "org.sqlite.SQLiteDataSource",
-                format!(
-                    "url = {}",
-                    quote(&format!("jdbc:sqlite:{}", path.display()))
-                ),
+                format!("url = {}", quote(&format!("jdbc:sqlite:{}", path.display()))),
             ),
             Self::Postgres { server, database } => (
                 "org.postgresql.ds.PGSimpleDataSource",

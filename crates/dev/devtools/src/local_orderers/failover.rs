@@ -99,11 +99,7 @@ impl FailoverLoad {
                     sleep(time_until_due(next)).await;
                     continue;
                 }
-                let wait = if can_send {
-                    time_until_due(next)
-                } else {
-                    RESPONSE_TIMEOUT
-                };
+                let wait = if can_send { time_until_due(next) } else { RESPONSE_TIMEOUT };
                 let response = match timeout(wait, responses.message()).await {
                     Ok(response) => response,
                     Err(_) if can_send => continue,

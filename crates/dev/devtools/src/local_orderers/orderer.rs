@@ -44,11 +44,7 @@ pub struct Ports {
 impl Ports {
     /// Reserves free ports. They stay reserved while the orderer is stopped.
     pub fn reserve() -> Self {
-        Self {
-            general: free_port(),
-            admin: free_port(),
-            operations: free_port(),
-        }
+        Self { general: free_port(), admin: free_port(), operations: free_port() }
     }
 }
 
@@ -263,9 +259,7 @@ impl LocalOrderer {
     async fn is_serving(&self) -> bool {
         if self.fabric.is_some() {
             // Fabric has no `/readyz`. It opens the admin port after it has loaded its channels.
-            return TcpStream::connect(("127.0.0.1", self.ports.admin))
-                .await
-                .is_ok();
+            return TcpStream::connect(("127.0.0.1", self.ports.admin)).await.is_ok();
         }
         // The operations endpoint opens before the other ports, and reports `starting` until they
         // are open.
@@ -324,10 +318,7 @@ impl LocalOrderer {
     /// Returns whether the orderer, which has just started, has found a leader of `channel`.
     pub(super) async fn has_found_leader(&self, channel: &str) -> bool {
         let value = match self.fabric {
-            Some(_) => {
-                self.metric("consensus_etcdraft_leader_changes", channel)
-                    .await
-            }
+            Some(_) => self.metric("consensus_etcdraft_leader_changes", channel).await,
             None => self.reported_leader(channel).await,
         };
         matches!(value, Some(1..))

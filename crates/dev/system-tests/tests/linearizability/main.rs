@@ -4,12 +4,7 @@
 //! clocks and records each request. The workers' fixture, the workload and the checker are those of
 //! the notary's tests, which cannot start an orderer themselves.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    clippy::print_stdout,
-    reason = "test code"
-)]
+#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout, reason = "test code")]
 
 #[allow(dead_code, reason = "the notary's tests use the rest")]
 #[path = "../../../../node/notary/tests/suite/cluster/fixture.rs"]
@@ -35,10 +30,7 @@ use fixture::{Cluster, WORKERS};
 use orderers::{ORDERER_FAULTS, Orderers};
 use workload::{Size, WORKER_FAULTS, Workload};
 
-const SIZE: Size = Size {
-    clients_per_worker: 1_000,
-    decisions_per_phase: 7_500,
-};
+const SIZE: Size = Size { clients_per_worker: 1_000, decisions_per_phase: 7_500 };
 
 /// Starts a cluster, and injects each fault of a worker together with a fault of the orderers. The
 /// first worker's database uses `engine`. Returns the number of decisions.

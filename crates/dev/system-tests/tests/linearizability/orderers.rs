@@ -92,11 +92,7 @@ impl Orderers {
             Route { ordering, proxies }
         });
         let channel = Channel(routes.collect());
-        let orderers = Self {
-            cluster,
-            peer_proxies,
-            _directory: directory,
-        };
+        let orderers = Self { cluster, peer_proxies, _directory: directory };
         (orderers, channel)
     }
 

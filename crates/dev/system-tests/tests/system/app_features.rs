@@ -67,9 +67,7 @@ async fn run(client: &Client, flow: &str, arguments: Value) -> Result<Value> {
 }
 
 async fn set(client: &Client, arguments: Value) -> Result<Vec<(UniqueId, StateRef)>> {
-    Ok(serde_json::from_value(
-        run(client, "reminders.Set", arguments).await?,
-    )?)
+    Ok(serde_json::from_value(run(client, "reminders.Set", arguments).await?)?)
 }
 
 #[track_caller]
@@ -87,9 +85,7 @@ impl Scenario {
     ) -> Result<Self> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
         let (address, requests) = (listener.local_addr()?, Requests::default());
-        let router = axum::Router::new()
-            .fallback(respond)
-            .with_state(requests.clone());
+        let router = axum::Router::new().fallback(respond).with_state(requests.clone());
         tokio::spawn(axum::serve(listener, router).into_future());
         let endpoint = format!(
             r#"url = "http://{address}/v1", secretHeaders.Authorization = "Bearer {TOKEN}""#
@@ -99,11 +95,7 @@ impl Scenario {
              httpEndpoints.reminders.impatient {{ {endpoint}, timeout = 200ms }}
              httpEndpoints.cash.bank {{ {endpoint} }}"
         );
-        let nodes = [
-            NodeSpec::single("Notary"),
-            party_a,
-            NodeSpec::single("PartyB"),
-        ];
+        let nodes = [NodeSpec::single("Notary"), party_a, NodeSpec::single("PartyB")];
         let mut network = Network::new(engine, &nodes.map(|it| it.with_config(&configuration)))?;
         for node in &mut network.nodes {
             let cordapps = node.directory.join("cordapps");
@@ -118,11 +110,7 @@ impl Scenario {
             }
         }
         network.start().await?;
-        Ok(Self {
-            client: network.client("PartyA")?,
-            network,
-            requests,
-        })
+        Ok(Self { client: network.client("PartyA")?, network, requests })
     }
 
     /// Returns the idempotency keys of each state's requests. Each key stands for one flow.
@@ -144,15 +132,9 @@ impl Scenario {
 
     /// Waits until nothing is scheduled or running. Then exactly these states must have rung, once.
     async fn assert_rung_once(&self, expected: &[(UniqueId, StateRef)]) -> Result<()> {
-        until("nothing is scheduled", async || {
-            self.scheduled().await.is_empty()
-        })
-        .await;
+        until("nothing is scheduled", async || self.scheduled().await.is_empty()).await;
         wait_until_idle(&self.network).await?;
-        let counts = self
-            .rings()
-            .into_iter()
-            .map(|(state, keys)| (state, keys.len()));
+        let counts = self.rings().into_iter().map(|(state, keys)| (state, keys.len()));
         let expected = expected.iter().map(|(_, state)| (*state, 1));
         assert_eq!(BTreeMap::from_iter(counts), BTreeMap::from_iter(expected));
         Ok(())
@@ -195,23 +177,14 @@ impl Scenario {
             Vec::from_iter(page.states.iter().map(|it| it.state.reference))
         };
         let (id, first) = set(client, json!({ "delays": [null], "label": "A" })).await?[0];
-        let (_, other) = set(
-            peer,
-            json!({ "delays": [null], "label": "B", "owner": party_a }),
-        )
-        .await?[0];
+        let (_, other) =
+            set(peer, json!({ "delays": [null], "label": "B", "owner": party_a })).await?[0];
         let update = |label, outputs| {
             let delays = vec![Value::Null; outputs];
-            set(
-                client,
-                json!({ "delays": delays, "id": id, "consume": id, "label": label }),
-            )
+            set(client, json!({ "delays": delays, "id": id, "consume": id, "label": label }))
         };
         assert_fails(update("B", 1).await, "an external id must not change");
-        assert_fails(
-            update("A", 2).await,
-            "two outputs must not share the linear id",
-        );
+        assert_fails(update("A", 2).await, "two outputs must not share the linear id");
         assert_fails(
             set(client, json!({ "delays": [null], "label": "\0" })).await,
             "no control characters",
@@ -223,10 +196,7 @@ impl Scenario {
         let by_id = Criteria::LinearIds(vec![id]);
         assert_eq!(find(by_id.clone()).await, [second]);
         assert_eq!(find(by_id.and(Criteria::All)).await, [first, second]);
-        assert_eq!(
-            find(Criteria::ExternalIds(vec!["B".into(), "C".into()])).await,
-            [other]
-        );
+        assert_eq!(find(Criteria::ExternalIds(vec!["B".into(), "C".into()])).await, [other]);
         assert_eq!(find(Criteria::LinearIds(Vec::new())).await, []);
 
         // A duplicate that no responder has refused is never mistaken for the original.
@@ -237,11 +207,8 @@ impl Scenario {
 
     async fn check_scheduled_states(&self, observer: Value) -> Result<()> {
         let client = &self.client;
-        let (id, later) = set(
-            client,
-            json!({ "delays": [HOUR_MILLIS], "observer": observer }),
-        )
-        .await?[0];
+        let (id, later) =
+            set(client, json!({ "delays": [HOUR_MILLIS], "observer": observer })).await?[0];
         let mut due = set(client, json!({ "delays": [0], "observer": observer })).await?;
         until("the due state rings", async || !self.rings().is_empty()).await;
         assert_eq!(self.scheduled().await, [later]);
@@ -258,34 +225,19 @@ impl Scenario {
     async fn check_http(&self) -> Result<()> {
         let bell = "reminders.bell";
         let get = |path| self.fetch(bell, HttpRequest::get(path));
-        let response = self
-            .fetch(bell, HttpRequest::get("/a/b/").query("q", "1&2#"))
-            .await?;
-        assert_eq!(
-            response,
-            json!({ "status": 200, "body": "/v1/a/b/?q=1%262%23" })
-        );
+        let response = self.fetch(bell, HttpRequest::get("/a/b/").query("q", "1&2#")).await?;
+        assert_eq!(response, json!({ "status": 200, "body": "/v1/a/b/?q=1%262%23" }));
         assert_eq!(get("").await?["body"], "/v1");
         assert_eq!(get("moved").await?["status"], 307);
         // These two succeed only if a retry has the same idempotency key.
         assert_eq!(get("busy").await?["status"], 200);
         assert_eq!(
-            self.fetch("reminders.impatient", HttpRequest::get("slow"))
-                .await?["status"],
+            self.fetch("reminders.impatient", HttpRequest::get("slow")).await?["status"],
             200
         );
         assert_fails(get("large").await, "exceeds maxResponseSize");
         assert_fails(get("echo").await, "contains a secret header's value");
-        for path in [
-            "a/../..",
-            "%2e%2e",
-            "..;",
-            "..\\a",
-            ".\t.",
-            "//host",
-            "http://host",
-            "a?b",
-        ] {
+        for path in ["a/../..", "%2e%2e", "..;", "..\\a", ".\t.", "//host", "http://host", "a?b"] {
             assert_fails(get(path).await, "each segment of the path");
         }
         assert_fails(
@@ -389,20 +341,12 @@ async fn scheduled_flows_start_once_across_failovers() -> Result<()> {
 #[ignore = "full tier: runs a thousand flows"]
 async fn unfinished_scheduled_flows_are_limited() -> Result<()> {
     let _machine = machine::shared();
-    let mut scenario = Scenario::launch(
-        Engine::Sqlite,
-        NodeSpec::single("PartyA"),
-        HOUR_MILLIS,
-        None,
-    )
-    .await?;
+    let mut scenario =
+        Scenario::launch(Engine::Sqlite, NodeSpec::single("PartyA"), HOUR_MILLIS, None).await?;
     for _ in 0..7 {
         set(&scenario.client, json!({ "delays": vec![0; 143] })).await?;
     }
-    until("the limit is reached", async || {
-        scenario.rings().len() >= 1_000
-    })
-    .await;
+    until("the limit is reached", async || scenario.rings().len() >= 1_000).await;
     let node = scenario.network.node("PartyA");
     node.kill()?;
     node.start().await?;
@@ -410,9 +354,6 @@ async fn unfinished_scheduled_flows_are_limited() -> Result<()> {
     assert_eq!(scenario.scheduled().await.len(), 1);
     let flow = scenario.client.flows().await?.remove(0).flow_id;
     assert!(scenario.client.kill_flow(flow).await?);
-    until("the last state rings", async || {
-        scenario.rings().len() == 1_001
-    })
-    .await;
+    until("the last state rings", async || scenario.rings().len() == 1_001).await;
     scenario.network.finish().await
 }

@@ -27,18 +27,11 @@ fn notes(release: u32) -> TestApp {
 
 /// Creates `bank` and a notary. Nothing is started.
 fn network_of(engine: Engine, bank: NodeSpec) -> Result<Network> {
-    Network::new(
-        engine,
-        &[bank.with_config(FAST_POLL), NodeSpec::single("Notary")],
-    )
+    Network::new(engine, &[bank.with_config(FAST_POLL), NodeSpec::single("Notary")])
 }
 
 async fn run(client: &Client, flow: &str, arguments: Value) -> Result<Value> {
-    Ok(client
-        .start_flow(flow, arguments)
-        .await?
-        .result(TIMEOUT)
-        .await?)
+    Ok(client.start_flow(flow, arguments).await?.result(TIMEOUT).await?)
 }
 
 /// Records a note, and returns the release that did so.
@@ -47,33 +40,19 @@ async fn write(client: &Client, text: &str) -> Result<Value> {
 }
 
 async fn count(client: &Client, criteria: Criteria) -> Result<u64> {
-    client
-        .vault_query(VaultQuery::new(criteria))
-        .await?
-        .total
-        .context("the page has a total")
+    client.vault_query(VaultQuery::new(criteria)).await?.total.context("the page has a total")
 }
 
 /// Counts the notes that have the column of the second release.
 async fn count_migrated(client: &Client) -> Result<u64> {
-    count(
-        client,
-        Criteria::column("notes", "length", Cmp::Greater, 0_i64),
-    )
-    .await
+    count(client, Criteria::column("notes", "length", Cmp::Greater, 0_i64)).await
 }
 
 async fn wait_for_version(client: &Client, version: u32) -> Result<()> {
     let is_current = within(TIMEOUT, "the package is current", async || {
         let listed = client.installed_apps().await?;
-        let mut current = listed
-            .apps
-            .iter()
-            .filter(|app| app.status == AppStatus::Current);
-        ensure!(
-            current.any(|app| app.package.is_some() && app.version == version),
-            "{listed:?}"
-        );
+        let mut current = listed.apps.iter().filter(|app| app.status == AppStatus::Current);
+        ensure!(current.any(|app| app.package.is_some() && app.version == version), "{listed:?}");
         Ok(())
     });
     Ok(is_current.await?)
@@ -88,30 +67,19 @@ async fn wait_for_rejection(client: &Client, reason: &str) -> Result<()> {
 }
 
 fn app_command(node: &LocalNode, user: &str, arguments: &[&str]) -> Result<String> {
-    let login = [
-        "--address",
-        &node.rpc_address(),
-        "--user",
-        user,
-        "--password",
-        user,
-    ];
+    let login = ["--address", &node.rpc_address(), "--user", user, "--password", user];
     local_network::run(crate::quorate("app").args(arguments).args(login))
 }
 
 async fn generation(node: &LocalNode) -> Result<u64> {
-    node.readiness().await?.1["generation"]
-        .as_u64()
-        .context("the instance is active")
+    node.readiness().await?.1["generation"].as_u64().context("the instance is active")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()> {
     let (cash, bank) = (|| TestApp::new("apps/cash"), NodeSpec::single("PartyA"));
-    let mut network = network_of(
-        Engine::Postgres,
-        bank.with_config("cordapps.replaceBuiltIn = [cash]"),
-    )?;
+    let mut network =
+        network_of(Engine::Postgres, bank.with_config("cordapps.replaceBuiltIn = [cash]"))?;
     let node = network.node("PartyA");
     node.start().await?;
     let (client, directory) = (node.client().await?, node.directory.join("cordapps"));
@@ -126,37 +94,13 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
     node.kill()?;
     fs::remove_dir_all(&directory)?;
     node.start().await?;
-    assert_eq!(
-        generation(node).await?,
-        before + 1,
-        "a normal start has one term"
-    );
+    assert_eq!(generation(node).await?, before + 1, "a normal start has one term");
     run(&client, "cash.Issue", issue).await?;
-    let code = cash()
-        .package()
-        .contract_code()
-        .context("cash has contracts")?;
-    assert_eq!(
-        count(&client, Criteria::ContractCodes(vec![code])).await?,
-        1
-    );
-    assert_eq!(
-        count(
-            &client,
-            Criteria::column("cash", "amount", Cmp::Equal, 500_i64)
-        )
-        .await?,
-        2
-    );
+    let code = cash().package().contract_code().context("cash has contracts")?;
+    assert_eq!(count(&client, Criteria::ContractCodes(vec![code])).await?, 1);
+    assert_eq!(count(&client, Criteria::column("cash", "amount", Cmp::Equal, 500_i64)).await?, 2);
     let listed = app_command(node, RPC_USER, &["list"])?;
-    ensure_contains(
-        &listed,
-        &[
-            "(superseded, built in)",
-            "cash 7 (current)",
-            &code.to_string(),
-        ],
-    )?;
+    ensure_contains(&listed, &["(superseded, built in)", "cash 7 (current)", &code.to_string()])?;
     network.finish().await
 }
 
@@ -193,9 +137,7 @@ async fn graceful_shutdown_outlasts_a_retirement() -> Result<()> {
     notes(1).write_to(node.directory.join("cordapps"));
     node.start().await?;
     let client = node.client().await?;
-    client
-        .start_flow("notes.Await", json!({ "text": "never" }))
-        .await?;
+    client.start_flow("notes.Await", json!({ "text": "never" })).await?;
     client.graceful_shutdown(true).await?;
     app_command(node, RPC_USER, &["retire", "notes", "1"])?;
     let flow = client.flows().await?.remove(0).flow_id;
@@ -227,19 +169,15 @@ async fn upgrade_and_fail_over(engine: Engine, bank: NodeSpec) -> Result<()> {
     let (first, second, mode) = (notes(1), notes(2), bank.mode);
     let mut network = network_of(engine, bank)?;
     network.start().await?;
-    let (client, directory) = (
-        network.client("PartyB")?,
-        network.node("PartyB-1").directory.join("cordapps"),
-    );
+    let (client, directory) =
+        (network.client("PartyB")?, network.node("PartyB-1").directory.join("cordapps"));
     let mut waiting = Vec::new();
     for (release, app) in [(1, first), (2, second)] {
         app.write_to(&directory);
         wait_for_version(&client, release).await?;
         assert_eq!(write(&client, "early").await?, release);
         for _ in 0..8 {
-            let flow = client
-                .start_flow("notes.Await", json!({ "text": "go" }))
-                .await?;
+            let flow = client.start_flow("notes.Await", json!({ "text": "go" })).await?;
             waiting.push((release, flow));
         }
     }
@@ -269,21 +207,13 @@ async fn hot_cold_flows_keep_their_version() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: compiles the notes application"]
 async fn hot_warm_flows_keep_their_version() -> Result<()> {
-    upgrade_and_fail_over(
-        Engine::Postgres,
-        NodeSpec::in_mode("PartyB", Mode::HotWarm, 2),
-    )
-    .await
+    upgrade_and_fail_over(Engine::Postgres, NodeSpec::in_mode("PartyB", Mode::HotWarm, 2)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: compiles the notes application"]
 async fn hot_hot_flows_keep_their_version() -> Result<()> {
-    upgrade_and_fail_over(
-        Engine::Postgres,
-        NodeSpec::in_mode("PartyB", Mode::HotHot, 3),
-    )
-    .await
+    upgrade_and_fail_over(Engine::Postgres, NodeSpec::in_mode("PartyB", Mode::HotHot, 3)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -303,10 +233,7 @@ async fn frozen_instance_is_fenced_before_a_new_package_runs() -> Result<()> {
     assert_eq!(network.node("PartyB-1").partitions().await, 64);
     network.node("PartyB-2").signal(Signal::CONT)?;
     network.wait_until_balanced("PartyB").await?;
-    assert_eq!(
-        write(&network.node("PartyB-2").client().await?, "thawed").await?,
-        1
-    );
+    assert_eq!(write(&network.node("PartyB-2").client().await?, "thawed").await?, 1);
     network.finish().await
 }
 
@@ -331,29 +258,17 @@ async fn bad_packages_never_stop_the_node() -> Result<()> {
 
     let before = generation(node).await?;
     for (app, reason) in [
-        (
-            notes(1).version(2),
-            "version 2 is already installed with other content",
-        ),
+        (notes(1).version(2), "version 2 is already installed with other content"),
         (notes(1).version(3), "its schema 'notes' is incompatible"),
-        (
-            TestApp::new("apps/cash"),
-            "cordapps.replaceBuiltIn = [cash]",
-        ),
+        (TestApp::new("apps/cash"), "cordapps.replaceBuiltIn = [cash]"),
     ] {
         app.write_to(&directory);
         wait_for_rejection(&client, reason).await?;
     }
     assert_eq!(generation(node).await?, before);
     assert_eq!(node.get("/healthz").await?.0, 200);
-    ensure_contains(
-        &app_command(node, RPC_USER, &["list"])?,
-        &["REJECTED junk.qapp"],
-    )?;
-    ensure_contains(
-        &format!("{:?}", client.node_overview().await?.warnings),
-        &["junk.qapp"],
-    )?;
+    ensure_contains(&app_command(node, RPC_USER, &["list"])?, &["REJECTED junk.qapp"])?;
+    ensure_contains(&format!("{:?}", client.node_overview().await?.warnings), &["junk.qapp"])?;
 
     node.kill()?;
     fs::remove_dir_all(&directory)?;
@@ -377,20 +292,14 @@ async fn bad_packages_never_stop_the_node() -> Result<()> {
 async fn manual_migration_precedes_the_installation() -> Result<()> {
     let mut network = network_of(Engine::Postgres, NodeSpec::single("PartyA"))?;
     let node = network.node("PartyA");
-    node.configure(&format!(
-        "{}\ndatabase.runMigration = false",
-        node.configuration
-    ))?;
+    node.configure(&format!("{}\ndatabase.runMigration = false", node.configuration))?;
     let directory = node.directory.join("cordapps");
     node.run_database(&["execute-migration"])?;
     notes(1).write_to(&directory);
     node.start().await?;
     let client = node.client().await?;
     wait_for_rejection(&client, "execute-migration").await?;
-    ensure_contains(
-        &node.run_database(&["dry-run"])?,
-        &[r#"CREATE TABLE "notes""#],
-    )?;
+    ensure_contains(&node.run_database(&["dry-run"])?, &[r#"CREATE TABLE "notes""#])?;
     node.run_database(&["execute-migration"])?;
     wait_for_version(&client, 1).await?;
 
@@ -398,10 +307,7 @@ async fn manual_migration_precedes_the_installation() -> Result<()> {
     node.signal(Signal::TERM)?;
     node.wait_for_exit().await?;
     let file = notes(2).write_to(&directory);
-    ensure_contains(
-        &node.run_database(&["execute-migration"])?,
-        &["notes.length"],
-    )?;
+    ensure_contains(&node.run_database(&["execute-migration"])?, &["notes.length"])?;
     fs::remove_file(file)?;
     node.start().await?;
     assert_eq!(write(&client, "old release").await?, 1);
@@ -416,10 +322,7 @@ async fn manual_migration_precedes_the_installation() -> Result<()> {
 async fn retirement_is_audited_and_survives_a_restore() -> Result<()> {
     let config = r#"enterpriseConfiguration.auditService.eventsToRecord = RPC
         rpcUsers += { user = viewer, password = viewer, permissions = ["InvokeRpc.installedApps"] }"#;
-    let mut network = network_of(
-        Engine::Postgres,
-        NodeSpec::single("PartyA").with_config(config),
-    )?;
+    let mut network = network_of(Engine::Postgres, NodeSpec::single("PartyA").with_config(config))?;
     let (backup, directory) = (
         network.path().join("backup").display().to_string(),
         network.node("PartyA").directory.join("cordapps"),
@@ -429,13 +332,10 @@ async fn retirement_is_audited_and_survives_a_restore() -> Result<()> {
     network.start().await?;
     let node = network.node("PartyA");
     let client = node.client().await?;
-    let running = client
-        .start_flow("notes.Await", json!({ "text": "go" }))
-        .await?;
-    for (user, version, reason) in [
-        ("viewer", "2", "InvokeRpc.retireApp"),
-        (RPC_USER, "9", "no package has version 9"),
-    ] {
+    let running = client.start_flow("notes.Await", json!({ "text": "go" })).await?;
+    for (user, version, reason) in
+        [("viewer", "2", "InvokeRpc.retireApp"), (RPC_USER, "9", "no package has version 9")]
+    {
         let refusal = app_command(node, user, &["retire", "notes", version]).unwrap_err();
         ensure_contains(&refusal.to_string(), &[reason])?;
     }
@@ -494,48 +394,28 @@ async fn misbehaving_app_fails_only_its_own_work() -> Result<()> {
     let (client, before) = (node.client().await?, generation(node).await?);
     let faults = async {
         for part in ["flow", "contract"] {
-            for (fault, reason) in [
-                ("loops", "fuel"),
-                ("panics", "requested panic"),
-                ("allocates", "memory"),
-            ] {
-                let failure = write(&client, &format!("{part} {fault}"))
-                    .await
-                    .unwrap_err();
+            for (fault, reason) in
+                [("loops", "fuel"), ("panics", "requested panic"), ("allocates", "memory")]
+            {
+                let failure = write(&client, &format!("{part} {fault}")).await.unwrap_err();
                 ensure_contains(&format!("{part}: {failure}"), &[reason])?;
             }
         }
-        let texts = [
-            "mapper loops",
-            "mapper panics",
-            "mapper allocates",
-            "mapper returns garbage",
-            "fine",
-        ];
+        let texts =
+            ["mapper loops", "mapper panics", "mapper allocates", "mapper returns garbage", "fine"];
         run(&client, "notes.Write", json!({ "texts": texts.repeat(20) })).await
     };
     let mut issued = 0;
     let others = async {
         loop {
-            run(
-                &client,
-                "cash.Issue",
-                json!({ "amount": "1", "currency": "GBP" }),
-            )
-            .await?;
+            run(&client, "cash.Issue", json!({ "amount": "1", "currency": "GBP" })).await?;
             issued += 1;
         }
     };
     tokio::select! { result = faults => result, result = others => result }?;
     assert!(issued > 10, "{issued}");
-    assert_eq!(
-        count(&client, Criteria::StateTypes(vec!["notes.Note".into()])).await?,
-        100
-    );
-    assert_eq!(
-        count(&client, Criteria::column("notes", "body", Cmp::Greater, "")).await?,
-        20
-    );
+    assert_eq!(count(&client, Criteria::StateTypes(vec!["notes.Note".into()])).await?, 100);
+    assert_eq!(count(&client, Criteria::column("notes", "body", Cmp::Greater, "")).await?, 20);
     assert_eq!(generation(node).await?, before);
     network.finish().await
 }
@@ -544,31 +424,18 @@ async fn misbehaving_app_fails_only_its_own_work() -> Result<()> {
 #[ignore = "full tier: three nodes and a recovery"]
 async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
     let notary = NodeSpec::single("Notary").with_config("notary.validating = true");
-    let nodes = [
-        notary,
-        NodeSpec::single("PartyA"),
-        NodeSpec::single("PartyB"),
-    ];
-    let mut network = Network::launch(
-        Engine::Postgres,
-        &nodes.map(|it| it.with_config("builtInApps = []")),
-    )
-    .await?;
+    let nodes = [notary, NodeSpec::single("PartyA"), NodeSpec::single("PartyB")];
+    let mut network =
+        Network::launch(Engine::Postgres, &nodes.map(|it| it.with_config("builtInApps = []")))
+            .await?;
     let backup = network.path().join("backup").display().to_string();
     network.node("PartyB").run(&["backup", "--to", &backup])?;
     for node in &network.nodes {
-        TestApp::new("apps/cash")
-            .version(7)
-            .write_to(node.directory.join("cordapps"));
+        TestApp::new("apps/cash").version(7).write_to(node.directory.join("cordapps"));
         wait_for_version(&node.client().await?, 7).await?;
     }
     let (payer, node) = (network.client("PartyA")?, network.node("PartyB"));
-    run(
-        &payer,
-        "cash.Issue",
-        json!({ "amount": "5", "currency": "GBP" }),
-    )
-    .await?;
+    run(&payer, "cash.Issue", json!({ "amount": "5", "currency": "GBP" })).await?;
     run(
         &payer,
         "cash.Payment",

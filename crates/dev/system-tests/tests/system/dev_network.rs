@@ -18,10 +18,7 @@ impl Project {
 
     fn run(&self, line: &str) -> CommandOutput {
         let arguments = Vec::from_iter(line.split(' '));
-        quorate_command(self.0.path(), &arguments)
-            .output()
-            .unwrap()
-            .into()
+        quorate_command(self.0.path(), &arguments).output().unwrap().into()
     }
 }
 
@@ -48,15 +45,9 @@ async fn ledger_is_kept_until_reset() {
     TestApp::new("apps/cash").write_to(project.0.path());
     let port = free_ports(8);
     let start = |options: &str| {
-        project.run(&format!(
-            "network dev --detach --parties 1 --base-port {port} {options}"
-        ))
+        project.run(&format!("network dev --detach --parties 1 --base-port {port} {options}"))
     };
-    let stop = || {
-        project
-            .run("network dev --stop")
-            .assert_success(&["has stopped"])
-    };
+    let stop = || project.run("network dev --stop").assert_success(&["has stopped"]);
     let shell = format!("shell -a 127.0.0.1:{} -u demo --password demo", port + 1);
     let flow = |flow: &str| project.run(&format!("{shell} flow start {flow}"));
 
@@ -72,9 +63,7 @@ async fn ledger_is_kept_until_reset() {
     let foreign = TestApp::new("apps/cash").version(2).signer(key(9));
     foreign.write_to(project.0.path());
     start("cash-2.qapp").assert_failure(&["PartyA rejected cash-2.qapp"]);
-    project
-        .run("network dev --parties 3")
-        .assert_failure(&["--parties 1", "--reset"]);
+    project.run("network dev --parties 3").assert_failure(&["--parties 1", "--reset"]);
     start("cash-1.qapp").assert_success(&[]);
     let exit = "cash.Exit amount: 1, currency: GBP";
     flow(exit).assert_success(&[]);

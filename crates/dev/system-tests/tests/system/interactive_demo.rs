@@ -32,11 +32,8 @@ impl Demo {
         let mut command = quorate_command(directory.path(), &["demo", "--ui", "--dir", "network"]);
         command.args(arguments).process_group(0);
         command.stdout(log.try_clone().unwrap()).stderr(log);
-        let mut demo = Self {
-            child: command.stdin(Stdio::piped()).spawn().unwrap(),
-            port: 0,
-            directory,
-        };
+        let mut demo =
+            Self { child: command.stdin(Stdio::piped()).spawn().unwrap(), port: 0, directory };
         let address = demo.wait_for(0, "Console:  http://127.0.0.1:").await;
         demo.port = address.split('/').next().unwrap().parse().unwrap();
         demo.wait_for(0, "then type `kill`").await;
@@ -146,13 +143,7 @@ async fn runs_without_input_until_signal() {
 
 #[test]
 fn other_demos_reject_ui() {
-    for other in [
-        "orderer",
-        "disaster",
-        "notary-cluster",
-        "--cash",
-        "--haproxy",
-    ] {
+    for other in ["orderer", "disaster", "notary-cluster", "--cash", "--haproxy"] {
         let output = quorate_command(Path::new("."), &["demo", "--ui", other]).output();
         CommandOutput::from(output.unwrap()).assert_failure(&["--ui works only with hot-hot"]);
     }

@@ -29,30 +29,21 @@ const TO_PKCS12: &str =
 
 fn keys(dir: &Path, line: &str) -> CommandOutput {
     let mut command = quorate_command(dir, &["keys"]);
-    command
-        .args(line.split_whitespace())
-        .output()
-        .unwrap()
-        .into()
+    command.args(line.split_whitespace()).output().unwrap().into()
 }
 
 #[track_caller]
 pub(crate) fn shell(dir: &Path, script: &str) -> String {
-    let output = Command::new("sh")
-        .args(["-ec", script])
-        .current_dir(dir)
-        .output();
+    let output = Command::new("sh").args(["-ec", script]).current_dir(dir).output();
     let output = CommandOutput::from(output.unwrap());
     output.assert_success(&[]);
     output.out
 }
 
 fn write_passwords(dir: &Path) {
-    for (file, password) in [
-        ("old", OLD),
-        ("new", NEW),
-        ("trust", DEVELOPMENT_TRUST_STORE_PASSWORD),
-    ] {
+    for (file, password) in
+        [("old", OLD), ("new", NEW), ("trust", DEVELOPMENT_TRUST_STORE_PASSWORD)]
+    {
         fs::write(dir.join(file), format!("{password}\n")).unwrap();
     }
 }
@@ -61,13 +52,9 @@ fn write_passwords(dir: &Path) {
 fn key_stores() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let name = "O=PartyA, L=London, C=GB".parse().unwrap();
-    let (ca, now) = (
-        CertificateAuthority::development(),
-        std::time::SystemTime::now().into(),
-    );
+    let (ca, now) = (CertificateAuthority::development(), std::time::SystemTime::now().into());
     let keys = NodeKeys::generate(&ca, &name, SignatureScheme::Ed25519, now).unwrap();
-    keys.save(dir.path(), OLD, DEVELOPMENT_TRUST_STORE_PASSWORD)
-        .unwrap();
+    keys.save(dir.path(), OLD, DEVELOPMENT_TRUST_STORE_PASSWORD).unwrap();
     write_passwords(dir.path());
     dir
 }
@@ -116,11 +103,7 @@ fn keys_and_files_are_not_overwritten_silently() {
     };
     tls("export --format pem --to root").assert_failure(&["exists"]);
     tls("export --format pem --to chain --certificates-only").assert_success(&[]);
-    assert!(
-        !fs::read_to_string(dir.join("chain"))
-            .unwrap()
-            .contains("PRIVATE KEY")
-    );
+    assert!(!fs::read_to_string(dir.join("chain")).unwrap().contains("PRIVATE KEY"));
     tls("import --from chain").assert_failure(&["--replace"]);
     tls("import --from root --replace").assert_failure(&["does not match"]);
     tls("import --from old --replace").assert_failure(&["neither PEM nor PKCS#12"]);
@@ -201,10 +184,7 @@ async fn rpc_accepts_rsa_certificates_and_hashed_passwords() -> Result<()> {
     let node = network.node("PartyB");
     let dir = &node.directory.clone();
     write_passwords(dir);
-    shell(
-        dir,
-        &format!("openssl genrsa > key.pem; {SELF_SIGNED}; {TO_PKCS12}"),
-    );
+    shell(dir, &format!("openssl genrsa > key.pem; {SELF_SIGNED}; {TO_PKCS12}"));
     shell(dir, "cat key.pem cert.pem > both.pem");
     let hash = keys(dir, "hash-password --password-file new").out;
     for ssl in [
@@ -256,11 +236,8 @@ async fn passwords_change_while_payments_run() -> Result<()> {
             "next/nodekeystore.json next/sslkeystore.json --password-file old",
             "next/truststore.json --password-file trust",
         ] {
-            keys(
-                dir,
-                &format!("change-password {stores} --new-password-file new"),
-            )
-            .assert_success(&[]);
+            keys(dir, &format!("change-password {stores} --new-password-file new"))
+                .assert_success(&[]);
         }
         node.configure(&format!(
             "{}\ncertificatesDirectory = next\n\

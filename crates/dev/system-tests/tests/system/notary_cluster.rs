@@ -125,14 +125,9 @@ async fn nothing_is_signed_without_quorum() -> Result<()> {
         ensure!(!cluster.status(machine)?.serving);
     }
     // Each of these payments waits. None may complete, and none may fail.
-    within(TIMEOUT, "all payers wait", async || {
-        load.started() - load.count() == IN_FLIGHT as u64
-    })
-    .await?;
-    let mut ping = cluster
-        .network
-        .node("PartyA")
-        .command(&["ping", "--notary"]);
+    within(TIMEOUT, "all payers wait", async || load.started() - load.count() == IN_FLIGHT as u64)
+        .await?;
+    let mut ping = cluster.network.node("PartyA").command(&["ping", "--notary"]);
     CommandOutput::from(ping.output()?).assert_failure(&["0 of 3 succeeded"]);
     let completed = load.count();
     ensure!(completed <= started_with_quorum, "{completed} payments");
@@ -162,10 +157,7 @@ async fn machine_loss_pauses_notarisation_briefly() -> Result<()> {
             };
             send(&mut fixture.cluster, signal)?;
             let pause = fixture.slowest_payment().await?;
-            println!(
-                "{fault} of the {role}'s machine: {} (before: {usual})",
-                millis(pause)
-            );
+            println!("{fault} of the {role}'s machine: {} (before: {usual})", millis(pause));
             longest = longest.max(pause);
             if signal == Signal::STOP {
                 send(&mut fixture.cluster, Signal::CONT)?;

@@ -31,20 +31,14 @@ async fn commands_migrate_a_notary_to_a_generated_cluster() {
     run("notary cluster generate").assert_success(&[]);
     bootstrap().assert_failure(&["quorate notary migrate"]);
 
-    let migrate = |base| {
-        run(&format!(
-            "notary migrate -b {base} --worker notary-worker1 initial"
-        ))
-    };
+    let migrate = |base| run(&format!("notary migrate -b {base} --worker notary-worker1 initial"));
     quorate_testkit::directory::copy(&network.join("old"), &network.join(".machine")).unwrap();
     let mut command = Command::from(quorate_command(network, &["node", "-b", ".machine"]));
     let console = network.join("console.log");
     command.stdout(fs::File::create(&console).unwrap());
     let mut notary = command.kill_on_drop(true).spawn().unwrap();
     let is_active = async || fs::read_to_string(&console).unwrap().contains("started up");
-    within(TIMEOUT, "the notary is active", is_active)
-        .await
-        .unwrap();
+    within(TIMEOUT, "the notary is active", is_active).await.unwrap();
     migrate("old").assert_failure(&["may be a copy"]);
     migrate(".machine").assert_success(&["sealed"]);
     let exit = tokio::time::timeout(TIMEOUT, notary.wait()).await.unwrap();

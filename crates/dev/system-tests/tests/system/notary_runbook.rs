@@ -64,15 +64,10 @@ async fn wiped_worker_needs_only_the_snapshot_and_the_new_key() -> Result<()> {
         let arguments: Vec<_> = line.split_whitespace().collect();
         CommandOutput::from(quorate_command(network, &arguments).output().unwrap())
     };
-    let rotate = |phase: &str| {
-        run(&format!(
-            "notary rotate-key {phase} --admin-dir {prefix}-admin"
-        ))
-    };
+    let rotate =
+        |phase: &str| run(&format!("notary rotate-key {phase} --admin-dir {prefix}-admin"));
     let snapshot = |verb: &str, number: u32| {
-        run(&format!(
-            "notary snapshot {verb} -b {prefix}-worker{number} snapshot"
-        ))
+        run(&format!("notary snapshot {verb} -b {prefix}-worker{number} snapshot"))
     };
 
     let key = word_after(&rotate("add"), "record key ")?;
@@ -109,9 +104,7 @@ async fn wiped_worker_needs_only_the_snapshot_and_the_new_key() -> Result<()> {
     cluster.wipe_database(2)?;
     let key_file = wiped.join("ordering/record-keys");
     let keys = fs::read_to_string(&key_file)?;
-    let mut keys = keys
-        .lines()
-        .filter(|it| !it.is_empty() && !it.starts_with('#'));
+    let mut keys = keys.lines().filter(|it| !it.is_empty() && !it.starts_with('#'));
     fs::write(&key_file, keys.next().unwrap())?;
     ensure!(keys.count() == 1, "the old key was not kept");
     cluster.worker(2).spawn()?;

@@ -46,17 +46,11 @@ impl PatroniCluster {
         let leader = start_member(etcd.port)?;
         wait_for(&leader, "SELECT NOT pg_is_in_recovery()")?;
         let standby = start_member(etcd.port)?;
-        wait_for(
-            &leader,
-            "SELECT sync_state = 'sync' FROM pg_stat_replication",
-        )?;
+        wait_for(&leader, "SELECT sync_state = 'sync' FROM pg_stat_replication")?;
         // Patroni promotes only a standby that it has recorded in etcd as synchronous.
         let is_recorded = || leader.log().contains("Synchronous standby status assigned");
         poll::within_blocking(TIMEOUT, "Patroni records its standby", is_recorded)?;
-        Ok(Self {
-            members: [leader, standby].map(Arc::new),
-            _etcd: etcd,
-        })
+        Ok(Self { members: [leader, standby].map(Arc::new), _etcd: etcd })
     }
 
     /// Kills the first member, and waits until Patroni has promoted the second.

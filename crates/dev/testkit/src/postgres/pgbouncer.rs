@@ -23,10 +23,7 @@ impl Postgres {
     /// Starts PgBouncer for all databases of this server. Apart from its address, its users and
     /// `pool_mode`, it has the default settings.
     pub fn start_pgbouncer(&self, pool_mode: &str) -> Result<PgBouncer, PostgresError> {
-        let run_error = |source| PostgresError::Run {
-            program: PROGRAM.into(),
-            source,
-        };
+        let run_error = |source| PostgresError::Run { program: PROGRAM.into(), source };
         fs::metadata(PROGRAM).map_err(run_error)?;
         let port = free_port();
         let users = self.dir.path().join("pgbouncer-users.txt");
@@ -43,9 +40,7 @@ impl Postgres {
         let script = r#""$0" "$1" </dev/null & pooler=$!; read -r line; kill -KILL $pooler"#;
         let mut supervisor = self.unprivileged_command("sh");
         supervisor.args(["-c", script, PROGRAM]).arg(path);
-        supervisor
-            .current_dir(self.dir.path())
-            .stdin(Stdio::piped());
+        supervisor.current_dir(self.dir.path()).stdin(Stdio::piped());
         let supervisor = supervisor.spawn().map_err(run_error)?;
         let pooler = PgBouncer { port, supervisor };
         let connect = || TcpStream::connect((Ipv4Addr::LOCALHOST, port));

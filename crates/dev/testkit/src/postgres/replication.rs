@@ -66,14 +66,7 @@ impl Postgres {
         primary.set("wal_keep_size", "256MB")?;
         let mut backup = self.unprivileged_command(self.bin_dir.join("pg_basebackup"));
         backup.current_dir(self.dir.path()).stdin(Stdio::null());
-        backup.args([
-            "-h",
-            "127.0.0.1",
-            "-p",
-            &primary.port.to_string(),
-            "-U",
-            USER,
-        ]);
+        backup.args(["-h", "127.0.0.1", "-p", &primary.port.to_string(), "-U", USER]);
         backup.args(["--checkpoint=fast", "--wal-method=fetch", "--no-sync"]);
         backup.arg("--no-manifest").arg("-D").arg(&data_dir);
         check_output("pg_basebackup", backup.output())?;
@@ -91,8 +84,7 @@ impl Postgres {
         );
         let path = data_dir.join("postgresql.auto.conf");
         let file = fs::OpenOptions::new().append(true).open(&path);
-        file.and_then(|mut file| file.write_all(settings.as_bytes()))
-            .map_err(file_error(&path))?;
+        file.and_then(|mut file| file.write_all(settings.as_bytes())).map_err(file_error(&path))?;
         let mut touch = self.unprivileged_command("touch");
         check_output("touch", touch.arg(data_dir.join("standby.signal")).output())?;
         self.ensure_running()?;

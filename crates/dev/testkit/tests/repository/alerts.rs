@@ -61,10 +61,7 @@ fn metrics_of_every_dashboard_and_rule_file_are_checked() {
 #[test]
 #[ignore = "full tier: needs promtool"]
 fn promtool_accepts_the_configuration_and_passes_the_rule_tests() {
-    for arguments in [
-        ["check", "config", "prometheus.yaml"],
-        ["test", "rules", "tests.yaml"],
-    ] {
+    for arguments in [["check", "config", "prometheus.yaml"], ["test", "rules", "tests.yaml"]] {
         let status = Command::new("promtool")
             .args(arguments)
             .current_dir(workspace_root().join("deploy/prometheus"))

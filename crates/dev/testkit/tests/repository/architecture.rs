@@ -25,9 +25,7 @@ fn dependencies(manifest: &str) -> Vec<String> {
         .flat_map(str::lines)
         .filter_map(|line| {
             let name = line.split(['.', ' ', '=']).next()?;
-            let is_crate_name = name
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
+            let is_crate_name = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
             (is_crate_name && !name.is_empty()).then(|| name.to_owned())
         })
         .collect()
@@ -47,10 +45,7 @@ fn pure_crates_have_no_runtime_or_io() {
     for (name, manifest) in manifests() {
         if ["identity", "ledger", "flow", "fabric", "cash"].contains(&name.as_str()) {
             for dependency in dependencies(&manifest) {
-                assert!(
-                    !IMPURE.contains(&dependency.as_str()),
-                    "{name} imports {dependency}"
-                );
+                assert!(!IMPURE.contains(&dependency.as_str()), "{name} imports {dependency}");
             }
         }
     }
@@ -128,29 +123,16 @@ fn only_runtime_spawns_tasks() {
     // The RPC client runs in applications that do not use the `runtime` crate. Its single task
     // stops when the client is dropped.
     const EXEMPT: [&str; 3] = ["runtime", "rpc", "testkit"];
-    const SPAWNING: [&str; 6] = [
-        "tokio::spawn",
-        "task::spawn",
-        "spawn_blocking",
-        "spawn_local",
-        "JoinSet",
-        "TaskTracker",
-    ];
-    for name in manifests()
-        .into_keys()
-        .filter(|name| !EXEMPT.contains(&name.as_str()))
-    {
+    const SPAWNING: [&str; 6] =
+        ["tokio::spawn", "task::spawn", "spawn_blocking", "spawn_local", "JoinSet", "TaskTracker"];
+    for name in manifests().into_keys().filter(|name| !EXEMPT.contains(&name.as_str())) {
         for (path, text) in sources(&name) {
             let spawns = SPAWNING.iter().any(|pattern| text.contains(pattern));
             let is_test_file = path.file_name().is_some_and(|file| file == "tests.rs");
             // Demos and benchmarks are not servers. Their tasks end when their `JoinSet` is
             // dropped.
             let tool = name == "devtools";
-            assert!(
-                !spawns || is_test_file || tool,
-                "{} spawns a task of its own",
-                path.display()
-            );
+            assert!(!spawns || is_test_file || tool, "{} spawns a task of its own", path.display());
         }
     }
 }

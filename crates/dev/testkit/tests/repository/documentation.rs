@@ -99,10 +99,8 @@ fn split_words(text: &str) -> String {
 fn files_use_standard_terms() {
     let root = workspace_root();
     let table = fs::read_to_string(root.join("scripts/terms.tsv")).unwrap();
-    let patterns: Vec<&str> = table
-        .lines()
-        .filter_map(|line| Some(line.split_once('\t')?.0))
-        .collect();
+    let patterns: Vec<&str> =
+        table.lines().filter_map(|line| Some(line.split_once('\t')?.0)).collect();
     let listed = Regex::new(&format!("(?:^|[^a-z])({})(?:$|[^a-z])", patterns.join("|"))).unwrap();
 
     let mut found = Vec::new();
@@ -117,11 +115,7 @@ fn files_use_standard_terms() {
             }
         }
     }
-    assert!(
-        found.is_empty(),
-        "use the replacements in scripts/terms.tsv:\n{}",
-        found.join("\n")
-    );
+    assert!(found.is_empty(), "use the replacements in scripts/terms.tsv:\n{}", found.join("\n"));
 }
 
 #[test]

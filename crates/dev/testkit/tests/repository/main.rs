@@ -30,11 +30,7 @@ fn crate_dirs() -> BTreeMap<String, PathBuf> {
             let (name, _) = rest.split_once('"').unwrap();
             found.insert(name.trim_start_matches("quorate-").to_owned(), dir);
         } else if dir.is_dir() {
-            dirs.extend(
-                fs::read_dir(dir)
-                    .unwrap()
-                    .map(|entry| entry.unwrap().path()),
-            );
+            dirs.extend(fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()));
         }
     }
     found

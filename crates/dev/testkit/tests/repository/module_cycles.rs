@@ -18,12 +18,11 @@ fn tokens(stream: TokenStream) -> Vec<TokenTree> {
 /// Returns the rest of `tokens` if they start with `name::`.
 fn after_segment<'a>(tokens: &'a [TokenTree], name: &str) -> Option<&'a [TokenTree]> {
     match tokens {
-        [
-            TokenTree::Ident(first),
-            TokenTree::Punct(colon),
-            _,
-            rest @ ..,
-        ] if first == name && colon.as_char() == ':' => Some(rest),
+        [TokenTree::Ident(first), TokenTree::Punct(colon), _, rest @ ..]
+            if first == name && colon.as_char() == ':' =>
+        {
+            Some(rest)
+        }
         _ => None,
     }
 }
@@ -97,9 +96,7 @@ fn imports<'a>(root: &str, files: impl Iterator<Item = (&'a Path, &'a str)>) -> 
         let segments = path.iter().map(|segment| segment.to_str().unwrap());
         let module_path: Vec<&str> = segments.filter(|segment| *segment != "mod").collect();
         if !module_path.contains(&"tests") {
-            let names = names_by_module
-                .entry(module_path[0].to_owned())
-                .or_default();
+            let names = names_by_module.entry(module_path[0].to_owned()).or_default();
             collect_root_names(&tokens(text.parse().unwrap()), module_path.len(), names);
         }
     }

@@ -27,11 +27,8 @@ impl Vault {
             }
         }
         let entries = self.matching(&query.criteria.with_default_status())?;
-        let mut rows = Vec::from_iter(
-            entries
-                .iter()
-                .map(|it| (Position::new(it, &query.sort), it)),
-        );
+        let mut rows =
+            Vec::from_iter(entries.iter().map(|it| (Position::new(it, &query.sort), it)));
         rows.sort_by(|(a, _), (b, _)| a.compare(&b.values));
         if let Some(after) = query.position()? {
             rows.retain(|(position, _)| position.compare(&after).is_gt());
@@ -156,9 +153,7 @@ fn value(entry: &Entry, field: &Field) -> Option<AggregateValue> {
 }
 
 fn summarise(aggregate: &Aggregate, entries: &[&Entry]) -> AggregateValue {
-    let values = entries
-        .iter()
-        .filter_map(|it| value(it, aggregate.field()?));
+    let values = entries.iter().filter_map(|it| value(it, aggregate.field()?));
     let values = Vec::from_iter(values.filter(|value| *value != AggregateValue::Null));
     let sum = values.iter().filter_map(AggregateValue::as_integer).sum();
     let result = match aggregate {

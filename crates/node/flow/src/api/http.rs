@@ -45,12 +45,7 @@ pub struct HttpRequest {
 impl HttpRequest {
     /// Creates a request without query parameters or a body.
     pub fn new(method: HttpMethod, path: impl Into<String>) -> Self {
-        Self {
-            method,
-            path: path.into(),
-            query: Vec::new(),
-            body: None,
-        }
+        Self { method, path: path.into(), query: Vec::new(), body: None }
     }
 
     /// Creates a `GET` request.

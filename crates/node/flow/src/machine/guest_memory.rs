@@ -33,10 +33,7 @@ pub(super) struct GuestMemory {
 
 impl GuestMemory {
     pub(super) fn new(suspended_bytes: usize) -> Self {
-        Self {
-            suspended_bytes,
-            packages: BTreeMap::new(),
-        }
+        Self { suspended_bytes, packages: BTreeMap::new() }
     }
 
     /// Returns the unlimited quota that measures the memory of `package`.

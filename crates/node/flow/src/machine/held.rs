@@ -80,8 +80,7 @@ impl HeldSessions {
         self.arrivals += 1;
         self.messages += 1;
         let (peer, session) = (first.sender.clone(), first.session);
-        self.arrival_by_session
-            .insert((peer.clone(), session), self.arrivals);
+        self.arrival_by_session.insert((peer.clone(), session), self.arrivals);
         let held = self.peers.entry(peer).or_default();
         held.insert(self.arrivals, VecDeque::from([first]));
     }
@@ -104,8 +103,7 @@ impl HeldSessions {
         }
         self.messages -= deliveries.len();
         if let Some(first) = deliveries.front() {
-            self.arrival_by_session
-                .remove(&(peer.clone(), first.session));
+            self.arrival_by_session.remove(&(peer.clone(), first.session));
         }
         Some(deliveries)
     }
@@ -116,8 +114,7 @@ impl HeldSessions {
             held.retain(|_, deliveries| match deliveries.front() {
                 Some(first) if partitions.contains(first.partition) => {
                     self.messages -= deliveries.len();
-                    self.arrival_by_session
-                        .remove(&(peer.clone(), first.session));
+                    self.arrival_by_session.remove(&(peer.clone(), first.session));
                     false
                 }
                 _ => true,

@@ -45,10 +45,7 @@ pub struct SigningRetries {
 
 impl Default for SigningRetries {
     fn default() -> Self {
-        Self {
-            retries: 2,
-            hospitalise: false,
-        }
+        Self { retries: 2, hospitalise: false }
     }
 }
 

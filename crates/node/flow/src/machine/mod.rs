@@ -117,10 +117,7 @@ impl Machine {
                 memory_budget: Quota::new(limits.waiting_bytes),
                 guest_memory: GuestMemory::new(limits.waiting_bytes),
                 storage_usage: Quota::new(usize::MAX),
-                sender: Arc::new(SenderInfo {
-                    owner,
-                    app_versions,
-                }),
+                sender: Arc::new(SenderInfo { owner, app_versions }),
                 registry,
                 network,
                 availability: Arc::default(),
@@ -214,10 +211,7 @@ impl Machine {
         self.held.release(partitions);
         self.parked.release(partitions);
         let (owned, adopting) = (self.env.owned, self.env.adopting);
-        self.set_partitions(
-            owned.difference(partitions),
-            adopting.difference(partitions),
-        );
+        self.set_partitions(owned.difference(partitions), adopting.difference(partitions));
     }
 
     /// Forgets everything about `partitions`, as a crash would. The caller must not report the
@@ -273,13 +267,9 @@ impl Machine {
                 known: known.join(", "),
             });
         }
-        self.env
-            .registry
-            .check_arguments(class, arguments)
-            .map_err(|error| FlowStartError::InvalidArguments {
-                class: class.to_owned(),
-                reason: error.to_string(),
-            })
+        self.env.registry.check_arguments(class, arguments).map_err(|error| {
+            FlowStartError::InvalidArguments { class: class.to_owned(), reason: error.to_string() }
+        })
     }
 
     /// Returns the time at which the next [`Event::Tick`] is due.
@@ -343,9 +333,7 @@ impl Machine {
     /// Returns the transactions that flows are working on. Paused and hospitalised flows do not
     /// count.
     pub fn active_transactions(&self) -> impl Iterator<Item = TxId> + '_ {
-        self.flows
-            .iter()
-            .flat_map(FlowInstance::active_transactions)
+        self.flows.iter().flat_map(FlowInstance::active_transactions)
     }
 
     /// Returns the retry status of a flow whose pending operation has failed transiently.
@@ -396,18 +384,10 @@ impl Machine {
     fn apply(&mut self, event: Event) {
         let (flows, env) = (&mut self.flows, &mut self.env);
         match event {
-            Event::Start {
-                flow,
-                start,
-                trace,
-                seed,
-            } => {
+            Event::Start { flow, start, trace, seed } => {
                 if flows.get(flow).is_none() {
                     let mut header = FlowHeader::new(env.network.me.clone(), trace);
-                    header.package = env
-                        .registry
-                        .current_package(&start.class)
-                        .map(|it| it.hash());
+                    header.package = env.registry.current_package(&start.class).map(|it| it.hash());
                     let keyed = self.client_tag_key.as_ref().zip(start.client_id.as_ref());
                     header.client_tag = keyed.map(|(key, id)| ClientTag::new(key, id));
                     let mailboxes = Mailboxes::default();
@@ -417,20 +397,11 @@ impl Machine {
             }
             Event::Restore { checkpoint, seed } => self.on_restore(*checkpoint, seed),
             Event::RestoreHeader { stored, seed } => self.on_restore_header(*stored, seed),
-            Event::Deliver {
-                inbox,
-                envelope,
-                partitions,
-                seed,
-            } => match envelope.body {
+            Event::Deliver { inbox, envelope, partitions, seed } => match envelope.body {
                 SessionMessage::Reset => self.on_reset(inbox, &envelope.sender, partitions),
                 _ => self.on_deliver(inbox, *envelope, seed),
             },
-            Event::Fetched {
-                flow,
-                inbox,
-                result,
-            } => {
+            Event::Fetched { flow, inbox, result } => {
                 flows.update(flow, |instance| instance.on_fetched(&inbox, result, env));
             }
             Event::NotRestored { flow, reason } => {
@@ -440,14 +411,8 @@ impl Machine {
                     flows.update(flow, |instance| instance.on_not_restored(&reason, env));
                 }
             }
-            Event::HostResult {
-                flow,
-                sequence,
-                result,
-            } => {
-                flows.update(flow, |instance| {
-                    instance.on_host_result(sequence, result, env)
-                });
+            Event::HostResult { flow, sequence, result } => {
+                flows.update(flow, |instance| instance.on_host_result(sequence, result, env));
             }
             Event::Committed { flow } => {
                 let lifecycle = flows.update(flow, |instance| instance.on_committed(env));
@@ -483,8 +448,7 @@ impl Machine {
         for _ in 0..MAX_WAKEUPS_PER_TICK {
             match self.flows.next_timer() {
                 Some((at, flow)) if at <= self.env.now => {
-                    self.flows
-                        .update(flow, |instance| instance.on_timer(&mut self.env));
+                    self.flows.update(flow, |instance| instance.on_timer(&mut self.env));
                     // The flow has used a whole time slice, so other events go first.
                     if self.flows.get(flow).is_some_and(FlowInstance::is_preempted) {
                         break;
@@ -496,8 +460,7 @@ impl Machine {
     }
 
     fn on_command(&mut self, flow: FlowId, command: Command) {
-        self.flows
-            .update(flow, |instance| instance.on_command(command, &mut self.env));
+        self.flows.update(flow, |instance| instance.on_command(command, &mut self.env));
     }
 
     fn remove_if_ended(&mut self, flow: FlowId, lifecycle: Option<Lifecycle>) {

@@ -66,8 +66,7 @@ impl Machine {
             if self.flows.get(flow).is_none() {
                 return self.env.discard(delivery.message.inbox);
             }
-            self.flows
-                .update(flow, |instance| instance.deliver(delivery, &mut self.env));
+            self.flows.update(flow, |instance| instance.deliver(delivery, &mut self.env));
             return;
         }
         let Some(delivery) = self.park(delivery) else {
@@ -107,11 +106,7 @@ impl Machine {
             let ending = self.flows.update(flow, |it| it.reset(peer, &self.env));
             messages.extend(ending.into_iter().flatten());
         }
-        self.env.actions.push(Action::EndSessions {
-            inbox,
-            partitions,
-            messages,
-        });
+        self.env.actions.push(Action::EndSessions { inbox, partitions, messages });
     }
 
     /// Returns the flow at the receiving end of the message's session, if there is one.
@@ -189,9 +184,7 @@ impl Machine {
         let (Some(class), Some(me)) = (delivery.initiating_flow, me.cloned()) else {
             return;
         };
-        let trace = delivery
-            .trace
-            .map(|parent| FlowTrace::new(flow, Some(parent)));
+        let trace = delivery.trace.map(|parent| FlowTrace::new(flow, Some(parent)));
         let mut header = FlowHeader::new(me, trace);
         header.package = self.env.registry.responder_package(&class);
         let mut session = SessionState::new(peer.clone(), class.clone(), false);
@@ -229,10 +222,9 @@ impl Machine {
             self.env.sender.owner.clone(),
             body,
         );
-        self.env.actions.push(Action::Discard {
-            inbox: delivery.message.inbox,
-            reply: Some(Box::new(reply)),
-        });
+        self.env
+            .actions
+            .push(Action::Discard { inbox: delivery.message.inbox, reply: Some(Box::new(reply)) });
     }
 
     /// Routes again the messages that waited for a responder flow to start, or that were queued for

@@ -190,8 +190,7 @@ impl FlowTable {
             self.remove(flow);
             self.forget_expected(flow);
         }
-        self.tombstones
-            .retain(|flow, _| !partitions.contains_flow(*flow));
+        self.tombstones.retain(|flow, _| !partitions.contains_flow(*flow));
     }
 
     pub(super) fn next_timer(&self) -> Option<(Timestamp, FlowId)> {

@@ -33,11 +33,7 @@ impl StoredHeader {
     /// Returns `None` if the checkpoint is damaged. The flow must then be restored in full.
     pub fn decode(checkpoint: Checkpoint, journal_bytes: usize) -> Option<Self> {
         let header = Box::new(FlowHeader::decode(&checkpoint.header).ok()?);
-        checkpoint.damage.is_none().then_some(Self {
-            checkpoint,
-            header,
-            journal_bytes,
-        })
+        checkpoint.damage.is_none().then_some(Self { checkpoint, header, journal_bytes })
     }
 
     /// Returns the ID of the flow.

@@ -114,9 +114,7 @@ impl Flow for UpgradeContract {
         result.next = query.page.after;
         let has_progress = !result.upgraded.is_empty() || result.next.is_some();
         match result.failed.keys().next().filter(|_| !has_progress) {
-            Some(reason) => Err(FlowError::internal(format!(
-                "no state was upgraded: {reason}"
-            ))),
+            Some(reason) => Err(FlowError::internal(format!("no state was upgraded: {reason}"))),
             None => Ok(result),
         }
     }
@@ -156,11 +154,7 @@ impl Upgrader {
                     groups.entry(key).or_default().push((old, new));
                 }
                 Conversion::Refused(reason) => {
-                    self.result
-                        .failed
-                        .entry(reason)
-                        .or_default()
-                        .push(old.reference);
+                    self.result.failed.entry(reason).or_default().push(old.reference);
                 }
             }
         }
@@ -219,15 +213,13 @@ impl Upgrader {
             peers.push(peer);
         }
         let (inputs, count) = (wire.inputs().to_vec(), batch.len() as u32);
-        ctx.lock_states(Criteria::All, LockTarget::References(inputs), count)
-            .await?;
+        ctx.lock_states(Criteria::All, LockTarget::References(inputs), count).await?;
         let signatures = ctx.sign(wire.id(), vec![me]).await?;
         let mut transaction = SignedTransaction::new(wire, signatures)
             .map_err(|error| FlowError::internal(error.to_string()))?;
         if !peers.is_empty() {
             // The signature must not leave this node if its own policy forbids the upgrade.
-            ctx.verify(&transaction, SignaturePolicy::AllBut(others))
-                .await?;
+            ctx.verify(&transaction, SignaturePolicy::AllBut(others)).await?;
             for peer in &peers {
                 sessions.push(ctx.session(peer).await?.with_timeout(SIGNER_TIMEOUT));
             }
@@ -250,9 +242,7 @@ impl Responder for UpgradeContractResponder {
         let transaction = sign_transaction(&ctx, &session, |transaction| {
             let wire = transaction.wire();
             if !wire.is_contract_upgrade() {
-                return Err(FlowError::failed(
-                    "the transaction is not a contract upgrade",
-                ));
+                return Err(FlowError::failed("the transaction is not a contract upgrade"));
             }
             let mut states = wire.outputs().iter();
             if !states.all(|state| state.participants.contains(&initiator)) {

@@ -42,8 +42,7 @@ pub async fn finalise(
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
     check_participants_have_sessions(ctx, transaction, sessions).await?;
-    ctx.verify(transaction, SignaturePolicy::AllButNotary)
-        .await?;
+    ctx.verify(transaction, SignaturePolicy::AllButNotary).await?;
     let notary_needed = transaction.wire().needs_notary();
     if notary_needed {
         // Record this even if there are no peers. It is the only trace of the transaction if the
@@ -86,16 +85,12 @@ pub async fn finalise(
             if is_definitive {
                 abort(ctx, transaction, sessions).await?;
             }
-            if let FlowError::Notary {
-                error: NotaryError::Conflict { consumed, .. },
-                ..
-            } = &error
+            if let FlowError::Notary { error: NotaryError::Conflict { consumed, .. }, .. } = &error
             {
                 // Otherwise a vault restored from an old backup would keep selecting the same
                 // consumed states.
-                let consumers = consumed
-                    .iter()
-                    .map(|(state, by)| (*state, by.tx_hash.placeholder()));
+                let consumers =
+                    consumed.iter().map(|(state, by)| (*state, by.tx_hash.placeholder()));
                 ctx.mark_consumed(consumers.collect()).await?;
             }
             return Err(error);
@@ -185,8 +180,7 @@ async fn distribute_final(
 /// a peer could otherwise add signatures up to the limit and leave no space for the notary's.
 async fn record_in_flight(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
     let transactions = vec![transaction.without_unrequired_signatures()];
-    ctx.record(transactions, StatesToRecord::None, Finality::InFlight)
-        .await
+    ctx.record(transactions, StatesToRecord::None, Finality::InFlight).await
 }
 
 /// Sends a transaction to all peers and waits until each has accepted it.
@@ -224,8 +218,7 @@ async fn abort(
         let _ = session.send_bytes(ABORT_MESSAGE.to_vec()).await;
     }
     let transactions = vec![transaction.clone()];
-    ctx.record(transactions, StatesToRecord::None, Finality::Void)
-        .await
+    ctx.record(transactions, StatesToRecord::None, Finality::Void).await
 }
 
 /// The counterpart of [`finalise`]. Receives and verifies a transaction, records it as in flight,
@@ -265,9 +258,7 @@ where
     let received = receive_and_verify(ctx, session, |_| SignaturePolicy::AllButNotary).await?;
     let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
-    received
-        .record_receipt(ctx, session, StatesToRecord::OnlyRelevant)
-        .await?;
+    received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
     record_in_flight(ctx, &transaction).await?;
     ctx.reach_stage(transaction.id(), Stage::InDoubt);
     accept_keeping(session, states).await?;
@@ -293,8 +284,7 @@ where
                 Ok((_, None)) | Err(_) => {}
             }
         } else {
-            ctx.record(vec![transaction], StatesToRecord::None, Finality::Void)
-                .await?;
+            ctx.record(vec![transaction], StatesToRecord::None, Finality::Void).await?;
         }
         // The initiator's final message is an error with the reason for the abort. Return it.
         session.receive_bytes().await?;
@@ -306,8 +296,7 @@ where
         .with_signatures(signatures)
         .and_then(|signed| signed.verify_required_signatures().map(|()| signed))
         .map_err(|error| invalid_signatures_error(session, &transaction, error))?;
-    ctx.record(vec![transaction.clone()], states, Finality::Final)
-        .await?;
+    ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
     Ok(transaction)
 }
 

@@ -89,10 +89,8 @@ pub async fn receive_identities(
 ) -> Result<BTreeSet<X500Name>, FlowError> {
     let offered: BTreeMap<X500Name, u64> = session.receive().await?;
     if offered.len() > MAX_INTRODUCED {
-        let reason = format!(
-            "the offer lists {} nodes, but the limit is {MAX_INTRODUCED}",
-            offered.len()
-        );
+        let reason =
+            format!("the offer lists {} nodes, but the limit is {MAX_INTRODUCED}", offered.len());
         return Err(session.malformed("an offer of node infos", reason));
     }
     let request = NodeInfoRequest::Lacking(offered);

@@ -159,10 +159,7 @@ pub(super) async fn send_request(
 ) -> Result<(Session, RequestDigest), FlowError> {
     let (flow, payload) = if validating {
         let (tx, dependencies) = (transaction.clone(), Vec::new());
-        (
-            VALIDATING_NOTARISE,
-            NotarisationPayload::Full { tx, dependencies },
-        )
+        (VALIDATING_NOTARISE, NotarisationPayload::Full { tx, dependencies })
     } else {
         let tear_off = NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
             FlowError::failed(format!(
@@ -172,10 +169,7 @@ pub(super) async fn send_request(
         })?;
         (NOTARISE, tear_off)
     };
-    let message = NotarisationMessage {
-        payload,
-        request_signature: signature.clone(),
-    };
+    let message = NotarisationMessage { payload, request_signature: signature.clone() };
     let session = ctx.session_for(to, flow).await?;
     let bytes = message.encode();
     let digest = RequestDigest::new(&ctx.me().name, &bytes);
@@ -246,9 +240,7 @@ async fn await_response(
     validating: bool,
 ) -> Result<Vec<u8>, FlowError> {
     if validating {
-        ServedBackchain::new(transaction)
-            .serve(ctx, session)
-            .await?;
+        ServedBackchain::new(transaction).serve(ctx, session).await?;
     }
     session.receive_bytes().await
 }
@@ -289,9 +281,7 @@ impl Responder for ValidatingNotarise {
             return Err(session.malformed("a notarisation request", detail));
         }
         let mut resolved = resolve_backchain(&ctx, &session, tx.clone(), Vec::new()).await?;
-        let verification = resolved
-            .verify(&ctx, &session, SignaturePolicy::AllButNotary)
-            .await;
+        let verification = resolved.verify(&ctx, &session, SignaturePolicy::AllButNotary).await;
         accept(&session).await?;
         let invalid = match verification {
             Ok(()) => {
@@ -308,8 +298,7 @@ impl Responder for ValidatingNotarise {
         if is_verified && let NotarisationResponse::Signed(signatures) = &response {
             // Record the transaction, so that its successors can be verified later.
             let notarised = add_signatures(&transaction, signatures.clone())?;
-            ctx.record(vec![notarised], StatesToRecord::None, Finality::Final)
-                .await?;
+            ctx.record(vec![notarised], StatesToRecord::None, Finality::Final).await?;
         }
         session.send_bytes(response.encode()).await
     }

@@ -35,9 +35,8 @@ impl Flow for ChangeNotary {
             .find(|notary| notary.identity.name == self.notary)
             .ok_or_else(|| FlowError::unknown(format_args!("notary '{}'", self.notary)))?;
         let count = self.states.len() as u32;
-        let states = ctx
-            .lock_states(Criteria::All, LockTarget::References(self.states), count)
-            .await?;
+        let states =
+            ctx.lock_states(Criteria::All, LockTarget::References(self.states), count).await?;
         let salt = ctx.entropy().await?;
         let wire = notary_change::build(&states, &new_notary.identity, salt)
             .map_err(|error| FlowError::failed(error.to_string()))?;

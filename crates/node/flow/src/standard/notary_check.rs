@@ -61,9 +61,7 @@ impl Flow for CheckNotary {
         let signature = ctx.sign_notarisation(signature).await?;
         let (session, digest) =
             send_request(&ctx, &transaction, &signature, &node, validating).await?;
-        let timeout = self
-            .timeout_seconds
-            .map_or(DEFAULT_TIMEOUT, Duration::from_secs);
+        let timeout = self.timeout_seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
         if validating {
             // A validating notary first accepts the transaction, which has no backchain.
             session.receive_bytes_within(Some(timeout)).await?;
@@ -74,10 +72,7 @@ impl Flow for CheckNotary {
             Ok(_) => Ok(NotaryCheckResult {
                 milliseconds: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
             }),
-            Err(error) => Err(FlowError::Notary {
-                tx: transaction.id(),
-                error,
-            }),
+            Err(error) => Err(FlowError::Notary { tx: transaction.id(), error }),
         }
     }
 }

@@ -42,12 +42,7 @@ pub struct UpgradeContract {
 impl UpgradeContract {
     /// Creates the flow for all states of `contract`.
     pub fn all(contract: impl Into<String>) -> Self {
-        Self {
-            contract: contract.into(),
-            states: None,
-            states_per_transaction: None,
-            after: None,
-        }
+        Self { contract: contract.into(), states: None, states_per_transaction: None, after: None }
     }
 }
 

@@ -76,10 +76,7 @@ pub(super) async fn build_probe(
     notary: &Party,
 ) -> Result<SignedTransaction, FlowError> {
     let state = TransactionState {
-        contract: ContractRef {
-            name: PROBE_CONTRACT.to_owned(),
-            code: ProbeContract.code(),
-        },
+        contract: ContractRef { name: PROBE_CONTRACT.to_owned(), code: ProbeContract.code() },
         state_type: PROBE_CONTRACT.to_owned(),
         data: Vec::new(),
         participants: vec![ctx.me().owning_key],
@@ -93,9 +90,7 @@ pub(super) async fn build_probe(
         .add_command(Command::new(PROBE_CONTRACT, [signer.public().clone()]))
         .build(ctx.entropy().await?)
         .map_err(|error| {
-            FlowError::failed(format!(
-                "cannot build the probe transaction for the notary: {error}"
-            ))
+            FlowError::failed(format!("cannot build the probe transaction for the notary: {error}"))
         })?;
     let unsigned = SignedTransaction::unsigned(wire);
     let signature = sign_transaction(&signer, &unsigned.id());
@@ -122,13 +117,11 @@ pub(super) async fn resolve_in_flight(
                 let (tx, reason) = (transaction.id(), error.to_string());
                 return Err(FlowError::Verification { tx, reason });
             }
-            ctx.record(vec![transaction.clone()], states, Finality::Final)
-                .await?;
+            ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
             Ok((outcome, Some(transaction)))
         }
         FinalityOutcome::Void => {
-            ctx.record(vec![transaction], StatesToRecord::None, Finality::Void)
-                .await?;
+            ctx.record(vec![transaction], StatesToRecord::None, Finality::Void).await?;
             Ok((outcome, None))
         }
         FinalityOutcome::InFlight => Ok((outcome, None)),
@@ -156,16 +149,12 @@ async fn query_outcome(
     let probe_transaction = build_probe(ctx, builder, notary).await?;
     match notarise_within(ctx, &probe_transaction, NOTARY_TIMEOUT).await {
         Ok(_) => outcome_by_time_window(ctx, wire.time_window()).await,
-        Err(FlowError::Notary {
-            error: NotaryError::Conflict { consumed, .. },
-            ..
-        }) => match consumed
-            .values()
-            .all(|by| by.tx_hash == HashedTxId::of(&transaction.id()))
-        {
-            true => Ok(FinalityOutcome::Final),
-            false => Ok(FinalityOutcome::Void),
-        },
+        Err(FlowError::Notary { error: NotaryError::Conflict { consumed, .. }, .. }) => {
+            match consumed.values().all(|by| by.tx_hash == HashedTxId::of(&transaction.id())) {
+                true => Ok(FinalityOutcome::Final),
+                false => Ok(FinalityOutcome::Void),
+            }
+        }
         Err(error) => Err(error),
     }
 }
@@ -254,11 +243,7 @@ impl Flow for RecoverFinality {
                     (FinalityOutcome::InFlight, Some(error.to_string()))
                 }
             };
-            recovered.push(RecoveryResult {
-                transaction: id,
-                outcome,
-                error,
-            });
+            recovered.push(RecoveryResult { transaction: id, outcome, error });
         }
         Ok(recovered)
     }
@@ -275,12 +260,10 @@ impl RecoverFinality {
         if outcome != FinalityOutcome::InFlight || !self.force {
             return Ok(outcome);
         }
-        ctx.verify(transaction, SignaturePolicy::AllButNotary)
-            .await?;
+        ctx.verify(transaction, SignaturePolicy::AllButNotary).await?;
         let signatures = notarise_within(ctx, transaction, NOTARY_TIMEOUT).await?;
         let transaction = add_signatures(transaction, signatures)?;
-        ctx.record(vec![transaction], states, Finality::Final)
-            .await?;
+        ctx.record(vec![transaction], states, Finality::Final).await?;
         Ok(FinalityOutcome::Final)
     }
 }

@@ -37,9 +37,7 @@ impl Responder for Echo {
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
         if *session.counterparty() != ctx.me().name {
-            return Err(FlowError::failed(
-                "a self-check can only be started by the node itself",
-            ));
+            return Err(FlowError::failed("a self-check can only be started by the node itself"));
         }
         let nonce = session.receive_bytes().await?;
         session.send_bytes(nonce).await

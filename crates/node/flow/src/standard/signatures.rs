@@ -96,9 +96,7 @@ where
         return Err(session.malformed("a transaction to sign", reason));
     }
     check(transaction.clone()).await?;
-    received
-        .record_receipt(ctx, session, StatesToRecord::OnlyRelevant)
-        .await?;
+    received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
     accept(session).await?;
     let wire = transaction.wire();
     let notary = wire.notary().filter(|_| wire.needs_notary());
@@ -120,10 +118,8 @@ pub(super) fn add_signatures(
     transaction: &SignedTransaction,
     signatures: Vec<TransactionSignature>,
 ) -> Result<SignedTransaction, FlowError> {
-    transaction
-        .with_signatures(signatures)
-        .map_err(|error| FlowError::Verification {
-            tx: transaction.id(),
-            reason: error.to_string(),
-        })
+    transaction.with_signatures(signatures).map_err(|error| FlowError::Verification {
+        tx: transaction.id(),
+        reason: error.to_string(),
+    })
 }

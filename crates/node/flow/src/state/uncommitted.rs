@@ -43,9 +43,7 @@ impl StepOutput {
                 self.transactions(ids, *max_bytes).map(Reply::Transactions)
             }
             HostRequest::Lock(LockQuery {
-                criteria,
-                target: LockTarget::References(refs),
-                ..
+                criteria, target: LockTarget::References(refs), ..
             }) if *criteria == Criteria::unconsumed() => {
                 self.lock(refs, sequence, me).map(Reply::States)
             }

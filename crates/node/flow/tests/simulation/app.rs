@@ -86,9 +86,7 @@ fn coin(state: &StateAndRef) -> Result<Coin, FlowError> {
 }
 
 fn total_amount(states: &[StateAndRef]) -> Result<i64, FlowError> {
-    states
-        .iter()
-        .try_fold(0, |sum, state| Ok(sum + coin(state)?.amount))
+    states.iter().try_fold(0, |sum, state| Ok(sum + coin(state)?.amount))
 }
 
 /// Builds a transaction and signs it with our key.
@@ -107,10 +105,7 @@ async fn build_and_sign(
         builder = builder.add_input(input);
     }
     for (owner, amount) in outputs {
-        let state = Coin {
-            owner: owner.clone(),
-            amount: *amount,
-        };
+        let state = Coin { owner: owner.clone(), amount: *amount };
         builder = builder.add_output(TransactionState::new(&state, code, notary.clone()));
     }
     let total: i64 = outputs.iter().map(|(_, amount)| amount).sum();
@@ -126,23 +121,16 @@ async fn build_and_sign(
         // This is too large for an offer or a journal, so a receiver requests and stages it.
         command.data = vec![0; 132 * 1024];
     }
-    let wire = builder
-        .add_command(command)
-        .build(ctx.entropy().await?)
-        .map_err(failed)?;
+    let wire = builder.add_command(command).build(ctx.entropy().await?).map_err(failed)?;
     let unsigned = SignedTransaction::unsigned(wire);
     let signatures = ctx.sign(unsigned.id(), vec![me]).await?;
     unsigned.with_signatures(signatures).map_err(failed)
 }
 
 async fn lock_coins(ctx: &Context, at_least: i64) -> Result<Vec<StateAndRef>, FlowError> {
-    let target = LockTarget::Sum {
-        schema: "coins".to_owned(),
-        column: "amount".to_owned(),
-        at_least,
-    };
-    ctx.lock_states(Criteria::of_type(Coin::TYPE), target, 50)
-        .await
+    let target =
+        LockTarget::Sum { schema: "coins".to_owned(), column: "amount".to_owned(), at_least };
+    ctx.lock_states(Criteria::of_type(Coin::TYPE), target, 50).await
 }
 
 fn with_change(
@@ -209,10 +197,7 @@ impl Flow for Pay {
             }
             let available = total_amount(&coins)?;
             if available < total {
-                return Err(FlowError::Insufficient {
-                    wanted: total,
-                    available,
-                });
+                return Err(FlowError::Insufficient { wanted: total, available });
             }
             coins
         } else {
@@ -262,8 +247,7 @@ impl Flow for Swap {
         for _ in producers {
             let received = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
             let transactions = vec![received.transaction];
-            ctx.record(transactions, StatesToRecord::None, Finality::Final)
-                .await?;
+            ctx.record(transactions, StatesToRecord::None, Finality::Final).await?;
         }
         let (me, them) = (ctx.me().owning_key, ctx.party(&self.with).await?.owning_key);
         let outputs = vec![(them.clone(), self.give), (me.clone(), self.take)];
@@ -423,9 +407,7 @@ fn check_response(response: u64, question: u64) -> Result<(), FlowError> {
     if response == question * 2 + 1 {
         return Ok(());
     }
-    Err(failed(format!(
-        "{response} is the wrong response to {question}"
-    )))
+    Err(failed(format!("{response} is the wrong response to {question}")))
 }
 
 impl Flow for Chat {
@@ -496,8 +478,7 @@ impl Responder for ChatResponder {
                 return Err(failed("no more"));
             }
             if let ChatMode::WithTimeout(wait) = mode {
-                ctx.sleep(Duration::from_millis(wait / 2 + question * 7))
-                    .await?;
+                ctx.sleep(Duration::from_millis(wait / 2 + question * 7)).await?;
             }
             session.send(&(question * 2 + 1)).await?;
         }

@@ -44,13 +44,7 @@ pub(crate) fn participants() -> &'static Participants {
         for contract in [SimulatedApp.contracts(), StandardApp.contracts()].concat() {
             contracts.register(contract).expect("names are unique");
         }
-        Participants {
-            keys,
-            parties,
-            notary_key,
-            notary,
-            contracts,
-        }
+        Participants { keys, parties, notary_key, notary, contracts }
     })
 }
 
@@ -84,17 +78,13 @@ pub(crate) fn handle_request(
         HostRequest::SignNotarisation { request } => {
             Reply::RequestSignature(request.sign(&participants.keys[node]))
         }
-        HostRequest::Notarise {
-            requester,
-            message,
-            invalid: Some(reason),
-        } => {
+        HostRequest::Notarise { requester, message, invalid: Some(reason) } => {
             let error = NotaryError::TransactionInvalid(reason.clone());
             Reply::NotaryAnswer(refuse(requester, message, error))
         }
-        HostRequest::Notarise {
-            requester, message, ..
-        } => Reply::NotaryAnswer(notarise(store, requester, message)),
+        HostRequest::Notarise { requester, message, .. } => {
+            Reply::NotaryAnswer(notarise(store, requester, message))
+        }
         HostRequest::Verify {
             transaction,
             dependencies,
@@ -103,27 +93,15 @@ pub(crate) fn handle_request(
             signatures,
             ..
         } => {
-            verify(
-                store,
-                transaction,
-                dependencies,
-                attachments,
-                recorded,
-                signatures,
-            )?;
+            verify(store, transaction, dependencies, attachments, recorded, signatures)?;
             Reply::Done
         }
         HostRequest::MissingTransactions { ids } => Reply::TxIds(
-            ids.iter()
-                .filter(|id| store.final_transaction(id).is_none())
-                .copied()
-                .collect(),
+            ids.iter().filter(|id| store.final_transaction(id).is_none()).copied().collect(),
         ),
         // The transactions are small, so the size limit is ignored.
         HostRequest::Transactions { ids, .. } => Reply::Transactions(
-            ids.iter()
-                .filter_map(|id| store.final_transaction(id).cloned())
-                .collect(),
+            ids.iter().filter_map(|id| store.final_transaction(id).cloned()).collect(),
         ),
         HostRequest::Ancestors(query) => {
             transfers::ancestors(query, |id| store.final_transaction(id).cloned())
@@ -167,10 +145,7 @@ pub(crate) fn handle_request(
         HostRequest::Aggregate(_) => unreachable!("no simulated flow aggregates"),
         HostRequest::Lock(query) => Reply::States(store.lock(flow, sequence, &query.target)?),
         HostRequest::MissingAttachments { ids } => Reply::Attachments(
-            ids.iter()
-                .filter(|id| !store.attachments.contains_key(*id))
-                .copied()
-                .collect(),
+            ids.iter().filter(|id| !store.attachments.contains_key(*id)).copied().collect(),
         ),
         HostRequest::Attachment { id } => match store.attachments.get(id) {
             Some(attachment) => Reply::Payload(attachment.content().to_vec()),
@@ -203,11 +178,7 @@ pub(crate) fn notarise(
     let signature = &message.request_signature;
     if signature.by != requester.owning_key || request.verify(signature).is_err() {
         let reason = "not signed by the requester".to_owned();
-        return refuse(
-            requester,
-            message,
-            NotaryError::RequestSignatureInvalid(reason),
-        );
+        return refuse(requester, message, NotaryError::RequestSignatureInvalid(reason));
     }
     if let Err(error) = message.payload.check_complete() {
         let reason = error.to_string();
@@ -264,12 +235,8 @@ fn verify(
             SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary()).collect(),
         };
 
-        let invalid = |reason: String| FlowError::Verification {
-            tx: item.id(),
-            reason,
-        };
-        item.verify_signatures_except(&exempt)
-            .map_err(|error| invalid(error.to_string()))?;
+        let invalid = |reason: String| FlowError::Verification { tx: item.id(), reason };
+        item.verify_signatures_except(&exempt).map_err(|error| invalid(error.to_string()))?;
         let state = |reference: &StateRef| -> Option<TransactionState> {
             let producer = match verified.get(&reference.tx) {
                 Some(producer) => producer,

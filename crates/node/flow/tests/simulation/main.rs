@@ -71,10 +71,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                     .map(|_| world.rng().random_range(0..800))
                     .collect();
                 let long = world.rng().random_bool(0.02);
-                let chores = Chores {
-                    sleeps_ms,
-                    clock_reads: if long { 2_100 } else { 2 },
-                };
+                let chores = Chores { sleeps_ms, clock_reads: if long { 2_100 } else { 2 } };
                 invocation(&chores)
             }
             _ => {
@@ -93,11 +90,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                 ]
                 .choose(world.rng())
                 .unwrap();
-                let chat = Chat {
-                    with,
-                    questions,
-                    mode,
-                };
+                let chat = Chat { with, questions, mode };
                 invocation(&chat)
             }
         };
@@ -109,10 +102,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
 
 /// Returns the name and arguments with which a client starts `flow`.
 fn invocation<F: Flow>(flow: &F) -> (&'static str, String) {
-    (
-        F::NAME,
-        serde_json::to_string(flow).expect("arguments serialise to JSON"),
-    )
+    (F::NAME, serde_json::to_string(flow).expect("arguments serialise to JSON"))
 }
 
 #[test]

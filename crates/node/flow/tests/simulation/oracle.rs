@@ -137,11 +137,7 @@ fn check_result(world: &World, request: &Request, result: &str) -> i64 {
                 ChatMode::WithTimeout(_) => &["\"timed out\"", "\"done\""],
                 _ => &["\"done\""],
             };
-            assert!(
-                expected.contains(&result),
-                "{:?} returned {result}",
-                chat.mode
-            );
+            assert!(expected.contains(&result), "{:?} returned {result}", chat.mode);
         }
     }
     0
@@ -217,9 +213,7 @@ fn check_agreement(world: &World, notarised: &BTreeSet<TxId>) {
             let (transaction, _) = node.store.transactions.get(id)?;
             Some(transaction)
         });
-        let wire = known
-            .unwrap_or_else(|| panic!("{id} is notarised, but no node has it"))
-            .wire();
+        let wire = known.unwrap_or_else(|| panic!("{id} is notarised, but no node has it")).wire();
         for output in wire.outputs() {
             let owner = output.read::<Coin>().expect("a coin").owner;
             let mut parties = participants().parties.iter();
@@ -236,7 +230,5 @@ fn check_agreement(world: &World, notarised: &BTreeSet<TxId>) {
 /// Returns the total amount in all vaults.
 fn total_balance(world: &World) -> i64 {
     let vaults = world.nodes.iter().flat_map(|node| node.store.unconsumed());
-    vaults
-        .map(|(state, _)| state.read::<Coin>().expect("a coin").amount)
-        .sum()
+    vaults.map(|(state, _)| state.read::<Coin>().expect("a coin").amount).sum()
 }

@@ -95,15 +95,11 @@ impl Store {
             self.record(recording);
         }
         for (state, sequence) in &step.locked {
-            let row = self
-                .vault
-                .get_mut(state)
-                .expect("the step produces the state");
+            let row = self.vault.get_mut(state).expect("the step produces the state");
             assert_eq!(row.lock.replace((flow, *sequence)), None, "lock of {state}");
         }
         let delivered = step.attachments.iter();
-        self.attachments
-            .extend(delivered.map(|attachment| (attachment.id(), attachment.clone())));
+        self.attachments.extend(delivered.map(|attachment| (attachment.id(), attachment.clone())));
         for envelope in &step.outgoing {
             self.enqueue(envelope, &node_of);
         }
@@ -120,8 +116,7 @@ impl Store {
     pub(crate) fn waiting_partitions(&self, id: &InboxId) -> PartitionSet {
         let all = self.inbox.get(id).map(Envelope::partitions);
         let consumed = self.consumed_in.get(id).copied();
-        all.unwrap_or_default()
-            .difference(consumed.unwrap_or_default())
+        all.unwrap_or_default().difference(consumed.unwrap_or_default())
     }
 
     /// Consumes a message in `partitions`, and deletes it if no other partition waits for it.
@@ -158,21 +153,14 @@ impl Store {
             .collect();
         let delivered: BTreeSet<AttachmentId> =
             step.attachments.iter().map(Attachment::id).collect();
-        assert!(
-            delivered.is_subset(&named),
-            "an attachment is not referenced by any transaction"
-        );
+        assert!(delivered.is_subset(&named), "an attachment is not referenced by any transaction");
         for id in named.difference(&delivered) {
             assert!(self.attachments.contains_key(id), "no attachment {id}");
         }
     }
 
     fn record(&mut self, recording: &Recording) {
-        let Recording {
-            transaction,
-            states,
-            finality,
-        } = recording;
+        let Recording { transaction, states, finality } = recording;
         let id = transaction.id();
         match finality {
             Finality::InFlight => {
@@ -188,8 +176,7 @@ impl Store {
                 return;
             }
             Finality::Final => {
-                self.transactions
-                    .insert(id, (transaction.clone(), Finality::Final));
+                self.transactions.insert(id, (transaction.clone(), Finality::Final));
             }
         }
         let signatures = transaction.verify_required_signatures();
@@ -205,21 +192,16 @@ impl Store {
             assert!(earlier.is_none_or(is_same), "{input} is consumed twice");
         }
         for output in transaction.wire().outputs_with_refs() {
-            let ours = output
-                .state
-                .participants
-                .iter()
-                .any(|key| self.our_keys.contains(key));
+            let ours = output.state.participants.iter().any(|key| self.our_keys.contains(key));
             let keep = match states {
                 StatesToRecord::None => false,
                 StatesToRecord::OnlyRelevant => ours,
                 StatesToRecord::AllVisible => true,
             };
             if keep {
-                self.vault.entry(output.reference).or_insert(VaultRow {
-                    state: output.state,
-                    lock: None,
-                });
+                self.vault
+                    .entry(output.reference)
+                    .or_insert(VaultRow { state: output.state, lock: None });
             }
         }
     }
@@ -252,10 +234,7 @@ impl Store {
             }
             assert_eq!(*sequence, *mark + 1, "a batch has no gaps");
             *mark = *sequence;
-            let id = InboxId {
-                peer: peer.clone(),
-                sequence: *sequence,
-            };
+            let id = InboxId { peer: peer.clone(), sequence: *sequence };
             let envelope = Envelope::decode(bytes).expect("a node sends envelopes");
             assert_eq!(envelope.encode(), *bytes);
             self.inbox.insert(id.clone(), envelope);
@@ -297,13 +276,12 @@ impl Store {
 
     /// Returns this node's states that no final transaction has consumed.
     pub(crate) fn unconsumed(&self) -> impl Iterator<Item = (StateAndRef, Option<FlowId>)> {
-        self.vault
-            .iter()
-            .filter(|(reference, _)| !self.is_consumed(reference))
-            .map(|(reference, row)| {
+        self.vault.iter().filter(|(reference, _)| !self.is_consumed(reference)).map(
+            |(reference, row)| {
                 let state = StateAndRef::new(row.state.clone(), *reference);
                 (state, row.lock.map(|(flow, _)| flow))
-            })
+            },
+        )
     }
 
     /// Soft-locks coins. Repeating the same operation of the same flow returns the same coins.
@@ -317,9 +295,7 @@ impl Store {
             return Err(FlowError::failed("the locking flow is not recorded"));
         }
         let LockTarget::Sum { at_least, .. } = target else {
-            return Err(FlowError::failed(
-                "the simulation supports only locking by sum",
-            ));
+            return Err(FlowError::failed("the simulation supports only locking by sum"));
         };
         let given: Vec<StateAndRef> = self
             .vault
@@ -342,10 +318,7 @@ impl Store {
             }
         }
         if sum < *at_least {
-            return Err(FlowError::Insufficient {
-                wanted: *at_least,
-                available: sum,
-            });
+            return Err(FlowError::Insufficient { wanted: *at_least, available: sum });
         }
         for state in &taken {
             let row = self.vault.get_mut(&state.reference).expect("just found");

@@ -196,11 +196,7 @@ impl World {
             releases: 40,
         };
         let (kills, validating) = (rng.random_bool(0.1), rng.random_bool(0.3));
-        let flows = if validating || rng.random_bool(0.8) {
-            1_000
-        } else {
-            3
-        };
+        let flows = if validating || rng.random_bool(0.8) { 1_000 } else { 3 };
         let limits = Limits {
             flows,
             waiting_bytes: pick(&mut rng, &[0, 6_000, LARGE, LARGE, LARGE, LARGE]) as usize,
@@ -209,9 +205,7 @@ impl World {
         let nodes = (0..NODES)
             .map(|node| {
                 let mut store = Store::default();
-                store
-                    .our_keys
-                    .insert(participants().keys[node].public().clone());
+                store.our_keys.insert(participants().keys[node].public().clone());
                 let count = rng.random_range(1..=MAX_INSTANCES);
                 Node {
                     store,
@@ -325,10 +319,7 @@ impl World {
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
             self.events += 1;
-            assert!(
-                self.events < MAX_EVENTS,
-                "the run does not become quiescent"
-            );
+            assert!(self.events < MAX_EVENTS, "the run does not become quiescent");
             self.dispatch(event);
         }
     }
@@ -367,8 +358,7 @@ impl World {
     /// Returns the instances of a node that are running.
     fn running(&self, node: usize) -> Vec<InstanceId> {
         let all = (0..self.nodes[node].instances.len()).map(|index| InstanceId { node, index });
-        all.filter(|on| self.instance(*on).machine.is_some())
-            .collect()
+        all.filter(|on| self.instance(*on).machine.is_some()).collect()
     }
 
     fn is_up(&self, node: usize) -> bool {
@@ -406,10 +396,8 @@ impl World {
     }
 
     fn stop(&mut self, on: InstanceId) {
-        *self.instance_mut(on) = Instance {
-            incarnation: self.instance(on).incarnation + 1,
-            ..Instance::default()
-        };
+        *self.instance_mut(on) =
+            Instance { incarnation: self.instance(on).incarnation + 1, ..Instance::default() };
         let wait = self.rng.random_range(1_000..=800_000);
         self.schedule(wait, SimEvent::Restart(on));
         let lease_expiry = self.rng.random_range(1_000..=300_000);
@@ -491,22 +479,16 @@ impl World {
             Action::Discard { inbox, reply } => {
                 return self.consume(node, &inbox, PartitionSet::ALL, reply.as_deref());
             }
-            Action::EndSessions {
-                inbox,
-                partitions,
-                messages,
-            } => {
+            Action::EndSessions { inbox, partitions, messages } => {
                 if !self.crashes(on, "before ending sessions") {
                     self.consume(node, &inbox, partitions, &messages);
                     self.crashes(on, "after ending sessions");
                 }
                 return;
             }
-            Action::Execute {
-                flow,
-                sequence,
-                request,
-            } => return self.perform(on, flow, sequence, &request),
+            Action::Execute { flow, sequence, request } => {
+                return self.perform(on, flow, sequence, &request);
+            }
             Action::Load { flow } => match self.nodes[node].store.flows.get(&flow).cloned() {
                 Some(checkpoint) => self.restore_event(checkpoint),
                 None => return,
@@ -515,11 +497,7 @@ impl World {
                 self.fetched += 1;
                 let found = self.nodes[node].store.inbox.get(&inbox).cloned();
                 let result = found.map(Box::new).ok_or("the message is missing".into());
-                Event::Fetched {
-                    flow,
-                    inbox,
-                    result,
-                }
+                Event::Fetched { flow, inbox, result }
             }
         };
         let wait = self.rng.random_range(0..=3_000);
@@ -552,17 +530,12 @@ impl World {
     fn restart(&mut self, on: InstanceId) {
         let node = on.node;
         let party = |n: usize| participants().parties[n].clone();
-        let services = if node == self.notary_node {
-            vec![participants().notary.clone()]
-        } else {
-            Vec::new()
-        };
+        let services =
+            if node == self.notary_node { vec![participants().notary.clone()] } else { Vec::new() };
         let network_view = NetworkView {
             me: party(node),
             services,
-            parties: (0..NODES)
-                .map(|n| (self.name(n).clone(), party(n)))
-                .collect(),
+            parties: (0..NODES).map(|n| (self.name(n).clone(), party(n))).collect(),
             revoked: Vec::new(),
             providers: BTreeMap::new(),
             app_settings: BTreeMap::new(),
@@ -584,17 +557,9 @@ impl World {
             instance: format!("instance {}", on.index),
             generation: u64::from(self.instance(on).incarnation),
         };
-        let retries = RetryPolicy {
-            attempts: 4,
-            ..RetryPolicy::default()
-        };
-        let mut machine = Machine::new(
-            registry(),
-            Arc::new(network_view),
-            owner,
-            self.limits.clone(),
-            retries,
-        );
+        let retries = RetryPolicy { attempts: 4, ..RetryPolicy::default() };
+        let mut machine =
+            Machine::new(registry(), Arc::new(network_view), owner, self.limits.clone(), retries);
         machine.set_draining(self.nodes[node].draining);
         machine.release(PartitionSet::ALL);
         self.instance_mut(on).machine = Some(machine);
@@ -742,10 +707,7 @@ impl World {
             self.schedule_on(wait, on, InstanceEvent::Perform(action));
         }
         if let Some(at) = wakeup
-            && self
-                .instance(on)
-                .wakeup_at
-                .is_none_or(|planned| at < planned)
+            && self.instance(on).wakeup_at.is_none_or(|planned| at < planned)
         {
             let at = at.max(self.now);
             self.instance_mut(on).wakeup_at = Some(at);
@@ -760,10 +722,7 @@ impl World {
             let (flow, machine) = (step.flow, self.instance(on).machine.as_ref());
             let reason = machine.and_then(|machine| machine.view(flow)?.hospital_reason);
             let reason = reason.unwrap_or_default();
-            assert!(
-                reason.contains(INJECTED_FAULT),
-                "flow {flow} is hospitalised: {reason}"
-            );
+            assert!(reason.contains(INJECTED_FAULT), "flow {flow} is hospitalised: {reason}");
         }
     }
 
@@ -829,11 +788,7 @@ impl World {
         } else {
             self.rng.random_range(0..=2_000)
         };
-        let event = Event::HostResult {
-            flow,
-            sequence,
-            result,
-        };
+        let event = Event::HostResult { flow, sequence, result };
         self.schedule_on(wait, on, InstanceEvent::Feed(event));
     }
 
@@ -857,12 +812,7 @@ impl World {
             self.finish_restoring(on);
         }
         let seed = self.rng.random();
-        let event = Event::Deliver {
-            inbox: id,
-            envelope: Box::new(envelope),
-            partitions,
-            seed,
-        };
+        let event = Event::Deliver { inbox: id, envelope: Box::new(envelope), partitions, seed };
         self.feed(on, event);
     }
 
@@ -871,31 +821,16 @@ impl World {
     fn handle_notary_request(&mut self, on: InstanceId, inbox: &InboxId) {
         self.check_owner(on, self.nodes[on.node].store.waiting_partitions(inbox));
         let overloaded = self.should_inject(self.faults.overload);
-        let owner = Owner {
-            instance: "note".to_owned(),
-            generation: 0,
-        };
+        let owner = Owner { instance: "note".to_owned(), generation: 0 };
         let store = &mut self.nodes[on.node].store;
-        let envelope = store
-            .inbox
-            .remove(inbox)
-            .expect("only the notary consumes the request");
-        let SessionMessage::Initiate {
-            first: Some(payload),
-            ..
-        } = &envelope.body
-        else {
+        let envelope = store.inbox.remove(inbox).expect("only the notary consumes the request");
+        let SessionMessage::Initiate { first: Some(payload), .. } = &envelope.body else {
             panic!("a request to a notary comes with the first message");
         };
         let message = NotarisationMessage::decode(payload).expect("a request");
-        let requester = participants()
-            .parties
-            .iter()
-            .find(|p| p.name == envelope.sender);
+        let requester = participants().parties.iter().find(|p| p.name == envelope.sender);
         let response = if overloaded {
-            NotarisationResponse::Refused(NotaryError::Overloaded {
-                retry_after_millis: 40,
-            })
+            NotarisationResponse::Refused(NotaryError::Overloaded { retry_after_millis: 40 })
         } else {
             host::notarise(store, requester.expect("a known party"), &message)
         };
@@ -905,10 +840,7 @@ impl World {
             (envelope.session, false),
             0,
             owner,
-            SessionMessage::Data {
-                payload: response.encode(),
-                last: true,
-            },
+            SessionMessage::Data { payload: response.encode(), last: true },
         );
         store.enqueue(&reply, |name| served_by(name, self.notary_node));
         self.pump_all(on.node);
@@ -988,9 +920,7 @@ impl World {
         let peer = self.name(from);
         let Some((new, mark)) = self.nodes[to].store.receive(peer, batch) else {
             self.gaps += 1;
-            self.trace_line(receiver, || {
-                format!("rejects message {}: sequence gap", batch[0].0)
-            });
+            self.trace_line(receiver, || format!("rejects message {}: sequence gap", batch[0].0));
             return;
         };
         if !self.should_inject(self.faults.loss) {
@@ -1059,9 +989,7 @@ impl World {
             class: request.class.to_owned(),
             arguments: request.arguments.clone(),
             client_id: Some(request.client.clone()),
-            origin: Origin::Rpc {
-                user: "user".to_owned(),
-            },
+            origin: Origin::Rpc { user: "user".to_owned() },
             started_at: self.now,
         };
         let adopted: Vec<Partition> = self.instance(on).adopted.iter().collect();

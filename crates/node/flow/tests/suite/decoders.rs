@@ -11,11 +11,7 @@ fn body() -> impl Strategy<Value = SessionMessage> {
     let bytes = || proptest::collection::vec(any::<u8>(), 0..40);
     prop_oneof![
         (".{0,20}", any::<u32>(), proptest::option::of(bytes())).prop_map(
-            |(flow, app_version, first)| SessionMessage::Initiate {
-                flow,
-                app_version,
-                first,
-            }
+            |(flow, app_version, first)| SessionMessage::Initiate { flow, app_version, first }
         ),
         Just(SessionMessage::Confirm),
         ".{0,20}".prop_map(|reason| SessionMessage::Reject { reason }),
@@ -60,12 +56,8 @@ fn damage() -> impl Strategy<Value = (Vec<(usize, u8)>, usize, Vec<u8>)> {
 /// Returns the checkpoint of a flow that waits for a message.
 fn stored_checkpoint() -> Checkpoint {
     let mut harness = Harness::new();
-    let ops = [
-        Op::Open("You".into()),
-        Op::Now,
-        Op::Send(0, "hello".into()),
-        Op::ReceiveWithin(0, 1_000),
-    ];
+    let ops =
+        [Op::Open("You".into()), Op::Now, Op::Send(0, "hello".into()), Op::ReceiveWithin(0, 1_000)];
     let flow = harness.run_flow(1, &ops);
     harness.stored.remove(&flow).expect("stored")
 }

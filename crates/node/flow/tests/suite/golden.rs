@@ -75,39 +75,15 @@ fn replies() -> Vec<Reply> {
     };
     let failures = [
         FlowError::Failed("said \"no\"".into()),
-        FlowError::Counterparty {
-            peer: peer.clone(),
-            message: "they fail".into(),
-        },
-        FlowError::Rejected {
-            peer: peer.clone(),
-            reason: "no such flow".into(),
-        },
+        FlowError::Counterparty { peer: peer.clone(), message: "they fail".into() },
+        FlowError::Rejected { peer: peer.clone(), reason: "no such flow".into() },
         FlowError::SessionEnded { peer: peer.clone() },
-        FlowError::TimedOut {
-            peer: peer.clone(),
-            milliseconds: 1_500,
-        },
-        FlowError::Malformed {
-            peer,
-            expected: "a number".into(),
-            reason: "it is a word".into(),
-        },
-        FlowError::Verification {
-            tx,
-            reason: "money is made".into(),
-        },
-        FlowError::Notary {
-            tx,
-            error: conflict.clone(),
-        },
-        FlowError::Insufficient {
-            wanted: 10,
-            available: 3,
-        },
-        FlowError::Unknown {
-            what: "party".into(),
-        },
+        FlowError::TimedOut { peer: peer.clone(), milliseconds: 1_500 },
+        FlowError::Malformed { peer, expected: "a number".into(), reason: "it is a word".into() },
+        FlowError::Verification { tx, reason: "money is made".into() },
+        FlowError::Notary { tx, error: conflict.clone() },
+        FlowError::Insufficient { wanted: 10, available: 3 },
+        FlowError::Unknown { what: "party".into() },
         FlowError::NeedsOperator("look".into()),
         FlowError::TooLarge { bytes: 9, most: 8 },
         FlowError::Internal("no such key".into()),
@@ -120,10 +96,7 @@ fn replies() -> Vec<Reply> {
         Reply::Time(moment),
         Reply::Entropy(SecureHash::sha256(b"entropy")),
         Reply::Party(party("You")),
-        Reply::Notaries(vec![NotaryInfo {
-            identity: party("Notary"),
-            validating: true,
-        }]),
+        Reply::Notaries(vec![NotaryInfo { identity: party("Notary"), validating: true }]),
         Reply::Hash(None),
         Reply::Hash(Some(SecureHash::sha256(b"parameters"))),
         Reply::Contract(ContractRef {
@@ -233,23 +206,12 @@ fn envelope_encoding_is_stable() {
             app_version: 3,
             first: Some(vec![1, 2, 3]),
         },
-        SessionMessage::Initiate {
-            flow: "cash.Payment".into(),
-            app_version: 3,
-            first: None,
-        },
+        SessionMessage::Initiate { flow: "cash.Payment".into(), app_version: 3, first: None },
         SessionMessage::Confirm,
-        SessionMessage::Reject {
-            reason: "no".into(),
-        },
-        SessionMessage::Data {
-            payload: vec![4, 5],
-            last: true,
-        },
+        SessionMessage::Reject { reason: "no".into() },
+        SessionMessage::Data { payload: vec![4, 5], last: true },
         SessionMessage::End,
-        SessionMessage::Error {
-            message: "out of coins".into(),
-        },
+        SessionMessage::Error { message: "out of coins".into() },
     ];
     let mut text = String::new();
     for (sequence, body) in bodies.into_iter().enumerate() {
@@ -322,9 +284,7 @@ fn checkpoint_format_is_stable_and_resumes() {
     // A release without API versions wrote this file.
     assert_resumes("checkpoint-v1-partitioned.json", flow, second);
     // A release without partitions wrote this file.
-    let second = "50f44bc1-c0e6-0de9-21e0-e5825700be63"
-        .parse()
-        .expect("an id");
+    let second = "50f44bc1-c0e6-0de9-21e0-e5825700be63".parse().expect("an id");
     assert_resumes("checkpoint-v1.json", flow, second);
 }
 

@@ -79,10 +79,7 @@ pub(crate) fn name(organisation: &str) -> X500Name {
 }
 
 pub(crate) fn owner(instance: &str, generation: u64) -> Owner {
-    Owner {
-        instance: instance.to_owned(),
-        generation,
-    }
+    Owner { instance: instance.to_owned(), generation }
 }
 
 /// Returns the ID of the first session that `flow` opens.
@@ -220,8 +217,7 @@ async fn perform(
                 let entropy = ctx.entropy().await?;
                 let transaction = salted_transaction(if is_secret { entropy } else { [5; 32] });
                 let target = LockTarget::References(vec![StateRef::new(transaction.id(), 0)]);
-                ctx.record(vec![transaction], states, Finality::Final)
-                    .await?;
+                ctx.record(vec![transaction], states, Finality::Final).await?;
                 count(ctx.lock_states(Criteria::unconsumed(), target, 1).await)
             }
             Op::VerifySuccessor => {
@@ -355,10 +351,7 @@ impl Harness {
             app_settings: BTreeMap::new(),
             flow_timeout: FlowTimeout::default(),
             backchain_limits: quorate_flow::BackchainLimits::default(),
-            notaries: vec![NotaryInfo {
-                identity: party("Notary"),
-                validating: false,
-            }],
+            notaries: vec![NotaryInfo { identity: party("Notary"), validating: false }],
             parameters: Some(SecureHash::sha256(b"parameters")),
             max_message_size: quorate_ledger::MAX_MESSAGE_BYTES,
             contracts: BTreeMap::from([(
@@ -370,10 +363,7 @@ impl Harness {
 
     pub(crate) fn with_limits(registry: FlowRegistry, limits: Limits) -> Self {
         let owner = owner("host:/opt/quorate", 4);
-        let retries = RetryPolicy {
-            attempts: 3,
-            ..RetryPolicy::default()
-        };
+        let retries = RetryPolicy { attempts: 3, ..RetryPolicy::default() };
         let network_view = Arc::new(Self::network_view());
         Self {
             machine: Machine::new(Arc::new(registry), network_view, owner, limits, retries),
@@ -425,11 +415,7 @@ impl Harness {
     /// Returns the event that completes the fetch of a delivered message.
     pub(crate) fn fetched(&self, flow: FlowId, inbox: InboxId) -> Event {
         let result = Ok(Box::new(self.inbox_messages[&inbox].clone()));
-        Event::Fetched {
-            flow,
-            inbox,
-            result,
-        }
+        Event::Fetched { flow, inbox, result }
     }
 
     pub(crate) fn start(&mut self, id: u8, ops: &[Op]) -> (FlowId, Vec<Action>) {
@@ -443,12 +429,7 @@ impl Harness {
             started_at: self.now,
         };
         let seed = [id; 32];
-        let actions = self.handle(Event::Start {
-            flow,
-            start,
-            trace: None,
-            seed,
-        });
+        let actions = self.handle(Event::Start { flow, start, trace: None, seed });
         (flow, actions)
     }
 
@@ -507,11 +488,7 @@ impl Harness {
         let &[Action::Execute { flow, sequence, .. }] = actions else {
             panic!("expected exactly one request: {actions:?}");
         };
-        self.run_event(Event::HostResult {
-            flow,
-            sequence,
-            result,
-        })
+        self.run_event(Event::HostResult { flow, sequence, result })
     }
 
     /// Advances the clock and runs the timers that are due.
@@ -531,9 +508,7 @@ impl Harness {
     }
 
     pub(crate) fn hospital_reason(&self, flow: FlowId) -> String {
-        self.view(flow)
-            .hospital_reason
-            .expect("the flow is hospitalised")
+        self.view(flow).hospital_reason.expect("the flow is hospitalised")
     }
 
     fn commit(&mut self, step: StepCommit) -> Vec<Action> {
@@ -568,18 +543,12 @@ impl Harness {
     /// Fails the commit, which must be the only action.
     pub(crate) fn reject_commit(&mut self, actions: Vec<Action>) -> Vec<Action> {
         let flow = only_commit(&actions).flow;
-        self.handle(Event::CommitFailed {
-            flow,
-            reason: "disk full".to_owned(),
-        })
+        self.handle(Event::CommitFailed { flow, reason: "disk full".to_owned() })
     }
 
     pub(crate) fn restore(&mut self, flow: FlowId) -> Vec<Action> {
         let checkpoint = Box::new(self.stored[&flow].clone());
-        self.handle(Event::Restore {
-            checkpoint,
-            seed: [77; 32],
-        })
+        self.handle(Event::Restore { checkpoint, seed: [77; 32] })
     }
 
     /// Delivers a session message from `from`. `as_initiator` is whether the sender initiated the
@@ -593,10 +562,7 @@ impl Harness {
         body: SessionMessage,
     ) -> (InboxId, Vec<Action>) {
         self.inbox_sequence += 1;
-        let inbox = InboxId {
-            peer: name(from),
-            sequence: self.inbox_sequence,
-        };
+        let inbox = InboxId { peer: name(from), sequence: self.inbox_sequence };
         let owner = owner("there", 1);
         let ends = (session, as_initiator);
         let envelope = Envelope::new(name(from), name("Me"), ends, sequence, owner, body);
@@ -636,14 +602,7 @@ pub(crate) fn discard(inbox: InboxId) -> Action {
 pub(crate) fn report_lost(inbox: InboxId, session: SessionId, as_initiator: bool) -> Action {
     let (ends, owner) = ((session, !as_initiator), owner("host:/opt/quorate", 4));
     let (peer, body) = (inbox.peer.clone(), SessionMessage::Lost);
-    let reply = Some(Box::new(Envelope::new(
-        name("Me"),
-        peer,
-        ends,
-        0,
-        owner,
-        body,
-    )));
+    let reply = Some(Box::new(Envelope::new(name("Me"), peer, ends, 0, owner, body)));
     Action::Discard { inbox, reply }
 }
 
@@ -661,20 +620,13 @@ pub(crate) fn only_commit(actions: &[Action]) -> &StepCommit {
 
 pub(crate) fn only_request(actions: &[Action]) -> (u32, &HostRequest) {
     match actions {
-        [
-            Action::Execute {
-                sequence, request, ..
-            },
-        ] => (*sequence, request),
+        [Action::Execute { sequence, request, .. }] => (*sequence, request),
         other => panic!("expected exactly one request: {other:?}"),
     }
 }
 
 pub(crate) fn data(payload: Vec<u8>) -> SessionMessage {
-    SessionMessage::Data {
-        payload,
-        last: false,
-    }
+    SessionMessage::Data { payload, last: false }
 }
 
 pub(crate) fn text(output: &str) -> SessionMessage {

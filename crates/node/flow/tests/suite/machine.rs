@@ -131,10 +131,7 @@ fn stale_checkpoint_is_ignored() {
     let actions = harness.restore(flow);
     assert_eq!(only_commit(&actions).status, FlowStatus::Suspended);
     let restored = |harness: &mut Harness| {
-        harness.handle(Event::Restore {
-            checkpoint: Box::new(early.clone()),
-            seed: [1; 32],
-        })
+        harness.handle(Event::Restore { checkpoint: Box::new(early.clone()), seed: [1; 32] })
     };
     assert_eq!(restored(&mut harness), []);
     assert_eq!(harness.handle(Event::Committed { flow }), []);
@@ -270,18 +267,13 @@ fn session_error_ignores_sequence_number() {
     for sequence in [0, 7] {
         let (mut harness, flow, id) = start_chat();
         harness.run_delivery("You", id, false, 0, text("one"));
-        let body = SessionMessage::Error {
-            message: "an operator killed the flow".into(),
-        };
+        let body = SessionMessage::Error { message: "an operator killed the flow".into() };
         let (_, actions) = harness.deliver("You", id, false, sequence, body);
         let step = only_commit(&actions);
         assert_eq!(step.outgoing, [], "the peer already knows of the failure");
         harness.settle(actions);
         let results = harness.result(flow);
-        assert!(
-            results[3].ends_with("an error: an operator killed the flow"),
-            "{results:?}"
-        );
+        assert!(results[3].ends_with("an error: an operator killed the flow"), "{results:?}");
     }
 }
 
@@ -438,10 +430,9 @@ fn error_or_rejection_fails_later_sends() {
     let (message, reason) = ("no".to_owned(), "never".to_owned());
     let error = SessionMessage::Error { message };
     let rejection = SessionMessage::Reject { reason };
-    for (body, expected) in [
-        (error, "reported an error: no"),
-        (rejection, "rejected the session: never"),
-    ] {
+    for (body, expected) in
+        [(error, "reported an error: no"), (rejection, "rejected the session: never")]
+    {
         let mut harness = Harness::new();
         let ops = greet_then(&[
             Op::Sleep(Duration::from_secs(1)),
@@ -507,20 +498,14 @@ fn errors_are_disclosed_selectively() {
     let flow = FlowId::from_bytes([1; 16]);
     let (you, tx) = (name("You"), transaction().id());
     let reason = || "a reason".to_owned();
-    let invalid = FlowError::Verification {
-        tx,
-        reason: reason(),
-    };
+    let invalid = FlowError::Verification { tx, reason: reason() };
     let error = NotaryError::General(reason());
     let malformed = FlowError::Malformed {
         peer: you.clone(),
         expected: "a number".to_owned(),
         reason: reason(),
     };
-    let from_peer = FlowError::Counterparty {
-        peer: you,
-        message: reason(),
-    };
+    let from_peer = FlowError::Counterparty { peer: you, message: reason() };
     let (wanted, available) = (5, 3);
     let insufficient = FlowError::Insufficient { wanted, available };
     for (error, disclosed) in [
@@ -552,10 +537,7 @@ fn errors_are_disclosed_selectively() {
 #[test]
 fn last_message_can_end_session() {
     let (mut harness, flow, id) = start_chat();
-    let body = SessionMessage::Data {
-        payload: b"\"bye\"".to_vec(),
-        last: true,
-    };
+    let body = SessionMessage::Data { payload: b"\"bye\"".to_vec(), last: true };
     let (_, actions) = harness.deliver("You", id, false, 0, body);
     let step = only_commit(&actions);
     assert_eq!(step.outgoing, [], "the peer's flow has finished");
@@ -568,12 +550,7 @@ fn last_message_can_end_session() {
 #[test]
 fn closed_session_cannot_be_used() {
     let mut harness = Harness::new();
-    let ops = [
-        Op::Open("You".into()),
-        Op::Close(0),
-        Op::Receive(0),
-        Op::Send(0, "x".into()),
-    ];
+    let ops = [Op::Open("You".into()), Op::Close(0), Op::Receive(0), Op::Send(0, "x".into())];
     let (flow, actions) = harness.start(1, &ops);
     assert_eq!(only_commit(&actions).outgoing, []);
     harness.settle(actions);
@@ -584,10 +561,7 @@ fn closed_session_cannot_be_used() {
 
 /// Sets the network's maximum message size, in bytes.
 fn set_max_message_size(harness: &mut Harness, max_message_size: usize) {
-    let network_view = NetworkView {
-        max_message_size,
-        ..Harness::network_view()
-    };
+    let network_view = NetworkView { max_message_size, ..Harness::network_view() };
     harness.machine.set_network_view(Arc::new(network_view));
 }
 
@@ -764,10 +738,7 @@ fn system_flows_have_reserved_slots() {
     assert!(!can_start(&harness));
     let system = harness.machine.check_start("quorate.SelfCheck", "{}");
     // The harness has no such flow. The start fails for that reason, not for lack of a slot.
-    assert!(
-        matches!(system, Err(FlowStartError::UnknownFlow { .. })),
-        "{system:?}"
-    );
+    assert!(matches!(system, Err(FlowStartError::UnknownFlow { .. })), "{system:?}");
 }
 
 #[test]
@@ -943,14 +914,8 @@ impl Flow for Rewritten {
 fn changed_flow_code_is_detected() {
     let second = Duration::from_secs(1);
     let cases = [
-        (
-            vec![Op::Entropy, Op::Sleep(second)],
-            "as 'entropy', but its code now requests 'now'",
-        ),
-        (
-            vec![Op::Now, Op::Now, Op::Sleep(second)],
-            "finished although its journal has 1 more",
-        ),
+        (vec![Op::Entropy, Op::Sleep(second)], "as 'entropy', but its code now requests 'now'"),
+        (vec![Op::Now, Op::Now, Op::Sleep(second)], "finished although its journal has 1 more"),
     ];
     for (ops, expected) in cases {
         let mut harness = Harness::new();
@@ -1043,11 +1008,7 @@ fn flow_time_is_monotonic_across_failover() {
 #[test]
 fn session_without_responder_is_rejected() {
     let mut harness = Harness::new();
-    let body = SessionMessage::Initiate {
-        flow: "other.Flow".into(),
-        app_version: 1,
-        first: None,
-    };
+    let body = SessionMessage::Initiate { flow: "other.Flow".into(), app_version: 1, first: None };
     let id = SessionId::from_bytes([3; 16]);
     let (inbox_id, actions) = harness.deliver("You", id, true, 0, body);
     let [Action::Discard { inbox, reply }] = actions.as_slice() else {

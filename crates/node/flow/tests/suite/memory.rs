@@ -13,10 +13,7 @@ use quorate_testkit::assert_contains;
 /// Returns a harness with a memory budget of zero, so that every waiting flow and message is
 /// evicted.
 fn harness_without_memory() -> Harness {
-    let limits = Limits {
-        waiting_bytes: 0,
-        ..LIMITS
-    };
+    let limits = Limits { waiting_bytes: 0, ..LIMITS };
     let mut harness = Harness::with_limits(registry(), limits);
     harness.auto_fetch = false;
     harness
@@ -40,10 +37,7 @@ fn evicted_flow_reloads_on_message() {
     // A message that arrives during the reload is not lost and does not trigger a second reload.
     let (late, actions) = harness.deliver("You", id, false, 1, SessionMessage::End);
     assert_eq!(actions, []);
-    let fetch = Action::Fetch {
-        flow,
-        inbox: inbox.clone(),
-    };
+    let fetch = Action::Fetch { flow, inbox: inbox.clone() };
     assert_eq!(harness.restore(flow), [fetch]);
     let actions = harness.handle(harness.fetched(flow, inbox.clone()));
     assert_eq!(only_commit(&actions).consumed, [inbox, late]);
@@ -85,11 +79,8 @@ fn failed_reload_hospitalises_flow() {
     let [Action::Fetch { inbox, .. }] = actions.as_slice() else {
         panic!("{actions:?}");
     };
-    let actions = harness.handle(Event::Fetched {
-        flow,
-        inbox: inbox.clone(),
-        result: Err("gone".into()),
-    });
+    let actions =
+        harness.handle(Event::Fetched { flow, inbox: inbox.clone(), result: Err("gone".into()) });
     assert_eq!(only_commit(&actions).status, FlowStatus::Hospitalised);
 }
 
@@ -127,11 +118,7 @@ fn a_hostile_peer_cannot_take_all_memory() {
 /// waiting indefinitely.
 #[test]
 fn a_hostile_peer_cannot_fill_the_store() {
-    let limits = Limits {
-        flows: 100,
-        peer_bytes: 50_000,
-        ..LIMITS
-    };
+    let limits = Limits { flows: 100, peer_bytes: 50_000, ..LIMITS };
     let mut harness = Harness::with_limits(registry(), limits);
     let ops = [Op::Receive(0), Op::Receive(0)];
     let session = |n: u8| SessionId::from_bytes([n; 16]);
@@ -233,10 +220,7 @@ fn exhausted_message_quota_does_not_lift_the_storage_quota() {
 #[test]
 fn failed_commit_releases_storage_quota() {
     // The quota has room for the message, but not for its journal entry as well.
-    let limits = Limits {
-        peer_bytes: 15_000,
-        ..LIMITS
-    };
+    let limits = Limits { peer_bytes: 15_000, ..LIMITS };
     let mut harness = Harness::with_limits(registry(), limits);
     let ops = [Op::Receive(0), Op::Receive(0)];
     let [first, second] = [1, 2].map(|n| SessionId::from_bytes([n; 16]));

@@ -43,9 +43,7 @@ fn notary_requests(step: &StepCommit) -> Vec<(X500Name, SessionId)> {
     let opened = step.outgoing.iter().filter(|envelope| {
         matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == "quorate.Notarise")
     });
-    opened
-        .map(|envelope| (envelope.recipient.clone(), envelope.session))
-        .collect()
+    opened.map(|envelope| (envelope.recipient.clone(), envelope.session)).collect()
 }
 
 fn all_notary_requests(harness: &Harness) -> Vec<(X500Name, SessionId)> {
@@ -84,10 +82,7 @@ fn backoff_grows_and_survives_restarts() {
         harness.restore(flow);
         assert_eq!(harness.machine.next_wakeup(), before);
         let waited = expire_timeout(&mut harness).as_secs_f64();
-        assert!(
-            (longest..=longest * 1.5).contains(&waited),
-            "{round}: {waited}"
-        );
+        assert!((longest..=longest * 1.5).contains(&waited), "{round}: {waited}");
         // The timeout stops growing after six increases.
         if round < 7 {
             longest = 30.0 * 1.8_f64.powi(round);
@@ -146,10 +141,7 @@ fn request_is_sent_again_when_the_notary_has_lost_it() {
     harness.run_delivery("You", lost, false, 0, SessionMessage::Lost);
     let requests = all_notary_requests(&harness);
     assert_eq!(requests.len(), 2);
-    assert_eq!(
-        harness.view(flow).commitments.in_doubt,
-        [transaction().id()]
-    );
+    assert_eq!(harness.view(flow).commitments.in_doubt, [transaction().id()]);
     complete(&mut harness, flow, &requests[1]);
 }
 
@@ -157,10 +149,7 @@ fn request_is_sent_again_when_the_notary_has_lost_it() {
 fn signed_refusal(signer: &str, requester: &str, error: NotaryError) -> NotarisationResponse {
     let payload = NotarisationPayload::filtered(transaction().wire()).unwrap();
     let message = NotarisationMessage::new(payload, &key(requester));
-    let refusals = vec![(
-        RequestDigest::new(&name(requester), &message.encode()),
-        error,
-    )];
+    let refusals = vec![(RequestDigest::new(&name(requester), &message.encode()), error)];
     let signed = SignedRefusal::sign_batch(&key(signer).into(), refusals);
     NotarisationResponse::SignedRefusal(signed.unwrap().remove(0))
 }
@@ -172,10 +161,7 @@ fn result_of(response: &NotarisationResponse, failovers: usize) -> String {
         expire_timeout(&mut harness);
     }
     let (from, session) = all_notary_requests(&harness).remove(failovers);
-    let body = SessionMessage::Data {
-        payload: response.encode(),
-        last: true,
-    };
+    let body = SessionMessage::Data { payload: response.encode(), last: true };
     harness.run_delivery(from.organisation(), session, false, 0, body);
     harness.result(flow).concat()
 }
@@ -196,11 +182,7 @@ fn only_the_notarys_refusal_of_this_request_is_final() {
     }
     for (response, failovers, reason) in [
         (NotarisationResponse::Refused(invalid()), 0, "signature"),
-        (
-            NotarisationResponse::Refused(unrelated.clone()),
-            0,
-            "signature",
-        ),
+        (NotarisationResponse::Refused(unrelated.clone()), 0, "signature"),
         (signed_refusal("You", "Me", invalid()), 0, "signature"),
         (signed_refusal("Notary", "Other", invalid()), 0, "signature"),
         (altered, 0, "signature"),
@@ -233,10 +215,7 @@ fn last_request(harness: &Harness) -> (X500Name, SessionId) {
 /// Responds to the most recent request.
 fn respond(harness: &mut Harness, response: &NotarisationResponse) {
     let (from, session) = last_request(harness);
-    let body = SessionMessage::Data {
-        payload: response.encode(),
-        last: true,
-    };
+    let body = SessionMessage::Data { payload: response.encode(), last: true };
     harness.run_delivery(from.organisation(), session, false, 0, body);
 }
 

@@ -81,22 +81,12 @@ fn reset_affects_only_delivered_partitions_that_are_owned() {
     let [affected, _, released] = [1, 2, 3].map(|id| harness.run_flow(id, &ops));
     harness.machine.begin_release(partition_of(released));
     let actions = harness.handle(Event::Deliver {
-        inbox: InboxId {
-            peer: name("You"),
-            sequence: 1,
-        },
+        inbox: InboxId { peer: name("You"), sequence: 1 },
         envelope: Box::new(Envelope::reset(name("You"), name("Me"))),
         partitions: partition_of(affected).union(partition_of(released)),
         seed: [0; 32],
     });
-    let [
-        Action::EndSessions {
-            partitions,
-            messages,
-            ..
-        },
-    ] = &actions[..]
-    else {
+    let [Action::EndSessions { partitions, messages, .. }] = &actions[..] else {
         panic!("{actions:?}");
     };
     assert_eq!(*partitions, partition_of(affected));

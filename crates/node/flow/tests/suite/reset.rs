@@ -23,10 +23,7 @@ fn reset_ends_both_sides_of_a_paused_flows_session_once() {
     assert_eq!(reset(&mut harness, "Other"), []);
     let [local, remote] = reset(&mut harness, "You").try_into().unwrap();
     assert_eq!(reset(&mut harness, "You"), []);
-    assert_eq!(
-        (remote.recipient, remote.session),
-        (name("You"), session(flow))
-    );
+    assert_eq!((remote.recipient, remote.session), (name("You"), session(flow)));
     assert!(matches!(remote.body, SessionMessage::Error { .. }));
 
     // The local message is durable, so the flow receives it after a crash too.

@@ -91,10 +91,7 @@ fn stored_responder_does_not_start_again_but_new_sessions_do() {
 
     let flow = FlowId::for_responder(&name("You"), old);
     let actions = restore_header(&mut harness, flow);
-    assert!(matches!(
-        actions[..],
-        [Action::Discard { .. }, Action::Load { .. }]
-    ));
+    assert!(matches!(actions[..], [Action::Discard { .. }, Action::Load { .. }]));
     harness.run_restore(flow);
     assert!(harness.stored.is_empty());
 }

@@ -7,11 +7,9 @@ use crate::harness::{Harness, Op, only_commit, only_request, transaction};
 #[test]
 fn only_secret_vault_states_are_locked_without_the_store() {
     use StatesToRecord::{None, OnlyRelevant};
-    for (is_secret, states, is_local) in [
-        (true, OnlyRelevant, true),
-        (true, None, false),
-        (false, OnlyRelevant, false),
-    ] {
+    for (is_secret, states, is_local) in
+        [(true, OnlyRelevant, true), (true, None, false), (false, OnlyRelevant, false)]
+    {
         let mut harness = Harness::new();
         let ops = [Op::RecordAndLock(is_secret, states), Op::Effect];
         let (flow, actions) = harness.start(1, &ops);

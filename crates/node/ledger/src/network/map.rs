@@ -133,9 +133,7 @@ impl SignedNetworkMap {
         const WHAT: &str = "network map";
         let content: NetworkMapContent =
             canonical::decode_v1(WHAT, &self.raw, MAX_NETWORK_MAP_BYTES)?;
-        content
-            .validate_fields()
-            .map_err(|reason| DecodeError::invalid(WHAT, reason))?;
+        content.validate_fields().map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(content)
     }
 

@@ -59,9 +59,7 @@ impl SignedRefusal {
         let purpose = SignaturePurpose::NotaryRefusal;
         let signatures = sign_batches(purpose, key.public(), &leaves, &|bytes| key.sign(bytes))?;
         let signed = refusals.into_iter().zip(signatures);
-        Ok(signed
-            .map(|((_, error), signature)| Self { error, signature })
-            .collect())
+        Ok(signed.map(|((_, error), signature)| Self { error, signature }).collect())
     }
 
     /// Returns true if `notary` signed this refusal in response to `request`.

@@ -42,10 +42,7 @@ impl Field {
 
     /// Creates a field for a column of an application schema.
     pub fn column(schema: impl Into<String>, column: impl Into<String>) -> Self {
-        Self::Column {
-            schema: schema.into(),
-            column: column.into(),
-        }
+        Self::Column { schema: schema.into(), column: column.into() }
     }
 }
 
@@ -72,9 +69,7 @@ impl FromStr for Field {
         [Self::StateType, Self::Notary, Self::Status, Self::SoftLock]
             .into_iter()
             .find(|field| field.to_string() == text)
-            .ok_or_else(|| QueryError::UnknownField {
-                name: text.chars().take(40).collect(),
-            })
+            .ok_or_else(|| QueryError::UnknownField { name: text.chars().take(40).collect() })
     }
 }
 
@@ -327,11 +322,7 @@ mod tests {
             (-1, 2_000_000, "-0.000001"),
             (-1, 2_000_001, "0.000000"),
             (19_999_999, 10_000_000, "2.000000"),
-            (
-                i128::from(i64::MAX) * 3 - 1,
-                3,
-                "9223372036854775806.666667",
-            ),
+            (i128::from(i64::MAX) * 3 - 1, 3, "9223372036854775806.666667"),
         ] {
             let expected = AggregateValue::Decimal(expected.into());
             assert_eq!(AggregateValue::average(sum, count), expected);

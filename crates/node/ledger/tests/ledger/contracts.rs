@@ -20,9 +20,7 @@ fn contracts() -> ContractRegistry {
 fn resolve(wire: WireTransaction) -> LedgerTransaction {
     let issued = issue(100);
     let state = |reference: &StateRef| {
-        issued
-            .output(reference.index)
-            .filter(|_| reference.tx == issued.id())
+        issued.output(reference.index).filter(|_| reference.tx == issued.id())
     };
     LedgerTransaction::resolve(wire, |reference| Some(state(reference)?.state), |_| None).unwrap()
 }

@@ -27,9 +27,7 @@ fn dump(bytes: &[u8]) -> String {
 #[test]
 fn transaction_ids() {
     insta::assert_snapshot!(
-        [issue(100), payment(), full()]
-            .map(|wire| wire.id().to_string())
-            .join("\n")
+        [issue(100), payment(), full()].map(|wire| wire.id().to_string()).join("\n")
     );
 }
 
@@ -50,13 +48,8 @@ fn signed_transaction() {
 
 #[test]
 fn signed_bytes() {
-    let message = signable(
-        payment().id().hash(),
-        &SignatureMetadata {
-            platform_version: 1,
-            scheme: 4,
-        },
-    );
+    let message =
+        signable(payment().id().hash(), &SignatureMetadata { platform_version: 1, scheme: 4 });
     assert!(message.starts_with(b"quorate transaction signature 1\n"));
     insta::assert_snapshot!(dump(&message));
 }
@@ -88,9 +81,7 @@ const P256_SIGNATURE: &str = "a615d7b2ad6e10885ad100fac754bc56cf56bd68b8ccf8277a
 fn tear_off() {
     let keep =
         |component: &Component| matches!(component, Component::Input(_) | Component::Notary(_));
-    insta::assert_snapshot!(dump(
-        &FilteredTransaction::build(&full(), keep).unwrap().encode()
-    ));
+    insta::assert_snapshot!(dump(&FilteredTransaction::build(&full(), keep).unwrap().encode()));
 }
 
 #[test]
@@ -98,15 +89,11 @@ fn notarisation() {
     let request = NotarisationRequest::for_transaction(&full());
     insta::assert_snapshot!("request", dump(&request.encode()));
     insta::assert_snapshot!("request_signature", request.sign(&key("Alice")).signature);
-    let message = NotarisationMessage::new(
-        NotarisationPayload::filtered(&payment()).unwrap(),
-        &key("Alice"),
-    );
+    let message =
+        NotarisationMessage::new(NotarisationPayload::filtered(&payment()).unwrap(), &key("Alice"));
     insta::assert_snapshot!("message", dump(&message.encode()));
-    let full = NotarisationPayload::Full {
-        tx: signed(payment(), &["Alice"]),
-        dependencies: vec![],
-    };
+    let full =
+        NotarisationPayload::Full { tx: signed(payment(), &["Alice"]), dependencies: vec![] };
     insta::assert_snapshot!(
         "message_in_full",
         dump(&NotarisationMessage::new(full, &key("Alice")).encode())
@@ -114,9 +101,8 @@ fn notarisation() {
     let response =
         NotarisationResponse::Signed(vec![sign_transaction(&key("Notary"), &payment().id())]);
     insta::assert_snapshot!("answer", dump(&response.encode()));
-    let rejection = NotarisationResponse::Refused(NotaryError::Overloaded {
-        retry_after_millis: 1500,
-    });
+    let rejection =
+        NotarisationResponse::Refused(NotaryError::Overloaded { retry_after_millis: 1500 });
     insta::assert_snapshot!("refusal", dump(&rejection.encode()));
     let request = quorate_ledger::RequestDigest::new(&party("Alice").name, b"request");
     let refusals = vec![(request, NotaryError::TransactionInvalid("no".to_owned()))];
@@ -137,10 +123,7 @@ fn identity() -> Identity {
 
 fn node_info() -> NodeInfo {
     NodeInfo {
-        addresses: vec![
-            "a.example.com:10002".parse().unwrap(),
-            "[::1]:10002".parse().unwrap(),
-        ],
+        addresses: vec!["a.example.com:10002".parse().unwrap(), "[::1]:10002".parse().unwrap()],
         identities: vec![(&identity()).into()],
         platform_version: 1,
         serial: 1_700_000_000_000,
@@ -157,10 +140,7 @@ fn node_info_and_its_signature() {
 #[test]
 fn network_parameters() {
     let identity: Party = party("Notary");
-    let notaries = vec![NotaryInfo {
-        identity,
-        validating: true,
-    }];
+    let notaries = vec![NotaryInfo { identity, validating: true }];
     let mut parameters =
         NetworkParameters::initial(notaries, Timestamp::from_seconds(1_700_000_000));
     parameters.max_transaction_size = 1_000_000;
@@ -179,11 +159,7 @@ fn network_parameters() {
         serial: 1_700_000_000_000,
         expires_at: Timestamp::from_seconds(1_700_086_400),
         poll_interval_millis: 60_000,
-        node_infos: [(
-            party("PartyA").name,
-            SecureHash::sha256(&node_info().encode()),
-        )]
-        .into(),
+        node_infos: [(party("PartyA").name, SecureHash::sha256(&node_info().encode()))].into(),
         parameters: update.parameters,
         update: Some(signed),
         crls: vec![b"CRL".to_vec()],

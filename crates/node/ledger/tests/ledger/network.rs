@@ -30,10 +30,7 @@ fn node(ca: &CertificateAuthority, name: &str) -> NodeKeys {
 
 fn info(identities: &[&Identity]) -> NodeInfo {
     NodeInfo {
-        addresses: vec![
-            "a.example.com:10002".parse().unwrap(),
-            "[::1]:10002".parse().unwrap(),
-        ],
+        addresses: vec!["a.example.com:10002".parse().unwrap(), "[::1]:10002".parse().unwrap()],
         identities: identities.iter().map(|&identity| identity.into()).collect(),
         platform_version: 1,
         serial: 7,
@@ -112,10 +109,7 @@ fn invalid_node_infos_are_rejected() {
 }
 
 fn parameters() -> NetworkParameters {
-    let notaries = vec![NotaryInfo {
-        identity: party("Notary"),
-        validating: false,
-    }];
+    let notaries = vec![NotaryInfo { identity: party("Notary"), validating: false }];
     NetworkParameters::initial(notaries, Timestamp::from_seconds(NOW.0))
 }
 
@@ -131,10 +125,7 @@ fn parameters_are_signed_by_the_network() {
 
     // Former notaries need version 2 of the format, which is invalid without any, so each value has
     // one encoding.
-    let later = NetworkParameters {
-        former_notaries: [party("Alice")].into(),
-        ..parameters()
-    };
+    let later = NetworkParameters { former_notaries: [party("Alice")].into(), ..parameters() };
     assert!(!later.is_notary(&party("Alice")) && later.is_or_was_notary(&party("Alice")));
     assert!(later.is_or_was_notary(&party("Notary")) && !later.is_or_was_notary(&party("Bob")));
     assert_eq!(NetworkParameters::decode(&later.encode()).unwrap(), later);
@@ -148,16 +139,10 @@ fn parameters_are_signed_by_the_network() {
         SignedNetworkParameters::sign(&parameters(), node.legal_identity()).unwrap();
     assert_untrusted(wrongly_signed.verify(&network.trust(), NOW));
     assert_untrusted(signed.verify(&test_ca("Other").trust(), NOW));
-    let newer = NetworkParameters {
-        minimum_platform_version: 99,
-        ..parameters()
-    };
+    let newer = NetworkParameters { minimum_platform_version: 99, ..parameters() };
     let newer = SignedNetworkParameters::sign(&newer, network.network_map()).unwrap();
     let error = newer.verify(&network.trust(), NOW).unwrap_err();
-    assert!(matches!(
-        error,
-        NetworkError::PlatformVersion { required: 99 }
-    ));
+    assert!(matches!(error, NetworkError::PlatformVersion { required: 99 }));
 
     // The signature does not cover the certificates, and X.509 allows some variation in their
     // encoding. A modified copy may therefore verify, but it must yield the signed parameters.
@@ -202,10 +187,7 @@ fn update_requires_parameters_signer() {
             .and_then(|forged| forged.verify(&network.trust(), NOW).ok());
         assert_eq!(verified, None, "byte {at}");
     }
-    let oversized = ParametersUpdate {
-        description: "x".repeat(5_000),
-        ..update
-    };
+    let oversized = ParametersUpdate { description: "x".repeat(5_000), ..update };
     assert!(SignedParametersUpdate::sign(&oversized, network.network_map()).is_err());
 }
 
@@ -231,12 +213,7 @@ fn invalid_parameters_are_rejected() {
 
 #[test]
 fn addresses() {
-    for text in [
-        "localhost:10002",
-        "10.0.0.1:1",
-        "node-1.example.com:65535",
-        "[2001:db8::1]:443",
-    ] {
+    for text in ["localhost:10002", "10.0.0.1:1", "node-1.example.com:65535", "[2001:db8::1]:443"] {
         let address: NetworkHostAndPort = text.parse().unwrap();
         assert_eq!(address.to_string(), text);
         let decoded = borsh::from_slice::<NetworkHostAndPort>(&borsh::to_vec(&address).unwrap());
@@ -285,16 +262,9 @@ fn map_verifies_only_from_the_map_signer_until_it_expires() {
     assert!(matches!(late, Err(NetworkError::MapExpired(_))));
     // This byte is part of the serial.
     bytes[8] ^= 1;
-    assert!(matches!(
-        verify(&bytes, NOW),
-        Err(NetworkError::Signature { .. })
-    ));
+    assert!(matches!(verify(&bytes, NOW), Err(NetworkError::Signature { .. })));
     let (member, foreign) = (node(&network, "PartyA"), test_ca("Network"));
-    for forger in [
-        member.legal_identity(),
-        network.doorman(),
-        foreign.network_map(),
-    ] {
+    for forger in [member.legal_identity(), network.doorman(), foreign.network_map()] {
         assert_untrusted(verify(&sign(forger), NOW));
     }
 
@@ -311,21 +281,12 @@ fn acknowledgement_binds_a_legal_identity_to_a_hash() {
     let network = test_ca("Network");
     let (member, hash) = (node(&network, "PartyA"), SecureHash::sha256(b"parameters"));
     let sign = |signer| SignedParametersAck::sign(hash, signer).unwrap().encode();
-    let verify = |bytes: &[u8]| {
-        SignedParametersAck::decode(bytes)
-            .unwrap()
-            .verify(&network.trust(), NOW)
-    };
+    let verify =
+        |bytes: &[u8]| SignedParametersAck::decode(bytes).unwrap().verify(&network.trust(), NOW);
     let mut bytes = sign(member.legal_identity());
-    assert_eq!(
-        verify(&bytes).unwrap(),
-        (member.legal_identity().into(), hash)
-    );
+    assert_eq!(verify(&bytes).unwrap(), (member.legal_identity().into(), hash));
     // This byte is part of the hash.
     bytes[8] ^= 1;
-    assert!(matches!(
-        verify(&bytes),
-        Err(NetworkError::Signature { .. })
-    ));
+    assert!(matches!(verify(&bytes), Err(NetworkError::Signature { .. })));
     assert_untrusted(verify(&sign(member.tls())));
 }

@@ -81,17 +81,12 @@ fn a_non_validating_notary_sees_only_what_it_needs() {
     let wire = full();
     let payload = NotarisationPayload::filtered(&wire).unwrap();
     assert_eq!(payload.check_complete(), Ok(()));
-    assert_eq!(
-        payload.request(),
-        NotarisationRequest::for_transaction(&wire)
-    );
+    assert_eq!(payload.request(), NotarisationRequest::for_transaction(&wire));
     assert_eq!(
         (payload.id(), payload.notary(), payload.time_window()),
         (wire.id(), wire.notary(), wire.time_window())
     );
-    let NotarisationPayload::Filtered(filtered) = &payload else {
-        panic!()
-    };
+    let NotarisationPayload::Filtered(filtered) = &payload else { panic!() };
     assert!(filtered.outputs().is_empty() && filtered.commands().is_empty());
     assert_eq!(filtered.parameters().as_ref(), wire.parameters());
     let bytes = NotarisationMessage::new(payload, &key("Alice")).encode();
@@ -147,17 +142,9 @@ fn answers_read_back() {
         outside_window(30),
         NotaryError::TransactionInvalid("no".into()),
         NotaryError::RequestSignatureInvalid("no".into()),
-        NotaryError::WrongNotary {
-            wanted: Some(party("Other")),
-            asked: party("Notary"),
-        },
-        NotaryError::WrongNotary {
-            wanted: None,
-            asked: party("Notary"),
-        },
-        NotaryError::Overloaded {
-            retry_after_millis: 500,
-        },
+        NotaryError::WrongNotary { wanted: Some(party("Other")), asked: party("Notary") },
+        NotaryError::WrongNotary { wanted: None, asked: party("Notary") },
+        NotaryError::Overloaded { retry_after_millis: 500 },
         NotaryError::General("disk full".into()),
     ];
     let rejections = errors.map(NotarisationResponse::Refused);

@@ -126,9 +126,7 @@ pub(crate) fn payment() -> WireTransaction {
 
 pub(crate) fn signed(wire: WireTransaction, by: &[&str]) -> SignedTransaction {
     by.iter()
-        .fold(SignedTransaction::unsigned(wire), |signed, name| {
-            signed.sign(&key(name)).unwrap()
-        })
+        .fold(SignedTransaction::unsigned(wire), |signed, name| signed.sign(&key(name)).unwrap())
 }
 
 /// Returns a transaction that uses every component group, with several components in most of them.

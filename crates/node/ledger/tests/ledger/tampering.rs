@@ -39,9 +39,7 @@ fn any_change_to_a_transaction_changes_its_id() {
 fn modified_signed_transaction_is_rejected() {
     let wire = payment();
     let batch = sign_batch(&key("Notary"), &[issue(1).id(), wire.id(), full().id()]);
-    let signed = signed(wire, &["Alice"])
-        .with_signatures([batch[1].clone()])
-        .unwrap();
+    let signed = signed(wire, &["Alice"]).with_signatures([batch[1].clone()]).unwrap();
     signed.verify_required_signatures().unwrap();
     each_flip(&signed.encode(), |forged, at| {
         if let Ok(forged) = SignedTransaction::decode(forged) {
@@ -96,10 +94,7 @@ fn modified_notarisation_message_is_rejected() {
 fn truncated_or_extended_bytes_are_rejected() {
     let signed = signed(full(), &["Alice", "Notary"]);
     let message = NotarisationMessage::new(
-        NotarisationPayload::Full {
-            tx: signed.clone(),
-            dependencies: vec![signed.clone()],
-        },
+        NotarisationPayload::Full { tx: signed.clone(), dependencies: vec![signed.clone()] },
         &key("Alice"),
     );
     let bytes = message.encode();
@@ -107,12 +102,7 @@ fn truncated_or_extended_bytes_are_rejected() {
         let decoded = NotarisationMessage::decode(&bytes[..end]);
         assert!(decoded.is_err(), "cut at {end}");
     }
-    for bytes in [
-        bytes,
-        signed.encode(),
-        signed.wire().encode(),
-        coin(1, "Bob").encode(),
-    ] {
+    for bytes in [bytes, signed.encode(), signed.wire().encode(), coin(1, "Bob").encode()] {
         let longer = [bytes.as_slice(), &[0]].concat();
         assert!(NotarisationMessage::decode(&longer).is_err());
         assert!(SignedTransaction::decode(&longer).is_err());

@@ -144,10 +144,7 @@ fn notary_cannot_be_a_command_signer() {
         let [forger, notary] = ["Forger", "Notary"].map(|name| canonical::encode(&public(name)));
         overwrite(&mut bytes, &forger, &notary);
         let error = SignedTransaction::decode(&bytes).unwrap_err();
-        assert!(
-            error.to_string().contains("does not express consent"),
-            "{error}"
-        );
+        assert!(error.to_string().contains("does not express consent"), "{error}");
     }
 
     // This transaction needs no notarisation, so the notary's signature does express consent.
@@ -165,9 +162,7 @@ fn largest_transaction_is_within_limits() {
     let wire = large.build([0; 32]).unwrap();
     assert_eq!(WireTransaction::decode(&wire.encode()).unwrap(), wire);
 
-    let ids: Vec<TxId> = (0..MAX_BATCH as u32)
-        .map(|n| tx_id(&n.to_be_bytes()))
-        .collect();
+    let ids: Vec<TxId> = (0..MAX_BATCH as u32).map(|n| tx_id(&n.to_be_bytes())).collect();
     let ids = &ids[..1 + MAX_BATCH / 2]; // gives the deepest Merkle proof
     let signature = &sign_batch(&KeyPair::generate(SignatureScheme::EcdsaP256), ids)[0];
     assert!(canonical::encode(signature).len() <= MAX_SIGNATURE_BYTES);

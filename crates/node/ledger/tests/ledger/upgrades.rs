@@ -76,14 +76,10 @@ fn upgrade_at(seconds: i64) -> LedgerTransaction {
 #[test]
 fn outputs_keep_the_code_of_the_inputs() {
     let moved = spend(new_coin(5, "Bob"), "coin.Move", &["Alice"]);
-    let disguised = moved
-        .clone()
-        .add_command(command(Command::CONTRACT_UPGRADE, "Alice"));
+    let disguised = moved.clone().add_command(command(Command::CONTRACT_UPGRADE, "Alice"));
     for builder in [moved, disguised] {
         let wire = builder.build([1; 32]).unwrap();
-        resolve(wire.clone(), &new_coin(5, "Alice"))
-            .verify(&contracts())
-            .unwrap();
+        resolve(wire.clone(), &new_coin(5, "Alice")).verify(&contracts()).unwrap();
         let mixed = resolve(wire, &coin(5, "Alice"));
         let error = mixed.verify(&contracts()).unwrap_err();
         assert!(matches!(error, VerificationError::MixedCodes { .. }));
@@ -112,16 +108,8 @@ fn upgrade_follows_the_new_contract() {
         (&old, valid().add_output(new.clone()), Err(Shape)),
         (&old, valid().time_window(window(0, 3601)), Err(TimeWindow)),
         (&old, untimed(new.clone(), &both), Err(TimeWindow)),
-        (
-            &new,
-            to(coin(500, "Alice"), &both),
-            Err(NotPredecessor(new.contract.clone())),
-        ),
-        (
-            &foreign,
-            valid(),
-            Err(NotPredecessor(foreign.contract.clone())),
-        ),
+        (&new, to(coin(500, "Alice"), &both), Err(NotPredecessor(new.contract.clone()))),
+        (&foreign, valid(), Err(NotPredecessor(foreign.contract.clone()))),
         (&coin(0, "Alice"), valid(), Err(Refused("empty".into()))),
         (&coin(13, "Alice"), valid(), Err(Participants)),
     ] {
@@ -142,10 +130,7 @@ fn retirement_keeps_history_and_timely_upgrades() {
     let mut retired = Retirement::new(code());
     for tx in [&paid, &referring, &resolve(issue(1), &old)] {
         retired.check(tx, false).unwrap();
-        assert_eq!(
-            retired.check(tx, true),
-            Err(RetirementError::Retired(contract.clone()))
-        );
+        assert_eq!(retired.check(tx, true), Err(RetirementError::Retired(contract.clone())));
     }
     retired.check(&upgrade_at(9_000), true).unwrap();
     let onto_retired = Retirement::new(Version2.code()).check(&upgrade_at(0), true);
@@ -156,17 +141,11 @@ fn retirement_keeps_history_and_timely_upgrades() {
     retired.check(&paid, false).unwrap();
     retired.check(&upgrade_at(5_000), true).unwrap();
     let late = retired.check(&upgrade_at(9_000), false);
-    assert_eq!(
-        late,
-        Err(RetirementError::Deadline(contract.clone(), deadline))
-    );
+    assert_eq!(late, Err(RetirementError::Deadline(contract.clone(), deadline)));
 
     retired.refuse_history = true;
     for tx in [&paid, &upgrade_at(0)] {
-        assert_eq!(
-            retired.check(tx, false),
-            Err(RetirementError::Refused(contract.clone()))
-        );
+        assert_eq!(retired.check(tx, false), Err(RetirementError::Refused(contract.clone())));
     }
 }
 
@@ -189,10 +168,7 @@ fn parameters_with_a_contract_policy_use_version_3() {
     let trusted = [&one[..], &one, b"c", &one, &hash, &[0; 4]].concat();
     let retired = [&one[..], &hash, &[1], &7_i64.to_le_bytes(), &[0]].concat();
     assert_eq!(parameters.encode(), [start, trusted, retired].concat());
-    assert_eq!(
-        NetworkParameters::decode(&parameters.encode()).unwrap(),
-        parameters
-    );
+    assert_eq!(NetworkParameters::decode(&parameters.encode()).unwrap(), parameters);
     for impossible in ["quorate", "", "Cash", "my-app", "cash.Cash"] {
         parameters.contracts = policy(impossible);
         let error = NetworkParameters::decode(&parameters.encode()).unwrap_err();

@@ -154,10 +154,7 @@ struct Delivery {
 
 impl FrameGuard {
     pub(crate) fn new(side: Side, max_message: u64, read_ahead: Arc<ReadAhead>) -> Self {
-        Self {
-            read_ahead: Some(read_ahead),
-            ..Self::relay(side, max_message)
-        }
+        Self { read_ahead: Some(read_ahead), ..Self::relay(side, max_message) }
     }
 
     /// Creates an AMQP frame validator for a firewall, which relays frames without modifying them.
@@ -360,11 +357,9 @@ impl FrameGuard {
                     remaining.ok_or(ProtocolError("a message longer than its declared body"))?;
                 partial
             }
-            None => Delivery {
-                received_bytes: 0,
-                parts: 0,
-                body_remaining: check_sections(payload)?,
-            },
+            None => {
+                Delivery { received_bytes: 0, parts: 0, body_remaining: check_sections(payload)? }
+            }
         };
         delivery.received_bytes += payload.len() as u64;
         delivery.parts += 1;
@@ -444,9 +439,7 @@ impl Performative {
         };
         let count = count as usize;
         if end > body.len() || offset > end || count > MAX_FIELDS {
-            return Err(ProtocolError(
-                "a performative that is longer than its frame",
-            ));
+            return Err(ProtocolError("a performative that is longer than its frame"));
         }
         let mut fields = [(0, 0); MAX_FIELDS];
         for field in fields.iter_mut().take(count) {
@@ -465,8 +458,7 @@ impl Performative {
     }
 
     fn is_set(&self, body: &[u8], index: usize) -> bool {
-        self.range(index)
-            .is_some_and(|(start, _)| body[start] != 0x40)
+        self.range(index).is_some_and(|(start, _)| body[start] != 0x40)
     }
 
     fn uint(&self, body: &[u8], index: usize) -> GuardResult<Option<u32>> {
@@ -674,17 +666,12 @@ mod tests {
     fn after_attach(side: Side, more: &[Vec<u8>]) -> GuardResult<usize> {
         let mut bytes = [AMQP_HEADER.to_vec(), open(), amqp(BEGIN, &[]), attach()].concat();
         bytes.extend_from_slice(&more.concat());
-        guard(side)
-            .check(&mut bytes)
-            .map(|checked| bytes.len() - checked)
+        guard(side).check(&mut bytes).map(|checked| bytes.len() - checked)
     }
 
     #[track_caller]
     fn assert_rejected(frames: &[Vec<u8>], reason: &'static str) {
-        assert_eq!(
-            after_attach(Side::Receiver, frames),
-            Err(ProtocolError(reason))
-        );
+        assert_eq!(after_attach(Side::Receiver, frames), Err(ProtocolError(reason)));
     }
 
     #[test]
@@ -754,13 +741,9 @@ mod tests {
         assert_rejected(&frames, "trailing bytes after a message body");
         let frames = [transfer(false, b"\x00\x53\x77\x40")];
         assert_rejected(&frames, "a message body that is not binary data");
-        let aborted: [&[u8]; 7] = [
-            b"\x43", b"\x42", b"\x42", b"\x40", b"\x40", b"\x42", b"\x41",
-        ];
-        let frames = [
-            transfer(true, &data[..7]),
-            amqp(TRANSFER, &[&DELIVERY[..], &aborted].concat()),
-        ];
+        let aborted: [&[u8]; 7] = [b"\x43", b"\x42", b"\x42", b"\x40", b"\x40", b"\x42", b"\x41"];
+        let frames =
+            [transfer(true, &data[..7]), amqp(TRANSFER, &[&DELIVERY[..], &aborted].concat())];
         assert_rejected(&frames, "an aborted message");
         let tag = [b"\xb0\x00\x00\x01\x00".as_slice(), &[b't'; 256]].concat();
         let frames = [amqp(TRANSFER, &[DELIVERY[0], DELIVERY[1], &tag])];

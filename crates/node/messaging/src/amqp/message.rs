@@ -59,10 +59,7 @@ pub(crate) fn pack(
         .insert(PROPERTY_SEQUENCE, outgoing.sequence)
         .build();
     let message = Message::builder()
-        .header(Header {
-            durable: true,
-            ..Header::default()
-        })
+        .header(Header { durable: true, ..Header::default() })
         .properties(properties)
         .application_properties(application)
         .data(Binary::from(outgoing.body.to_vec()))
@@ -72,10 +69,7 @@ pub(crate) fn pack(
 
 /// Adds the sender's witness to a packed message.
 pub(crate) fn add_witness(packed: &mut Sendable<Data>, witness: &[u8]) {
-    let properties = packed
-        .message
-        .application_properties
-        .get_or_insert_default();
+    let properties = packed.message.application_properties.get_or_insert_default();
     let witness = SimpleValue::Binary(Binary::from(witness.to_vec()));
     properties.insert(PROPERTY_WITNESS.to_owned(), witness);
 }
@@ -136,9 +130,7 @@ pub(crate) fn unpack(message: Message<Data>) -> Result<ReceivedMessage, Malforme
         _ => return Err(MalformedMessageError::Missing(PROPERTY_VERSION)),
     }
     let name = |property: &'static str| {
-        text(property)?
-            .parse()
-            .map_err(|_| MalformedMessageError::Name(property))
+        text(property)?.parse().map_err(|_| MalformedMessageError::Name(property))
     };
     let mut epoch = Epoch::default();
     hex::decode_to_slice(text(PROPERTY_EPOCH)?, &mut epoch)
@@ -168,19 +160,13 @@ mod tests {
     use super::*;
 
     fn names() -> (X500Name, X500Name) {
-        (
-            "O=PartyA, L=Osaka, C=JP".parse().unwrap(),
-            "O=PartyB, L=Tokyo, C=JP".parse().unwrap(),
-        )
+        ("O=PartyA, L=Osaka, C=JP".parse().unwrap(), "O=PartyB, L=Tokyo, C=JP".parse().unwrap())
     }
 
     #[test]
     fn pack_and_unpack_round_trip() {
         let (sender, recipient) = names();
-        let outgoing = Outgoing {
-            sequence: u64::MAX,
-            body: vec![1, 2, 3].into(),
-        };
+        let outgoing = Outgoing { sequence: u64::MAX, body: vec![1, 2, 3].into() };
         let sendable = pack(&sender, &recipient, [0xAB; 16], &outgoing);
         let received = unpack(sendable.message).unwrap();
         let expected = ReceivedMessage {
@@ -197,10 +183,7 @@ mod tests {
     #[test]
     fn oversized_witness_is_ignored() {
         let (sender, recipient) = names();
-        let outgoing = Outgoing {
-            sequence: 1,
-            body: vec![].into(),
-        };
+        let outgoing = Outgoing { sequence: 1, body: vec![].into() };
         for size in [MAX_WITNESS_BYTES, MAX_WITNESS_BYTES + 1] {
             let witness = vec![7; size];
             let expected = (size <= MAX_WITNESS_BYTES).then(|| witness.clone());
@@ -215,10 +198,7 @@ mod tests {
     #[test]
     fn errors_name_the_invalid_property() {
         let (sender, recipient) = names();
-        let outgoing = Outgoing {
-            sequence: 1,
-            body: vec![].into(),
-        };
+        let outgoing = Outgoing { sequence: 1, body: vec![].into() };
         for property in [
             PROPERTY_VERSION,
             PROPERTY_SENDER,
@@ -226,11 +206,9 @@ mod tests {
             PROPERTY_EPOCH,
             PROPERTY_SEQUENCE,
         ] {
-            for value in [
-                None,
-                Some(SimpleValue::Bool(true)),
-                Some(SimpleValue::String("O=x".into())),
-            ] {
+            for value in
+                [None, Some(SimpleValue::Bool(true)), Some(SimpleValue::String("O=x".into()))]
+            {
                 let mut message = pack(&sender, &recipient, [0; 16], &outgoing).message;
                 let properties = message.application_properties.as_mut().unwrap();
                 match value {

@@ -98,8 +98,5 @@ impl SaslAcceptor for ExternalSasl {
 }
 
 fn outcome_frame(code: SaslCode) -> SaslServerFrame {
-    SaslServerFrame::Outcome(SaslOutcome {
-        code,
-        additional_data: None,
-    })
+    SaslServerFrame::Outcome(SaslOutcome { code, additional_data: None })
 }

@@ -84,10 +84,7 @@ impl BrokerConfig {
     /// Returns an error if the file cannot be read or contains no usable certificate.
     pub fn load(&self, clock: Clock) -> Result<BrokerConnector, BrokerTlsError> {
         let load = |path: &PathBuf| {
-            let error = |source| BrokerTlsError {
-                path: path.clone(),
-                source,
-            };
+            let error = |source| BrokerTlsError { path: path.clone(), source };
             let pem = fs::read(path).map_err(|source| error(source.into()))?;
             // As for RPC, the operator supplies the certificate and the Web PKI rules apply.
             rpc_client_config(&pem, &[], clock).map_err(|source| error(source.into()))

@@ -116,21 +116,14 @@ async fn serve(
             .capabilities(vec![Symbol::from("temporary-queue")])
             .build();
         let inbox = open("quorate-inbox", Side::Receiver).await?;
-        let inbox = inbox
-            .receiver(temporary, "create a temporary queue")
-            .await?;
+        let inbox = inbox.receiver(temporary, "create a temporary queue").await?;
         let control = open("quorate-control", Side::Receiver).await?;
         let step = "subscribe to controlAddress";
-        let control = control
-            .receiver(control_address.clone().into(), step)
-            .await?;
+        let control = control.receiver(control_address.clone().into(), step).await?;
         let sender = open("quorate-sender", Side::Sender).await?.sender().await?;
         Ok::<_, ConnectionError>((inbox, control, sender))
     };
-    let Some(attached) = shutdown
-        .run(timeout(CONNECT_TIMEOUT, Box::pin(attach)))
-        .await
-    else {
+    let Some(attached) = shutdown.run(timeout(CONNECT_TIMEOUT, Box::pin(attach))).await else {
         return Ok(());
     };
     let (mut inbox, mut control, mut sender) = attached.map_err(|_| ConnectionError::Timeout)??;
@@ -209,12 +202,7 @@ impl Transport {
         let session = fe2o3_amqp::Session::begin(&mut connection)
             .await
             .map_err(|error| amqp_error("begin a session", &monitor, &error))?;
-        Ok(Self {
-            session,
-            _connection: connection,
-            monitor,
-            broker,
-        })
+        Ok(Self { session, _connection: connection, monitor, broker })
     }
 
     async fn receiver(

@@ -82,9 +82,7 @@ impl Message {
             Self::QueueQuery { reply_to: inbox }
             | Self::QueueSnapshot(Instance { inbox, .. })
             | Self::BridgeRequest(Instance { inbox, .. })
-            | Self::Open {
-                reply_to: inbox, ..
-            } => (1..=MAX_ADDRESS_BYTES).contains(&inbox.len()),
+            | Self::Open { reply_to: inbox, .. } => (1..=MAX_ADDRESS_BYTES).contains(&inbox.len()),
             Self::Segment { segment, .. } => match &segment.content {
                 Content::Chunk(chunk) => (1..=MAX_CHUNK_BYTES).contains(&chunk.len()),
                 Content::Heartbeat | Content::Finish | Content::Reset => true,

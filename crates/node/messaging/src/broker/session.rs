@@ -38,15 +38,9 @@ pub(super) enum Role {
     /// Only tests that the brokers are usable.
     Standby,
     /// Accepts streams, for as long as `accepted` has a receiver.
-    Instance {
-        id: Id,
-        name: X500Name,
-        accepted: mpsc::Sender<(BoxStream, SocketAddr)>,
-    },
+    Instance { id: Id, name: X500Name, accepted: mpsc::Sender<(BoxStream, SocketAddr)> },
     /// Queries for instances.
-    Bridge {
-        announced: mpsc::Sender<(Instance, SessionHandle)>,
-    },
+    Bridge { announced: mpsc::Sender<(Instance, SessionHandle)> },
 }
 
 /// Opens streams in a session.
@@ -120,10 +114,7 @@ impl Session {
         let (control, control_queue) = mpsc::channel(QUEUE_CAPACITY);
         let (segments, segment_queue) = mpsc::channel(QUEUE_CAPACITY);
         let session = Self {
-            handle: SessionHandle {
-                broker,
-                requests: request,
-            },
+            handle: SessionHandle { broker, requests: request },
             inbox,
             control_address,
             role,
@@ -137,10 +128,7 @@ impl Session {
             streams: BTreeMap::new(),
             running: FuturesUnordered::new(),
         };
-        let outgoing = Outgoing {
-            control: control_queue,
-            segments: segment_queue,
-        };
+        let outgoing = Outgoing { control: control_queue, segments: segment_queue };
         (session, deliver, outgoing)
     }
 
@@ -196,11 +184,7 @@ impl Session {
                     let _ = announced.try_send((instance, self.handle.clone()));
                 }
             }
-            Message::Open {
-                stream,
-                instance,
-                reply_to,
-            } => self.accept(stream, instance, reply_to),
+            Message::Open { stream, instance, reply_to } => self.accept(stream, instance, reply_to),
             Message::Segment { stream, segment } => {
                 // The other end of an unknown stream times out, so it needs no response.
                 let queue = self.streams.get(&stream);
@@ -213,22 +197,16 @@ impl Session {
 
     fn active_instance(&self) -> Option<Instance> {
         match &*self.role.borrow() {
-            Role::Instance { id, name, accepted } if !accepted.is_closed() => Some(Instance {
-                id: *id,
-                name: name.clone(),
-                inbox: self.inbox.clone(),
-            }),
+            Role::Instance { id, name, accepted } if !accepted.is_closed() => {
+                Some(Instance { id: *id, name: name.clone(), inbox: self.inbox.clone() })
+            }
             _ => None,
         }
     }
 
     fn open(&mut self, instance: Instance, local: DuplexStream) {
         let stream = self.entropy.bytes();
-        let open = Message::Open {
-            stream,
-            instance: instance.id,
-            reply_to: self.inbox.clone(),
-        };
+        let open = Message::Open { stream, instance: instance.id, reply_to: self.inbox.clone() };
         self.start_stream(stream, instance.inbox, Some(open), local);
     }
 

@@ -191,11 +191,8 @@ impl Stream {
     }
 
     async fn send(&mut self, content: Content) {
-        let segment = Segment {
-            sequence: self.sent.segments,
-            consumed: self.received.consumed,
-            content,
-        };
+        let segment =
+            Segment { sequence: self.sent.segments, consumed: self.received.consumed, content };
         self.sent.segments += 1;
         self.reported = self.received.consumed;
         let stream = self.id;

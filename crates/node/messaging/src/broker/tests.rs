@@ -104,10 +104,7 @@ fn discover(process: &Broker, only: Option<X500Name>) -> (mpsc::Receiver<Arc<Rou
         found.try_send(route.clone()).ok().unwrap();
         async move { route.expired().await }
     };
-    (
-        routes,
-        spawn(async move { process.discover(only, link).await }),
-    )
+    (routes, spawn(async move { process.discover(only, link).await }))
 }
 
 /// Returns a bridge's and an instance's end of a stream, and the sessions of both.
@@ -170,10 +167,7 @@ async fn lost_repeated_or_forged_segment_resets_both_ends() {
         |message| forge(message, |segment| segment.consumed = u64::MAX),
     ];
     // Only a heartbeat reveals the loss of the last chunk.
-    for (fault, chunk) in faults
-        .into_iter()
-        .flat_map(|fault| [(fault, 3), (fault, 8)])
-    {
+    for (fault, chunk) in faults.into_iter().flat_map(|fault| [(fault, 3), (fault, 8)]) {
         let broker = SimulatedBroker::default();
         let (mut near, mut far, _sessions) = open_stream(&broker).await;
         broker.replace_chunk(chunk, fault);
@@ -263,11 +257,7 @@ async fn bridges_discover_active_instances_again_after_a_wipe() {
 
 #[test]
 fn encoding_is_stable() {
-    let segment = Segment {
-        sequence: 2,
-        consumed: 3,
-        content: Content::Chunk(vec![0xff]),
-    };
+    let segment = Segment { sequence: 2, consumed: 3, content: Content::Chunk(vec![0xff]) };
     let stream = [0x11; 16];
     assert_eq!(
         hex::encode(Message::Segment { stream, segment }.encode()),

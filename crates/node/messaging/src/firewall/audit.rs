@@ -166,10 +166,7 @@ impl AuditLog {
         handshake_time: Duration,
     ) -> AuditedConnection<'_> {
         self.connected.fetch_add(1, Ordering::Relaxed);
-        self.metrics
-            .connections
-            .with_label_values(&[label(direction)])
-            .inc();
+        self.metrics.connections.with_label_values(&[label(direction)]).inc();
         self.metrics.open.inc();
         tracing::info!(direction = label(direction), address, %peer, %identity, "connected");
         let mut fields = self.fields("connected", direction, address);

@@ -184,24 +184,20 @@ impl Bridge {
             Err(error) => {
                 let reason = error_chain(&error);
                 if !self.has_local_float {
-                    self.audit
-                        .rejected(Direction::Inbound, &address, None, &reason);
+                    self.audit.rejected(Direction::Inbound, &address, None, &reason);
                 }
                 OpenResponse::Failed(reason).send(&mut float).await;
                 return;
             }
         };
-        let response = OpenResponse::Opened {
-            certificates: Vec::new(),
-        };
+        let response = OpenResponse::Opened { certificates: Vec::new() };
         if !response.send(&mut float).await {
             return;
         }
         let identity = service.path.name();
         let connection = (!self.has_local_float).then(|| {
             let elapsed = started.elapsed();
-            self.audit
-                .connected(Direction::Inbound, &address, &peer, identity, elapsed)
+            self.audit.connected(Direction::Inbound, &address, &peer, identity, elapsed)
         });
         // The float has already checked the frames, but it is in the DMZ and is not trusted.
         let guard = FrameGuard::relay(Side::Receiver, service.max_message);
@@ -276,8 +272,7 @@ impl Bridge {
             Err(error) => {
                 let (address, reason) = (sanitise(&request.address), error_chain(&error));
                 let peer = Some(&request.requested);
-                self.audit
-                    .rejected(Direction::Outbound, &address, peer, &reason);
+                self.audit.rejected(Direction::Outbound, &address, peer, &reason);
                 OpenResponse::Failed(reason).send(&mut stream).await;
                 return;
             }
@@ -467,9 +462,7 @@ mod tests {
             message.extend(context);
             message.extend([7; 32]);
             let signature = handler.sign(SecureHash::sha256(b"key"), message);
-            futures::executor::block_on(signature)
-                .unwrap_err()
-                .to_string()
+            futures::executor::block_on(signature).unwrap_err().to_string()
         };
         let client = request_signature(b"TLS 1.3, client CertificateVerify\0");
         assert!(client.contains("only TLS server handshakes"), "{client}");

@@ -270,10 +270,7 @@ impl Configuration {
         let findings = report.finish()?;
         // Any missing value was reported as a problem, which caused the early return above.
         let configuration = decoded.expect("a configuration without problems is complete");
-        Ok(Self {
-            findings,
-            ..configuration
-        })
+        Ok(Self { findings, ..configuration })
     }
 
     /// Returns the effective configuration with one key per line, showing the origin of each value
@@ -343,11 +340,8 @@ fn decode(root: &Section<'_>, base: &Path) -> Option<Configuration> {
     );
     let ttl = root.integer_or("bridgeConnectionTTLSeconds", 0, 0..=31_536_000);
     let audit = root.section("auditServiceConfiguration");
-    let statistics_interval = audit.integer_or(
-        "loggingIntervalSec",
-        DEFAULT_STATISTICS_INTERVAL.as_secs(),
-        1..=86_400,
-    );
+    let statistics_interval =
+        audit.integer_or("loggingIntervalSec", DEFAULT_STATISTICS_INTERVAL.as_secs(), 1..=86_400);
     audit.finish();
     let phrase = root.text("healthCheckPhrase");
     if let Some(phrase) = &phrase
@@ -407,11 +401,7 @@ impl<'a> Defaults<'a> {
     /// stores if that section is absent.
     fn link(&self, section: &Section<'_>, key: &str) -> Option<LinkFiles> {
         let link = section.section(key);
-        if link.is_present() {
-            LinkFiles::decode(link, self.base)
-        } else {
-            Some(self.link.clone())
-        }
+        if link.is_present() { LinkFiles::decode(link, self.base) } else { Some(self.link.clone()) }
     }
 }
 
@@ -419,10 +409,7 @@ impl LinkFiles {
     /// Decodes a section that configures a firewall link's key store and trust store, resolving
     /// paths against `base`. Returns `None` only after reporting a problem.
     pub fn decode(link: Section<'_>, base: &Path) -> Option<Self> {
-        link.note_unneeded(
-            "keyStorePrivateKeyPassword",
-            "a key store has only one password",
-        );
+        link.note_unneeded("keyStorePrivateKeyPassword", "a key store has only one password");
         check_tls_keys(&link);
         link.note_unneeded("crlCheck", NODE_CHECKS_CRLS);
         let key_store = link.required::<String>("sslKeystore", "specify the link's key store");
@@ -513,12 +500,7 @@ fn outbound(section: Section<'_>, defaults: &Defaults<'_>) -> Option<OutboundCon
     let proxy = proxy(section.section("proxyConfig"));
     section.finish();
     first?;
-    Some(OutboundConfig {
-        nodes,
-        broker,
-        link: link?,
-        proxy,
-    })
+    Some(OutboundConfig { nodes, broker, link: link?, proxy })
 }
 
 fn proxy(section: Section<'_>) -> Option<Proxy> {
@@ -539,10 +521,7 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
         section.report_problem("password", "requires userName");
     }
     if password.is_some() && version == Some(ProxyVersion::Socks4) {
-        section.report_problem(
-            "password",
-            "is not supported by SOCKS4; use SOCKS5 or remove it",
-        );
+        section.report_problem("password", "is not supported by SOCKS4; use SOCKS5 or remove it");
     }
     let (user_text, password_text) = (user.as_deref(), password.as_ref().map(Secret::expose));
     let has_password = password_text.is_some_and(|password| !password.is_empty());
@@ -564,13 +543,7 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
         section.report_problem("password", rule);
     }
     section.finish();
-    Some(Proxy {
-        version: version?,
-        address: address?,
-        user,
-        password,
-        timeout,
-    })
+    Some(Proxy { version: version?, address: address?, user, password, timeout })
 }
 
 fn bridge_inner(section: Section<'_>, defaults: &Defaults<'_>) -> Option<BridgeInnerConfig> {
@@ -583,11 +556,7 @@ fn bridge_inner(section: Section<'_>, defaults: &Defaults<'_>) -> Option<BridgeI
     section.note_unneeded("enableSNI", "SNI is always sent");
     let link = defaults.link(&section, "tunnelSSLConfiguration");
     section.finish();
-    Some(BridgeInnerConfig {
-        float_addresses,
-        expected_subject: expected?,
-        link: link?,
-    })
+    Some(BridgeInnerConfig { float_addresses, expected_subject: expected?, link: link? })
 }
 
 fn float_outer(section: Section<'_>, defaults: &Defaults<'_>) -> Option<FloatOuterConfig> {
@@ -644,14 +613,8 @@ fn check_unsupported_keys(root: &Section<'_>) {
         "p2pTlsSigningCryptoServiceConfig",
         "nodes sign TLS handshakes themselves, using their own HSM",
     );
-    root.note_unneeded(
-        "healthCheck",
-        "health checks are served at operations.address",
-    );
-    root.note_unneeded(
-        "p2pConfirmationWindowSize",
-        "only the peer confirms a message",
-    );
+    root.note_unneeded("healthCheck", "health checks are served at operations.address");
+    root.note_unneeded("p2pConfirmationWindowSize", "only the peer confirms a message");
     root.note_unneeded("custom", "Quorate does not run on a JVM");
     for key in ["artemisCryptoServiceConfig", "tunnelingCryptoServiceConfig"] {
         root.reject_if_set(
@@ -670,10 +633,7 @@ fn check_unsupported_keys(root: &Section<'_>) {
     ] {
         root.note_unneeded(key, reason);
     }
-    root.warn_ignored(
-        "baseDirectory",
-        "the base directory is set with --base-directory",
-    );
+    root.warn_ignored("baseDirectory", "the base directory is set with --base-directory");
     root.reject_if_set("bridgeMode", "is Corda 3's name; rename it to firewallMode");
     check_tls_keys(root);
 }
@@ -696,10 +656,8 @@ fn check_tls_keys(section: &Section<'_>) {
         None | Some("OFF" | "SOFT_FAIL" | "EXTERNAL_SOURCE") => {
             revocation.note_unneeded("mode", NODE_CHECKS_CRLS);
         }
-        Some(_) => revocation.report_problem(
-            "mode",
-            "must be OFF, SOFT_FAIL, HARD_FAIL or EXTERNAL_SOURCE",
-        ),
+        Some(_) => revocation
+            .report_problem("mode", "must be OFF, SOFT_FAIL, HARD_FAIL or EXTERNAL_SOURCE"),
     }
     revocation.finish();
 }

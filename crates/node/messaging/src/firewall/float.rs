@@ -107,8 +107,7 @@ impl Float {
         let address = from.to_string();
         let reject = |peer: Option<&X500Name>, reason: &str| {
             if !silenced {
-                self.audit
-                    .rejected(Direction::Inbound, &address, peer, reason);
+                self.audit.rejected(Direction::Inbound, &address, peer, reason);
             }
         };
         // Handshake errors are audited below, so they are wrapped in `Ok` to keep them out of
@@ -149,9 +148,7 @@ impl Float {
         let hello = start.client_hello();
         let service = self.select_service(hello.server_name())?;
         let party = remote_tls_party(&service, Arc::new(self.hub.clone()))?;
-        let tls = start
-            .into_stream(party.server_config(self.clock.clone()))
-            .await?;
+        let tls = start.into_stream(party.server_config(self.clock.clone())).await?;
         let name = peer_name(tls.get_ref().1.peer_certificates().unwrap_or_default())
             .map_err(io::Error::other)?;
         Ok(Some(AuthenticatedPeer { tls, name, service }))

@@ -192,10 +192,9 @@ impl Firewall {
         };
         let now = certificate_clock();
         let load = |link: &'static str, files: &LinkFiles| {
-            let party = files.load(now).map_err(|source| FirewallError::Keys {
-                link,
-                source: Box::new(source),
-            })?;
+            let party = files
+                .load(now)
+                .map_err(|source| FirewallError::Keys { link, source: Box::new(source) })?;
             let expires = party.identity().path().expires_at();
             context.metrics.set_certificate_expiry(link, expires.0);
             Ok::<_, FirewallError>(party)
@@ -231,11 +230,7 @@ impl Firewall {
                 let floats = match &configuration.bridge_inner {
                     Some(inner) => {
                         let party = load("bridgeInnerConfig.tunnelSSLConfiguration", &inner.link)?;
-                        endpoints(
-                            &inner.float_addresses,
-                            &party,
-                            Some(&inner.expected_subject),
-                        )
+                        endpoints(&inner.float_addresses, &party, Some(&inner.expected_subject))
                     }
                     None => Vec::new(),
                 };
@@ -246,12 +241,7 @@ impl Firewall {
                     configuration.connection_ttl,
                     float.is_some(),
                 );
-                Some(BridgeLinks {
-                    bridge,
-                    nodes,
-                    floats,
-                    discovery,
-                })
+                Some(BridgeLinks { bridge, nodes, floats, discovery })
             }
             None => None,
         };
@@ -294,9 +284,7 @@ impl Firewall {
             mode: self.mode,
             float: self.float.clone(),
             bridge: self.bridge.as_ref().map(|links| links.bridge.clone()),
-            tunnel: acceptor
-                .as_ref()
-                .map(|acceptor| acceptor.port.listener.address()),
+            tunnel: acceptor.as_ref().map(|acceptor| acceptor.port.listener.address()),
         };
         if let Some(float) = &self.float {
             tasks.spawn_essential("float", float.clone().run(tasks.clone()));
@@ -312,11 +300,8 @@ impl Firewall {
         if let Some(links) = self.bridge {
             for (index, endpoint) in links.nodes.into_iter().enumerate() {
                 let name = format!("link to node {endpoint}");
-                let link = NodeLink {
-                    bridge: links.bridge.clone(),
-                    index,
-                    endpoint: endpoint.clone(),
-                };
+                let link =
+                    NodeLink { bridge: links.bridge.clone(), index, endpoint: endpoint.clone() };
                 tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
             if let Some(discovery) = links.discovery {
@@ -327,9 +312,7 @@ impl Firewall {
             let local_float = local_hub.map(|hub| in_process_endpoint(hub, tasks.clone()));
             for endpoint in links.floats.into_iter().chain(local_float) {
                 let name = format!("link to float {endpoint}");
-                let link = FloatLink {
-                    bridge: links.bridge.clone(),
-                };
+                let link = FloatLink { bridge: links.bridge.clone() };
                 tasks.spawn_essential(name, reconnector.clone().run(endpoint, link));
             }
         }
@@ -402,11 +385,7 @@ impl Discovery {
                 expected: self.own_name.clone(),
                 clock: self.clock.clone(),
             }));
-            let link = NodeLink {
-                bridge: bridge.clone(),
-                index,
-                endpoint: endpoint.clone(),
-            };
+            let link = NodeLink { bridge: bridge.clone(), index, endpoint: endpoint.clone() };
             let linked = reconnector.clone().run(endpoint, link.clone());
             async move {
                 tokio::select! {
@@ -448,15 +427,13 @@ impl BridgeAcceptor {
 
 /// Creates an in-memory endpoint through which a bridge connects to a float in the same process.
 fn in_process_endpoint(hub: Arc<Hub>, tasks: Tasks) -> Endpoint {
-    let name: X500Name = "O=Bridge, L=Inside, C=US"
-        .parse()
-        .expect("the constant is a valid X.500 name");
+    let name: X500Name =
+        "O=Bridge, L=Inside, C=US".parse().expect("the constant is a valid X.500 name");
     Endpoint::InProcess(Arc::new(move || {
         let (inner, outer) = duplex(IN_PROCESS_BUFFER_BYTES);
         let (hub, name, shutdown) = (hub.clone(), name.clone(), tasks.shutdown().clone());
         tasks.spawn("in-process tunnel", async move {
-            hub.receive(Box::new(outer), &name, "this process", &shutdown)
-                .await;
+            hub.receive(Box::new(outer), &name, "this process", &shutdown).await;
         });
         Box::new(inner)
     }))
@@ -471,9 +448,5 @@ fn socket_address(key: &'static str, address: &HostAndPort) -> Result<SocketAddr
 }
 
 fn address_error(key: &'static str, address: &HostAndPort, source: io::Error) -> FirewallError {
-    FirewallError::Address {
-        key,
-        address: address.clone(),
-        source,
-    }
+    FirewallError::Address { key, address: address.clone(), source }
 }

@@ -128,9 +128,7 @@ impl Proxy {
             }
             Ok(tcp)
         };
-        timeout(self.timeout, connecting)
-            .await
-            .map_err(|_| ProxyError::Timeout(self.timeout))?
+        timeout(self.timeout, connecting).await.map_err(|_| ProxyError::Timeout(self.timeout))?
     }
 }
 
@@ -143,14 +141,12 @@ async fn socks(tcp: &mut TcpStream, proxy: &Proxy, target: &HostAndPort) -> Resu
             if user.len() + target.host.len() > MAX_SOCKS4_NAME_BYTES {
                 return Err(ProxyError::NamesTooLong);
             }
-            Socks4Stream::connect_with_userid_and_socket(tcp, to, user)
-                .await
-                .map(drop)
+            Socks4Stream::connect_with_userid_and_socket(tcp, to, user).await.map(drop)
         }
         (_, None) => Socks5Stream::connect_with_socket(tcp, to).await.map(drop),
-        (_, Some(user)) => Socks5Stream::connect_with_password_and_socket(tcp, to, user, password)
-            .await
-            .map(drop),
+        (_, Some(user)) => {
+            Socks5Stream::connect_with_password_and_socket(tcp, to, user, password).await.map(drop)
+        }
     };
     outcome.map_err(|error| match error {
         SocksError::IdentdAuthFailure | SocksError::InvalidUserIdAuthFailure => ProxyError::Identd,

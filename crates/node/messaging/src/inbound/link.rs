@@ -120,11 +120,7 @@ enum InvalidMessage {
     #[error("the message is for {recipient}, but this node is {own}")]
     Recipient { recipient: X500Name, own: X500Name },
     #[error("message {sequence} has {size} bytes, and the limit is {limit}")]
-    Size {
-        sequence: u64,
-        size: usize,
-        limit: usize,
-    },
+    Size { sequence: u64, size: usize, limit: usize },
     #[error("message {sequence} is out of sequence after message {previous}")]
     Sequence { sequence: u64, previous: u64 },
 }
@@ -141,10 +137,8 @@ pub(super) async fn serve(
 ) {
     let options = &context.options;
     let (stream, monitor) = GuardedStream::new(tls, Side::Receiver, options.max_encoded_bytes());
-    let opening = timeout(
-        options.handshake_timeout,
-        Box::pin(open(context, stream, header, &name)),
-    );
+    let opening =
+        timeout(options.handshake_timeout, Box::pin(open(context, stream, header, &name)));
     let opened = match shutdown.run(opening).await {
         None => return,
         Some(Ok(Ok(opened))) => opened,
@@ -271,11 +265,7 @@ async fn open(
         Ok(LinkEndpoint::Receiver(mut receiver)) => {
             receiver.set_credit_mode(CreditMode::Manual);
             receiver.set_credit(CREDIT).await.map_err(OpenError::amqp)?;
-            Ok(InboundLink {
-                receiver,
-                _session: session,
-                connection,
-            })
+            Ok(InboundLink { receiver, _session: session, connection })
         }
         Ok(LinkEndpoint::Sender(_)) => Err(OpenError::ReceivingLink),
         Err(error) => Err(OpenError::amqp(error)),
@@ -422,11 +412,7 @@ impl ReceiverLink<'_> {
         let (sequence, previous) = (received.sequence, self.sequence);
         let (size, limit) = (received.body.len(), options.max_message_bytes);
         if size > limit {
-            return Err(InvalidMessage::Size {
-                sequence,
-                size,
-                limit,
-            });
+            return Err(InvalidMessage::Size { sequence, size, limit });
         }
         if self.epoch == Some(received.epoch) && previous.checked_add(1) != Some(sequence) {
             return Err(InvalidMessage::Sequence { sequence, previous });
@@ -566,11 +552,7 @@ impl ReceiverLink<'_> {
 
     /// Closes the connection and returns a description of the reason.
     async fn close(self, close_reason: CloseReason) -> String {
-        let InboundLink {
-            receiver,
-            _session,
-            mut connection,
-        } = self.link;
+        let InboundLink { receiver, _session, mut connection } = self.link;
         let reason = close_reason.to_string();
         let close_timeout = match close_reason {
             CloseReason::Superseded => SUPERSEDED_CLOSE_TIMEOUT,

@@ -84,15 +84,7 @@ async fn serve(
 ) {
     let peer = match &context.bridges {
         Some(hub) => {
-            accept_peer(
-                hub,
-                &context.security,
-                stream,
-                client.name(),
-                from,
-                &shutdown,
-            )
-            .await
+            accept_peer(hub, &context.security, stream, client.name(), from, &shutdown).await
         }
         None => Some((stream, client, from)),
     };
@@ -107,10 +99,7 @@ async fn serve(
         return;
     };
     let mut header = [0; QUERY_HEADER.len()];
-    let reading = timeout(
-        context.options.handshake_timeout,
-        stream.read_exact(&mut header),
-    );
+    let reading = timeout(context.options.handshake_timeout, stream.read_exact(&mut header));
     let Some(Ok(Ok(_))) = shutdown.run(reading).await else {
         tracing::debug!(peer = %name, %from, "a connection sent no protocol header");
         return;

@@ -50,17 +50,9 @@ pub(crate) enum DialError {
     #[error("cannot connect to {0} through the firewall")]
     Firewall(HostAndPort, #[source] OpenError),
     #[error("{address} is not the expected node {requested}: {found}")]
-    WrongPeer {
-        address: HostAndPort,
-        requested: X500Name,
-        found: String,
-    },
+    WrongPeer { address: HostAndPort, requested: X500Name, found: String },
     #[error("{address} rejected the AMQP connection at the {step} step: {reason}")]
-    Amqp {
-        address: HostAndPort,
-        step: &'static str,
-        reason: String,
-    },
+    Amqp { address: HostAndPort, step: &'static str, reason: String },
     #[error(transparent)]
     Witness(QueueError),
 }
@@ -124,12 +116,7 @@ async fn open_link(
             let witness = sender.properties(|properties| returned_witness(properties.as_ref()));
             let checked = context.queue.check_witness(peer.clone(), witness).await;
             checked.map_err(DialError::Witness)?;
-            Ok(Link {
-                sender,
-                _session: session,
-                connection,
-                monitor,
-            })
+            Ok(Link { sender, _session: session, connection, monitor })
         }
         Err(error) => {
             // A receiver reports its reason by closing the connection with an error.
@@ -213,11 +200,7 @@ pub(crate) async fn connect_tls(
         Ok(path) => format!("it is {}", path.name()),
         Err(error) => error_chain(&error),
     };
-    Err(DialError::WrongPeer {
-        address: address.clone(),
-        requested: peer.clone(),
-        found,
-    })
+    Err(DialError::WrongPeer { address: address.clone(), requested: peer.clone(), found })
 }
 
 impl Link {

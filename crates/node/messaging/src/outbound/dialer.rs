@@ -40,13 +40,7 @@ pub(super) struct Dialer {
 
 impl Dialer {
     pub(super) fn new(context: Arc<Context>, peer: Arc<Peer>, shutdown: Shutdown) -> Self {
-        Self {
-            context,
-            peer,
-            shutdown,
-            next_address: 0,
-            backoff: ReconnectBackoff::default(),
-        }
+        Self { context, peer, shutdown, next_address: 0, backoff: ReconnectBackoff::default() }
     }
 
     /// Tries each address of the peer, starting after the one that last succeeded. Attempts are
@@ -134,8 +128,7 @@ impl Dialer {
             self.backoff.reset_if_reconnected(reconnected_at);
         }
         let (options, entropy) = (&self.context.options, &self.context.entropy);
-        self.backoff
-            .next_delay(Instant::now(), options, entropy, failure)
+        self.backoff.next_delay(Instant::now(), options, entropy, failure)
     }
 
     /// Forgets the failures so far.

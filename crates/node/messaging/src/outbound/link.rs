@@ -195,8 +195,7 @@ impl<'a> SenderLink<'a> {
                 return Some(close_reason);
             }
         }
-        self.queue_retry_at
-            .take_if(|until| *until <= Instant::now());
+        self.queue_retry_at.take_if(|until| *until <= Instant::now());
         let peer = &self.owner.peer.name;
         let (accepted, reported) = (self.owner.accepted_up_to, self.owner.reported_up_to);
         if self.settling.is_none() && accepted > reported && self.queue_retry_at.is_none() {
@@ -253,11 +252,7 @@ impl<'a> SenderLink<'a> {
             match self.transfer_next().await {
                 TransferResult::Sent(disposition) => {
                     self.unsent.pop_front();
-                    self.in_flight.push_back(InFlight {
-                        sequence,
-                        bytes,
-                        disposition,
-                    });
+                    self.in_flight.push_back(InFlight { sequence, bytes, disposition });
                     self.in_flight_bytes += bytes;
                     self.transfers += bytes as u64 / TRANSFER_BYTES + 1;
                     self.no_credit_since = None;
@@ -306,20 +301,14 @@ impl<'a> SenderLink<'a> {
         let options = &self.owner.context.options;
         let (size, limit) = (outgoing.body.len(), self.max_body_bytes());
         if size > limit {
-            let whose = if limit < options.max_message_bytes {
-                "the peer's"
-            } else {
-                "this node's"
-            };
+            let whose =
+                if limit < options.max_message_bytes { "the peer's" } else { "this node's" };
             return TransferResult::TooLarge(format!(
                 "it has {size} bytes, and {whose} limit is {limit}"
             ));
         }
-        let credit_timeout = if size <= SMALL_MESSAGE_BYTES {
-            CREDIT_POLL_INTERVAL
-        } else {
-            options.idle_timeout
-        };
+        let credit_timeout =
+            if size <= SMALL_MESSAGE_BYTES { CREDIT_POLL_INTERVAL } else { options.idle_timeout };
         let mut packed = pack(&options.own_name, &self.owner.peer.name, epoch, outgoing);
         let witness = self.queue.witness();
         if let Some(witness) = witness.as_ref().filter(|_| witness != self.sent_witness) {
@@ -344,15 +333,7 @@ impl<'a> SenderLink<'a> {
 
     /// Waits for the next event on the outbound connection. This method is cancellation-safe.
     async fn next_event(&mut self) -> SenderEvent {
-        let Self {
-            owner,
-            link,
-            in_flight,
-            fetching,
-            settling,
-            idle_check,
-            ..
-        } = self;
+        let Self { owner, link, in_flight, fetching, settling, idle_check, .. } = self;
         let needs_credit = self.no_credit_since.is_some();
         let is_fetching = fetching.is_some();
         let (stopping, retry_at) = (self.stopping, self.queue_retry_at);
@@ -427,9 +408,7 @@ impl<'a> SenderLink<'a> {
             // The sequence numbers of the old epoch are meaningless in the new one.
             self.owner.accepted_up_to = 0;
             self.owner.reported_up_to = 0;
-            return Some(CloseReason::Lost(
-                "the queue has started a new epoch".to_owned(),
-            ));
+            return Some(CloseReason::Lost("the queue has started a new epoch".to_owned()));
         }
         let next = messages.first().map_or(0, |first| first.sequence);
         if self.fetched_up_to != 0 && next > self.fetched_up_to + 1 {
@@ -497,9 +476,9 @@ impl<'a> SenderLink<'a> {
                 reason = "the AMQP library has more outcomes when its transaction feature is \
                      enabled"
             )]
-            Ok(_) => Some(CloseReason::Lost(
-                "the peer sent an unexpected delivery outcome".to_owned(),
-            )),
+            Ok(_) => {
+                Some(CloseReason::Lost("the peer sent an unexpected delivery outcome".to_owned()))
+            }
         }
     }
 

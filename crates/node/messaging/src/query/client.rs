@@ -190,10 +190,7 @@ async fn connect(
 ) -> Result<BoxStream, Failure> {
     let deadline = Instant::now() + context.options.connect_timeout;
     let mut stream = loop {
-        let dialled = timeout(
-            context.options.connect_timeout,
-            connect_tls(context, peer, address),
-        );
+        let dialled = timeout(context.options.connect_timeout, connect_tls(context, peer, address));
         match dialled.await {
             Ok(Err(DialError::Firewall(_, OpenError::NoBridge | OpenError::NotAnnounced)))
                 if Instant::now() < deadline =>

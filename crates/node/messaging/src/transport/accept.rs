@@ -111,10 +111,7 @@ pub(crate) async fn await_handshake<T>(
         Ok(Ok(Ok(client))) => return Some(client),
         // A revoked peer keeps dialling, and the node has already logged its revocation.
         Ok(Ok(Err(error)))
-            if matches!(
-                rejection(&error),
-                Some(PeerError::Path(PathError::Revoked { .. }))
-            ) =>
+            if matches!(rejection(&error), Some(PeerError::Path(PathError::Revoked { .. }))) =>
         {
             tracing::debug!(%from, "rejected a connection from a revoked peer");
         }

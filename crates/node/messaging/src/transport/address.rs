@@ -28,14 +28,10 @@ impl FromStr for HostAndPort {
     type Err = AddressError;
 
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let invalid = || AddressError {
-            text: text.chars().take(MAX_HOST_CHARS).collect(),
-        };
+        let invalid = || AddressError { text: text.chars().take(MAX_HOST_CHARS).collect() };
         let (host, port) = text.rsplit_once(':').ok_or_else(invalid)?;
         let port = port.parse::<NonZeroU16>().map_err(|_| invalid())?.get();
-        let bracketed = host
-            .strip_prefix('[')
-            .and_then(|rest| rest.strip_suffix(']'));
+        let bracketed = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
         let is_host_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let valid = match bracketed {
             Some(inside) => inside.parse::<std::net::Ipv6Addr>().is_ok(),
@@ -44,10 +40,7 @@ impl FromStr for HostAndPort {
         if !valid {
             return Err(invalid());
         }
-        Ok(Self {
-            host: bracketed.unwrap_or(host).to_owned(),
-            port,
-        })
+        Ok(Self { host: bracketed.unwrap_or(host).to_owned(), port })
     }
 }
 
@@ -63,10 +56,7 @@ impl fmt::Display for HostAndPort {
 
 impl From<SocketAddr> for HostAndPort {
     fn from(address: SocketAddr) -> Self {
-        Self {
-            host: address.ip().to_string(),
-            port: address.port(),
-        }
+        Self { host: address.ip().to_string(), port: address.port() }
     }
 }
 
@@ -76,12 +66,9 @@ mod tests {
 
     #[test]
     fn addresses_round_trip() {
-        for text in [
-            "localhost:10002",
-            "192.0.2.7:1",
-            "[2001:db8::7]:65535",
-            "party-a.example.com:10002",
-        ] {
+        for text in
+            ["localhost:10002", "192.0.2.7:1", "[2001:db8::7]:65535", "party-a.example.com:10002"]
+        {
             assert_eq!(text.parse::<HostAndPort>().unwrap().to_string(), text);
         }
         for text in [

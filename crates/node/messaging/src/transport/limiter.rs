@@ -30,10 +30,7 @@ pub(crate) struct ConnectionPermit<'a> {
 impl ConnectionLimiter {
     /// Creates a limiter that allows up to `limit` connections.
     pub(crate) fn new(limit: usize) -> Self {
-        Self {
-            limit,
-            by_organisation: Mutex::default(),
-        }
+        Self { limit, by_organisation: Mutex::default() }
     }
 
     /// Returns the number of open authenticated connections.
@@ -53,10 +50,7 @@ impl ConnectionLimiter {
             return None;
         }
         by_organisation.insert(organisation.clone(), count + 1);
-        Some(ConnectionPermit {
-            connections: self,
-            organisation,
-        })
+        Some(ConnectionPermit { connections: self, organisation })
     }
 }
 

@@ -44,10 +44,8 @@ pub(crate) async fn connect(address: &HostAndPort) -> Result<TcpStream, ConnectE
     let found = lookup_host((address.host.as_str(), address.port))
         .await
         .map_err(|error| ConnectError::Resolve(address.clone(), error))?;
-    let mut last_error = io::Error::new(
-        io::ErrorKind::NotFound,
-        "the host name resolves to no address",
-    );
+    let mut last_error =
+        io::Error::new(io::ErrorKind::NotFound, "the host name resolves to no address");
     for candidate in found.take(MAX_RESOLVED_ADDRESSES) {
         match TcpStream::connect(candidate).await {
             Ok(tcp) => {
@@ -64,9 +62,8 @@ pub(crate) async fn connect(address: &HostAndPort) -> Result<TcpStream, ConnectE
 /// Sets `TCP_NODELAY` and TCP keepalive on an inbound or outbound connection.
 pub(crate) fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(TCP_KEEPALIVE)
-        .with_interval(TCP_KEEPALIVE / 3);
+    let keepalive =
+        socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE).with_interval(TCP_KEEPALIVE / 3);
     socket2::SockRef::from(tcp).set_tcp_keepalive(&keepalive)
 }
 

@@ -95,11 +95,8 @@ impl Control {
     /// Creates a control connection's handle, and the outgoing frame queue for [`Control::run`].
     pub(crate) fn new() -> (Arc<Self>, mpsc::Receiver<ControlFrame>) {
         let (frames, queue) = mpsc::channel(MAX_QUEUED_FRAMES);
-        let control = Self {
-            frames,
-            pending: Mutex::default(),
-            last_received: Mutex::new(Instant::now()),
-        };
+        let control =
+            Self { frames, pending: Mutex::default(), last_received: Mutex::new(Instant::now()) };
         (Arc::new(control), queue)
     }
 
@@ -137,9 +134,7 @@ impl Control {
             }
             if pending.responders.len() >= MAX_PENDING_SIGNATURES {
                 // Free the slots of requests whose callers have stopped waiting.
-                pending
-                    .responders
-                    .retain(|_, responder| !responder.is_closed());
+                pending.responders.retain(|_, responder| !responder.is_closed());
                 if pending.responders.len() >= MAX_PENDING_SIGNATURES {
                     return Err(SignError::TooManyRequests);
                 }
@@ -260,10 +255,7 @@ impl Signer for Arc<Control> {
 /// Builds TLS credentials for the node identity `service` that delegate signing to `signer`.
 pub(crate) fn remote_tls_party(service: &Service, signer: Arc<dyn Signer>) -> io::Result<TlsParty> {
     let public = service.path.public_key().clone();
-    let key = RemoteKey {
-        key: service.key(),
-        signer,
-    };
+    let key = RemoteKey { key: service.key(), signer };
     let key = SigningKey::remote(public, Arc::new(key));
     let identity = Identity::new(key, service.path.clone()).map_err(io::Error::other)?;
     Ok(TlsParty::new(identity, service.trust()?)
@@ -284,20 +276,14 @@ struct RemoteKey {
 impl RemoteSigner for RemoteKey {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
         let signature = self.signer.sign(self.key, message.to_vec());
-        tokio::task::block_in_place(|| Handle::current().block_on(signature)).map_err(|error| {
-            RemoteError {
-                reason: error.to_string(),
-                transient: true,
-            }
-        })
+        tokio::task::block_in_place(|| Handle::current().block_on(signature))
+            .map_err(|error| RemoteError { reason: error.to_string(), transient: true })
     }
 }
 
 impl fmt::Debug for RemoteKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RemoteKey")
-            .field("key", &self.key)
-            .finish_non_exhaustive()
+        f.debug_struct("RemoteKey").field("key", &self.key).finish_non_exhaustive()
     }
 }
 

@@ -109,16 +109,9 @@ pub(crate) enum ControlFrame {
     /// list.
     Announce(Vec<Announcement>),
     /// Requests a TLS handshake signature.
-    Sign {
-        id: u64,
-        key: SecureHash,
-        message: Vec<u8>,
-    },
+    Sign { id: u64, key: SecureHash, message: Vec<u8> },
     /// The response to the TLS signing request with the same `id`: a signature, or an error text.
-    Signed {
-        id: u64,
-        outcome: Result<Vec<u8>, String>,
-    },
+    Signed { id: u64, outcome: Result<Vec<u8>, String> },
 }
 
 /// The wire form of a [`Service`], which is announced once for each of its roots. A firewall that
@@ -209,9 +202,7 @@ impl Service {
 
     /// Returns whether the SNI host name `host` refers to this node identity.
     pub(crate) fn matches_sni(&self, host: &str) -> bool {
-        self.names
-            .iter()
-            .any(|name| name.sni_hash().eq_ignore_ascii_case(host))
+        self.names.iter().any(|name| name.sni_hash().eq_ignore_ascii_case(host))
     }
 }
 
@@ -237,11 +228,7 @@ pub(crate) enum FrameError {
 
 impl Greeting {
     pub(crate) fn new(purpose: Purpose) -> Self {
-        Self {
-            magic: MAGIC,
-            version: VERSION,
-            purpose,
-        }
+        Self { magic: MAGIC, version: VERSION, purpose }
     }
 
     /// Reads and validates the first frame of a bridge's connection, and returns its declared
@@ -269,13 +256,10 @@ pub(crate) async fn read_frame<T: BorshDeserialize>(
 }
 
 async fn read_bytes(stream: &mut (impl AsyncRead + Unpin)) -> Result<Vec<u8>, FrameError> {
-    let length = stream
-        .read_u32()
-        .await
-        .map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => FrameError::Closed,
-            _ => FrameError::Io(error),
-        })?;
+    let length = stream.read_u32().await.map_err(|error| match error.kind() {
+        io::ErrorKind::UnexpectedEof => FrameError::Closed,
+        _ => FrameError::Io(error),
+    })?;
     if length > MAX_FRAME_BYTES {
         return Err(FrameError::Size(length));
     }
@@ -320,11 +304,8 @@ mod tests {
     #[test]
     fn frames_round_trip() {
         let mut bytes = Vec::new();
-        let frame = ControlFrame::Sign {
-            id: 7,
-            key: SecureHash::sha256(b"key"),
-            message: vec![1, 2, 3],
-        };
+        let frame =
+            ControlFrame::Sign { id: 7, key: SecureHash::sha256(b"key"), message: vec![1, 2, 3] };
         block_on(write_frame(&mut bytes, &frame)).unwrap();
         match read::<ControlFrame>(&bytes).unwrap() {
             ControlFrame::Sign { id: 7, message, .. } => assert_eq!(message, [1, 2, 3]),
@@ -350,10 +331,7 @@ mod tests {
         assert!(matches!(read(&bytes), Err(FrameError::Version(2))));
         bytes[4] = b'X';
         assert!(matches!(read(&bytes), Err(FrameError::BadMagic)));
-        assert!(matches!(
-            read(b"GET / HTTP/1.1\r\n"),
-            Err(FrameError::Size(_))
-        ));
+        assert!(matches!(read(b"GET / HTTP/1.1\r\n"), Err(FrameError::Size(_))));
     }
 
     proptest! {

@@ -122,8 +122,7 @@ impl Hub {
                 self.ready.notify_waiters();
             }
             Ok(Purpose::Control { session }) => {
-                self.run_control(stream, session, name, from, shutdown)
-                    .await;
+                self.run_control(stream, session, name, from, shutdown).await;
             }
         }
         None
@@ -328,10 +327,8 @@ mod tests {
     fn concurrent_announcements_are_both_published() {
         let ca = CertificateAuthority::development();
         let root = ca.root();
-        let paths = [
-            ca.network_map().path().clone(),
-            CertificatePath::new(vec![root.clone()]).unwrap(),
-        ];
+        let paths =
+            [ca.network_map().path().clone(), CertificatePath::new(vec![root.clone()]).unwrap()];
         let services = paths.map(|path| Service {
             path,
             roots: Vec::new(),
@@ -350,11 +347,8 @@ mod tests {
                 };
                 lock(&hub.links).by_session.insert([session; 16], link);
             }
-            let has_announced = |session: u8| {
-                !lock(&hub.links).by_session[&[session; 16]]
-                    .services
-                    .is_empty()
-            };
+            let has_announced =
+                |session: u8| !lock(&hub.links).by_session[&[session; 16]].services.is_empty();
             let receiver = hub.services();
             thread::scope(|scope| {
                 // Holding the read guard blocks both threads from publishing.

@@ -36,10 +36,8 @@ enum ArrivalError {
 pub(crate) fn hub(options: &Options, security: &Security) -> Option<Arc<Hub>> {
     security.bridge_auth.as_ref()?;
     let service = Service::from_party(&security.party, options.max_encoded_bytes());
-    let signer = NodeSigner {
-        key: service.key(),
-        signing_key: security.party.identity().key().clone(),
-    };
+    let signer =
+        NodeSigner { key: service.key(), signing_key: security.party.identity().key().clone() };
     Some(Hub::new(vec![service], Some(Box::new(signer))))
 }
 
@@ -67,9 +65,7 @@ pub(crate) async fn accept_peer(
     match validate_arrival(security, &arrival) {
         Ok((path, from)) => {
             let certificates = Vec::new();
-            let sent = OpenResponse::Opened { certificates }
-                .send(&mut stream)
-                .await;
+            let sent = OpenResponse::Opened { certificates }.send(&mut stream).await;
             sent.then_some((stream, path, from))
         }
         Err(ArrivalError::Peer(PeerError::Path(PathError::Revoked { .. }))) => {
@@ -141,10 +137,7 @@ mod tests {
     fn signs_only_handshakes_for_own_key() {
         let pair = KeyPair::generate(SignatureScheme::EcdsaP256);
         let key = SecureHash::sha256(b"certificate");
-        let node = NodeSigner {
-            key,
-            signing_key: pair.clone().into(),
-        };
+        let node = NodeSigner { key, signing_key: pair.clone().into() };
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let sign = |key, message: &[u8]| runtime.block_on(node.sign(key, message.to_vec()));
         let mut handshake = vec![b' '; 64];
@@ -155,11 +148,7 @@ mod tests {
         pair.public().verify(&handshake, &signature).unwrap();
         let other = SecureHash::sha256(b"another certificate");
         assert!(sign(other, &handshake).is_err());
-        for message in [
-            b"a transaction".as_slice(),
-            &handshake[1..],
-            &handshake[..129],
-        ] {
+        for message in [b"a transaction".as_slice(), &handshake[1..], &handshake[..129]] {
             let error = sign(key, message).unwrap_err().to_string();
             assert!(error.contains("handshakes"), "{error}");
         }

@@ -78,9 +78,8 @@ impl TlsEndpoint {
             Remote::Broker(route) => route.connect().await?,
         };
         let expected = self.expected.as_ref();
-        let config = self
-            .party
-            .client_config(expected.map(std::slice::from_ref), self.clock.clone());
+        let config =
+            self.party.client_config(expected.map(std::slice::from_ref), self.clock.clone());
         let sni = server_name(expected.unwrap_or(self.party.identity().name()));
         let tls = TlsConnector::from(config).connect(sni, stream).await?;
         // Check the name again, independently of the TLS verifier.
@@ -231,10 +230,9 @@ impl Reconnector {
         let idle = Arc::new(Semaphore::new(SPARE_CONNECTIONS));
         let total = Arc::new(Semaphore::new(MAX_STREAMS));
         loop {
-            let (Ok(idle_permit), Ok(stream_permit)) = (
-                idle.clone().acquire_owned().await,
-                total.clone().acquire_owned().await,
-            ) else {
+            let (Ok(idle_permit), Ok(stream_permit)) =
+                (idle.clone().acquire_owned().await, total.clone().acquire_owned().await)
+            else {
                 return;
             };
             let (endpoint, handler, link_closed) =
@@ -244,9 +242,8 @@ impl Reconnector {
                 let _stream_permit = stream_permit;
                 let received = async {
                     let mut spare = endpoint.open(Purpose::Spare { session }).await?;
-                    let request = read_frame::<OpenRequest>(&mut spare)
-                        .await
-                        .map_err(io::Error::other)?;
+                    let request =
+                        read_frame::<OpenRequest>(&mut spare).await.map_err(io::Error::other)?;
                     Ok::<_, io::Error>((spare, request))
                 };
                 let received = tokio::select! {

@@ -69,11 +69,7 @@ pub(crate) async fn relay(
             () = expired => "the connection reached its maximum lifetime".to_owned(),
         }
     };
-    RelaySummary {
-        received,
-        sent,
-        reason,
-    }
+    RelaySummary { received, sent, reason }
 }
 
 async fn read_with_timeout(

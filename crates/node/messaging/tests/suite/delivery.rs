@@ -42,10 +42,7 @@ async fn messages_arrive_in_order_and_settle_once() {
             assert_eq!(message.body, format!("{letter}{index}").into_bytes());
         }
         let reports = sender.queue.reports(&receiver.name);
-        assert!(
-            reports.is_sorted() && reports.last() == Some(&(COUNT as u64)),
-            "{reports:?}"
-        );
+        assert!(reports.is_sorted() && reports.last() == Some(&(COUNT as u64)), "{reports:?}");
         let status = sender.handle.peer_status(&receiver.name).unwrap();
         assert_eq!([status.sent, status.accepted], [COUNT as u64; 2]);
         assert_eq!([status.accepted_up_to, status.received], [COUNT as u64; 2]);
@@ -83,11 +80,7 @@ async fn large_and_empty_messages_keep_their_bytes_and_order() {
     }
     a.wait_until_settled(&b.name).await;
     let seen: Vec<_> = b.inbox.seen().into_iter().map(|seen| seen.body).collect();
-    assert!(
-        seen == bodies,
-        "sizes: {:?}",
-        seen.iter().map(Vec::len).collect::<Vec<_>>()
-    );
+    assert!(seen == bodies, "sizes: {:?}", seen.iter().map(Vec::len).collect::<Vec<_>>());
 }
 
 #[tokio::test(start_paused = true)]
@@ -126,10 +119,7 @@ async fn restarted_sender_resends_unsettled_messages() {
     let (mut a, b) = pair();
     for round in 1..=5 {
         a.send_many(&b.name, 1000);
-        until("some messages have arrived", async || {
-            b.inbox.count() > 1000 * round - 700
-        })
-        .await;
+        until("some messages have arrived", async || b.inbox.count() > 1000 * round - 700).await;
         a.kill().await;
         a.restart();
         a.add_peer(&b);
@@ -159,13 +149,10 @@ async fn messages_settle_only_when_durable() {
 async fn transient_rejection_is_retried_in_order() {
     let (a, b) = pair();
     a.deliver(&b.name, 300).await;
-    b.inbox.reject(Some(DeliveryError::temporary(
-        "the database is unavailable",
-    )));
+    b.inbox.reject(Some(DeliveryError::temporary("the database is unavailable")));
     a.send_many(&b.name, 300);
     until("the sender reports the reason", async || {
-        a.last_error(&b.name)
-            .contains("the database is unavailable")
+        a.last_error(&b.name).contains("the database is unavailable")
     })
     .await;
     assert_eq!(b.inbox.count(), 300);
@@ -178,8 +165,7 @@ async fn transient_rejection_is_retried_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn permanent_rejection_blocks_the_queue() {
     let (a, b) = pair();
-    b.inbox
-        .reject(Some(DeliveryError::permanent("the envelope has version 9")));
+    b.inbox.reject(Some(DeliveryError::permanent("the envelope has version 9")));
     a.send_many(&b.name, 3);
     a.wait_for_state(&b.name, OutboundState::Rejected(1)).await;
     until("the reason is shown", async || {
@@ -215,15 +201,9 @@ async fn sender_rejects_oversized_message() {
         a.send(&b.name, vec![0; size]);
     }
     a.wait_for_state(&b.name, OutboundState::Rejected(3)).await;
-    until("the first two are settled", async || {
-        a.queue.remaining(&b.name) == 2
-    })
-    .await;
+    until("the first two are settled", async || a.queue.remaining(&b.name) == 2).await;
     let error = a.last_error(&b.name);
-    assert!(
-        error.contains("it has 1001 bytes, and this node's limit is 1000"),
-        "{error}"
-    );
+    assert!(error.contains("it has 1001 bytes, and this node's limit is 1000"), "{error}");
     a.queue.replace(&b.name, 3, vec![0; 5]);
     a.wait_until_settled(&b.name).await;
     assert_eq!(b.inbox.sequences(), [1, 2, 3, 4]);
@@ -252,22 +232,16 @@ async fn oversized_message_blocks_only_its_queue() {
     // One excess byte still fits in the link's allowance for headers.
     for size in [1001, 100_000] {
         let sequence = a.send(&b.name, vec![0; size]);
-        a.wait_for_state(&b.name, OutboundState::Rejected(sequence))
+        a.wait_for_state(&b.name, OutboundState::Rejected(sequence)).await;
+        until("the error names the limit", async || a.last_error(&b.name).contains("limit is 1"))
             .await;
-        until("the error names the limit", async || {
-            a.last_error(&b.name).contains("limit is 1")
-        })
-        .await;
         a.queue.replace(&b.name, sequence, vec![1]);
         a.wait_until_settled(&b.name).await;
     }
     c.send(&b.name, vec![0; 5]);
     c.wait_until_settled(&b.name).await;
     let status = c.handle.peer_status(&b.name).unwrap();
-    assert_eq!(
-        status.sent, 2,
-        "the other peer's connection was never disturbed"
-    );
+    assert_eq!(status.sent, 2, "the other peer's connection was never disturbed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -335,8 +309,7 @@ async fn hanging_address_does_not_delay_others() {
     let addresses: Vec<_> = hanging.chain([b.address]).collect();
     a.add_peer_at(&b.name, &addresses);
     a.deliver(&b.name, 10).await;
-    a.wait_for_state(&b.name, OutboundState::Connected(b.address.into()))
-        .await;
+    a.wait_for_state(&b.name, OutboundState::Connected(b.address.into())).await;
     assert_eq!(b.inbox.count(), 10);
     assert_eq!(*b.inbox.duplicates.lock().unwrap(), 0);
 }
@@ -445,11 +418,9 @@ async fn idle_timeout_fires_during_large_message() {
         let change = event.expect("the connection is closed").unwrap().change;
         assert!(matches!(change, Change::Disconnected(_)), "{change:?}");
         a.wait_until_settled(&b.name).await;
-        within(
-            TIMEOUT,
-            "the receiver has closed the dead connection",
-            async || b.handle.status().inbound_connections == 1,
-        )
+        within(TIMEOUT, "the receiver has closed the dead connection", async || {
+            b.handle.status().inbound_connections == 1
+        })
         .await
         .unwrap();
     }
@@ -499,8 +470,7 @@ async fn failed_queue_fetch_is_retried() {
     *a.queue.failing.lock().unwrap() = true;
     a.send_many(&b.name, 10);
     until("the failure is shown", async || {
-        a.last_error(&b.name)
-            .contains("the database is unavailable")
+        a.last_error(&b.name).contains("the database is unavailable")
     })
     .await;
     *a.queue.failing.lock().unwrap() = false;
@@ -535,10 +505,7 @@ async fn shutdown_drains_only_in_flight_messages() {
         let handle = a.handle.clone();
         async move { handle.shutdown(TIMEOUT).await }
     });
-    until("the port is closed", async || {
-        TcpStream::connect(a.address).await.is_err()
-    })
-    .await;
+    until("the port is closed", async || TcpStream::connect(a.address).await.is_err()).await;
     b.inbox.open_gate(true);
     let report = stopping.await.unwrap();
     assert!(report.is_clean(), "{report}");
@@ -557,9 +524,7 @@ async fn shutdown_aborts_after_timeout() {
     b.inbox.open_gate(false);
     a.send_many(&b.name, 10);
     until("messages are in flight", async || {
-        a.handle
-            .peer_status(&b.name)
-            .is_some_and(|status| status.unsettled > 0)
+        a.handle.peer_status(&b.name).is_some_and(|status| status.unsettled > 0)
     })
     .await;
     let report = a.handle.shutdown(Duration::from_millis(50)).await;

@@ -39,10 +39,7 @@ async fn stopped_sender_disconnects_and_resumes_at_first_queued_message() {
     assert!(!a.tasks.running().iter().any(|task| task.contains("sender")));
     assert!(!a.tasks.shutdown().is_requested());
     b.inbox.open_gate(true);
-    until("the connection is closed", async || {
-        b.handle.status().inbound_connections == 0
-    })
-    .await;
+    until("the connection is closed", async || b.handle.status().inbound_connections == 0).await;
     // Another instance learns that message 4 has arrived, and then the queue moves back.
     a.queue.settled(&b.name, 4).await.unwrap();
     a.deliver(&b.name, 2).await;
@@ -75,10 +72,7 @@ async fn sender_leaves_silent_instance_when_standby_takes_over() {
     // The instances have separate inboxes here, so the first one must not accept the message.
     active.inbox.open_gate(false);
     a.send_many(&b.name, 1);
-    until("a message is in flight", async || {
-        active.inbox.waiting() == 1
-    })
-    .await;
+    until("a message is in flight", async || active.inbox.waiting() == 1).await;
     relay.black_hole();
     let refused = async || a.last_error(&b.name).contains("cannot connect");
     let refused = timeout(TIMEOUT, until("the standby has refused", refused));

@@ -122,18 +122,9 @@ impl Storm {
                 }
             });
             let relay = Relay::start(party.address).await;
-            members.push(Member {
-                party,
-                relay,
-                down: false,
-            });
+            members.push(Member { party, relay, down: false });
         }
-        let storm = Self {
-            members,
-            sent: Vec::new(),
-            rng,
-            faults: BTreeSet::new(),
-        };
+        let storm = Self { members, sent: Vec::new(), rng, faults: BTreeSet::new() };
         for index in 0..storm.members.len() {
             storm.introduce(index);
         }

@@ -83,9 +83,7 @@ async fn silent_connections_are_limited_and_time_out() {
         let mut tcp = TcpStream::connect(node.address).await.unwrap();
         // Every other connection sends a partial handshake.
         if silent.len() % 2 == 0 {
-            tcp.write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03")
-                .await
-                .unwrap();
+            tcp.write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03").await.unwrap();
         }
         silent.push(tcp);
         assert!(node.handle.status().pending_handshakes <= 20);
@@ -99,21 +97,14 @@ async fn silent_connections_are_limited_and_time_out() {
     for tcp in &mut silent {
         assert_closed(tcp).await;
     }
-    until("no handshakes are pending", async || {
-        node.handle.status().pending_handshakes == 0
-    })
-    .await;
+    until("no handshakes are pending", async || node.handle.status().pending_handshakes == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn plaintext_connection_is_closed() {
     let (good, node) = pair().await;
-    let texts: [&[u8]; 4] = [
-        b"GET / HTTP/1.1\r\nHost: x\r\n\r\n",
-        AMQP_HEADER,
-        SASL_HEADER,
-        &[0xff; 5000],
-    ];
+    let texts: [&[u8]; 4] =
+        [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", AMQP_HEADER, SASL_HEADER, &[0xff; 5000]];
     for text in texts {
         let mut tcp = TcpStream::connect(node.address).await.unwrap();
         tcp.write_all(text).await.unwrap();
@@ -193,10 +184,8 @@ async fn foreign_certificate_is_rejected_on_both_sides() {
     let (tcp, _) = timeout(TIMEOUT, impostor.accept()).await.unwrap().unwrap();
     let handshake = timeout(TIMEOUT, acceptor.accept(tcp)).await.unwrap();
     assert!(handshake.is_err());
-    until("the failure is shown", async || {
-        other.last_error(&node.name).contains("TLS handshake")
-    })
-    .await;
+    until("the failure is shown", async || other.last_error(&node.name).contains("TLS handshake"))
+        .await;
     assert_served(&good, &node).await;
 }
 
@@ -271,26 +260,10 @@ async fn protocol_violation_closes_only_that_connection() {
         value = [b"\xd0".as_slice(), &size, b"\x00\x00\x00\x01", &value].concat();
     }
     let map_size = (value.len() as u32 + 7).to_be_bytes();
-    let map = [
-        b"\xd1".as_slice(),
-        &map_size,
-        b"\x00\x00\x00\x02\xa3\x01k",
-        &value,
-    ]
-    .concat();
-    let fields = [
-        b"\x40\x43\x70\x00\x00\x10\x00\x43\x40\x40\x40".as_slice(),
-        &map,
-    ]
-    .concat();
+    let map = [b"\xd1".as_slice(), &map_size, b"\x00\x00\x00\x02\xa3\x01k", &value].concat();
+    let fields = [b"\x40\x43\x70\x00\x00\x10\x00\x43\x40\x40\x40".as_slice(), &map].concat();
     let list_size = (fields.len() as u32 + 4).to_be_bytes();
-    let deep = [
-        b"\x00\x53\x11\xd0".as_slice(),
-        &list_size,
-        b"\x00\x00\x00\x08",
-        &fields,
-    ]
-    .concat();
+    let deep = [b"\x00\x53\x11\xd0".as_slice(), &list_size, b"\x00\x00\x00\x08", &fields].concat();
     let opened = then_frame(&logged_in, 0, OPEN);
     let begun = then_frame(&opened, 0, BEGIN);
     let sent: Vec<Vec<u8>> = vec![
@@ -302,11 +275,7 @@ async fn protocol_violation_closes_only_that_connection() {
         b"AMQP\x02\x01\x00\x00AMQP".to_vec(),
         [SASL_HEADER, &[0xff; 1000]].concat(),
         then_frame(SASL_HEADER, 1, b"\x00\x53\x41\xc0\x08\x01\xa3\x05PLAIN"),
-        then_frame(
-            SASL_HEADER,
-            1,
-            b"\x00\x53\x41\xd0\xff\xff\xff\xff\xff\xff\xff\xff",
-        ),
+        then_frame(SASL_HEADER, 1, b"\x00\x53\x41\xd0\xff\xff\xff\xff\xff\xff\xff\xff"),
         [SASL_HEADER, &frame(1, SASL_INIT), b"nonsense"].concat(),
         [&logged_in[..], &[0xee; 2000]].concat(),
         [&logged_in[..], b"\xff\xff\xff\xff\x02\x00\x00\x00"].concat(),
@@ -317,11 +286,7 @@ async fn protocol_violation_closes_only_that_connection() {
         then_frame(&opened, 0, b"\x00\x53\x14\x45"),
         then_frame(&begun, 0, BEGIN),
         then_frame(&begun, 0, b"\x00\x53\x12\xc0\x05\x03\xa1\x00\x43\x42"),
-        then_frame(
-            &begun,
-            0,
-            b"\x00\x53\x15\xc0\x08\x03\x41\x43\x70\xff\xff\xff\xff",
-        ),
+        then_frame(&begun, 0, b"\x00\x53\x15\xc0\x08\x03\x41\x43\x70\xff\xff\xff\xff"),
     ];
     for bytes in sent {
         let mut tls = tls_to(&node, &evil).await;
@@ -331,10 +296,8 @@ async fn protocol_violation_closes_only_that_connection() {
         assert_closed(&mut tls).await;
         assert_served(&good, &node).await;
     }
-    until("only the good peer is left", async || {
-        node.handle.status().inbound_connections == 1
-    })
-    .await;
+    until("only the good peer is left", async || node.handle.status().inbound_connections == 1)
+        .await;
     assert_eq!(node.inbox.count_from(&name("Evil")), 0);
 }
 
@@ -378,11 +341,7 @@ async fn raw_client_at(
         .await?;
     let mut session = fe2o3_amqp::Session::begin(&mut connection).await?;
     match Sender::attach(&mut session, "link", address).await {
-        Ok(sender) => Ok(RawClient {
-            connection,
-            _session: session,
-            sender,
-        }),
+        Ok(sender) => Ok(RawClient { connection, _session: session, sender }),
         Err(error) => match timeout(TIMEOUT, connection.on_close()).await {
             Ok(Err(closed)) => Err(closed.into()),
             _ => Err(error.into()),
@@ -412,10 +371,7 @@ fn message(properties: Properties, body: &[u8]) -> Message<Data> {
     for (key, value) in properties {
         application = application.insert(key, value);
     }
-    Message::builder()
-        .application_properties(application.build())
-        .data(body.to_vec())
-        .build()
+    Message::builder().application_properties(application.build()).data(body.to_vec()).build()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -450,17 +406,11 @@ async fn forged_or_malformed_message_closes_connection() {
     let other = "O=Somebody, L=Osaka, C=JP".to_owned();
     let cases = [
         (properties(&good.name, &node.name, 1), "sender is"),
-        (
-            with("recipient", SimpleValue::String(other)),
-            "the message is for",
-        ),
+        (with("recipient", SimpleValue::String(other)), "the message is for"),
         (without("sender"), "`sender`"),
         (without("epoch"), "`epoch`"),
         (with("epoch", SimpleValue::String("xyz".into())), "`epoch`"),
-        (
-            with("sequence", SimpleValue::String("1".into())),
-            "`sequence`",
-        ),
+        (with("sequence", SimpleValue::String("1".into())), "`sequence`"),
         (with("version", SimpleValue::Uint(2)), "version 2"),
         (vec![], "`version`"),
     ];
@@ -473,9 +423,8 @@ async fn forged_or_malformed_message_closes_connection() {
             }
             outcome => panic!("{expected}: {outcome:?}"),
         }
-        let closed = timeout(TIMEOUT, client.connection.on_close())
-            .await
-            .expect("the connection is closed");
+        let closed =
+            timeout(TIMEOUT, client.connection.on_close()).await.expect("the connection is closed");
         assert!(closed.is_err_and(|error| error.to_string().contains(expected)));
     }
     // A gap in the sequence numbers of one connection would mean a lost message.
@@ -522,10 +471,9 @@ async fn member_with_many_names_cannot_exhaust_connections() {
         // error.
         let _ = client.connection.close().await;
     }
-    until(
-        "only peers that have sent a message are tracked",
-        || async { node.handle.status().peers.len() == 2 },
-    )
+    until("only peers that have sent a message are tracked", || async {
+        node.handle.status().peers.len() == 2
+    })
     .await;
 }
 
@@ -564,23 +512,15 @@ async fn newer_connection_replaces_older() {
     assert!(matches!(first, Outcome::Accepted(_)));
     // The newer connection waits while a message from the older one is being made durable.
     node.inbox.open_gate(false);
-    let second = older
-        .sender
-        .send_batchable(message(properties(&own, &node.name, 2), b"x"))
-        .await
-        .unwrap();
-    until("the message is being delivered", async || {
-        node.inbox.waiting() > 0
-    })
-    .await;
+    let second =
+        older.sender.send_batchable(message(properties(&own, &node.name, 2), b"x")).await.unwrap();
+    until("the message is being delivered", async || node.inbox.waiting() > 0).await;
     let newer = tokio::spawn({
         let (at, name, keys) = (node.address, node.name.clone(), keys.clone());
         async move { raw_client_at(at, &name, &keys, &inbox_of(&name)).await }
     });
-    until("the newer connection is open", async || {
-        node.handle.status().inbound_connections == 3
-    })
-    .await;
+    until("the newer connection is open", async || node.handle.status().inbound_connections == 3)
+        .await;
     node.inbox.open_gate(true);
     assert!(
         matches!(second.await.unwrap(), Outcome::Accepted(_)),
@@ -659,10 +599,8 @@ async fn malformed_response_causes_redial_without_loss() {
         then_frame(&opened, 0, b"\x00\x53\x18\x45"),
     ];
     for response in responses {
-        let (tcp, _) = timeout(TIMEOUT, server.accept())
-            .await
-            .expect("the sender dials again")
-            .unwrap();
+        let (tcp, _) =
+            timeout(TIMEOUT, server.accept()).await.expect("the sender dials again").unwrap();
         let mut tls = acceptor.accept(tcp).await.unwrap();
         tls.write_all(&response).await.unwrap();
         tls.shutdown().await.unwrap();

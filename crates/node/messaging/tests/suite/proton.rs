@@ -22,18 +22,13 @@ fn pem(label: &str, der: &[u8]) -> String {
         .chunks(64)
         .map(|line| String::from_utf8_lossy(line).into_owned())
         .collect();
-    format!(
-        "-----BEGIN {label}-----\n{}\n-----END {label}-----\n",
-        lines.join("\n")
-    )
+    format!("-----BEGIN {label}-----\n{}\n-----END {label}-----\n", lines.join("\n"))
 }
 
 fn write_keys(dir: &Path, keys: &NodeKeys) {
     let path = keys.tls().path().certificates();
-    let chain: String = path
-        .iter()
-        .map(|certificate| pem("CERTIFICATE", certificate.der()))
-        .collect();
+    let chain: String =
+        path.iter().map(|certificate| pem("CERTIFICATE", certificate.der())).collect();
     std::fs::write(dir.join("own.pem"), chain).unwrap();
     let root = pem("CERTIFICATE", keys.root().der());
     std::fs::write(dir.join("root.pem"), root).unwrap();
@@ -78,16 +73,7 @@ async fn receives_from_proton() {
     let (sender, recipient) = (proton_name.to_string(), receiver.name.to_string());
     let (_child, mut lines) = spawn_peer(
         dir.path(),
-        &[
-            "send",
-            "127.0.0.1",
-            &port,
-            &sni,
-            &address,
-            &sender,
-            &recipient,
-            "3000",
-        ],
+        &["send", "127.0.0.1", &port, &sni, &address, &sender, &recipient, "3000"],
     );
     assert_eq!(line(&mut lines).await, "accepted 3000");
     assert_eq!(receiver.inbox.sequences(), (1..=3000).collect::<Vec<_>>());
@@ -112,10 +98,6 @@ async fn sends_to_proton_with_little_credit() {
     assert_eq!(line(&mut lines).await, "received 1000 3000000");
     sender.wait_until_settled(&proton_name).await;
     let status = sender.handle.peer_status(&proton_name).unwrap();
-    assert_eq!(
-        (status.sent, status.accepted),
-        (1000, 1000),
-        "nothing was sent twice"
-    );
+    assert_eq!((status.sent, status.accepted), (1000, 1000), "nothing was sent twice");
     assert!(sender.handle.shutdown(TIMEOUT).await.is_clean());
 }

@@ -148,8 +148,6 @@ async fn revoked_peer_is_cut_off_behind_a_broker() {
     let float = dmz.float("").await;
     let login =
         format!("outboundConfig.externalBroker {{ userName = {user}, password = {password:?} }}");
-    let _bridge = dmz
-        .bridge_as("bridge", &config.addresses, &[&float], &login)
-        .await;
+    let _bridge = dmz.bridge_as("bridge", &config.addresses, &[&float], &login).await;
     assert_revocation_cuts_off(&node, float.listening().await).await;
 }

@@ -154,11 +154,8 @@ impl OutboundQueue for Queue {
             let epoch = *self.epoch.lock().unwrap();
             let messages = self.outboxes.lock().unwrap().get(&peer).map(|outbox| {
                 let next = outbox.messages.range(after + 1..).take(limit);
-                next.map(|(sequence, body)| Outgoing {
-                    sequence: *sequence,
-                    body: body.clone(),
-                })
-                .collect()
+                next.map(|(sequence, body)| Outgoing { sequence: *sequence, body: body.clone() })
+                    .collect()
             });
             let delay = self.rng.jitter(*self.delay.lock().unwrap());
             if !delay.is_zero() {
@@ -177,9 +174,7 @@ impl OutboundQueue for Queue {
                 return Err(QueueError::new("the database is unavailable"));
             }
             let mut outboxes = self.outboxes.lock().unwrap();
-            let outbox = outboxes
-                .get_mut(&peer)
-                .expect("only fetched messages are settled");
+            let outbox = outboxes.get_mut(&peer).expect("only fetched messages are settled");
             outbox.reports.push(up_to);
             outbox.messages = outbox.messages.split_off(&(up_to + 1));
             Ok(())
@@ -199,9 +194,9 @@ impl OutboundQueue for Queue {
                 self.replace(peer, sequence, body);
                 Ok(())
             }
-            None => Err(QueueError::new(format!(
-                "no replacement for message {sequence}: {reason}"
-            ))),
+            None => {
+                Err(QueueError::new(format!("no replacement for message {sequence}: {reason}")))
+            }
         };
         async move { outcome }.boxed()
     }
@@ -281,18 +276,13 @@ impl Inbound for Inbox {
         async move {
             self.waiting.fetch_add(1, Ordering::SeqCst);
             let mut gate = self.gate_closed.subscribe();
-            gate.wait_for(|closed| !closed)
-                .await
-                .expect("the sender lives as long as the inbox");
+            gate.wait_for(|closed| !closed).await.expect("the sender lives as long as the inbox");
             self.waiting.fetch_sub(1, Ordering::SeqCst);
             if let Some(rejection) = self.rejection.lock().unwrap().clone() {
                 return Err(rejection);
             }
             let bad_sequence = *self.bad_sequence.lock().unwrap();
-            if batch
-                .iter()
-                .any(|message| Some(message.sequence) == bad_sequence)
-            {
+            if batch.iter().any(|message| Some(message.sequence) == bad_sequence) {
                 return Err(DeliveryError::permanent("the message is invalid"));
             }
             let mut marks = self.marks.lock().unwrap();
@@ -302,11 +292,7 @@ impl Inbound for Inbox {
                     *self.duplicates.lock().unwrap() += 1;
                     continue;
                 }
-                assert_eq!(
-                    sequence,
-                    *mark + 1,
-                    "a message from {from} was lost or reordered"
-                );
+                assert_eq!(sequence, *mark + 1, "a message from {from} was lost or reordered");
                 *mark = sequence;
                 self.seen.lock().unwrap().push(ReceivedMessage {
                     from: from.clone(),
@@ -391,17 +377,7 @@ impl Party {
         change(&mut options);
         let (queue, inbox, keys) = (Arc::default(), Arc::default(), keys(&name));
         let (tasks, handle) = run(&options, &keys, &link, &inbox, &queue);
-        Self {
-            name,
-            keys,
-            queue,
-            inbox,
-            address: handle.address(),
-            handle,
-            tasks,
-            options,
-            link,
-        }
+        Self { name, keys, queue, inbox, address: handle.address(), handle, tasks, options, link }
     }
 
     /// Stops the service abruptly, as a crash would.
@@ -412,13 +388,8 @@ impl Party {
     /// Restarts the service on the same port, with the same queue and inbox.
     pub(crate) fn restart(&mut self) {
         self.options.listen = self.address;
-        (self.tasks, self.handle) = run(
-            &self.options,
-            &self.keys,
-            &self.link,
-            &self.inbox,
-            &self.queue,
-        );
+        (self.tasks, self.handle) =
+            run(&self.options, &self.keys, &self.link, &self.inbox, &self.queue);
     }
 
     pub(crate) fn add_peer(&self, other: &Party) {
@@ -456,8 +427,7 @@ impl Party {
     /// Waits until all messages to the given peer have been accepted and removed from the queue.
     pub(crate) async fn wait_until_settled(&self, to: &X500Name) {
         let description = format!("everything to {to} is settled");
-        self.wait_for_bridge(to, &description, |_| self.queue.remaining(to) == 0)
-            .await;
+        self.wait_for_bridge(to, &description, |_| self.queue.remaining(to) == 0).await;
     }
 
     /// Sends `count` messages and waits until they are settled.
@@ -467,23 +437,16 @@ impl Party {
     }
 
     pub(crate) fn bridge(&self, to: &X500Name) -> OutboundState {
-        self.handle
-            .peer_status(to)
-            .map(|status| status.outbound)
-            .unwrap_or_default()
+        self.handle.peer_status(to).map(|status| status.outbound).unwrap_or_default()
     }
 
     pub(crate) fn last_error(&self, to: &X500Name) -> String {
-        self.handle
-            .peer_status(to)
-            .and_then(|status| status.last_error)
-            .unwrap_or_default()
+        self.handle.peer_status(to).and_then(|status| status.last_error).unwrap_or_default()
     }
 
     pub(crate) async fn wait_for_state(&self, to: &X500Name, expected: OutboundState) {
         let description = format!("expected {expected:?}");
-        self.wait_for_bridge(to, &description, |state| state == expected)
-            .await;
+        self.wait_for_bridge(to, &description, |state| state == expected).await;
     }
 
     pub(crate) async fn wait_for_bridge(
@@ -545,10 +508,7 @@ impl Relay {
         let counter = closed.clone();
         let accepting = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let to = target_rx
-                    .wait_for(|target| target.is_some())
-                    .await
-                    .map(|to| *to);
+                let to = target_rx.wait_for(|target| target.is_some()).await.map(|to| *to);
                 let Ok(Some(to)) = to else { return };
                 let (target_rx, counter) = (target_rx.clone(), counter.clone());
                 tokio::spawn(async move {
@@ -557,12 +517,7 @@ impl Relay {
                 });
             }
         });
-        Self {
-            address,
-            closed,
-            target,
-            _accepting: AbortOnDropHandle::new(accepting),
-        }
+        Self { address, closed, target, _accepting: AbortOnDropHandle::new(accepting) }
     }
 
     /// Keeps connections open but forwards nothing, like a host that is unplugged or suspended.
@@ -573,8 +528,7 @@ impl Relay {
     /// Forwards new connections to `to`. Closes connections that had another target or were
     /// black-holed.
     pub(crate) fn forward_to(&self, to: SocketAddr) {
-        self.target
-            .send_if_modified(|target| target.replace(to) != Some(to));
+        self.target.send_if_modified(|target| target.replace(to) != Some(to));
     }
 
     /// Closes all current connections.

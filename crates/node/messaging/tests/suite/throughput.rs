@@ -22,10 +22,7 @@ async fn measure_throughput() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let seconds = started.elapsed().as_secs_f64();
-        let (rate, volume) = (
-            count as f64 / seconds,
-            (count * size) as f64 / seconds / 1e6,
-        );
+        let (rate, volume) = (count as f64 / seconds, (count * size) as f64 / seconds / 1e6);
         println!("{count} messages of {size} bytes: {rate:.0} messages/s, {volume:.0} MB/s");
     }
     let mut longest = Duration::ZERO;
@@ -38,8 +35,5 @@ async fn measure_throughput() {
         }
         longest = longest.max(sent.elapsed());
     }
-    println!(
-        "sequential sends: mean {:?}, maximum {longest:?}",
-        started.elapsed() / 1000
-    );
+    println!("sequential sends: mean {:?}, maximum {longest:?}", started.elapsed() / 1000);
 }

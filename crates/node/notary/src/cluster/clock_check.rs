@@ -28,19 +28,13 @@ pub(super) struct Reading {
 
 impl Reading {
     pub(super) fn now(clock: &Clock) -> Self {
-        Self {
-            wall: Timestamp::from_micros(clock.now_micros()),
-            monotonic: clock.monotonic(),
-        }
+        Self { wall: Timestamp::from_micros(clock.now_micros()), monotonic: clock.monotonic() }
     }
 
     /// Returns the time since `earlier`, or `None` if the clock has been set since.
     fn since(self, earlier: Self) -> Option<Duration> {
         let elapsed = self.monotonic.saturating_sub(earlier.monotonic);
-        let wall_micros = self
-            .wall
-            .as_micros()
-            .saturating_sub(earlier.wall.as_micros());
+        let wall_micros = self.wall.as_micros().saturating_sub(earlier.wall.as_micros());
         let drift = i128::from(wall_micros).abs_diff(elapsed.as_micros() as i128);
         (drift <= MAX_DRIFT.as_micros()).then_some(elapsed)
     }
@@ -88,10 +82,8 @@ impl ClockCheck {
 
     /// Returns the workers whose confirmations are still valid.
     pub(super) fn confirmed_by(&self, now: Reading) -> impl Iterator<Item = &String> {
-        let is_valid = move |at: Reading| {
-            now.since(at)
-                .is_some_and(|age| age <= CONFIRMATION_VALIDITY)
-        };
+        let is_valid =
+            move |at: Reading| now.since(at).is_some_and(|age| age <= CONFIRMATION_VALIDITY);
         (self.confirmations.iter()).filter_map(move |(worker, at)| is_valid(*at).then_some(worker))
     }
 

@@ -120,12 +120,7 @@ impl Download {
                 }
             }
         }
-        self.blocks.push(Block {
-            number,
-            hash,
-            records,
-            last_key,
-        });
+        self.blocks.push(Block { number, hash, records, last_key });
         self.configuration = Some(block.position.configuration);
         Ok(())
     }
@@ -178,9 +173,7 @@ impl<'a> Follower<'a> {
         }
         // With another cluster's keys, this worker's first record would halt all other workers.
         if let Some(Err(error)) = checkpoint.last_key().map(|id| shared.options.keys.key(id)) {
-            return Err(halted(format!(
-                "cannot read the last applied record: {error}"
-            )));
+            return Err(halted(format!("cannot read the last applied record: {error}")));
         }
         Ok(Self {
             shared,
@@ -204,10 +197,7 @@ impl<'a> Follower<'a> {
         let Some(configuration) = download.configuration else {
             return Ok(());
         };
-        let first = self
-            .checkpoint
-            .block()
-            .map_or(0, |block| block.saturating_add(1));
+        let first = self.checkpoint.block().map_or(0, |block| block.saturating_add(1));
         let mut numbers = download.blocks.iter().zip(first..=u64::MAX);
         if let Some((_, missing)) = numbers.find(|(block, number)| block.number != *number) {
             return Err(halted(format!(
@@ -250,9 +240,7 @@ impl<'a> Follower<'a> {
             update: Arc::new(update),
         });
         self.store(unit).await?;
-        let (checkpoint, outcomes) = lock(&result)
-            .take()
-            .expect("the commit has called `update`");
+        let (checkpoint, outcomes) = lock(&result).take().expect("the commit has called `update`");
         self.version += 1;
         self.checkpoint = checkpoint;
         self.configuration = Some(configuration);

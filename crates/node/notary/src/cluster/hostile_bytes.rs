@@ -26,10 +26,7 @@ fn record(worker: &str, checkpoint: &Checkpoint) -> Record {
     Record {
         id: [1; 16],
         worker: worker.to_owned(),
-        base: Base {
-            block,
-            digest: checkpoint.history().digest,
-        },
+        base: Base { block, digest: checkpoint.history().digest },
         time,
         confirmed_by: vec!["A".to_owned()],
         wants_reply: false,

@@ -240,10 +240,7 @@ impl<'a> Proposer<'a> {
         let mut was_stale = false;
         self.shared.update(|view| {
             if let Some(pending) = &mut view.pending {
-                was_stale = pending
-                    .outcome
-                    .take_if(|it| *it == Outcome::Stale)
-                    .is_some();
+                was_stale = pending.outcome.take_if(|it| *it == Outcome::Stale).is_some();
             }
         });
         was_stale

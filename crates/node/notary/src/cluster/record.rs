@@ -162,10 +162,7 @@ mod tests {
         let record = Record {
             id: [1; 16],
             worker: "O=Worker, L=Zurich, C=CH".to_owned(),
-            base: Base {
-                block: 0,
-                digest: SecureHash::ZERO,
-            },
+            base: Base { block: 0, digest: SecureHash::ZERO },
             time,
             confirmed_by: vec!["O=Worker2, L=Zurich, C=CH".to_owned()],
             wants_reply: false,

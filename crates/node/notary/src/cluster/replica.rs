@@ -176,10 +176,8 @@ impl Checkpoint {
         }
         let page = (!spends.transactions.is_empty()).then(|| {
             self.history = self.history.after(&spends);
-            self.recent_digests.push_back(Base {
-                block: block.number,
-                digest: self.history.digest,
-            });
+            self.recent_digests
+                .push_back(Base { block: block.number, digest: self.history.digest });
             let head = self.history;
             HistoryPage { head, spends }
         });
@@ -196,9 +194,7 @@ impl Checkpoint {
     /// therefore a copy or was abandoned, and must not take effect after a later response.
     fn is_stale(&self, record: &Record, block: u64) -> bool {
         let own_last = self.workers.get(&record.worker).map(|state| state.block);
-        let oldest_base = block
-            .saturating_sub(MAX_RECORD_AGE)
-            .max(self.last_time_jump);
+        let oldest_base = block.saturating_sub(MAX_RECORD_AGE).max(self.last_time_jump);
         record.base.block < oldest_base.max(own_last.unwrap_or(0))
     }
 
@@ -231,21 +227,13 @@ impl Checkpoint {
             // If all clocks were ahead and have been corrected, the log's time must follow them.
             false => previous.and_then(|state| state.confirmed_time.filter(|it| *it <= time)),
         };
-        let state = WorkerState {
-            block,
-            time,
-            confirmed_time,
-            agreement,
-        };
+        let state = WorkerState { block, time, confirmed_time, agreement };
         self.workers.insert(record.worker.clone(), state);
         agrees
     }
 
     fn digest_after(&self, block: u64) -> SecureHash {
-        let change = self
-            .recent_digests
-            .iter()
-            .rfind(|change| change.block <= block);
+        let change = self.recent_digests.iter().rfind(|change| change.block <= block);
         change.map_or(self.initial_digest, |change| change.digest)
     }
 
@@ -263,11 +251,7 @@ impl Checkpoint {
 
     fn forget_before(&mut self, block: u64) {
         let oldest_base = block.saturating_sub(MAX_RECORD_AGE);
-        while self
-            .recent_digests
-            .get(1)
-            .is_some_and(|it| it.block <= oldest_base)
-        {
+        while self.recent_digests.get(1).is_some_and(|it| it.block <= oldest_base) {
             self.recent_digests.pop_front();
         }
         // Keep a silent worker that disputes the digest, until two workers have confirmed it.
@@ -292,9 +276,7 @@ impl Checkpoint {
             })
             .unzip();
         let disputed = *blocks.iter().max()?;
-        let supporters = 1 + others()
-            .filter(|(_, it)| it.agreement.covers(disputed))
-            .count();
+        let supporters = 1 + others().filter(|(_, it)| it.agreement.covers(disputed)).count();
         (supporters <= names.len()).then(|| {
             let names = names.join("; ");
             format!("its digest after block {disputed} differs from that of {names}")
@@ -346,12 +328,8 @@ mod tests {
             wants_reply: false,
             entries: Vec::new(),
         };
-        let block = Block {
-            number: block + 1,
-            hash: [0; 32],
-            records: vec![record],
-            last_key: None,
-        };
+        let block =
+            Block { number: block + 1, hash: [0; 32], records: vec![record], last_key: None };
         checkpoint.apply(&block, &mut SpentIndex::default());
     }
 

@@ -111,10 +111,7 @@ type Result<T> = std::result::Result<T, SnapshotError>;
 
 /// Returns a function for `map_err` that adds `path` to an error.
 fn file_error<E: Into<FileError>>(path: &Path) -> impl Fn(E) -> SnapshotError {
-    move |error| SnapshotError::File {
-        path: path.to_owned(),
-        source: error.into(),
-    }
+    move |error| SnapshotError::File { path: path.to_owned(), source: error.into() }
 }
 
 /// A snapshot file that has been verified.
@@ -168,9 +165,7 @@ impl SnapshotWriter {
     /// # Errors
     /// Returns [`SnapshotError::File`] if the write fails.
     pub fn append(&mut self, spends: &Spends) -> Result<()> {
-        let written = self
-            .encoder
-            .write_frame(&Frame::Page(Cow::Borrowed(spends)));
+        let written = self.encoder.write_frame(&Frame::Page(Cow::Borrowed(spends)));
         written.map_err(file_error(&self.path))?;
         self.head = self.head.after(spends);
         Ok(())
@@ -300,10 +295,7 @@ async fn scan(
                 transactions += spends.transactions.len() as u64;
                 states += spends.states.len() as u64;
             }
-            Frame::End {
-                checkpoint,
-                configuration,
-            } => {
+            Frame::End { checkpoint, configuration } => {
                 let checkpoint = Checkpoint::decode(&checkpoint).map_err(FileError::Checkpoint)?;
                 if checkpoint.history() != head {
                     return Err(decoder.damaged("the pages do not match the checkpoint's digest"));

@@ -162,8 +162,7 @@ impl View {
         }
         pending.outcome = Some(outcome);
         self.first_own_block.get_or_insert(block);
-        self.reply_wanted
-            .take_if(|asked| *asked <= record.base.block);
+        self.reply_wanted.take_if(|asked| *asked <= record.base.block);
         if record.wants_reply {
             self.clock.on_probe(block, pending.sent);
         }
@@ -211,10 +210,7 @@ impl View {
         let history = self.history.unwrap_or(HistoryHead::EMPTY);
         let missing_pages = || match self.block < required.height.checked_sub(1) {
             true => NotServing::CatchingUp,
-            false => NotServing::LostSpends {
-                required: required.pages,
-                found: history.pages,
-            },
+            false => NotServing::LostSpends { required: required.pages, found: history.pages },
         };
         let not_serving = (self.base(height).err())
             .or_else(|| self.dispute.clone().map(NotServing::Diverged))
@@ -348,9 +344,7 @@ impl Shared {
         let lag = status.log_height.saturating_sub(applied);
         self.metrics.lag.set(lag as i64);
         self.metrics.applied.set(status.block.unwrap_or(0) as i64);
-        self.metrics
-            .serving
-            .set(status.not_serving.is_none().into());
+        self.metrics.serving.set(status.not_serving.is_none().into());
         (self.metrics.clock_problem).set(status.clock_problem.is_some().into());
         self.status.send_if_modified(|old| {
             let kind = |it: &WorkerStatus| it.not_serving.as_ref().map(std::mem::discriminant);
@@ -397,8 +391,7 @@ mod tests {
                 ..View::default()
             };
             let (pages, height) = (1, 10);
-            view.status(height, RequiredHistory { pages, height })
-                .not_serving
+            view.status(height, RequiredHistory { pages, height }).not_serving
         };
         assert_eq!(reason(8), Some(NotServing::CatchingUp));
         let (required, found) = (1, 0);

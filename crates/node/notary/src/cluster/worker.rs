@@ -35,11 +35,7 @@ impl Worker {
     pub fn start(options: WorkerOptions, context: WorkerContext, tasks: &Tasks) -> Self {
         let (proposals, proposal_queue) = mpsc::channel(1);
         let (barriers, barrier_queue) = mpsc::channel(MAX_BARRIERS);
-        let worker = Self {
-            shared: Arc::new(Shared::new(options, context)),
-            proposals,
-            barriers,
-        };
+        let worker = Self { shared: Arc::new(Shared::new(options, context)), proposals, barriers };
         let (shared, shutdown) = (Arc::clone(&worker.shared), tasks.shutdown().clone());
         tasks.spawn_essential("notary worker", async move {
             let proposer = Proposer::new(&shared).run(proposal_queue, barrier_queue);
@@ -68,10 +64,7 @@ impl Worker {
     pub async fn barrier(&self) -> Result<(), NotServing> {
         self.shared.check_serving()?;
         let (reply, result) = oneshot::channel();
-        self.barriers
-            .send(reply)
-            .await
-            .map_err(|_| NotServing::Stopping)?;
+        self.barriers.send(reply).await.map_err(|_| NotServing::Stopping)?;
         result.await.map_err(|_| NotServing::Stopping)?
     }
 

@@ -42,14 +42,8 @@ async fn batch_shares_one_signature(#[values(Sqlite, Postgres)] engine: Engine) 
 
     // The earlier request wins a conflict, even within a batch.
     let conflicts = |index: usize| conflict(responses[index].clone());
-    assert_eq!(
-        conflicts(2),
-        [(state("x"), HashedTxId::of(&first.id()), false)]
-    );
-    assert_eq!(
-        conflicts(3),
-        [(state("2"), HashedTxId::of(&second.id()), true)]
-    );
+    assert_eq!(conflicts(2), [(state("x"), HashedTxId::of(&first.id()), false)]);
+    assert_eq!(conflicts(3), [(state("2"), HashedTxId::of(&second.id()), true)]);
     let signed = [(0, &first), (1, &second), (4, &third), (5, &first)];
     let signatures = signed.map(|(index, wire)| {
         assert_signs(responses[index].clone(), wire);
@@ -98,11 +92,7 @@ async fn decision_response_and_inbox_commit_atomically(#[values(Sqlite, Postgres
 #[tokio::test(flavor = "multi_thread")]
 async fn batches_respect_limits() {
     let db = database(Sqlite).await;
-    let options = Options {
-        batch_size: 3,
-        batch_input_states: 4,
-        ..Options::default()
-    };
+    let options = Options { batch_size: 3, batch_input_states: 4, ..Options::default() };
     let service = TestNotary::open(&db, options).await;
     block_first_batch(&service).await;
     let sizes = [1, 1, 1, 1, 2, 2, 3, 9, 1, 4, 1];
@@ -115,16 +105,7 @@ async fn batches_respect_limits() {
     service.gate.open();
     signature(service.wait_for_response(last.unwrap()).await);
     // A batch has at most three requests or four states. A larger request forms its own batch.
-    let expected = [
-        (3, 3),
-        (2, 3),
-        (1, 2),
-        (1, 3),
-        (1, 9),
-        (1, 1),
-        (1, 4),
-        (1, 1),
-    ];
+    let expected = [(3, 3), (2, 3), (1, 2), (1, 3), (1, 9), (1, 1), (1, 4), (1, 1)];
     assert_eq!(service.gate.batches()[1..], expected);
     service.close().await;
 }

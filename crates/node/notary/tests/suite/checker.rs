@@ -84,9 +84,7 @@ fn many_overlapping_requests_are_checked() {
     let requests =
         "spend_x 1, spend_y 1, spend_x 1 9 signed, spend_x_too 1 9 x=spend_x,".repeat(50);
     assert!(is_linearizable(&format!("{requests} spend_y 10 11 signed")));
-    assert!(!is_linearizable(&format!(
-        "{requests} spend_xy 10 11 signed"
-    )));
+    assert!(!is_linearizable(&format!("{requests} spend_xy 10 11 signed")));
 }
 
 #[rstest]

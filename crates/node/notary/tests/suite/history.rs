@@ -170,10 +170,7 @@ impl Recorder {
     }
 
     fn now(&self) -> Moment {
-        Moment {
-            order: self.next_order.fetch_add(1, Ordering::SeqCst),
-            time: (self.true_time)(),
-        }
+        Moment { order: self.next_order.fetch_add(1, Ordering::SeqCst), time: (self.true_time)() }
     }
 
     /// Runs `send`, which must not have started, and records its outcome. Cancellation-safe: the
@@ -278,7 +275,5 @@ fn linearize(mut pending: Vec<&Operation>, state: &State) -> bool {
     // The operation that leads to a state stays pending, because it leaves that state unchanged.
     let candidates = pending.iter().filter(|it| it.called.order <= first_return);
     let next_states = BTreeSet::from_iter(candidates.filter_map(|it| it.step(state)));
-    next_states
-        .iter()
-        .any(|next| linearize(pending.clone(), next))
+    next_states.iter().any(|next| linearize(pending.clone(), next))
 }

@@ -13,11 +13,7 @@ use crate::support::*;
 #[tokio::test(flavor = "multi_thread")]
 async fn flush_waits_for_queued_and_declined_requests() {
     let db = database(Engine::Sqlite).await;
-    let options = Options {
-        queue_size: 2,
-        batch_size: 1,
-        ..Options::default()
-    };
+    let options = Options { queue_size: 2, batch_size: 1, ..Options::default() };
     let service = TestNotary::open(&db, options).await;
     service.gate.close();
     for number in 0..6 {

@@ -19,11 +19,7 @@ use crate::support::*;
 enum Event {
     /// Submits a new transaction with inputs and references from a small set of states. Its
     /// optional time window is in seconds from `NOON`.
-    New {
-        inputs: BTreeSet<u8>,
-        references: BTreeSet<u8>,
-        window: Option<(i64, i64)>,
-    },
+    New { inputs: BTreeSet<u8>, references: BTreeSet<u8>, window: Option<(i64, i64)> },
     /// Resubmits an earlier transaction.
     Repeat(prop::sample::Index),
     /// Closes the gate so that requests accumulate, or opens it so that they are processed.
@@ -34,10 +30,8 @@ enum Event {
 
 fn events() -> impl Strategy<Value = Vec<Event>> {
     let states = || prop::collection::btree_set(0u8..12, 0..3);
-    let window = prop::option::weighted(
-        0.3,
-        (-2i64..=1).prop_flat_map(|from| (Just(from), from + 1..=3)),
-    );
+    let window =
+        prop::option::weighted(0.3, (-2i64..=1).prop_flat_map(|from| (Just(from), from + 1..=3)));
     let new = (states(), states(), window)
         .prop_filter("it needs a notary", |(inputs, references, window)| {
             !inputs.is_empty() || !references.is_empty() || window.is_some()
@@ -63,10 +57,9 @@ fn expected_error(model: &mut Model, wire: &WireTransaction) -> Option<NotaryErr
     match model.decide(&wire.into(), is_within_window) {
         Decision::Signed => None,
         Decision::Conflict(consumed) => Some(NotaryError::Conflict { tx, consumed }),
-        Decision::OutsideTimeWindow => Some(NotaryError::TimeWindowInvalid {
-            window: window.unwrap(),
-            now,
-        }),
+        Decision::OutsideTimeWindow => {
+            Some(NotaryError::TimeWindowInvalid { window: window.unwrap(), now })
+        }
     }
 }
 
@@ -89,11 +82,7 @@ fn transaction(
 
 async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
     let db = database(engine).await;
-    let options = Options {
-        batch_size: 5,
-        batch_input_states: 8,
-        ..Options::default()
-    };
+    let options = Options { batch_size: 5, batch_input_states: 8, ..Options::default() };
     let mut service = TestNotary::open(&db, options.clone()).await;
     let from = party("PartyA").name;
     let mut model = Model::default();
@@ -101,11 +90,7 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
     let mut expected = Vec::new();
     for event in events {
         let wire = match event {
-            Event::New {
-                inputs,
-                references,
-                window,
-            } => {
+            Event::New { inputs, references, window } => {
                 known.push(transaction(&inputs, &references, window));
                 known[known.len() - 1].clone()
             }
@@ -156,17 +141,10 @@ async fn run(engine: Engine, events: Vec<Event>) -> Result<(), TestCaseError> {
 }
 
 fn check(engine: Engine, cases: u32) {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .unwrap();
-    let config = Config {
-        cases,
-        failure_persistence: None,
-        max_shrink_iters: 200,
-        ..Config::default()
-    };
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let config =
+        Config { cases, failure_persistence: None, max_shrink_iters: 200, ..Config::default() };
     let mut runner = TestRunner::new(config);
     let result = runner.run(&events(), |events| runtime.block_on(run(engine, events)));
     if let Err(error) = result {

@@ -23,11 +23,7 @@ fn retry_delay(response: &NotarisationResponse) -> Option<Duration> {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_queue_returns_retry_delay(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
-    let options = Options {
-        queue_size: 2,
-        batch_size: 5,
-        ..Options::default()
-    };
+    let options = Options { queue_size: 2, batch_size: 5, ..Options::default() };
     let service = TestNotary::open(&db, options).await;
     service.gate.close();
     let mut wires = vec![spend(&["0"]).build()];
@@ -41,9 +37,7 @@ async fn full_queue_returns_retry_delay(#[values(Sqlite, Postgres)] engine: Engi
     }
     assert_eq!(service.metric("quorate_notary_request_queue_size"), 2.0);
     assert_eq!(service.metric("quorate_notary_overloads_total"), 17.0);
-    let by_flow = service
-        .handle
-        .notarise(party("PartyA"), full_request(&wires[19]));
+    let by_flow = service.handle.notarise(party("PartyA"), full_request(&wires[19]));
     assert!(retry_delay(&by_flow.await.unwrap()).is_some());
 
     service.gate.open();
@@ -72,11 +66,7 @@ async fn full_queue_returns_retry_delay(#[values(Sqlite, Postgres)] engine: Engi
 #[tokio::test(flavor = "multi_thread")]
 async fn long_eta_is_rejected_as_overload() {
     let db = database(Sqlite).await;
-    let options = Options {
-        batch_size: 2,
-        eta_threshold: Duration::ZERO,
-        ..Options::default()
-    };
+    let options = Options { batch_size: 2, eta_threshold: Duration::ZERO, ..Options::default() };
     let service = TestNotary::open(&db, options).await;
     // Lets the notary measure how long a batch takes.
     let wire = spend(&["first"]).build();

@@ -82,10 +82,7 @@ async fn time_window_is_enforced() {
     let over = TimeWindow::between(at(NOON - hour), at(NOON)).unwrap();
     let wire = spend(&["1"]).within(over).build();
     let error = rejection(service.notarise(&wire).await);
-    let expected = NotaryError::TimeWindowInvalid {
-        window: over,
-        now: at(NOON),
-    };
+    let expected = NotaryError::TimeWindowInvalid { window: over, now: at(NOON) };
     assert_eq!(error, expected);
     assert!(!error.is_transient(), "an expired window is permanent");
 
@@ -114,10 +111,7 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
     let mut foreign = spend(&["1"]);
     foreign.notary = party("OtherNotary");
     let error = submit(request(&foreign.build(), "PartyA")).await;
-    let expected = NotaryError::WrongNotary {
-        wanted: Some(party("OtherNotary")),
-        asked: notary(),
-    };
+    let expected = NotaryError::WrongNotary { wanted: Some(party("OtherNotary")), asked: notary() };
     assert_eq!(error, expected);
 
     // A request that the sender did not sign: it was stolen, or the key has changed.
@@ -130,11 +124,7 @@ async fn invalid_request_is_rejected_and_consumes_nothing() {
     assert!(matches!(error, RequestSignatureInvalid(_)), "{error}");
 
     // A tear-off that hides a component that the notary must see.
-    for hidden in [
-        ComponentGroup::Inputs,
-        ComponentGroup::References,
-        ComponentGroup::Notary,
-    ] {
+    for hidden in [ComponentGroup::Inputs, ComponentGroup::References, ComponentGroup::Notary] {
         let filtered = FilteredTransaction::build(&wire, |c| c.group() != hidden).unwrap();
         let message =
             NotarisationMessage::new(NotarisationPayload::Filtered(filtered), &key("PartyA"));
@@ -170,10 +160,7 @@ async fn a_request_with_one_byte_changed_is_never_signed() {
     let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let window = TimeWindow::until_time(at(NOON + 1_000_000));
-    let wire = spend(&["1", "2"])
-        .with_references(&["3"])
-        .within(window)
-        .build();
+    let wire = spend(&["1", "2"]).with_references(&["3"]).within(window).build();
     let bytes = request(&wire, "PartyA").encode();
     let from = party("PartyA").name;
     let mut sessions = Vec::new();
@@ -204,10 +191,7 @@ async fn a_request_with_one_byte_changed_is_never_signed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
     let db = database(Sqlite).await;
-    let options = Options {
-        validating: true,
-        ..Options::default()
-    };
+    let options = Options { validating: true, ..Options::default() };
     let service = TestNotary::open(&db, options).await;
     let wire = spend(&["1"]).build();
     let tear_off = request(&wire, "PartyA");
@@ -231,11 +215,7 @@ async fn a_validating_notary_signs_only_what_a_flow_has_verified() {
         refused.await.expect("the notary is running")
     };
     for _ in 0..2 {
-        assert_reason(
-            &rejection(as_invalid().await),
-            TransactionInvalid,
-            "missing",
-        );
+        assert_reason(&rejection(as_invalid().await), TransactionInvalid, "missing");
     }
     assert_signs(by_flow(&full).await, &wire);
     assert_signs(by_flow(&full).await, &wire);

@@ -61,11 +61,7 @@ pub(crate) async fn database(engine: Engine) -> TestDatabase {
     };
     let mut options = quorate_storage::Options::new(url.parse::<DatabaseUrl>().unwrap());
     options.readers = 2;
-    TestDatabase {
-        options,
-        directory,
-        server,
-    }
+    TestDatabase { options, directory, server }
 }
 
 impl TestDatabase {
@@ -155,10 +151,7 @@ impl TxSpec {
         let mut salt = [0; 32];
         salt[..8].copy_from_slice(&SALT.fetch_add(1, Ordering::Relaxed).to_le_bytes());
         let output = TransactionState {
-            contract: ContractRef {
-                name: "coin.Coins".into(),
-                code: SecureHash::sha256(b"coins"),
-            },
+            contract: ContractRef { name: "coin.Coins".into(), code: SecureHash::sha256(b"coins") },
             state_type: "coin.Coin".into(),
             data: vec![1],
             participants: vec![party("PartyA").owning_key],
@@ -245,10 +238,7 @@ impl Gate {
 }
 
 fn corrupt() -> Error {
-    Error::Corrupt {
-        what: "test".into(),
-        reason: "injected failure".into(),
-    }
+    Error::Corrupt { what: "test".into(), reason: "injected failure".into() }
 }
 
 type CommitResult = Result<(Vec<NotaryResult>, Vec<Queued>), UniquenessError>;
@@ -262,10 +252,7 @@ impl UniquenessProvider for Gate {
             self.seen.send_modify(|seen| seen.push(size));
             self.permits.acquire().await.unwrap().forget();
             if let Some(source) = self.failures.lock().unwrap().pop_front() {
-                return Err(UniquenessError {
-                    source,
-                    transient: true,
-                });
+                return Err(UniquenessError { source, transient: true });
             }
             let poison = self.poison.lock().unwrap().clone();
             if batch.entries.iter().any(|entry| poison.contains(&entry.tx)) {
@@ -307,10 +294,7 @@ impl TestNotary {
         key: SigningKey,
     ) -> Self {
         let (store, fence) = db.acquire("node").await;
-        let owner = Owner {
-            instance: fence.instance().to_owned(),
-            generation: fence.generation(),
-        };
+        let owner = Owner { instance: fence.instance().to_owned(), generation: fence.generation() };
         let (writer, service) = store.writer(fence, Relevance::default());
         let writer_task = tokio::spawn(async move { drop(service.run().await) });
         let gate = Arc::new(Gate {
@@ -321,11 +305,7 @@ impl TestNotary {
             seen: watch::Sender::new(Vec::new()),
         });
         gate.open();
-        let identity = Identity {
-            party: notary(),
-            key,
-            owner,
-        };
+        let identity = Identity { party: notary(), key, owner };
         let known = ["PartyA", "PartyB"].map(party);
         let directory =
             Arc::new(move |name: &X500Name| known.iter().find(|p| p.name == *name).cloned());
@@ -392,10 +372,7 @@ impl TestNotary {
         session[..8].copy_from_slice(&SecureHash::sha256(from.as_str().as_bytes()).as_bytes()[..8]);
         session[8..].copy_from_slice(&sequence.to_be_bytes());
         let session = SessionId::from_bytes(session);
-        let owner = Owner {
-            instance: "b".into(),
-            generation: 1,
-        };
+        let owner = Owner { instance: "b".into(), generation: 1 };
         let body = SessionMessage::Initiate {
             flow: quorate_flow::standard::NOTARISE.into(),
             app_version: 1,
@@ -455,11 +432,7 @@ impl TestNotary {
             let envelope = Envelope::decode(&bytes).unwrap();
             assert_eq!(envelope.sender, notary().name);
             assert_eq!((envelope.from_initiator, envelope.sequence), (false, 0));
-            let SessionMessage::Data {
-                payload,
-                last: true,
-            } = envelope.body
-            else {
+            let SessionMessage::Data { payload, last: true } = envelope.body else {
                 panic!("not a response: {:?}", envelope.body);
             };
             let response = NotarisationResponse::decode(&payload).unwrap();
@@ -486,8 +459,7 @@ impl TestNotary {
     }
 
     pub(crate) async fn wait_for_response(&self, session: SessionId) -> NotarisationResponse {
-        self.wait_for_response_to(&party("PartyA").name, session)
-            .await
+        self.wait_for_response_to(&party("PartyA").name, session).await
     }
 
     /// Submits PartyA's request and waits for the response.
@@ -572,10 +544,9 @@ pub(crate) fn assert_signs(response: NotarisationResponse, wire: &WireTransactio
 #[track_caller]
 pub(crate) fn conflict(response: NotarisationResponse) -> Vec<(StateRef, HashedTxId, bool)> {
     match rejection(response) {
-        NotaryError::Conflict { consumed, .. } => consumed
-            .into_iter()
-            .map(|(state, by)| (state, by.tx_hash, by.as_reference))
-            .collect(),
+        NotaryError::Conflict { consumed, .. } => {
+            consumed.into_iter().map(|(state, by)| (state, by.tx_hash, by.as_reference)).collect()
+        }
         other => panic!("{other}"),
     }
 }

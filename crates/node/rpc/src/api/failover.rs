@@ -30,9 +30,7 @@ impl Partitions {
 
 impl From<Partitions> for Vec<u32> {
     fn from(Partitions(mask): Partitions) -> Self {
-        (0..u64::BITS)
-            .filter(|bit| (mask >> bit) & 1 == 1)
-            .collect()
+        (0..u64::BITS).filter(|bit| (mask >> bit) & 1 == 1).collect()
     }
 }
 
@@ -50,8 +48,7 @@ impl<'de> Deserialize<'de> for Partitions {
             Encoded::List(list) => list.into_iter().try_fold(0, add),
             Encoded::Mask(mask) => Some(mask),
         };
-        mask.map(Self)
-            .ok_or_else(|| serde::de::Error::custom("a partition must be below 64"))
+        mask.map(Self).ok_or_else(|| serde::de::Error::custom("a partition must be below 64"))
     }
 }
 

@@ -12,14 +12,11 @@ impl Client {
     pub async fn upload_attachment(&self, bytes: &[u8]) -> Result<AttachmentId, ClientError> {
         let chunks: Vec<_> = bytes
             .chunks(api::ATTACHMENT_CHUNK_BYTES)
-            .map(|data| proto::AttachmentChunk {
-                data: data.to_vec(),
-            })
+            .map(|data| proto::AttachmentChunk { data: data.to_vec() })
             .collect();
         let call = Method::UploadAttachment.call_spec(self);
         self.call(call, chunks, |mut stub, request| async move {
-            stub.upload_attachment(request.map(tokio_stream::iter))
-                .await
+            stub.upload_attachment(request.map(tokio_stream::iter)).await
         })
         .await
     }

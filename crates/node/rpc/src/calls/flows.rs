@@ -80,10 +80,7 @@ impl Client {
                 async move { stub.start_flow(request).await }
             })
             .await?;
-        Ok(RunningFlow {
-            client: self.clone(),
-            handle,
-        })
+        Ok(RunningFlow { client: self.clone(), handle })
     }
 
     /// Reattaches to the running or finished flow that this user started with `client_id`.
@@ -131,10 +128,8 @@ impl Client {
         call: CallSpec,
         request: proto::FlowStatusRequest,
     ) -> Result<FlowStatus, ClientError> {
-        self.call(call, request, |mut stub, request| async move {
-            stub.flow_status(request).await
-        })
-        .await
+        self.call(call, request, |mut stub, request| async move { stub.flow_status(request).await })
+            .await
     }
 
     /// Waits up to `timeout` for a flow to finish, across failovers, and returns its result.
@@ -144,9 +139,8 @@ impl Client {
         let started = Instant::now();
         let deadline = started + timeout;
         loop {
-            let wait = deadline
-                .saturating_duration_since(Instant::now())
-                .min(RESULT_LONG_POLL_TIMEOUT);
+            let wait =
+                deadline.saturating_duration_since(Instant::now()).min(RESULT_LONG_POLL_TIMEOUT);
             let call = CallSpec {
                 method,
                 started,
@@ -191,13 +185,12 @@ impl Client {
         client_id: ClientId,
         as_admin: bool,
     ) -> Result<bool, ClientError> {
-        let request = proto::ClientIdRequest {
-            client_id: client_id.into(),
-            as_admin,
-        };
-        self.call(call, request, |mut stub, request| async move {
-            stub.remove_client_id(request).await
-        })
+        let request = proto::ClientIdRequest { client_id: client_id.into(), as_admin };
+        self.call(
+            call,
+            request,
+            |mut stub, request| async move { stub.remove_client_id(request).await },
+        )
         .await
     }
 
@@ -206,16 +199,14 @@ impl Client {
     pub async fn finished_flows_with_client_ids(
         &self,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        self.list_finished_flows(Method::FinishedFlowsWithClientIds, false)
-            .await
+        self.list_finished_flows(Method::FinishedFlowsWithClientIds, false).await
     }
 
     /// Lists the finished flows of all users whose outcomes are stored under client ids.
     pub async fn finished_flows_with_client_ids_as_admin(
         &self,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        self.list_finished_flows(Method::FinishedFlowsWithClientIdsAsAdmin, true)
-            .await
+        self.list_finished_flows(Method::FinishedFlowsWithClientIdsAsAdmin, true).await
     }
 
     async fn list_finished_flows(
@@ -226,10 +217,8 @@ impl Client {
         let mut flows: Vec<api::FinishedFlow> = Vec::new();
         loop {
             let last = flows.last().map(|flow| flow.client_id.clone());
-            let request = proto::FinishedFlowsRequest {
-                after: last.clone().map(String::from),
-                as_admin,
-            };
+            let request =
+                proto::FinishedFlowsRequest { after: last.clone().map(String::from), as_admin };
             let call = method.call_spec(self);
             let page: Vec<api::FinishedFlow> = self
                 .call(call, request, |mut stub, request| async move {
@@ -262,13 +251,13 @@ impl Client {
             api::FlowControl::RetryAllPaused => Method::RetryAllPausedFlows,
             api::FlowControl::RetryAllPausedHospitalized => Method::RetryAllPausedHospitalizedFlows,
         };
-        let request = proto::ControlFlowsRequest {
-            action: action.into_proto(),
-        };
+        let request = proto::ControlFlowsRequest { action: action.into_proto() };
         let call = method.call_spec(self);
-        self.call(call, request, |mut stub, request| async move {
-            stub.control_flows(request).await
-        })
+        self.call(
+            call,
+            request,
+            |mut stub, request| async move { stub.control_flows(request).await },
+        )
         .await
     }
 
@@ -287,10 +276,7 @@ impl Client {
         let call = Method::DumpCheckpoints.call_spec(self);
         self.call(call, proto::Empty {}, |mut stub, request| async move {
             let parts = stub.dump_checkpoints(request).await?;
-            collect_stream(parts, |list, part| {
-                list.checkpoints.extend(part.checkpoints)
-            })
-            .await
+            collect_stream(parts, |list, part| list.checkpoints.extend(part.checkpoints)).await
         })
         .await
     }
@@ -312,9 +298,7 @@ fn into_result(status: FlowStatus) -> Result<Value, ClientError> {
         flow_id: status.flow_id,
         class: status.class,
         state: status.state,
-        reason: status
-            .error
-            .unwrap_or_else(|| "no reason was given".to_owned()),
+        reason: status.error.unwrap_or_else(|| "no reason was given".to_owned()),
     })
 }
 

@@ -96,9 +96,7 @@ impl<P: Copy, M> ResumableStream<P, M> {
         position: P,
     ) -> Result<Self, ClientError> {
         let call = method.call_spec(&client);
-        let stream = client
-            .call_with_retry(call, |stub, _| open_stream(stub, position))
-            .await?;
+        let stream = client.call_with_retry(call, |stub, _| open_stream(stub, position)).await?;
         Ok(Self::new(client, method, open_stream, stream))
     }
 
@@ -108,14 +106,7 @@ impl<P: Copy, M> ResumableStream<P, M> {
         open_stream: OpenStream<P, M>,
         stream: Streaming<M>,
     ) -> Self {
-        Self {
-            client,
-            method,
-            open_stream,
-            stream: Some(stream),
-            is_fresh: true,
-            retries: 0,
-        }
+        Self { client, method, open_stream, stream: Some(stream), is_fresh: true, retries: 0 }
     }
 
     /// Waits indefinitely for the next message, reopening the stream at `position` as often as
@@ -168,9 +159,7 @@ pub struct VaultTracker {
 
 impl std::fmt::Debug for VaultTracker {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("VaultTracker")
-            .field("position", &self.position)
-            .finish_non_exhaustive()
+        f.debug_struct("VaultTracker").field("position", &self.position).finish_non_exhaustive()
     }
 }
 
@@ -185,10 +174,7 @@ impl VaultTracker {
         // can be missed.
         let (stream, position) = client
             .call_with_retry(call, |mut stub, _| async move {
-                let mut stream = stub
-                    .vault_track(track_request(position))
-                    .await?
-                    .into_inner();
+                let mut stream = stub.vault_track(track_request(position)).await?.into_inner();
                 let first = stream.message().await?;
                 let first = first.ok_or_else(|| {
                     Status::unavailable("the vault update stream closed before its first message")
@@ -220,9 +206,7 @@ impl VaultTracker {
         loop {
             let message = self.feed.next_message(self.position).await?;
             let cursor = VaultCursor::new(message.incarnation, message.cursor);
-            let is_duplicate = self
-                .position
-                .is_some_and(|last| cursor.position <= last.position);
+            let is_duplicate = self.position.is_some_and(|last| cursor.position <= last.position);
             if message.position_only || is_duplicate {
                 continue;
             }
@@ -321,8 +305,7 @@ impl FlowWatcher {
                 self.running.insert(flow.flow_id.clone(), flow.clone());
             }
         }
-        self.missing_outcomes
-            .extend(previously_running.into_values());
+        self.missing_outcomes.extend(previously_running.into_values());
         self.pending.extend(flows);
     }
 }
@@ -389,19 +372,15 @@ impl NetworkMapWatcher {
             let name = identity.party.name.clone();
             match previous.remove(&name) {
                 Some(previous_node) if previous_node == node => {}
-                Some(previous_node) => self.pending.push_back(NetworkMapChange::Modified {
-                    node: node.clone(),
-                    previous_node,
-                }),
-                None => self
+                Some(previous_node) => self
                     .pending
-                    .push_back(NetworkMapChange::Added { node: node.clone() }),
+                    .push_back(NetworkMapChange::Modified { node: node.clone(), previous_node }),
+                None => self.pending.push_back(NetworkMapChange::Added { node: node.clone() }),
             }
             self.known.insert(name, node);
         }
         let removed = previous.into_values();
-        self.pending
-            .extend(removed.map(|node| NetworkMapChange::Removed { node }));
+        self.pending.extend(removed.map(|node| NetworkMapChange::Removed { node }));
     }
 }
 
@@ -421,10 +400,9 @@ async fn wait_until_connected(client: &Client, method: Method) -> Result<Stub, C
 /// reopened.
 fn check_stream_error(client: &Client, method: Method, status: &Status) -> Result<(), ClientError> {
     match AttemptError::from_status(status) {
-        AttemptError::Rejected(error) if !error.retryable => Err(ClientError::Rejected {
-            method: method.name(),
-            error,
-        }),
+        AttemptError::Rejected(error) if !error.retryable => {
+            Err(ClientError::Rejected { method: method.name(), error })
+        }
         AttemptError::Rejected(error) => {
             if error.code == ErrorCode::NotReady {
                 client.switch_address();

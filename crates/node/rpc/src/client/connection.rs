@@ -153,13 +153,7 @@ impl Target {
         let origin = format!("{scheme}://{address}")
             .parse()
             .map_err(|_| OptionsError::Address(address.to_owned()))?;
-        Ok(Self {
-            address: address.to_owned(),
-            host: host.to_owned(),
-            port,
-            origin,
-            server_name,
-        })
+        Ok(Self { address: address.to_owned(), host: host.to_owned(), port, origin, server_name })
     }
 
     /// Builds the error for a connection that closed before the login response. The message lists
@@ -201,17 +195,10 @@ pub(super) fn spawn_reconnector(
     let mut authorization =
         HeaderValue::from_str(&format!("Basic {encoded}")).expect("base64 is ASCII");
     authorization.set_sensitive(true);
-    let (state_sender, state) = watch::channel(ConnectionState::Disconnected {
-        reason: "not connected yet".to_owned(),
-    });
-    let reconnector = Reconnector {
-        options,
-        targets,
-        authorization,
-        state_sender,
-        events,
-        switch_address,
-    };
+    let (state_sender, state) =
+        watch::channel(ConnectionState::Disconnected { reason: "not connected yet".to_owned() });
+    let reconnector =
+        Reconnector { options, targets, authorization, state_sender, events, switch_address };
     Ok((tokio::spawn(reconnector.run()), state))
 }
 
@@ -390,9 +377,7 @@ impl Reconnector {
         };
         tracing::debug!(%address, %reason, "RPC connection closed");
         self.state_sender
-            .send_replace(ConnectionState::Disconnected {
-                reason: format!("{address}: {reason}"),
-            });
+            .send_replace(ConnectionState::Disconnected { reason: format!("{address}: {reason}") });
         if replacement.is_some() {
             transport.liveness.abort();
         }
@@ -402,10 +387,8 @@ impl Reconnector {
 
     /// Returns a new connection if one opens while the current one is silent.
     async fn find_replacement(&self, current: &Liveness, rotation: &mut Rotation) -> Session {
-        let (interval, timeout) = (
-            self.options.keep_alive_interval,
-            self.options.keep_alive_timeout,
-        );
+        let (interval, timeout) =
+            (self.options.keep_alive_interval, self.options.keep_alive_timeout);
         loop {
             current.silence(interval.saturating_add(timeout / 3)).await;
             rotation.reset();
@@ -459,19 +442,13 @@ impl Reconnector {
         let stub = NodeRpcClient::with_origin(connection, target.origin.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        Ok(Transport {
-            stub,
-            driver,
-            liveness,
-            deadline,
-        })
+        Ok(Transport { stub, driver, liveness, deadline })
     }
 
     async fn open(&self, target: &Target) -> Result<Box<dyn ByteStream>, ConnectError> {
         let tcp_error = |error: std::io::Error| ConnectError::Transient(error.to_string());
-        let tcp = TcpStream::connect((target.host.as_str(), target.port))
-            .await
-            .map_err(tcp_error)?;
+        let tcp =
+            TcpStream::connect((target.host.as_str(), target.port)).await.map_err(tcp_error)?;
         tcp.set_nodelay(true).map_err(tcp_error)?;
         let (Some(name), Some(tls)) = (&target.server_name, &self.options.tls) else {
             return Ok(Box::new(tcp));
@@ -503,19 +480,12 @@ async fn start_session(mut transport: Transport, target: &Target) -> Result<Sess
             response.map_err(|_| ConnectError::Transient("the login timed out".to_owned()))??
         }
     };
-    Ok(Session {
-        transport,
-        address: target.address.clone(),
-        legal_name,
-        incarnation,
-    })
+    Ok(Session { transport, address: target.address.clone(), legal_name, incarnation })
 }
 
 /// Logs in, and returns the node's legal name and the incarnation of its database.
 async fn log_in(mut stub: Stub, target: &Target) -> Result<(X500Name, u64), ConnectError> {
-    let request = proto::HelloRequest {
-        api_version: API_VERSION,
-    };
+    let request = proto::HelloRequest { api_version: API_VERSION };
     let reply = match stub.hello(request).await {
         Ok(reply) => reply.into_inner(),
         Err(status) if RpcError::is_from_node(&status) => {
@@ -569,14 +539,9 @@ fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
 /// Returns the delay after `retries` earlier retries. It starts at `min` and doubles up to `max`.
 pub(super) fn backoff(min: Duration, max: Duration, retries: usize) -> Duration {
     const MAX_DOUBLINGS: usize = 16;
-    let delays = ExponentialBuilder::new()
-        .with_min_delay(min)
-        .with_max_delay(max)
-        .without_max_times();
-    delays
-        .build()
-        .nth(retries.min(MAX_DOUBLINGS))
-        .unwrap_or(max)
+    let delays =
+        ExponentialBuilder::new().with_min_delay(min).with_max_delay(max).without_max_times();
+    delays.build().nth(retries.min(MAX_DOUBLINGS)).unwrap_or(max)
 }
 
 /// Returns a random duration between half of `delay` and `delay`, so that clients do not all retry

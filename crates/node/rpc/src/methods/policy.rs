@@ -157,10 +157,7 @@ impl Call for QueryFlows {
             return Err(RpcError::invalid(format!("limit must be from 1 to {most}")));
         }
         for (name, text) in [("class", &query.class), ("text", &query.text)] {
-            let (text, most) = (
-                text.as_deref().unwrap_or_default(),
-                MAX_FLOW_QUERY_TEXT_BYTES,
-            );
+            let (text, most) = (text.as_deref().unwrap_or_default(), MAX_FLOW_QUERY_TEXT_BYTES);
             if text.len() > most || text.contains(char::is_control) {
                 return Err(RpcError::invalid(format!(
                     "{name} must have at most {most} bytes and no control characters"
@@ -279,8 +276,7 @@ impl Call for VaultTrack {
     }
 
     fn audit_parameters(&self) -> String {
-        self.cursor
-            .map_or_else(String::new, |cursor| format!("after: {cursor}"))
+        self.cursor.map_or_else(String::new, |cursor| format!("after: {cursor}"))
     }
 }
 

@@ -30,24 +30,15 @@ use tokio::sync::Semaphore;
 /// Failures are counted per user and address. A global limit per user would let anyone who knows a
 /// user name lock that user out. The cost is that an attacker with many addresses can use the limit
 /// of each.
-const NEW_ADDRESS_LIMIT: RateLimit = RateLimit {
-    burst: 3,
-    refill: Duration::from_secs(30),
-};
+const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
 /// The limit on a user's failed logins from an address that the user has logged in from before.
 ///
 /// The address may be a load balancer that attackers also use, so a few failures must not lock the
 /// user out.
-const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit {
-    burst: 100,
-    refill: Duration::from_secs(1),
-};
+const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The limit on failed logins from one address, across all user names. Users who have logged in
 /// from that address before are exempt.
-const PER_ADDRESS_LIMIT: RateLimit = RateLimit {
-    burst: 100,
-    refill: Duration::from_secs(1),
-};
+const PER_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
 /// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
 /// entry is evicted first.
 const MAX_FAILURE_ENTRIES: usize = 4096;
@@ -69,10 +60,7 @@ const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaR
 const INTERFACE_ALIASES: [(&str, &str); 3] = [
     (CORDA_RPC_OPS, INTERNAL_RPC_OPS),
     (FLOW_MANAGER_RPC_OPS, INTERNAL_RPC_OPS),
-    (
-        FLOW_MANAGER_RPC_OPS,
-        "net.corda.core.internal.messaging.FlowManagerRPCOps",
-    ),
+    (FLOW_MANAGER_RPC_OPS, "net.corda.core.internal.messaging.FlowManagerRPCOps"),
 ];
 
 /// An RPC user as defined in the node configuration.
@@ -167,9 +155,7 @@ impl Permissions {
 
     pub(super) fn unknown_operations(&self) -> impl Iterator<Item = String> {
         let named = self.invoke.exact.iter();
-        named
-            .filter(|name| name.parse::<Method>().is_err())
-            .cloned()
+        named.filter(|name| name.parse::<Method>().is_err()).cloned()
     }
 
     fn add(&mut self, permission: &str) -> bool {
@@ -285,9 +271,9 @@ impl Caller {
         match method {
             Method::StartFlow if !self.permissions.start.is_empty() => Ok(()),
             Method::StartFlow => self.require_start("<flow class>"),
-            Method::QueryFlows | Method::StartableFlows => self
-                .require_for_some_arguments(Method::StartFlow)
-                .or_else(|_| self.require(method)),
+            Method::QueryFlows | Method::StartableFlows => {
+                self.require_for_some_arguments(Method::StartFlow).or_else(|_| self.require(method))
+            }
             _ => self.require(method),
         }
     }
@@ -377,9 +363,7 @@ impl Users {
     /// warning at startup.
     pub fn unknown_operations(&self) -> BTreeSet<String> {
         let entries = self.users.values();
-        entries
-            .flat_map(|entry| entry.permissions.unknown_operations())
-            .collect()
+        entries.flat_map(|entry| entry.permissions.unknown_operations()).collect()
     }
 
     fn has_hashes(&self) -> bool {
@@ -392,9 +376,7 @@ impl Users {
 
     /// Returns whether the user's password can only be verified by computing its hash.
     fn needs_hash(&self, user: &str) -> bool {
-        self.users
-            .get(user)
-            .is_some_and(|entry| entry.password.get().is_none())
+        self.users.get(user).is_some_and(|entry| entry.password.get().is_none())
     }
 
     /// Caches the digest of `password` if it matches the user's hash. Blocks.
@@ -431,12 +413,7 @@ pub(super) struct Connection {
 
 impl Connection {
     pub(super) fn new(peer: std::net::SocketAddr) -> Self {
-        Self {
-            peer,
-            is_tls: false,
-            verified: Arc::default(),
-            has_sent_valid_token: Arc::default(),
-        }
+        Self { peer, is_tls: false, verified: Arc::default(), has_sent_valid_token: Arc::default() }
     }
 
     pub(super) fn with_tls(self, is_tls: bool) -> Self {
@@ -526,9 +503,7 @@ impl Authenticator {
             let message = "the authorization header is not valid Basic authentication";
             RpcError::new(ErrorCode::Unauthenticated, message)
         })?;
-        let caller = self
-            .log_in(connection, &user, &password, interface, now)
-            .await?;
+        let caller = self.log_in(connection, &user, &password, interface, now).await?;
         *lock(&connection.verified) = Some((header_hash, caller.clone()));
         Ok(caller)
     }
@@ -579,8 +554,7 @@ impl Authenticator {
             this.users.cache_if_correct(&user, &password);
             this.verify_digest(&user, &password, address, now)
         });
-        task.await
-            .map_err(|_| RpcError::internal("the password verification was interrupted"))?
+        task.await.map_err(|_| RpcError::internal("the password verification was interrupted"))?
     }
 
     fn verify_digest(
@@ -788,11 +762,7 @@ mod tests {
 
     #[test]
     fn permissions_cover_methods_flows_or_all() {
-        let granted = [
-            "InvokeRpc.vaultQueryBy",
-            "StartFlow.cash.Payment",
-            "StartFlow.iou.*",
-        ];
+        let granted = ["InvokeRpc.vaultQueryBy", "StartFlow.cash.Payment", "StartFlow.iou.*"];
         let users = Users::new([user("ops", &["ALL"]), user("app", &granted)]).unwrap();
         let authenticator = Authenticator::new(users);
         let caller_for = |name| authenticate(&authenticator, Some(&header(name, "pa:ss"))).unwrap();
@@ -805,15 +775,9 @@ mod tests {
         app.require_start("iou.Issue").unwrap();
         let rejected = app.require(Method::KillFlow).unwrap_err();
         assert_eq!(rejected.code, ErrorCode::PermissionDenied);
-        assert!(
-            rejected.message.contains("InvokeRpc.killFlow"),
-            "{rejected}"
-        );
+        assert!(rejected.message.contains("InvokeRpc.killFlow"), "{rejected}");
         let rejected = app.require_start("cash.PaymentX").unwrap_err();
-        assert!(
-            rejected.message.contains("StartFlow.cash.PaymentX"),
-            "{rejected}"
-        );
+        assert!(rejected.message.contains("StartFlow.cash.PaymentX"), "{rejected}");
     }
 
     #[test]
@@ -838,9 +802,7 @@ mod tests {
         // Matching is case-insensitive and accepts aliases, but grants only that one operation.
         let single =
             parse_permission("invokerpc:net.corda.core.messaging.cordarpcops#vaultqueryby");
-        let allowed: Vec<M> = M::all()
-            .filter(|method| single.may_invoke(*method))
-            .collect();
+        let allowed: Vec<M> = M::all().filter(|method| single.may_invoke(*method)).collect();
         assert_eq!(allowed, [M::VaultQuery]);
         let flows = parse_permission("InvokeRpc:net.corda.client.rpc.proxy.FlowRPCOps#ALL");
         assert!(flows.may_invoke(M::RetryFlow) && !flows.may_invoke(M::KillFlow));
@@ -895,10 +857,7 @@ mod tests {
         assert!(rejected(vec![user("a", &["EVERYTHING"])]).contains("ALL"));
         assert!(rejected(vec![user("a", &["InvokeRpc:nodeInfo"])]).contains("InvokeRpc:"));
         let users = Users::new([user("a", &["InvokeRpc.vaultQuery", "InvokeRpc.jdbc"])]).unwrap();
-        assert_eq!(
-            users.unknown_operations(),
-            BTreeSet::from(["jdbc".to_owned()])
-        );
+        assert_eq!(users.unknown_operations(), BTreeSet::from(["jdbc".to_owned()]));
         assert!(!format!("{users:?}").contains("pa:ss"));
     }
 
@@ -913,11 +872,7 @@ mod tests {
         let connection = connection_from(&format!("{address}:1"));
         let header = header(user, password);
         let caller = authenticator.authenticate(&connection, Some(&header), GRPC_INTERFACE, now);
-        caller
-            .now_or_never()
-            .unwrap()
-            .map(drop)
-            .map_err(|error| error.code)
+        caller.now_or_never().unwrap().map(drop).map_err(|error| error.code)
     }
 
     #[test]
@@ -1018,10 +973,7 @@ mod tests {
         let (connection, now) = (connection_from("10.0.0.1:1"), Instant::now());
         let log_in = |_| authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now);
         let results = futures::future::join_all((0..count).map(log_in)).await;
-        results
-            .into_iter()
-            .filter_map(|result| Some(result.err()?.code))
-            .collect()
+        results.into_iter().filter_map(|result| Some(result.err()?.code)).collect()
     }
 
     #[tokio::test(start_paused = true)]
@@ -1040,21 +992,12 @@ mod tests {
     async fn concurrent_guesses_of_a_hashed_password_are_limited() {
         let hash = PasswordHash::generate("secret").unwrap().to_string();
         let authenticator = hashed_user(&hash).unwrap();
-        let full = authenticator
-            .hash_queue
-            .try_acquire_many(MAX_QUEUED_LOGINS as u32)
-            .unwrap();
-        assert_eq!(
-            login_errors(&authenticator, "secret", 1).await,
-            [ErrorCode::Overloaded]
-        );
+        let full = authenticator.hash_queue.try_acquire_many(MAX_QUEUED_LOGINS as u32).unwrap();
+        assert_eq!(login_errors(&authenticator, "secret", 1).await, [ErrorCode::Overloaded]);
         drop(full);
         let mut errors = login_errors(&authenticator, "guess", MAX_QUEUED_LOGINS).await;
         errors.retain(|code| *code != ErrorCode::TooManyAttempts);
-        assert_eq!(
-            errors,
-            [ErrorCode::Unauthenticated; NEW_ADDRESS_LIMIT.burst as usize]
-        );
+        assert_eq!(errors, [ErrorCode::Unauthenticated; NEW_ADDRESS_LIMIT.burst as usize]);
     }
 
     #[test]
@@ -1067,10 +1010,7 @@ mod tests {
             &hash.replace("m=", "m=99"),
             &hash.replace("t=", "t=99"),
         ] {
-            assert!(
-                matches!(hashed_user(invalid), Err(UsersError::InvalidHash(..))),
-                "{invalid}"
-            );
+            assert!(matches!(hashed_user(invalid), Err(UsersError::InvalidHash(..))), "{invalid}");
         }
     }
 

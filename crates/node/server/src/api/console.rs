@@ -57,10 +57,7 @@ struct Backend {
 impl ConsoleHost {
     /// Creates a host for `pages`, whose routes must be below `/console`.
     pub fn new(pages: Router) -> Self {
-        Self {
-            pages,
-            backend: Arc::default(),
-        }
+        Self { pages, backend: Arc::default() }
     }
 
     /// Serves `operations` and the console on the operations port, until `tasks` is stopped.
@@ -69,17 +66,12 @@ impl ConsoleHost {
     /// passwords of RPC users are still never sent without encryption.
     pub fn serve_operations(&self, listener: Listener, tasks: &Tasks, operations: Router) {
         let (host, router) = (self.clone(), operations.merge(self.routes(None)));
-        http::serve_with(listener, tasks, move |tcp| {
-            host.clone().accept(tcp, router.clone())
-        });
+        http::serve_with(listener, tasks, move |tcp| host.clone().accept(tcp, router.clone()));
     }
 
     async fn accept(self, tcp: TcpStream, router: Router) -> Option<(Box<dyn IoStream>, Router)> {
         let mut first = [0];
-        timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first))
-            .await
-            .ok()?
-            .ok()?;
+        timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await.ok()?.ok()?;
         let tls = self.backend.get().and_then(|backend| backend.tls.as_ref());
         let tls = tls.filter(|_| first == [TLS_HANDSHAKE]);
         let connection = Connection::new(tcp.peer_addr().ok()?).with_tls(tls.is_some());
@@ -98,10 +90,7 @@ impl ConsoleHost {
         self.backend.get_or_init(|| Backend {
             logins: Arc::new(logins),
             tls: tls.map(|tls| tls_acceptor(tls, &[b"http/1.1"])),
-            operations_port: ServerState {
-                dispatcher,
-                shutdown,
-            },
+            operations_port: ServerState { dispatcher, shutdown },
         });
     }
 
@@ -158,11 +147,7 @@ impl ConsoleApi {
     /// # Errors
     /// `UNAUTHENTICATED` for wrong credentials, and `TOO_MANY_ATTEMPTS` after repeated failures.
     pub async fn log_in(&self, user: &str, password: &str) -> RpcResult<String> {
-        let caller = self
-            .server
-            .dispatcher
-            .log_in(&self.connection, user, password)
-            .await?;
+        let caller = self.server.dispatcher.log_in(&self.connection, user, password).await?;
         self.logins.issue(&caller.user)
     }
 
@@ -204,10 +189,7 @@ impl ConsoleApi {
                 .with_remedy("log in again, at an address in oidc.console.redirectUrls")
         });
         let pending = pending.inspect_err(log)?;
-        let user = oidc
-            .finish_login(&pending.login, callback)
-            .await
-            .inspect_err(log)?;
+        let user = oidc.finish_login(&pending.login, callback).await.inspect_err(log)?;
         let caller = oidc.caller(&self.connection, &user, CONSOLE_INTERFACE);
         let token = self.logins.issue_oidc(user);
         log_call(&caller, "login", None, &token);
@@ -228,10 +210,7 @@ impl ConsoleApi {
     ) -> RpcResult<Option<ConsoleUser>> {
         let dispatcher = &self.server.dispatcher;
         let verified = dispatcher.verify_bearer(&self.connection, authorization, CONSOLE_INTERFACE);
-        let caller = verified
-            .await
-            .transpose()
-            .inspect_err(|error| self.log_refusal(error))?;
+        let caller = verified.await.transpose().inspect_err(|error| self.log_refusal(error))?;
         Ok(caller.map(|caller| ConsoleUser {
             api: self.clone(),
             caller,
@@ -248,14 +227,8 @@ impl ConsoleApi {
             return None;
         }
         let caller = match claims.oidc_user() {
-            Some(user) => self
-                .oidc()
-                .ok()?
-                .caller(&self.connection, &user, CONSOLE_INTERFACE),
-            None => self
-                .server
-                .dispatcher
-                .resume(&self.connection, &claims.user)?,
+            Some(user) => self.oidc().ok()?.caller(&self.connection, &user, CONSOLE_INTERFACE),
+            None => self.server.dispatcher.resume(&self.connection, &claims.user)?,
         };
         Some(ConsoleUser {
             caller,

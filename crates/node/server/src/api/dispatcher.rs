@@ -190,9 +190,7 @@ impl RpcDispatcher {
         password: &str,
     ) -> RpcResult<Caller> {
         let (authenticator, now) = (&self.authenticator, Instant::now());
-        let result = authenticator
-            .log_in(connection, user, password, CONSOLE_INTERFACE, now)
-            .await;
+        let result = authenticator.log_in(connection, user, password, CONSOLE_INTERFACE, now).await;
         match &result {
             Ok(caller) => log_call(caller, "login", None, &result),
             Err(error) => {
@@ -304,8 +302,7 @@ impl RpcDispatcher {
         match request.access() {
             Access::FlowClass(class) => {
                 let permitted = caller.require_start(class);
-                self.record_call(caller, method, permitted.is_ok(), parameters)
-                    .await?;
+                self.record_call(caller, method, permitted.is_ok(), parameters).await?;
                 // The permission error quotes the name, so report an invalid name first.
                 check_flow_name(class)?;
                 permitted?;
@@ -317,8 +314,7 @@ impl RpcDispatcher {
                 };
                 self.ready()?;
                 let lookup = self.status_if_startable(caller, key, denied).await;
-                self.record_call(caller, method, lookup.is_ok(), parameters)
-                    .await?;
+                self.record_call(caller, method, lookup.is_ok(), parameters).await?;
                 if let Some(response) = C::response_from_lookup(&lookup) {
                     return Ok(Some(response));
                 }
@@ -326,8 +322,7 @@ impl RpcDispatcher {
             }
             Access::MethodOrAnyFlowClass => {
                 let permitted = caller.require_for_some_arguments(method);
-                self.record_call(caller, method, permitted.is_ok(), parameters)
-                    .await?;
+                self.record_call(caller, method, permitted.is_ok(), parameters).await?;
                 permitted?;
             }
             Access::Method => {
@@ -345,8 +340,7 @@ impl RpcDispatcher {
         parameters: impl FnOnce() -> String,
     ) -> RpcResult<()> {
         let permitted = caller.require(method);
-        self.record_call(caller, method, permitted.is_ok(), parameters)
-            .await?;
+        self.record_call(caller, method, permitted.is_ok(), parameters).await?;
         permitted
     }
 

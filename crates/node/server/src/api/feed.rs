@@ -28,17 +28,15 @@ fn repeat_poll<C: Call>(
     advance: fn(&mut C, &C::Response) -> bool,
 ) -> Feed<C::Response> {
     let state = (server, caller, permit, first);
-    let responses = stream::try_unfold(
-        state,
-        move |(server, caller, permit, mut request)| async move {
+    let responses =
+        stream::try_unfold(state, move |(server, caller, permit, mut request)| async move {
             loop {
                 let response = server.poll(&caller, request.clone()).await?;
                 if advance(&mut request, &response) {
                     return Ok(Some((response, (server, caller, permit, request))));
                 }
             }
-        },
-    );
+        });
     responses.boxed()
 }
 
@@ -49,18 +47,11 @@ pub(super) async fn vault(
     caller: Caller,
     cursor: Option<VaultCursor>,
 ) -> RpcResult<(VaultCursor, Feed<api::VaultUpdate>)> {
-    let mut request = VaultTrack {
-        cursor,
-        limit: api::DEFAULT_UPDATES_PER_POLL,
-        wait_millis: WaitMillis::MAX,
-    };
+    let mut request =
+        VaultTrack { cursor, limit: api::DEFAULT_UPDATES_PER_POLL, wait_millis: WaitMillis::MAX };
     let dispatcher = &server.dispatcher;
     let start = async {
-        let probe = VaultTrack {
-            cursor: None,
-            limit: 1,
-            wait_millis: WaitMillis(0),
-        };
+        let probe = VaultTrack { cursor: None, limit: 1, wait_millis: WaitMillis(0) };
         let latest = dispatcher.execute(&caller, probe).await?.cursor;
         let start = check_cursor(cursor.unwrap_or(latest), latest.incarnation)?;
         if start > latest {
@@ -93,10 +84,7 @@ pub(super) async fn flows(
     cursor: u64,
 ) -> RpcResult<Feed<api::FlowUpdates>> {
     let permit = open(&server, &caller, Method::StateMachinesFeed).await?;
-    let request = StateMachinesFeed {
-        cursor,
-        wait_millis: WaitMillis::MAX,
-    };
+    let request = StateMachinesFeed { cursor, wait_millis: WaitMillis::MAX };
     let feed = repeat_poll(server, caller, permit, request, |request, updates| {
         request.cursor = updates.cursor;
         // Send even an empty snapshot, so that the client learns that no flows remain.
@@ -113,10 +101,7 @@ pub(super) async fn network_map(
     known: Option<SecureHash>,
 ) -> RpcResult<Feed<api::NetworkMap>> {
     let permit = open(&server, &caller, Method::NetworkMapFeed).await?;
-    let request = NetworkMapFeed {
-        hash: known,
-        wait_millis: WaitMillis::MAX,
-    };
+    let request = NetworkMapFeed { hash: known, wait_millis: WaitMillis::MAX };
     let feed = repeat_poll(server, caller, permit, request, |request, map| {
         request.hash.replace(map.hash) != Some(map.hash)
     });
@@ -128,8 +113,6 @@ async fn open(
     caller: &Caller,
     method: Method,
 ) -> RpcResult<OwnedSemaphorePermit> {
-    let opened = server
-        .dispatcher
-        .open_stream(caller, method, String::new(), async { Ok(()) });
+    let opened = server.dispatcher.open_stream(caller, method, String::new(), async { Ok(()) });
     Ok(opened.await?.1)
 }

@@ -69,10 +69,7 @@ impl RpcServer {
     /// that their clients fail over to another address.
     pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("rpc");
-        let router = router(ServerState {
-            dispatcher,
-            shutdown: owner.shutdown().clone(),
-        });
+        let router = router(ServerState { dispatcher, shutdown: owner.shutdown().clone() });
         let mut http = http2::Builder::new(TokioExecutor::new());
         http.timer(TokioTimer::new())
             .keep_alive_interval(KEEP_ALIVE)
@@ -261,17 +258,11 @@ async fn flow_status(
     let wait_millis = api::WaitMillis(request.wait_millis);
     let flow = match api::FlowKey::from_proto("key", request.key)? {
         api::FlowKey::Flow(flow_id) => {
-            let request = methods::FlowStatus {
-                flow_id,
-                wait_millis,
-            };
+            let request = methods::FlowStatus { flow_id, wait_millis };
             server.call(&caller, request).await?
         }
         api::FlowKey::Client(client_id) => {
-            let request = methods::ReattachFlowWithClientId {
-                client_id,
-                wait_millis,
-            };
+            let request = methods::ReattachFlowWithClientId { client_id, wait_millis };
             server.call(&caller, request).await?
         }
     };
@@ -341,9 +332,7 @@ async fn list_flows(
     caller: Caller,
     _: proto::Empty,
 ) -> Reply<Feed<proto::FlowList>> {
-    let flows = server
-        .call(&caller, methods::StateMachinesSnapshot {})
-        .await?;
+    let flows = server.call(&caller, methods::StateMachinesSnapshot {}).await?;
     Ok(in_parts(flows, |flows| proto::FlowList { flows }))
 }
 
@@ -362,9 +351,7 @@ async fn dump_checkpoints(
     _: proto::Empty,
 ) -> Reply<Feed<proto::Checkpoints>> {
     let all = server.call(&caller, methods::DumpCheckpoints {}).await?;
-    Ok(in_parts(all, |checkpoints| proto::Checkpoints {
-        checkpoints,
-    }))
+    Ok(in_parts(all, |checkpoints| proto::Checkpoints { checkpoints }))
 }
 
 async fn watch_flows(
@@ -377,12 +364,7 @@ async fn watch_flows(
         let parts = split_into_parts(flows.into_iter().map(abbreviate).collect());
         let count = parts.len();
         stream::iter(parts).enumerate().map(move |(index, flows)| {
-            Ok(proto::FlowUpdates {
-                cursor,
-                flows,
-                all,
-                more: index + 1 < count,
-            })
+            Ok(proto::FlowUpdates { cursor, flows, all, more: index + 1 < count })
         })
     });
     Ok(messages.try_flatten().boxed())
@@ -422,9 +404,7 @@ async fn open_attachment(
 ) -> Reply<Feed<proto::AttachmentChunk>> {
     let id = Wire::from_proto("id", request.id)?;
     let bytes = server.call(&caller, methods::OpenAttachment { id }).await?;
-    let parts = bytes
-        .chunks(api::ATTACHMENT_CHUNK_BYTES)
-        .map(<[u8]>::to_vec);
+    let parts = bytes.chunks(api::ATTACHMENT_CHUNK_BYTES).map(<[u8]>::to_vec);
     let chunks = Vec::from_iter(parts.map(|data| Ok(proto::AttachmentChunk { data })));
     Ok(stream::iter(chunks).boxed())
 }
@@ -434,11 +414,9 @@ async fn upload_attachment(
     Extension(caller): Extension<Caller>,
     request: Request,
 ) -> axum::http::Response<tonic::body::Body> {
-    let service = service_fn(
-        move |chunks: tonic::Request<Streaming<proto::AttachmentChunk>>| {
-            receive_attachment(server.clone(), caller.clone(), chunks.into_inner())
-        },
-    );
+    let service = service_fn(move |chunks: tonic::Request<Streaming<proto::AttachmentChunk>>| {
+        receive_attachment(server.clone(), caller.clone(), chunks.into_inner())
+    });
     framing().client_streaming(service, request).await
 }
 
@@ -454,9 +432,7 @@ async fn receive_attachment(
         methods::check_attachment_size(bytes.len() + chunk.data.len().max(1))?;
         bytes.extend_from_slice(&chunk.data);
     }
-    let id = server
-        .call(&caller, methods::UploadAttachment { bytes })
-        .await?;
+    let id = server.call(&caller, methods::UploadAttachment { bytes }).await?;
     Ok(Response::new(id.into_proto()))
 }
 

@@ -87,15 +87,8 @@ impl Listener {
         #[cfg(target_os = "linux")]
         socket2::SockRef::from(&listener)
             .set_tcp_user_timeout(Some(options.unread_timeout))
-            .map_err(|source| BindError {
-                endpoint,
-                address: options.address.clone(),
-                source,
-            })?;
-        let tls = options
-            .tls
-            .as_ref()
-            .map(|config| tls_acceptor(config, protocols));
+            .map_err(|source| BindError { endpoint, address: options.address.clone(), source })?;
+        let tls = options.tls.as_ref().map(|config| tls_acceptor(config, protocols));
         Ok(Self {
             listener,
             tls,

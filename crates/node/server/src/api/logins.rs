@@ -115,11 +115,8 @@ impl Logins {
         login: PendingLogin,
         destination: String,
     ) -> RpcResult<String> {
-        let claims = PendingClaims {
-            login,
-            destination,
-            expires_at: self.now() + PENDING_LIFETIME,
-        };
+        let claims =
+            PendingClaims { login, destination, expires_at: self.now() + PENDING_LIFETIME };
         self.sign(&claims, &encode(&(PENDING_FORMAT, &claims)))
     }
 
@@ -138,16 +135,11 @@ impl Logins {
 
     pub(super) async fn revoke(&self, claims: &Claims) -> RpcResult<()> {
         if self.is_read_only {
-            return Err(RpcError::new(
-                ErrorCode::Unimplemented,
-                "this node is read-only",
-            ));
+            return Err(RpcError::new(ErrorCode::Unimplemented, "this node is read-only"));
         }
         let revoking = async {
             let _admitted = self.revocation.lock().await;
-            self.store
-                .revoke_login(&claims.id, claims.expires_at, self.now())
-                .await
+            self.store.revoke_login(&claims.id, claims.expires_at, self.now()).await
         };
         let timed_out = |_| RpcError::new(ErrorCode::TimedOut, "the database does not respond");
         let revoked = timeout(REVOKE_TIMEOUT, revoking).await;

@@ -118,12 +118,7 @@ pub struct RpcOptions {
 /// towards the same limits.
 pub fn new_dispatcher(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Arc<RpcDispatcher> {
     let mut unknown = options.users.unknown_operations();
-    unknown.extend(
-        options
-            .oidc
-            .iter()
-            .flat_map(|oidc| oidc.unknown_operations()),
-    );
+    unknown.extend(options.oidc.iter().flat_map(|oidc| oidc.unknown_operations()));
     for operation in unknown {
         tracing::warn!(
             %operation,

@@ -142,17 +142,13 @@ impl Oidc {
     }
 
     fn permissions<'a>(&self, roles: impl IntoIterator<Item = &'a String>) -> Permissions {
-        let granted = roles
-            .into_iter()
-            .filter_map(|role| self.settings.roles.get(role));
+        let granted = roles.into_iter().filter_map(|role| self.settings.roles.get(role));
         Permissions::parse(granted.flatten()).unwrap_or_default()
     }
 
     /// Returns the operations that roles name but this node does not have.
     pub(super) fn unknown_operations(&self) -> Vec<String> {
-        self.permissions(self.settings.roles.keys())
-            .unknown_operations()
-            .collect()
+        self.permissions(self.settings.roles.keys()).unknown_operations().collect()
     }
 
     /// Returns a digest of the client secret and of the settings that give a session its meaning.
@@ -167,14 +163,7 @@ impl Oidc {
         let header = token::parse_header(text)?;
         let metadata = self.provider.metadata(header.kid.as_deref()).await?;
         let now = Timestamp::from_micros(self.clock.now_micros());
-        Token::verify(
-            text,
-            header,
-            &metadata.keys,
-            &self.settings.issuer,
-            audience,
-            now,
-        )
+        Token::verify(text, header, &metadata.keys, &self.settings.issuer, audience, now)
     }
 
     fn user(&self, token: &Token, expires_at: Timestamp) -> RpcResult<OidcUser> {
@@ -183,9 +172,7 @@ impl Oidc {
         let id = claims[claim].as_str().unwrap_or_default();
         let name = format!("{USER_PREFIX}{id}");
         if id.is_empty() || name.len() > MAX_USER_BYTES || id.contains(char::is_control) {
-            return Err(invalid(format!(
-                "has no valid user name in the claim '{claim}'"
-            )));
+            return Err(invalid(format!("has no valid user name in the claim '{claim}'")));
         }
         if claim == "email" && claims["email_verified"] != true {
             return Err(invalid("has an email address that is not verified"));
@@ -208,11 +195,7 @@ impl Oidc {
             );
             return Err(RpcError::new(ErrorCode::PermissionDenied, message).with_remedy(remedy));
         }
-        Ok(OidcUser {
-            name,
-            roles,
-            expires_at,
-        })
+        Ok(OidcUser { name, roles, expires_at })
     }
 }
 

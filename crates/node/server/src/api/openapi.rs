@@ -59,10 +59,7 @@ pub(super) fn description(release: &str) -> Value {
         // Some client generators reject all but the first `const` of a union.
         .with_transform(schemars::transform::ReplaceConstValue::default())
         .with(|settings| settings.definitions_path = SCHEMAS_PATH.into());
-    let mut builder = PathsBuilder {
-        paths: json!({}),
-        generator: settings.into_generator(),
-    };
+    let mut builder = PathsBuilder { paths: json!({}), generator: settings.into_generator() };
     methods::visit_all(&mut builder);
     let hello = json!({
         "operationId": "hello",
@@ -267,9 +264,7 @@ mod tests {
                     }
                 }
             }
-            Value::Array(items) => items
-                .iter()
-                .for_each(|item| collect_references(item, found)),
+            Value::Array(items) => items.iter().for_each(|item| collect_references(item, found)),
             _ => {}
         }
     }

@@ -436,19 +436,11 @@ impl Operations<Caller> for ActiveOperations {
             let Some((cursor, changed)) = changes.since(after) else {
                 // The cursor is too old or from another log, so return all flows.
                 let (cursor, flows) = self.cluster.snapshot().await.map_err(cluster_error)?;
-                return Ok(api::FlowUpdates {
-                    cursor,
-                    all: true,
-                    flows: self.statuses(flows),
-                });
+                return Ok(api::FlowUpdates { cursor, all: true, flows: self.statuses(flows) });
             };
             if !changed.is_empty() || Instant::now() >= deadline {
                 let flows = self.cluster.changed(changed).await.map_err(store_error)?;
-                return Ok(api::FlowUpdates {
-                    cursor,
-                    all: false,
-                    flows: self.statuses(flows),
-                });
+                return Ok(api::FlowUpdates { cursor, all: false, flows: self.statuses(flows) });
             }
             let _ = timeout_at(deadline, changes.wait_for_change(cursor)).await;
         }
@@ -525,10 +517,7 @@ impl Operations<Caller> for ActiveOperations {
                 }
             };
             if Instant::now() >= deadline || timeout_at(deadline, updated).await.is_err() {
-                return Ok(api::VaultUpdates {
-                    cursor: after,
-                    updates: Vec::new(),
-                });
+                return Ok(api::VaultUpdates { cursor: after, updates: Vec::new() });
             }
         }
     }
@@ -573,9 +562,7 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn retire_app(&self, _: &Caller, name: String, version: u32) -> RpcResult<()> {
-        let mut catalog = Catalog::read(&self.queries.store)
-            .await
-            .map_err(store_error)?;
+        let mut catalog = Catalog::read(&self.queries.store).await.map_err(store_error)?;
         if !catalog.retire(&name, version) {
             let message =
                 format!("no package has version {version} of the application '{name:.64}'");
@@ -602,9 +589,7 @@ impl Operations<Caller> for ActiveOperations {
         }
         self.set_flows_draining_mode(caller, true).await?;
         self.stop_when_drained.send_replace(true);
-        self.flows
-            .tasks()
-            .spawn("drain", self.clone().stop_when_drained());
+        self.flows.tasks().spawn("drain", self.clone().stop_when_drained());
         Ok(())
     }
 }

@@ -127,9 +127,7 @@ impl Queries {
         limit: usize,
     ) -> RpcResult<Option<api::VaultUpdates>> {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
-        let updates = self
-            .store
-            .vault_updates_since(Cursor(after.position), limit);
+        let updates = self.store.vault_updates_since(Cursor(after.position), limit);
         let updates = updates.await.map_err(store_error)?.into_iter();
         self.cover_reads().await?;
         // Read the incarnation last, because a read-only node keeps running through a restore.
@@ -227,10 +225,9 @@ impl Queries {
                 }
                 format!("they require platform version {required}; upgrade this node first")
             }
-            Some(proposal) => format!(
-                "the proposed network parameters have the hash {}",
-                proposal.hash()
-            ),
+            Some(proposal) => {
+                format!("the proposed network parameters have the hash {}", proposal.hash())
+            }
             None if network.parameters_hash() == hash => "they are already in effect".to_owned(),
             None if network.has_service() => "the network map has no proposal".to_owned(),
             None => format!(
@@ -324,9 +321,7 @@ impl Operations<Caller> for Queries {
     }
 
     async fn dump_checkpoints(&self, _: &Caller) -> RpcResult<Vec<api::Checkpoint>> {
-        let stored = self
-            .store
-            .unfinished_flows(PartitionSet::ALL, None, MAX_DUMPED_CHECKPOINTS);
+        let stored = self.store.unfinished_flows(PartitionSet::ALL, None, MAX_DUMPED_CHECKPOINTS);
         let stored = stored.await.map_err(store_error)?;
         let checkpoints = stored.flows.into_iter().map(|checkpoint| {
             let header: serde_json::Value =
@@ -473,11 +468,8 @@ impl Operations<Caller> for Queries {
         _: &Caller,
         query: api::AttachmentQuery,
     ) -> RpcResult<Vec<api::AttachmentInfo>> {
-        let filter = AttachmentFilter {
-            uploader: query.uploader,
-            from: query.from,
-            until: query.until,
-        };
+        let filter =
+            AttachmentFilter { uploader: query.uploader, from: query.from, until: query.until };
         let found = self.store.attachments(&filter).await;
         let found = found.map_err(store_error)?.into_iter();
         let infos = found.map(|record| api::AttachmentInfo {
@@ -648,9 +640,7 @@ pub(crate) fn to_api_flow_state(status: FlowStatus) -> api::FlowState {
 }
 
 pub(crate) fn flow_id(id: &api::FlowId) -> RpcResult<FlowId> {
-    id.as_str()
-        .parse()
-        .map_err(|e: quorate_flow::IdError| RpcError::invalid(e.to_string()))
+    id.as_str().parse().map_err(|e: quorate_flow::IdError| RpcError::invalid(e.to_string()))
 }
 
 pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
@@ -658,11 +648,7 @@ pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
 }
 
 pub(super) fn store_error(error: quorate_storage::Error) -> RpcError {
-    let code = if error.is_transient() {
-        ErrorCode::Overloaded
-    } else {
-        ErrorCode::Internal
-    };
+    let code = if error.is_transient() { ErrorCode::Overloaded } else { ErrorCode::Internal };
     RpcError::new(code, error_chain(&error))
 }
 

@@ -116,10 +116,7 @@ impl Operations<Caller> for ReadOnlyOperations {
                 return Ok(updates);
             }
             if Instant::now() >= deadline {
-                return Ok(api::VaultUpdates {
-                    cursor: after,
-                    updates: Vec::new(),
-                });
+                return Ok(api::VaultUpdates { cursor: after, updates: Vec::new() });
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -29,11 +29,7 @@ impl RestoredIds {
             true => Some(store.client_tag_key().await?),
             false => None,
         };
-        Ok(Self {
-            store: store.clone(),
-            incarnation: store.incarnation().await?,
-            key,
-        })
+        Ok(Self { store: store.clone(), incarnation: store.incarnation().await?, key })
     }
 
     pub(super) fn incarnation(&self) -> u64 {
@@ -68,11 +64,9 @@ impl RestoredIds {
                 "outcome unknown: the database was restored after the first attempt to start a \
                  flow with client id '{id}', so that flow may have run"
             );
-            return Err(
-                RpcError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
-                    "check the vault and the counterparty before you repeat the request",
-                ),
-            );
+            return Err(RpcError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
+                "check the vault and the counterparty before you repeat the request",
+            ));
         }
         Ok(())
     }

@@ -40,15 +40,9 @@ impl RpcAudit {
         Self {
             writer,
             permits: Semaphore::new(MAX_PENDING),
-            ids: InvocationIdGenerator {
-                clock,
-                entropy,
-                last: Mutex::default(),
-            },
-            recorded: metrics.counter(
-                "quorate_rpc_audit_recorded_total",
-                "RPC calls recorded in the database.",
-            ),
+            ids: InvocationIdGenerator { clock, entropy, last: Mutex::default() },
+            recorded: metrics
+                .counter("quorate_rpc_audit_recorded_total", "RPC calls recorded in the database."),
             rejected: metrics.counter(
                 "quorate_rpc_audit_refused_total",
                 "RPC calls rejected because they could not be recorded.",
@@ -99,10 +93,7 @@ impl RpcAudit {
                 Err(rejection(ErrorCode::Overloaded, &error_chain(&error)))
             }
             Ok(Err(error)) => Err(rejection(ErrorCode::NotReady, &error_chain(&error))),
-            Err(_) => Err(rejection(
-                ErrorCode::Overloaded,
-                "the database did not respond in time",
-            )),
+            Err(_) => Err(rejection(ErrorCode::Overloaded, "the database did not respond in time")),
         }
     }
 }
@@ -155,11 +146,8 @@ mod tests {
     #[test]
     fn ids_increase_with_frozen_clock() {
         let (clock, _manual) = Clock::manual(1_000);
-        let ids = InvocationIdGenerator {
-            clock,
-            entropy: Entropy::seeded(1),
-            last: Mutex::default(),
-        };
+        let ids =
+            InvocationIdGenerator { clock, entropy: Entropy::seeded(1), last: Mutex::default() };
         let generated: Vec<InvocationId> = (0..100).map(|_| ids.next()).collect();
         assert!(generated.is_sorted_by(|a, b| a < b));
     }

@@ -58,10 +58,7 @@ impl WebServer {
     /// Binds the HTTP port.
     pub async fn bind(options: &ListenOptions) -> Result<Self, BindError> {
         let port = Listener::open("web server", options, &[b"http/1.1"]).await?;
-        Ok(Self {
-            port,
-            console: None,
-        })
+        Ok(Self { port, console: None })
     }
 
     pub(crate) fn with_console(self, console: Option<ConsoleHost>) -> Self {
@@ -78,17 +75,11 @@ impl WebServer {
     pub fn serve(self, tasks: &Tasks, dispatcher: Arc<RpcDispatcher>) {
         let owner = tasks.child("web");
         let shutdown = owner.shutdown().clone();
-        let state = ServerState {
-            dispatcher,
-            shutdown,
-        };
-        let console = self
-            .console
-            .map(|console| console.routes(Some(state.clone())));
+        let state = ServerState { dispatcher, shutdown };
+        let console = self.console.map(|console| console.routes(Some(state.clone())));
         let router = router(state).merge(console.unwrap_or_default());
         let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT);
+        http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         self.port.serve(&owner, move |stream, connection| {
             let router = router.clone().layer(Extension(connection));
             http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
@@ -392,9 +383,7 @@ fn events<T: serde::Serialize + 'static>(updates: Feed<T>, id: fn(&T) -> String)
         Ok(update) => Event::default().id(id(&update)).json_data(update),
         Err(error) => Event::default().event("error").json_data(error),
     });
-    Sse::new(events)
-        .keep_alive(KeepAlive::new().interval(EVENT_KEEP_ALIVE))
-        .into_response()
+    Sse::new(events).keep_alive(KeepAlive::new().interval(EVENT_KEEP_ALIVE)).into_response()
 }
 
 async fn vault_updates(
@@ -447,9 +436,7 @@ async fn upload_attachment(
     let method = Method::UploadAttachment;
     web.dispatcher.admit_body(&caller, method, None).await?;
     let bytes = body(request.into_body(), api::MAX_ATTACHMENT_BYTES).await?;
-    let request = methods::UploadAttachment {
-        bytes: bytes.into(),
-    };
+    let request = methods::UploadAttachment { bytes: bytes.into() };
     let id = web.call(&caller, request).await?;
     Ok((StatusCode::CREATED, Json(UploadedAttachment { id })).into_response())
 }

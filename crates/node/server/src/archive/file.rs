@@ -118,12 +118,7 @@ pub(super) struct Decoder<R> {
 
 impl<R: Read> Decoder<R> {
     pub(super) fn new(input: R) -> Result<(Self, ArchiveHeader), FileError> {
-        let mut decoder = Self {
-            input,
-            hasher: Hasher::default(),
-            position: 0,
-            frame_start: 0,
-        };
+        let mut decoder = Self { input, hasher: Hasher::default(), position: 0, frame_start: 0 };
         if decoder.read_up_to(MAGIC.len())? != MAGIC {
             return Err(FileError::UnknownFormat);
         }

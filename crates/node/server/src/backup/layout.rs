@@ -129,10 +129,8 @@ pub(super) fn sources(configuration: &NodeConfiguration) -> Result<Vec<Source>, 
     for (name, path) in key_stores(configuration) {
         sources.push(Source::new(name, path, false));
     }
-    let (base, certificates) = (
-        &configuration.base_directory,
-        &configuration.certificates_directory,
-    );
+    let (base, certificates) =
+        (&configuration.base_directory, &configuration.certificates_directory);
     // If the two are the same, the remaining files include the database and the high-water mark.
     if certificates != base {
         for (name, path) in list_files(certificates, certificates)? {
@@ -160,11 +158,7 @@ pub(super) fn sources(configuration: &NodeConfiguration) -> Result<Vec<Source>, 
 
 impl Source {
     fn new(name: String, path: PathBuf, is_optional: bool) -> Self {
-        Self {
-            name,
-            path,
-            is_optional,
-        }
+        Self { name, path, is_optional }
     }
 }
 
@@ -200,9 +194,7 @@ impl Identities {
         let certificates = stored::certificates(file, &configuration.key_store_password);
         let certificates = certificates.map_err(Box::new)?;
         let find = |purpose: KeyPurpose| {
-            let found = certificates
-                .iter()
-                .find(|(name, _)| name == purpose.alias());
+            let found = certificates.iter().find(|(name, _)| name == purpose.alias());
             found.map(|(_, certificate)| certificate)
         };
         let legal = find(KeyPurpose::LegalIdentity)

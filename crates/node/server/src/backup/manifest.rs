@@ -158,11 +158,7 @@ impl<F> Checksummed<F> {
     }
 
     pub(super) fn entry(&self, name: &str) -> Entry {
-        Entry {
-            name: name.to_owned(),
-            size: self.size,
-            sha256: self.hasher.hash(),
-        }
+        Entry { name: name.to_owned(), size: self.size, sha256: self.hasher.hash() }
     }
 
     fn add(&mut self, bytes: &[u8]) {
@@ -226,9 +222,7 @@ pub(super) fn read_small(path: &Path) -> io::Result<Vec<u8>> {
     let mut file = File::open(path)?.take(MAX_SMALL_FILE_BYTES + 1);
     file.read_to_end(&mut bytes)?;
     match file.limit() {
-        0 => Err(io::Error::other(format!(
-            "it is larger than {MAX_SMALL_FILE_BYTES} bytes"
-        ))),
+        0 => Err(io::Error::other(format!("it is larger than {MAX_SMALL_FILE_BYTES} bytes"))),
         _ => Ok(bytes),
     }
 }

@@ -181,11 +181,7 @@ impl Backup {
             // The tables of packages follow afterwards, because the packages are in the backup.
             let mut kept = apps.to_vec();
             kept.retain(|app| {
-                !configuration
-                    .cordapps
-                    .replace_built_in
-                    .iter()
-                    .any(|it| it == app.name())
+                !configuration.cordapps.replace_built_in.iter().any(|it| it == app.name())
             });
             let installed = Applications::install(&kept).map_err(NodeError::from);
             let schemas = installed.map_err(Box::new)?.schemas;
@@ -204,10 +200,8 @@ impl Backup {
             overwrite: options.overwrite,
         };
         let recovery_command = recovery_command(configuration, &store_options);
-        let reason = format!(
-            "the database was restored from the backup of {}",
-            self.manifest.created_at
-        );
+        let reason =
+            format!("the database was restored from the backup of {}", self.manifest.created_at);
         let on_bytes = |bytes| progress("Restoring the database", bytes, entry.size);
         let mut input = BufReader::new(entry.open(&self.root, &on_bytes)?);
         if let DatabaseUrl::Sqlite { path } = &store_options.url
@@ -222,10 +216,7 @@ impl Backup {
             && let Err(error) = Box::pin(fill_package_tables(configuration, apps, &store)).await
         {
             let error = error.message_with_code();
-            tracing::warn!(
-                error,
-                "run `quorate database execute-migration` after the restore"
-            );
+            tracing::warn!(error, "run `quorate database execute-migration` after the restore");
         }
         store.close().await;
         restored?;
@@ -298,9 +289,7 @@ impl Backup {
         let mut files = Vec::new();
         // An existing network map is kept as a whole, because node infos may have been removed from
         // it on purpose. The parameters come last, so that an interrupted run is repeated.
-        let parameters = configuration
-            .parameters_directory
-            .join(NETWORK_PARAMETERS_FILE);
+        let parameters = configuration.parameters_directory.join(NETWORK_PARAMETERS_FILE);
         if !exists(&parameters)? {
             for (name, entry) in self.entries(NETWORK) {
                 files.extend(layout::network_path(configuration, name).map(|path| (entry, path)));

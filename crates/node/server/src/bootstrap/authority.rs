@@ -77,17 +77,12 @@ impl NetworkCa {
         };
         if development {
             if let Some(node) = production_node {
-                return Err(BootstrapError::DevelopmentNetwork {
-                    node: node.name().clone(),
-                });
+                return Err(BootstrapError::DevelopmentNetwork { node: node.name().clone() });
             }
             if production {
                 return Err(BootstrapError::NotProduction);
             }
-            return Ok(Self {
-                ca: CertificateAuthority::development(),
-                kind: CaKind::Development,
-            });
+            return Ok(Self { ca: CertificateAuthority::development(), kind: CaKind::Development });
         }
         let (ca, unsaved_password) = match (load(work_dir, &file)?, first) {
             (Some(ca), None) => (ca, None),
@@ -106,21 +101,14 @@ impl NetworkCa {
                 (ca, Some(password))
             }
         };
-        let kind = CaKind::Private {
-            file,
-            unsaved_password,
-        };
+        let kind = CaKind::Private { file, unsaved_password };
         Ok(Self { ca, kind })
     }
 
     /// Saves a newly generated CA to disk. Must be called before any certificate that the CA issues
     /// is stored.
     pub(super) fn save(&self) -> Result<(), BootstrapError> {
-        let CaKind::Private {
-            file,
-            unsaved_password: Some(password),
-        } = &self.kind
-        else {
+        let CaKind::Private { file, unsaved_password: Some(password) } = &self.kind else {
             return Ok(());
         };
         let password_file = file.with_file_name(PASSWORD_FILE);

@@ -399,20 +399,13 @@ impl BootstrapError {
         path: &Path,
     ) -> impl FnOnce(E) -> Self {
         let path = path.to_owned();
-        move |source| Self::Malformed {
-            path,
-            source: Box::new(source),
-        }
+        move |source| Self::Malformed { path, source: Box::new(source) }
     }
 
     /// Returns a closure for `map_err` that wraps an I/O error with the path and the failed
     /// operation.
     pub(super) fn io(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
-        move |source| Self::Io {
-            path,
-            action,
-            source,
-        }
+        move |source| Self::Io { path, action, source }
     }
 }

@@ -111,10 +111,7 @@ impl Members {
                     && parameters.notary(name).is_none_or(|known| known == first)
             });
             let identity = identity.ok_or_else(|| BootstrapError::UnknownNotary(name.clone()))?;
-            notaries.push(NotaryInfo {
-                identity,
-                validating,
-            });
+            notaries.push(NotaryInfo { identity, validating });
         }
         Ok(notaries)
     }

@@ -30,10 +30,7 @@ impl PlannedNode {
 /// Splits `nodes` into those that stay in the network and those that a cluster replaces.
 pub(super) fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapError> {
     let workers = nodes.iter().filter(|node| node.ordering().is_some());
-    let clusters: Vec<X500Name> = workers
-        .flat_map(PlannedNode::notary_name)
-        .cloned()
-        .collect();
+    let clusters: Vec<X500Name> = workers.flat_map(PlannedNode::notary_name).cloned().collect();
     let (retired, nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| {
         node.ordering().is_none() && node.notary_name().is_some_and(|it| clusters.contains(it))
     });
@@ -63,12 +60,7 @@ pub(super) fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapEr
             missing_digests.insert(worker, digest);
         }
     }
-    Ok(NetworkPlan {
-        nodes,
-        retired,
-        missing_digests,
-        ..NetworkPlan::default()
-    })
+    Ok(NetworkPlan { nodes, retired, missing_digests, ..NetworkPlan::default() })
 }
 
 /// Appends the initial digest to a worker's installed `node.conf`. Call it before the worker gets

@@ -71,10 +71,9 @@ impl ExistingParameters {
                         ..
                     },
                 ) => return Err(BootstrapError::ParametersTooNew(Box::new(error))),
-                Err(error) => warnings.push(format!(
-                    "{}; the file will be replaced",
-                    error_chain(&error)
-                )),
+                Err(error) => {
+                    warnings.push(format!("{}; the file will be replaced", error_chain(&error)))
+                }
             }
         }
         let epoch = newest.as_ref().map_or(0, |(_, newest)| newest.epoch);
@@ -92,11 +91,7 @@ impl ExistingParameters {
             newest = Some((expired.update.parameters, expired.parameters));
             diverged = false;
         }
-        Ok(Self {
-            newest,
-            diverged,
-            proposed,
-        })
+        Ok(Self { newest, diverged, proposed })
     }
 
     /// Returns the network parameters that result from the bootstrapper's options. If nothing
@@ -233,9 +228,7 @@ impl ExistingParameters {
             },
             None => {
                 warnings.extend(pending.as_ref().map(withdrawal_warning));
-                let change = ParametersChange::Updated {
-                    from_epoch: newest.epoch,
-                };
+                let change = ParametersChange::Updated { from_epoch: newest.epoch };
                 return FinalParameters::effective_now(desired, change, ca);
             }
         };
@@ -290,12 +283,7 @@ impl FinalParameters {
         change: ParametersChange,
         ca: &NetworkCa,
     ) -> Result<Self, BootstrapError> {
-        Ok(Self {
-            signed: sign(&content, ca)?,
-            content,
-            change,
-            proposal: None,
-        })
+        Ok(Self { signed: sign(&content, ca)?, content, change, proposal: None })
     }
 }
 
@@ -337,11 +325,7 @@ fn propose(
     };
     let signed = SignedParametersUpdate::sign(&update, ca.certificate_authority().network_map())
         .map_err(|error| BootstrapError::Parameters(Box::new(error)))?;
-    Ok(ParametersProposal {
-        signed: Some(signed),
-        update,
-        parameters: desired,
-    })
+    Ok(ParametersProposal { signed: Some(signed), update, parameters: desired })
 }
 
 /// Signs the network parameters. Fails if they require a newer platform version than this binary's.

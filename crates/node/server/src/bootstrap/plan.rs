@@ -153,12 +153,8 @@ impl NetworkPlan {
         let dir = &options.directory;
         let sources = ConfigSources::find(options)?;
         let load = |base: &Path, file: &Path| {
-            NodeConfiguration::load(base, Some(file), &options.load).map_err(|source| {
-                BootstrapError::Configuration {
-                    path: file.to_owned(),
-                    source,
-                }
-            })
+            NodeConfiguration::load(base, Some(file), &options.load)
+                .map_err(|source| BootstrapError::Configuration { path: file.to_owned(), source })
         };
         let mut nodes: BTreeMap<X500Name, PlannedNode> = BTreeMap::new();
         for directory in sources.directories {
@@ -355,24 +351,15 @@ fn ports(configuration: &NodeConfiguration) -> impl Iterator<Item = Port> + '_ {
         ("webAddress", configuration.web_address.as_ref()),
         ("operations.address", operations),
     ];
-    let listening = listening
-        .into_iter()
-        .filter_map(|(option, address)| Some((option, address?)));
-    advertised
-        .chain(listening)
-        .map(move |(option, address): (_, &NetworkHostAndPort)| {
-            let host = match canonical_host(address.host()) {
-                local if local == LOCALHOST => p2p_host.clone(),
-                named => named,
-            };
-            let ip = address.host().parse::<IpAddr>().ok();
-            Port {
-                option,
-                host,
-                loopback: ip.filter(IpAddr::is_loopback),
-                number: address.port(),
-            }
-        })
+    let listening = listening.into_iter().filter_map(|(option, address)| Some((option, address?)));
+    advertised.chain(listening).map(move |(option, address): (_, &NetworkHostAndPort)| {
+        let host = match canonical_host(address.host()) {
+            local if local == LOCALHOST => p2p_host.clone(),
+            named => named,
+        };
+        let ip = address.host().parse::<IpAddr>().ok();
+        Port { option, host, loopback: ip.filter(IpAddr::is_loopback), number: address.port() }
+    })
 }
 
 const LOCALHOST: &str = "localhost";

@@ -96,8 +96,7 @@ impl<'a> Registry<'a> {
             && !self.issued.values().any(|known| known == certificate)
         {
             let file = format!("{directory}/{}.der", certificate.fingerprint());
-            self.issued
-                .insert(self.work_dir.join(file), certificate.clone());
+            self.issued.insert(self.work_dir.join(file), certificate.clone());
         }
     }
 
@@ -124,9 +123,7 @@ impl<'a> Registry<'a> {
             return Err(BootstrapError::UnknownMember(name.clone()));
         }
         for certificate in named {
-            self.revoked
-                .entry(certificate.serial().clone())
-                .or_insert(self.now);
+            self.revoked.entry(certificate.serial().clone()).or_insert(self.now);
         }
         Ok(())
     }
@@ -184,13 +181,7 @@ impl<'a> Registry<'a> {
                 // The CA is kept offline, so nothing would renew a CRL that expires sooner.
                 let doorman = self.ca.doorman();
                 let expiry = doorman.path().leaf().validity().not_after;
-                Crl::issue(
-                    doorman,
-                    &revoked,
-                    revoked.len() as u64 + 1,
-                    self.now,
-                    expiry,
-                )?
+                Crl::issue(doorman, &revoked, revoked.len() as u64 + 1, self.now, expiry)?
             }
         };
         write_if_changed(&self.work_dir.join(CRL_FILE), crl.to_pem().as_bytes())?;

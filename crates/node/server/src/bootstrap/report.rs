@@ -134,11 +134,7 @@ impl fmt::Display for BootstrapReport {
             writeln!(f, "root fingerprint: {}", self.root.fingerprint())?;
         }
         for notary in &self.parameters.notaries {
-            let kind = if notary.validating {
-                "validating"
-            } else {
-                "non-validating"
-            };
+            let kind = if notary.validating { "validating" } else { "non-validating" };
             writeln!(f, "notary: {} ({kind})", notary.identity)?;
         }
         for notary in &self.parameters.former_notaries {
@@ -160,10 +156,7 @@ impl fmt::Display for BootstrapReport {
             self.parameters.epoch, self.parameters_hash
         )?;
         if let ParametersChange::Proposed { epoch, hash } = self.parameters_change {
-            write!(
-                f,
-                "\nproposed network parameters: epoch {epoch}, hash {hash}"
-            )?;
+            write!(f, "\nproposed network parameters: epoch {epoch}, hash {hash}")?;
         }
         for warning in &self.warnings {
             write!(f, "\nWARNING: {warning}")?;

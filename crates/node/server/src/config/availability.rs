@@ -202,27 +202,19 @@ pub(super) fn decode(
     ] {
         enterprise.note_unneeded(key, "Quorate has no such feature");
     }
-    enterprise.note_unneeded(
-        "healthCheck",
-        "health checks are served at operations.address",
-    );
+    enterprise.note_unneeded("healthCheck", "health checks are served at operations.address");
     enterprise.note_unneeded(
         "metricsConfiguration",
         "metrics are histograms, so the monitoring system chooses the time window",
     );
-    enterprise.note_unneeded(
-        "systemFlowsStuckSkipThreshold",
-        "startup does not wait for system flows",
-    );
+    enterprise
+        .note_unneeded("systemFlowsStuckSkipThreshold", "startup does not wait for system flows");
     enterprise.warn_ignored_if_true(
         "runSystemFlowsAtStartup",
         "system flows do not run before other flows, and the ledger is not recovered from \
          other nodes",
     );
-    enterprise.warn_ignored(
-        "ledgerRecoveryConfiguration",
-        "ledger recovery is not supported",
-    );
+    enterprise.warn_ignored("ledgerRecoveryConfiguration", "ledger recovery is not supported");
     exclusion
 }
 
@@ -248,11 +240,7 @@ fn mutual_exclusion(
             let other = corda.full_key(key);
             own.report_problem(key, format!("is also set as {other}; keep one of the two"));
         }
-        if own.is_present() && !corda.has(key) {
-            &own
-        } else {
-            &corda
-        }
+        if own.is_present() && !corda.has(key) { &own } else { &corda }
     };
     let interval = |section: &Section<'_>, key, default| {
         let range = Duration::from_millis(10)..=MAX_INTERVAL;
@@ -286,12 +274,7 @@ fn mutual_exclusion(
     }
     let failback_delay = if mode == Mode::HotWarm {
         let range = Duration::ZERO..=MAX_INTERVAL;
-        own.duration_or(
-            "failbackDelay",
-            "milliseconds",
-            DEFAULT_FAILBACK_DELAY,
-            range,
-        )
+        own.duration_or("failbackDelay", "milliseconds", DEFAULT_FAILBACK_DELAY, range)
     } else {
         own.warn_ignored("failbackDelay", "only hot-warm has a preferred instance");
         DEFAULT_FAILBACK_DELAY
@@ -333,11 +316,7 @@ fn mutual_exclusion(
         section.record_setting("machineName", &name);
     }
     if enabled && !base.is_absolute() {
-        let (section, key) = if is_on {
-            (&corda, "on")
-        } else {
-            (&own, "mode")
-        };
+        let (section, key) = if is_on { (&corda, "on") } else { (&own, "mode") };
         section.report_warning(
             key,
             "the base directory is part of this instance's identity; specify it as an \

@@ -36,10 +36,7 @@ pub(super) fn decode(section: &Section<'_>) -> ContractPolicy {
         policy.trusted.insert(app.clone(), code);
     }
     for entry in section.sections("retired") {
-        let code = entry.required(
-            "code",
-            "use the code hash that `quorate app inspect` prints",
-        );
+        let code = entry.required("code", "use the code hash that `quorate app inspect` prints");
         let upgrade_deadline = entry.parsed("upgradeDeadline");
         let refuse_history = entry.boolean_or("refuseHistory", false);
         policy.retired.extend(code.map(|code| Retirement {

@@ -88,12 +88,7 @@ pub(super) fn decode(
         }
         *alias = configured;
     }
-    CryptoServices {
-        identity,
-        tls,
-        aliases,
-        flow_retries: flow_retries(root),
-    }
+    CryptoServices { identity, tls, aliases, flow_retries: flow_retries(root) }
 }
 
 /// Decodes Corda's `cryptoServiceFlowRetryCount`. The absolute value is the number of retries.
@@ -184,14 +179,8 @@ fn decode_token(
 /// Returns an error if the file cannot be read or contains invalid settings.
 pub fn load_hsm_file(path: &Path, options: &LoadOptions) -> Result<HsmConfiguration, ConfigError> {
     let (report, base) = (Report::new(options.on_unknown_keys), Path::new("."));
-    let decoded = decode_file(
-        path,
-        &Section::root(None, &report),
-        &report,
-        base,
-        options,
-        DEFAULT_TIMEOUT,
-    );
+    let decoded =
+        decode_file(path, &Section::root(None, &report), &report, base, options, DEFAULT_TIMEOUT);
     report.finish()?;
     Ok(decoded.expect("a configuration without problems is complete"))
 }
@@ -214,14 +203,10 @@ fn decode_file(
     let key = options.obfuscation.as_deref();
     deobfuscate(&mut tree, FILE, key, report, &mut obfuscated_keys);
     let conf = section.external_section(FILE, &tree);
-    let library = conf.required::<String>(
-        "library",
-        "set it to the path of the HSM vendor's PKCS#11 library",
-    );
-    let token = conf.required::<String>(
-        "tokenLabel",
-        "set it to the label of the token or partition",
-    );
+    let library = conf
+        .required::<String>("library", "set it to the path of the HSM vendor's PKCS#11 library");
+    let token =
+        conf.required::<String>("tokenLabel", "set it to the label of the token or partition");
     let pin = conf.secret("pin");
     if pin.as_ref().is_none_or(quorate_runtime::Secret::is_empty) {
         conf.report_problem("pin", "is missing; set it to the token's user PIN");

@@ -199,9 +199,7 @@ fn embedded_h2_cause(properties: &Section<'_>) -> Option<&'static str> {
         let location = url.strip_prefix("jdbc:h2:");
         location.is_some_and(|it| !it.starts_with("tcp:") && !it.starts_with("ssl:"))
     };
-    let class = properties
-        .value("dataSourceClassName")
-        .and_then(Value::text);
+    let class = properties.value("dataSourceClassName").and_then(Value::text);
     let cause = if class.is_none() && urls.clone().next().is_none() {
         "has no URL"
     } else {
@@ -238,9 +236,7 @@ fn decode_sections(
         UrlSetting::Valid(url) => Some(url),
         UrlSetting::Invalid => None,
         UrlSetting::Missing if !properties.is_present() || class == Some(Engine::Sqlite) => {
-            let url = DatabaseUrl::Sqlite {
-                path: DEFAULT_FILE.into(),
-            };
+            let url = DatabaseUrl::Sqlite { path: DEFAULT_FILE.into() };
             source.record_setting("url", url.to_string());
             Some(url)
         }
@@ -278,9 +274,7 @@ fn decode_sections(
         );
     }
 
-    let readers = properties
-        .integer("maximumPoolSize", 1..=1000)
-        .map(|size| size as u32);
+    let readers = properties.integer("maximumPoolSize", 1..=1000).map(|size| size as u32);
     let connect_timeout = properties.has("connectionTimeout").then(|| {
         properties.duration_or(
             "connectionTimeout",
@@ -306,13 +300,8 @@ fn decode_sections(
         }
     }
     if let Some(level) = section.raw_text("transactionIsolationLevel") {
-        const LEVELS: [&str; 5] = [
-            "NONE",
-            "READ_UNCOMMITTED",
-            "READ_COMMITTED",
-            "REPEATABLE_READ",
-            "SERIALIZABLE",
-        ];
+        const LEVELS: [&str; 5] =
+            ["NONE", "READ_UNCOMMITTED", "READ_COMMITTED", "REPEATABLE_READ", "SERIALIZABLE"];
         if LEVELS.contains(&level) {
             section.note_unneeded(
                 "transactionIsolationLevel",
@@ -342,10 +331,7 @@ fn decode_sections(
     properties.finish();
     let mut url = url?;
     if let DatabaseUrl::Sqlite { path }
-    | DatabaseUrl::Postgres {
-        tls: Some(Tls::Verify { root: Some(path) }),
-        ..
-    } = &mut url
+    | DatabaseUrl::Postgres { tls: Some(Tls::Verify { root: Some(path) }), .. } = &mut url
     {
         *path = base.join(&*path);
     }
@@ -382,10 +368,7 @@ fn check_java_settings(properties: &Section<'_>, source: &Section<'_>) {
         "connectionInitSql",
         "is never run; apply the settings with ALTER ROLE … SET, and remove this key",
     );
-    properties.reject_if_true(
-        "readOnly",
-        "use enterpriseConfiguration.readOnlyMode instead",
-    );
+    properties.reject_if_true("readOnly", "use enterpriseConfiguration.readOnlyMode instead");
 }
 
 enum UrlSetting {
@@ -396,11 +379,7 @@ enum UrlSetting {
 
 fn url(source: &Section<'_>, key: &str) -> UrlSetting {
     let Some(text) = source.raw_text(key) else {
-        return if source.has(key) {
-            UrlSetting::Invalid
-        } else {
-            UrlSetting::Missing
-        };
+        return if source.has(key) { UrlSetting::Invalid } else { UrlSetting::Missing };
     };
     let problem = match text.parse::<DatabaseUrl>() {
         Ok(url) => {

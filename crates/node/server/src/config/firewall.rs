@@ -70,10 +70,7 @@ fn broker(
         enterprise.note_unneeded(BrokerConfig::SECTION, reason);
         return None;
     }
-    let first = root.required(
-        "messagingServerAddress",
-        "specify the broker's host and port",
-    );
+    let first = root.required("messagingServerAddress", "specify the broker's host and port");
     let mut addresses: Vec<HostAndPort> = first.into_iter().collect();
     for section in [enterprise, root] {
         for address in section.parsed_list(BACKUPS) {

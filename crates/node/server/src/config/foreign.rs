@@ -7,49 +7,26 @@ use quorate_runtime::hocon::Value;
 /// Corda configuration keys that Quorate does not need. They are accepted with a note.
 const UNNEEDED: &[(&[&str], &str)] = &[
     (&["jarDirs"], "database drivers are built in"),
+    (&["cordappDirectories"], "packages are loaded only from cordapps/ in the base directory"),
     (
-        &["cordappDirectories"],
-        "packages are loaded only from cordapps/ in the base directory",
-    ),
-    (
-        &[
-            "cordappSignerKeyFingerprintBlacklist",
-            "blacklistedAttachmentSigningKeys",
-        ],
+        &["cordappSignerKeyFingerprintBlacklist", "blacklistedAttachmentSigningKeys"],
         "contracts are identified by their code hash, not by their signer",
     ),
     (
         &["tlsCertCrlDistPoint", "tlsCertCrlIssuer"],
         "CRLs arrive with the network map or as a file, and revoke a node's CA",
     ),
-    (
-        &["crlCheckArtemisServer"],
-        "inbound connections are always checked against the CRLs",
-    ),
+    (&["crlCheckArtemisServer"], "inbound connections are always checked against the CRLs"),
     (&["verifierType"], "contracts are verified in this process"),
     (
-        &[
-            "noLocalShell",
-            "localShellAllowExitInSafeMode",
-            "localShellUnsafe",
-            "manAllowed",
-        ],
+        &["noLocalShell", "localShellAllowExitInSafeMode", "localShellUnsafe", "manAllowed"],
         "the shell is a separate command: quorate shell",
     ),
     (&["enableSNI"], "SNI is always sent"),
-    (
-        &["disableFreshIdentitiesWarning"],
-        "the node logs no such warning",
-    ),
+    (&["disableFreshIdentitiesWarning"], "the node logs no such warning"),
     (&["useOpenSsl"], "TLS is built in"),
-    (
-        &["sslHandshakeTimeout"],
-        "the handshake timeout is built in",
-    ),
-    (
-        &["lazyBridgeStart"],
-        "the node connects to a peer when it has a message to send",
-    ),
+    (&["sslHandshakeTimeout"], "the handshake timeout is built in"),
+    (&["lazyBridgeStart"], "the node connects to a peer when it has a message to send"),
     (
         &[
             "attachmentCacheBound",
@@ -58,10 +35,7 @@ const UNNEEDED: &[(&[&str], &str)] = &[
         ],
         "cache limits are built in",
     ),
-    (
-        &["jmxMonitoringHttpPort", "jmxReporterType"],
-        "metrics are served at operations.address",
-    ),
+    (&["jmxMonitoringHttpPort", "jmxReporterType"], "metrics are served at operations.address"),
     (
         &[
             "devModeOptions",
@@ -72,54 +46,33 @@ const UNNEEDED: &[(&[&str], &str)] = &[
         ],
         "Quorate does not run on a JVM",
     ),
-    (
-        &["h2Settings", "h2port", "h2Port"],
-        "Quorate does not use H2",
-    ),
-    (
-        &["flowExternalOperationThreadPoolSize"],
-        "the node chooses its concurrency automatically",
-    ),
+    (&["h2Settings", "h2port", "h2Port"], "Quorate does not use H2"),
+    (&["flowExternalOperationThreadPoolSize"], "the node chooses its concurrency automatically"),
 ];
 
 /// Corda configuration keys that are accepted with a warning, because they request behaviour that
 /// Quorate does not provide.
 const NO_EFFECT: &[(&[&str], &str)] = &[
-    (
-        &["extraNetworkMapKeys"],
-        "private network maps are not supported",
-    ),
+    (&["extraNetworkMapKeys"], "private network maps are not supported"),
     (
         &["networkParameterAcceptanceSettings"],
         "an operator must accept every network parameter update, with `run \
          acceptNewNetworkParameters` in the shell",
     ),
-    (
-        &["certificateChainCheckPolicies"],
-        "every peer's certificates must lead to a trusted root",
-    ),
+    (&["certificateChainCheckPolicies"], "every peer's certificates must lead to a trusted root"),
     (
         &["sshd"],
         "the node has no SSH server; run `quorate shell` on a host that can reach its RPC \
          address",
     ),
-    (
-        &["graphiteOptions"],
-        "metrics are not pushed; scrape them from operations.address",
-    ),
-    (
-        &["flowOverrides"],
-        "the application decides which responder handles each flow",
-    ),
+    (&["graphiteOptions"], "metrics are not pushed; scrape them from operations.address"),
+    (&["flowOverrides"], "the application decides which responder handles each flow"),
     (
         &["baseDirectory"],
         "the base directory is set with --base-directory; this key only changes the value of \
          ${baseDirectory}",
     ),
-    (
-        &["freshIdentitiesConfiguration"],
-        "confidential identities are not supported",
-    ),
+    (&["freshIdentitiesConfiguration"], "confidential identities are not supported"),
 ];
 
 pub(super) fn decode(root: &Section<'_>) {
@@ -134,10 +87,7 @@ pub(super) fn decode(root: &Section<'_>) {
     if custom.is_some_and(|members| members.keys().all(is_for_jvm)) {
         root.note_unneeded("custom", "Quorate does not run on a JVM");
     } else {
-        root.warn_ignored(
-            "custom",
-            "the settings of an application belong in apps.<name>",
-        );
+        root.warn_ignored("custom", "the settings of an application belong in apps.<name>");
     }
     // Reject keys that cannot be ignored without silently changing what the operator asked for.
     root.reject_if_set(
@@ -151,8 +101,5 @@ pub(super) fn decode(root: &Section<'_>) {
     );
     let test_clock_reason = "a test clock is not supported; remove this key";
     root.reject_if_true("useTestClock", test_clock_reason);
-    root.warn_ignored_if_true(
-        "detectPublicIp",
-        "p2pAddress is advertised exactly as configured",
-    );
+    root.warn_ignored_if_true("detectPublicIp", "p2pAddress is advertised exactly as configured");
 }

@@ -23,11 +23,7 @@ pub(super) fn decode(root: &Section<'_>, base: &Path) -> Vec<HttpEndpoint> {
     for (app, _) in apps.unknown_members() {
         let section = apps.section(app);
         for (name, _) in section.unknown_members() {
-            endpoints.extend(endpoint(
-                &section.section(name),
-                format!("{app}.{name}"),
-                base,
-            ));
+            endpoints.extend(endpoint(&section.section(name), format!("{app}.{name}"), base));
         }
     }
     endpoints
@@ -62,10 +58,7 @@ fn add_headers(section: &Section<'_>, is_secret: bool, headers: &mut HeaderMap) 
             false => section.text(key).map(Secret::new),
         };
         let Some(text) = text else { continue };
-        let parsed = (
-            key.parse::<HeaderName>(),
-            text.expose().parse::<HeaderValue>(),
-        );
+        let parsed = (key.parse::<HeaderName>(), text.expose().parse::<HeaderValue>());
         let (Ok(name), Ok(mut value)) = parsed else {
             section.report_problem(key, "is not a valid HTTP header");
             continue;

@@ -150,8 +150,5 @@ fn processed_messages(section: Section<'_>) -> Option<ProcessedMessageCleanup> {
         1..=MAX_RETENTION_DAYS,
     );
     section.finish();
-    Some(ProcessedMessageCleanup {
-        general_retention_days,
-        sender_retention_days: to_days(sender),
-    })
+    Some(ProcessedMessageCleanup { general_retention_days, sender_retention_days: to_days(sender) })
 }

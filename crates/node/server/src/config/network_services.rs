@@ -34,9 +34,7 @@ pub(super) fn decode(root: &Section<'_>, base: &Path) -> Option<NetworkServices>
             section.report_warning(TOKEN, "is sent unencrypted; use an https doormanURL");
         }
     }
-    let ca_certificates = section
-        .text("caCertificatesPath")
-        .map(|file| base.join(file));
+    let ca_certificates = section.text("caCertificatesPath").map(|file| base.join(file));
     section.warn_ignored(
         "pnm",
         "private network maps are not supported, so every member can see this node",

@@ -87,10 +87,7 @@ pub(super) fn decode(
         "backOffBase",
         "backOffBaseMs",
     ] {
-        jpa.note_unneeded(
-            key,
-            "a batch that fails to commit is retried for at least ten seconds",
-        );
+        jpa.note_unneeded(key, "a batch that fails to commit is retried for at least ten seconds");
     }
     let shared_database = shared_database(&jpa, base, dev_mode);
     let ordering = super::ordering::decode(&section, base);
@@ -133,10 +130,7 @@ fn shared_database(
 ) -> Option<DatabaseConfiguration> {
     // Corda's documentation uses both names for this section.
     if jpa.has("dataSourceProperties") {
-        jpa.reject_if_set(
-            "dataSource",
-            "is an alias of dataSourceProperties; keep one of the two",
-        );
+        jpa.reject_if_set("dataSource", "is an alias of dataSourceProperties; keep one of the two");
     }
     let mut names = ["dataSourceProperties", "dataSource"].into_iter();
     if let Some(key) = names.find(|key| jpa.has(key)) {

@@ -28,10 +28,7 @@ pub(super) fn decode(root: &Section<'_>, base: &Path) -> Option<OidcSettings> {
             "is missing; set it for bearer tokens, or set oidc.console for single sign-on",
         );
     }
-    if console
-        .as_ref()
-        .is_some_and(|client| audience.as_ref() == Some(&client.id))
-    {
+    if console.as_ref().is_some_and(|client| audience.as_ref() == Some(&client.id)) {
         section.report_problem(
             "audience",
             "must differ from console.clientId, which is the audience of ID tokens",
@@ -42,9 +39,7 @@ pub(super) fn decode(root: &Section<'_>, base: &Path) -> Option<OidcSettings> {
         false => vec![section.text_or("rolesClaim", "groups")],
     };
     Some(OidcSettings {
-        ca_certificates: section
-            .text("caCertificatesPath")
-            .map(|path| base.join(path)),
+        ca_certificates: section.text("caCertificatesPath").map(|path| base.join(path)),
         audience,
         require_access_token_type: section.boolean_or("requireAccessTokenType", true),
         user_claim: section.text_or("userClaim", "sub"),
@@ -87,9 +82,7 @@ fn client(section: &Section<'_>) -> Option<OidcClient> {
     }
     let remedy = "register the console as a confidential client at the provider";
     let id = section.required("clientId", remedy);
-    let secret = section
-        .secret("clientSecret")
-        .filter(|secret| !secret.expose().is_empty());
+    let secret = section.secret("clientSecret").filter(|secret| !secret.expose().is_empty());
     if secret.is_none() {
         section.report_problem("clientSecret", format!("is missing; {remedy}"));
     }
@@ -99,28 +92,15 @@ fn client(section: &Section<'_>) -> Option<OidcClient> {
     }
     let is_callback = |url: &HttpUrl| url.as_url().path().ends_with(OidcCallback::PATH);
     if redirect_urls.is_empty() || !redirect_urls.iter().all(is_callback) {
-        let reason = format!(
-            "must list URLs such as https://HOST/console{}",
-            OidcCallback::PATH
-        );
+        let reason = format!("must list URLs such as https://HOST/console{}", OidcCallback::PATH);
         section.report_problem("redirectUrls", reason);
     }
     let mut scopes = section.texts("scopes");
     scopes.retain(|scope| scope != "openid");
     let range = Duration::from_secs(60)..=logins::LIFETIME;
-    let session_lifetime = section.duration_or(
-        "sessionLifetime",
-        "seconds",
-        DEFAULT_SESSION_LIFETIME,
-        range,
-    );
-    Some(OidcClient {
-        id: id?,
-        secret: secret?,
-        redirect_urls,
-        scopes,
-        session_lifetime,
-    })
+    let session_lifetime =
+        section.duration_or("sessionLifetime", "seconds", DEFAULT_SESSION_LIFETIME, range);
+    Some(OidcClient { id: id?, secret: secret?, redirect_urls, scopes, session_lifetime })
 }
 
 pub(super) fn check_url(section: &Section<'_>, key: &str, url: &HttpUrl) {

@@ -47,10 +47,7 @@ pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     let section = root.section("rpcSettings");
     let address = match root.parsed::<NetworkHostAndPort>("rpcAddress") {
         Some(deprecated) if !section.has("address") => {
-            root.report_warning(
-                "rpcAddress",
-                "is deprecated; use rpcSettings { address = … }",
-            );
+            root.report_warning("rpcAddress", "is deprecated; use rpcSettings { address = … }");
             Some(deprecated)
         }
         Some(_) => {
@@ -86,10 +83,9 @@ pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
             path: base.join(path),
             password: password.unwrap_or_else(|| Secret::new("")),
         }),
-        (true, None, (Some(certificate), Some(key))) => Some(RpcTls::Pem {
-            certificate: base.join(certificate),
-            key: base.join(key),
-        }),
+        (true, None, (Some(certificate), Some(key))) => {
+            Some(RpcTls::Pem { certificate: base.join(certificate), key: base.join(key) })
+        }
         (true, ..) => {
             section.report_problem(
                 "ssl",
@@ -101,11 +97,7 @@ pub(super) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
     };
     ssl.finish();
     section.finish();
-    RpcSettings {
-        address,
-        admin_address,
-        tls,
-    }
+    RpcSettings { address, admin_address, tls }
 }
 
 pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
@@ -149,11 +141,7 @@ pub(super) fn users(root: &Section<'_>) -> Vec<RpcUser> {
     service.finish();
     security.finish();
 
-    let users_key = if root.has("rpcUsers") {
-        "rpcUsers"
-    } else {
-        "security"
-    };
+    let users_key = if root.has("rpcUsers") { "rpcUsers" } else { "security" };
     if users.len() > MAX_USERS {
         root.report_problem(users_key, format!("has more than {MAX_USERS} users"));
     } else if let Err(error) = Users::new(users.iter().cloned()) {
@@ -177,9 +165,5 @@ fn user(section: Section<'_>) -> Option<RpcUser> {
         section.report_problem("password", "is missing; give the user a password");
     }
     section.finish();
-    Some(RpcUser {
-        username: name?,
-        password: Password::new(password?.expose()),
-        permissions,
-    })
+    Some(RpcUser { username: name?, password: Password::new(password?.expose()), permissions })
 }

@@ -82,10 +82,7 @@ fn built_in_apps_need_the_key_or_development_mode() {
     assert_eq!(selected(""), cash);
     assert_eq!(selected("builtInApps = []"), Some(Vec::new()));
     assert_eq!(selected(production), None);
-    assert_eq!(
-        selected(&format!("{production}, builtInApps = [cash]")),
-        cash
-    );
+    assert_eq!(selected(&format!("{production}, builtInApps = [cash]")), cash);
     assert_rejected(
         "builtInApps = [cash, bonds]",
         "builtInApps",
@@ -95,10 +92,8 @@ fn built_in_apps_need_the_key_or_development_mode() {
 
 #[test]
 fn applications_validate_their_settings() {
-    let installed: [Arc<dyn quorate_flow::App>; 2] = [
-        Arc::new(quorate_cash::CashApp),
-        Arc::new(quorate_flow::standard::StandardApp),
-    ];
+    let installed: [Arc<dyn quorate_flow::App>; 2] =
+        [Arc::new(quorate_cash::CashApp), Arc::new(quorate_flow::standard::StandardApp)];
     let valid = parse_valid(&minimal_with("apps.cash.additionalCurrencies = [BTC]"));
     valid.check_app_settings(&installed).unwrap();
     let for_later = parse_valid(&minimal_with("apps.bonds.size = 1"));
@@ -128,10 +123,7 @@ fn application_settings_come_from_one_file_or_section() {
     let options = options(&[("QUORATE_apps_bonds_unit", "B")]);
     let parse = |extra| NodeConfiguration::parse(&minimal_with(extra), "", base.path(), &options);
     let valid = parse("apps.cash.additionalCurrencies = []").unwrap();
-    assert_eq!(
-        valid.app_settings["bonds"],
-        serde_json::json!({ "size": 1, "unit": "B" })
-    );
+    assert_eq!(valid.app_settings["bonds"], serde_json::json!({ "size": 1, "unit": "B" }));
     assert!(valid.findings.files.contains(&file));
     assert_contains(&parse("apps.bonds.size = 2").unwrap_err(), "is also set by");
     std::fs::write(&file, "{").unwrap();
@@ -148,17 +140,9 @@ fn http_endpoints_protect_credentials() {
         ("headers.Cookie = x", "headers.Cookie", "secretHeaders"),
         ("headers.A = \"\\n\"", "headers.A", "not a valid"),
         ("url = \"http://host\"", "url", "must use https"),
-        (
-            "url = \"https://host?key=x\"",
-            "url",
-            "must not have a query",
-        ),
+        ("url = \"https://host?key=x\"", "url", "must not have a query"),
     ] {
-        assert_rejected(
-            &endpoint(extra),
-            &format!("httpEndpoints.a.b.{key}"),
-            expected,
-        );
+        assert_rejected(&endpoint(extra), &format!("httpEndpoints.a.b.{key}"), expected);
     }
 }
 
@@ -213,37 +197,19 @@ const HOT_COLD_VARIABLES: &[(&str, &str)] = &[
 #[test]
 fn corda_hot_cold_example_is_accepted() {
     let config = parse_config(HOT_COLD_EXAMPLE, HOT_COLD_VARIABLES).unwrap();
-    assert_eq!(
-        config.my_legal_name.to_string(),
-        "O=Corda HA, L=London, C=GB"
-    );
-    assert_eq!(
-        config.advertised_addresses[0].to_string(),
-        "lb.example.com:10002"
-    );
+    assert_eq!(config.my_legal_name.to_string(), "O=Corda HA, L=London, C=GB");
+    assert_eq!(config.advertised_addresses[0].to_string(), "lb.example.com:10002");
     assert_eq!(config.p2p_listen.to_string(), "0.0.0.0:10002");
-    assert_eq!(
-        config.rpc.address.as_ref().unwrap().to_string(),
-        "10.0.0.4:10003"
-    );
-    assert_eq!(
-        config.rpc.admin_address.as_ref().unwrap().to_string(),
-        "10.0.0.4:10004"
-    );
+    assert_eq!(config.rpc.address.as_ref().unwrap().to_string(), "10.0.0.4:10003");
+    assert_eq!(config.rpc.admin_address.as_ref().unwrap().to_string(), "10.0.0.4:10004");
     assert_eq!(config.rpc_users[0].username, "corda");
     assert_eq!(config.rpc_users[0].permissions, ["ALL"]);
     assert_eq!(config.key_store_password.expose(), "password");
     assert_eq!(config.trust_store_password.expose(), "password");
     assert!(!config.dev_mode && config.database.run_migration);
-    assert_eq!(
-        config.database.url.to_string(),
-        "postgres://db.example.com:5432/corda"
-    );
+    assert_eq!(config.database.url.to_string(), "postgres://db.example.com:5432/corda");
     assert_eq!(config.database.user.as_deref(), Some("corda_user"));
-    assert_eq!(
-        config.database.password.as_ref().unwrap().expose(),
-        "db_s3cret"
-    );
+    assert_eq!(config.database.password.as_ref().unwrap().expose(), "db_s3cret");
     let exclusion = &config.mutual_exclusion;
     assert!(exclusion.enabled && exclusion.machine_name == "vm-a");
     assert_eq!(exclusion.update_interval, Duration::from_secs(20));
@@ -330,10 +296,7 @@ fn generated_example_is_accepted() {
     let config = parse_valid(GENERATED_EXAMPLE);
     assert_eq!(config.my_legal_name.to_string(), "O=PartyB, L=Osaka, C=JP");
     assert_eq!(config.p2p_listen.to_string(), "0.0.0.0:10008");
-    assert_eq!(
-        config.rpc.address.as_ref().unwrap().to_string(),
-        "0.0.0.0:10009"
-    );
+    assert_eq!(config.rpc.address.as_ref().unwrap().to_string(), "0.0.0.0:10009");
     assert_eq!(config.rpc_users[0].username, "user1");
     assert_eq!(config.database.schema.as_deref(), Some("my_schema"));
     assert!(config.dev_mode && config.database.run_migration && !config.mutual_exclusion.enabled);
@@ -342,10 +305,7 @@ fn generated_example_is_accepted() {
     assert_eq!(store.schema.as_deref(), Some("my_schema"));
     assert_eq!(to_strings(&config.findings.warnings), [""; 0]);
     let notes = to_strings(&config.findings.notes);
-    assert_any_contains(
-        &notes,
-        "`jarDirs`: is not needed: database drivers are built in",
-    );
+    assert_any_contains(&notes, "`jarDirs`: is not needed: database drivers are built in");
 
     // The same settings with quoted keys, as in the walk-through's build file.
     let quoted = minimal_with(
@@ -399,36 +359,19 @@ fn minimal_file_uses_defaults() {
     let config = parse_valid(&minimal_with(""));
     let path = Path::new(BASE).join("persistence.db");
     assert_eq!(config.database.url, DatabaseUrl::Sqlite { path });
-    assert_eq!(
-        config.certificates_directory,
-        Path::new(BASE).join("certificates")
-    );
-    assert_eq!(
-        config.key_store_password.expose(),
-        DEVELOPMENT_KEY_STORE_PASSWORD
-    );
+    assert_eq!(config.certificates_directory, Path::new(BASE).join("certificates"));
+    assert_eq!(config.key_store_password.expose(), DEVELOPMENT_KEY_STORE_PASSWORD);
     assert_eq!(config.mutual_exclusion.machine_name, "host-1");
-    assert_eq!(
-        config.mutual_exclusion.wait_interval,
-        Duration::from_secs(40)
-    );
+    assert_eq!(config.mutual_exclusion.wait_interval, Duration::from_secs(40));
     assert_eq!(config.flow_timeout.timeout, Duration::from_secs(30));
-    assert!(
-        config.database.run_migration,
-        "development mode migrates the database by default"
-    );
+    assert!(config.database.run_migration, "development mode migrates the database by default");
     assert!(config.notary.is_none() && config.web_address.is_none() && config.rpc_users.is_empty());
 }
 
 #[test]
 fn all_missing_keys_are_reported() {
     let missing = problems("zzz = 1");
-    for key in [
-        "myLegalName",
-        "p2pAddress",
-        "keyStorePassword",
-        "trustStorePassword",
-    ] {
+    for key in ["myLegalName", "p2pAddress", "keyStorePassword", "trustStorePassword"] {
         assert_any_contains(&missing, &format!("`{key}`: is missing"));
     }
     assert!(
@@ -441,25 +384,14 @@ fn all_missing_keys_are_reported() {
 
 #[test]
 fn unknown_key_suggests_closest_match() {
-    assert_rejected(
-        "mylegalname = x",
-        "mylegalname",
-        "did you mean `myLegalName`?",
-    );
-    assert_rejected(
-        "rpcSettings.adress = x",
-        "rpcSettings.adress",
-        "did you mean `address`?",
-    );
+    assert_rejected("mylegalname = x", "mylegalname", "did you mean `myLegalName`?");
+    assert_rejected("rpcSettings.adress = x", "rpcSettings.adress", "did you mean `address`?");
     assert_rejected(
         "enterpriseConfiguration.mutualExclusionConfiguration.updateIntervall = 1",
         "enterpriseConfiguration.mutualExclusionConfiguration.updateIntervall",
         "did you mean `updateInterval`?",
     );
-    let lenient = LoadOptions {
-        on_unknown_keys: OnUnknownKeys::Warn,
-        ..options(&[])
-    };
+    let lenient = LoadOptions { on_unknown_keys: OnUnknownKeys::Warn, ..options(&[]) };
     let config = parse_with(&minimal_with("p2pAdress = x"), &lenient).unwrap();
     assert_contains(&config.findings.warnings[0], "did you mean `p2pAddress`?");
 }
@@ -474,31 +406,16 @@ fn invalid_values_are_rejected_with_remedy() {
         ("additionalP2PAddresses = [\"b:1\", \"b:1\"]", "twice"),
         ("webAddress = \"localhost:10003\"", "`rpcSettings`"),
         ("rpcSettings.standAloneBroker = true", "not supported"),
-        (
-            "dataSourceProperties.dataSource.url = \"jdbc:h2:tcp://db/x\"",
-            "H2",
-        ),
-        (
-            "dataSourceProperties.dataSource.url = \"jdbc:oracle:thin:@x\"",
-            "Oracle",
-        ),
-        (
-            "dataSourceProperties.dataSourceClassName = oracle.jdbc.pool.OracleDataSource",
-            "Oracle",
-        ),
-        (
-            "database.transactionIsolationLevel = CHAOS",
-            "READ_COMMITTED",
-        ),
+        ("dataSourceProperties.dataSource.url = \"jdbc:h2:tcp://db/x\"", "H2"),
+        ("dataSourceProperties.dataSource.url = \"jdbc:oracle:thin:@x\"", "Oracle"),
+        ("dataSourceProperties.dataSourceClassName = oracle.jdbc.pool.OracleDataSource", "Oracle"),
+        ("database.transactionIsolationLevel = CHAOS", "READ_COMMITTED"),
         (
             "enterpriseConfiguration.mutualExclusionConfiguration.whenHeld = FIGHT",
             "WAIT, EXIT, MANUAL",
         ),
         ("cryptoServiceName = UTIMACO", "use PKCS11"),
-        (
-            "enterpriseConfiguration.smmStartMode = Careful",
-            "Normal or Safe",
-        ),
+        ("enterpriseConfiguration.smmStartMode = Careful", "Normal or Safe"),
         ("flowTimeout.backoffBase = 0.5", "from 1 to 100"),
         ("logging.level = loud", "log level"),
         ("keyStorePassword = \"\"", "empty"),
@@ -507,36 +424,12 @@ fn invalid_values_are_rejected_with_remedy() {
         assert_rejected(line, key, expected_text);
     }
     for (extra, key, expected_text) in [
-        (
-            "operations.address = \"0.0.0.0:10002\"",
-            "operations",
-            "`p2pAddress`",
-        ),
-        (
-            "messagingServerAddress = \"localhost:10003\"",
-            "rpcSettings",
-            "`messagingServerAddress`",
-        ),
-        (
-            "rpcSettings.useSsl = true",
-            "rpcSettings.ssl",
-            "keyStorePath",
-        ),
-        (
-            "rpcUsers = [{ user = u, permissions = [ALL] }]",
-            "rpcUsers[0].password",
-            "missing",
-        ),
-        (
-            "rpcUsers = [{ password = p }]",
-            "rpcUsers[0].user",
-            "missing",
-        ),
-        (
-            "rpcUsers = [{ user = u, password = p, permissions = [FLY] }]",
-            "rpcUsers",
-            "'FLY'",
-        ),
+        ("operations.address = \"0.0.0.0:10002\"", "operations", "`p2pAddress`"),
+        ("messagingServerAddress = \"localhost:10003\"", "rpcSettings", "`messagingServerAddress`"),
+        ("rpcSettings.useSsl = true", "rpcSettings.ssl", "keyStorePath"),
+        ("rpcUsers = [{ user = u, permissions = [ALL] }]", "rpcUsers[0].password", "missing"),
+        ("rpcUsers = [{ password = p }]", "rpcUsers[0].user", "missing"),
+        ("rpcUsers = [{ user = u, password = p, permissions = [FLY] }]", "rpcUsers", "'FLY'"),
         (
             "rpcUsers = [{ user = u, password = p }, { username = u, password = q }]",
             "rpcUsers",
@@ -565,22 +458,14 @@ fn invalid_values_are_rejected_with_remedy() {
             "agree",
         ),
         ("notary {}", "notary.validating", "missing"),
-        (
-            "notary { validating = false, raft {} }",
-            "notary.raft",
-            "notary.ordering",
-        ),
+        ("notary { validating = false, raft {} }", "notary.raft", "notary.ordering"),
         (
             "notary { validating = false, jpa.dataSourceProperties.jdbcUrl = \
              \"jdbc:postgresql://db/notary\" }",
             "notary.serviceLegalName",
             "share a database",
         ),
-        (
-            "notary { validating = false, mysql {} }",
-            "notary.mysql",
-            "MySQL",
-        ),
+        ("notary { validating = false, mysql {} }", "notary.mysql", "MySQL"),
         (
             "notary { validating = false, className = \
              net.corda.notary.experimental.raft.RaftNotaryService }",
@@ -634,10 +519,7 @@ fn invalid_values_are_rejected_with_remedy() {
 fn network_services_have_two_exclusive_forms() {
     let zone = r#"compatibilityZoneURL = "http://z""#;
     let section = r#"networkServices { doormanURL = "https://d", networkMapURL = "http://m" }"#;
-    for (text, expected) in [
-        (zone, "http://z/ http://z/"),
-        (section, "https://d/ http://m/"),
-    ] {
+    for (text, expected) in [(zone, "http://z/ http://z/"), (section, "https://d/ http://m/")] {
         let found = parse_valid(&minimal_with(text)).network_services.unwrap();
         let urls = format!("{} {}", found.doorman_url, found.network_map_url);
         assert_eq!(urls, expected);
@@ -667,11 +549,7 @@ fn ineffective_keys_produce_warnings() {
          h2Settings { address = \"x:1\" }",
     ));
     let warnings = to_strings(&config.findings.warnings);
-    for key in [
-        "extraNetworkMapKeys",
-        "sshd",
-        "dataSourceProperties.dataSource.url",
-    ] {
+    for key in ["extraNetworkMapKeys", "sshd", "dataSourceProperties.dataSource.url"] {
         assert_any_contains(&warnings, &format!("`{key}`: "));
     }
     assert_eq!(warnings.len(), 3, "{warnings:#?}");
@@ -680,11 +558,7 @@ fn ineffective_keys_produce_warnings() {
     assert_eq!(config.database.readers, Some(9));
     assert_eq!(
         config.flow_timeout,
-        FlowTimeout {
-            timeout: Duration::from_secs(10),
-            max_restart_count: 3,
-            backoff_base: 2.0
-        }
+        FlowTimeout { timeout: Duration::from_secs(10), max_restart_count: 3, backoff_base: 2.0 }
     );
 }
 
@@ -707,20 +581,14 @@ fn rare_corda_keys_are_accepted() {
     assert!(config.pause_all_flows);
     assert!(parse_valid(&minimal_with("smmStartMode = Safe")).pause_all_flows);
     let sorted_keys = |found: &[Problem]| {
-        let names = found
-            .iter()
-            .filter_map(|found| found.key.rsplit('.').next());
+        let names = found.iter().filter_map(|found| found.key.rsplit('.').next());
         let mut names: Vec<_> = names.map(str::to_owned).collect();
         names.sort_unstable();
         names
     };
     assert_eq!(
         sorted_keys(&config.findings.warnings),
-        [
-            "maintenanceCustomFlow",
-            "previousIdentityKeyAliases",
-            "runSystemFlowsAtStartup"
-        ]
+        ["maintenanceCustomFlow", "previousIdentityKeyAliases", "runSystemFlowsAtStartup"]
     );
     assert_eq!(
         sorted_keys(&config.findings.notes),
@@ -738,10 +606,7 @@ fn rare_corda_keys_are_accepted() {
     );
     // The value `false` matches Quorate's behaviour, so it causes no warning.
     let off = "enterpriseConfiguration.runSystemFlowsAtStartup = false";
-    assert_eq!(
-        to_strings(&parse_valid(&minimal_with(off)).findings.warnings),
-        [""; 0]
-    );
+    assert_eq!(to_strings(&parse_valid(&minimal_with(off)).findings.warnings), [""; 0]);
 }
 
 #[test]
@@ -754,10 +619,7 @@ fn external_broker_is_decoded() {
     assert!(!format!("{config:?}{}", config.findings.describe()).contains("hunter2"));
     let broker = config.external_bridge.unwrap().broker.unwrap();
     assert_eq!(to_strings(&broker.addresses), ["b1:5671", "b2:5671"]);
-    assert_eq!(
-        broker.trusted_certificates,
-        Some(Path::new(BASE).join("ca"))
-    );
+    assert_eq!(broker.trusted_certificates, Some(Path::new(BASE).join("ca")));
     let no_bridge = text.replace("externalBridge = true", "");
     assert_rejected(&no_bridge, "messagingServerExternal", "externalBridge");
     let key = "enterpriseConfiguration.externalBroker.password";
@@ -783,10 +645,7 @@ fn all_settings_are_decoded() {
          dataSourceProperties.dataSource.url = \"jdbc:sqlite:data/node.db\"",
     ));
     let addresses = to_strings(&config.advertised_addresses);
-    assert_eq!(
-        addresses,
-        ["localhost:10002", "b.example:10002", "[::1]:10002"]
-    );
+    assert_eq!(addresses, ["localhost:10002", "b.example:10002", "[::1]:10002"]);
     assert_eq!(config.p2p_listen.to_string(), "127.0.0.1:20002");
     assert_eq!(config.web_address.unwrap().port(), 10004);
     assert_eq!(config.operations_address.unwrap().port(), 9443);
@@ -823,24 +682,9 @@ fn mode_selects_default_timings() {
     for (text, enabled, mode, millis) in [
         ("", false, Mode::HotCold, 40_000),
         (&corda_on, true, Mode::HotCold, 40_000),
-        (
-            "highAvailability.mode = hot-cold",
-            true,
-            Mode::HotCold,
-            40_000,
-        ),
-        (
-            "highAvailability.mode = hot-warm",
-            true,
-            Mode::HotWarm,
-            2_500,
-        ),
-        (
-            "highAvailability { mode = hot-hot, waitInterval = 9s }",
-            true,
-            Mode::HotHot,
-            9_000,
-        ),
+        ("highAvailability.mode = hot-cold", true, Mode::HotCold, 40_000),
+        ("highAvailability.mode = hot-warm", true, Mode::HotWarm, 2_500),
+        ("highAvailability { mode = hot-hot, waitInterval = 9s }", true, Mode::HotHot, 9_000),
     ] {
         let found = parse_valid(&minimal_with(text)).mutual_exclusion;
         let found = (found.enabled, found.mode, found.wait_interval.as_millis());
@@ -848,23 +692,11 @@ fn mode_selects_default_timings() {
     }
     for (own, corda, expected) in [
         ("machineName = a", "", "highAvailability.mode"),
-        (
-            "mode = warm",
-            "",
-            "must be one of hot-cold, hot-warm, hot-hot",
-        ),
+        ("mode = warm", "", "must be one of hot-cold, hot-warm, hot-hot"),
         ("mode = hot-hot, updateInterval = 2499", "", "by at least"),
         ("mode = hot-hot", "on = true", "applies to hot-cold"),
-        (
-            "mode = hot-warm",
-            "whenHeld = MANUAL",
-            "applies to hot-cold",
-        ),
-        (
-            "mode = hot-cold, machineName = a",
-            "machineName = b",
-            "is also set",
-        ),
+        ("mode = hot-warm", "whenHeld = MANUAL", "applies to hot-cold"),
+        ("mode = hot-cold, machineName = a", "machineName = b", "is also set"),
     ] {
         let text = format!("highAvailability {{ {own} }}\n{CORDA} {{ {corda} }}");
         assert_any_contains(&problems(&minimal_with(&text)), expected);
@@ -884,10 +716,9 @@ fn instances_with_private_databases_produce_a_warning() {
 
 #[test]
 fn database_ca_file_is_relative_to_base_directory() {
-    for (given, expected) in [
-        ("tls/ca.pem", "/opt/quorate/PartyB/tls/ca.pem"),
-        ("/etc/ca.pem", "/etc/ca.pem"),
-    ] {
+    for (given, expected) in
+        [("tls/ca.pem", "/opt/quorate/PartyB/tls/ca.pem"), ("/etc/ca.pem", "/etc/ca.pem")]
+    {
         let url = format!("jdbc:postgresql://db/node?sslrootcert={given}");
         let setting = format!("dataSourceProperties.dataSource.url = \"{url}\"");
         let config = parse_valid(&minimal_with(&setting));
@@ -908,21 +739,11 @@ fn base_directory_variable_is_substituted() {
              certificatesDirectory = ${baseDirectory}\"/keys\"",
             "/opt/quorate/PartyB/keys",
         ),
-        (
-            "certificatesDirectory = \"${baseDirectory}/keys\"",
-            "/opt/quorate/PartyB/keys",
-        ),
-        (
-            "baseDirectory = /srv, certificatesDirectory = ${baseDirectory}\"/keys\"",
-            "/srv/keys",
-        ),
+        ("certificatesDirectory = \"${baseDirectory}/keys\"", "/opt/quorate/PartyB/keys"),
+        ("baseDirectory = /srv, certificatesDirectory = ${baseDirectory}\"/keys\"", "/srv/keys"),
     ] {
         let config = parse_valid(&minimal_with(extra));
-        assert_eq!(
-            config.certificates_directory,
-            Path::new(expected),
-            "{extra}"
-        );
+        assert_eq!(config.certificates_directory, Path::new(expected), "{extra}");
     }
 }
 
@@ -931,10 +752,7 @@ fn environment_and_flags_override_file() {
     let variables = [
         ("corda_rpcSettings_address", "0.0.0.0:20003"),
         ("CORDA_DATABASE_RUNMIGRATION", "false"),
-        (
-            "QUORATE_enterpriseConfiguration_mutualExclusionConfiguration_machineName",
-            "pod-0",
-        ),
+        ("QUORATE_enterpriseConfiguration_mutualExclusionConfiguration_machineName", "pod-0"),
         ("corda.additionalP2PAddresses", "[\"c.example:1\"]"),
         ("QUORATE_BASE_DIRECTORY", "/elsewhere"),
         ("CORDA_SERVICE_HOST", "10.0.0.1"),
@@ -946,10 +764,7 @@ fn environment_and_flags_override_file() {
     };
     let text = minimal_with("keyStorePassword = a, trustStorePassword = trustpass");
     let config = parse_with(&text, &options).unwrap();
-    assert_eq!(
-        config.rpc.address.as_ref().unwrap().to_string(),
-        "0.0.0.0:20003"
-    );
+    assert_eq!(config.rpc.address.as_ref().unwrap().to_string(), "0.0.0.0:20003");
     assert!(!config.database.run_migration && !config.dev_mode);
     assert_eq!(config.mutual_exclusion.machine_name, "pod-0");
     assert_eq!(config.advertised_addresses.len(), 2);
@@ -969,12 +784,7 @@ fn files_load_from_base_directory() {
     let directory = tempfile::tempdir().unwrap();
     let load = || NodeConfiguration::load(directory.path(), None, &options(&[]));
     let error = load().unwrap_err();
-    assert!(
-        error
-            .to_string()
-            .ends_with("node.conf: the file cannot be read"),
-        "{error}"
-    );
+    assert!(error.to_string().ends_with("node.conf: the file cannot be read"), "{error}");
     assert!(std::error::Error::source(&error).is_some());
     std::fs::write(directory.path().join("common.conf"), "devMode = true").unwrap();
     let write = |extra: &str| {
@@ -1028,11 +838,7 @@ fn invalid_ordering_is_rejected() {
         ("orderers = [\"one:1\", two]", "orderers", "port"),
         ("channel = \"\"", "channel", "is empty"),
         ("initialDigest = AB", "initialDigest", "hexadecimal"),
-        (
-            "skipUnreadableBlocks = [-1]",
-            "skipUnreadableBlocks",
-            "digit",
-        ),
+        ("skipUnreadableBlocks = [-1]", "skipUnreadableBlocks", "digit"),
         ("tls.privateKy = x", "tls.privateKy", "privateKey"),
     ] {
         let key = format!("notary.ordering.{key}");
@@ -1061,10 +867,7 @@ fn suggested_commands_use_same_file() {
         let config = NodeConfiguration::load(base, given, &options(&[])).unwrap();
         assert_eq!(config.database.command_args, format!("{default}{file}"));
         let shared = config.notary.unwrap().shared_database.unwrap();
-        assert_eq!(
-            shared.command_args,
-            format!("{default} --mode JPA_NOTARY{file}")
-        );
+        assert_eq!(shared.command_args, format!("{default} --mode JPA_NOTARY{file}"));
     }
 }
 
@@ -1103,10 +906,7 @@ fn obfuscated_values_are_decrypted_and_redacted() {
     let (text, count) = key.obfuscate(&minimal_with(lines)).unwrap();
     assert_eq!(count, 3);
     let read_with = |key: Option<ObfuscationKey>| {
-        let options = LoadOptions {
-            obfuscation: key.map(Arc::new),
-            ..options(&[])
-        };
+        let options = LoadOptions { obfuscation: key.map(Arc::new), ..options(&[]) };
         parse_with(&text, &options)
     };
     let configuration = read_with(Some(key)).unwrap();
@@ -1116,10 +916,7 @@ fn obfuscated_values_are_decrypted_and_redacted() {
         DatabaseUrl::Postgres { ref database, .. } if database == "ledger"
     ));
     let description = configuration.describe();
-    assert!(
-        !description.contains("ledger") && !description.contains("owner"),
-        "{description}"
-    );
+    assert!(!description.contains("ledger") && !description.contains("owner"), "{description}");
     for (key, expected_text) in [
         (None, "CONFIG_OBFUSCATION_PASSPHRASE"),
         (Some(ObfuscationKey::derive("seed", "other")), "passphrase"),
@@ -1161,10 +958,8 @@ fn audit_and_maintenance_settings_are_decoded() {
     assert_eq!(mode.schedule.to_string(), "00 30 14,15 * * 5");
     assert_eq!(mode.duration, Duration::from_secs(600));
     assert_eq!(mode.rpc_audit_retention.to_string(), "100d");
-    let cleanup = ProcessedMessageCleanup {
-        general_retention_days: Some(334),
-        sender_retention_days: 445,
-    };
+    let cleanup =
+        ProcessedMessageCleanup { general_retention_days: Some(334), sender_retention_days: 445 };
     assert_eq!(mode.processed_messages, Some(cleanup));
 
     let cleanup = "enterpriseConfiguration.processedMessageCleanup.senderRetentionPeriodInDays = 7";

@@ -97,12 +97,7 @@ impl Plan {
         loaded: LoadedPackages,
         schemas: Vec<MappedSchema>,
     ) -> Self {
-        Self {
-            catalog,
-            loaded,
-            schemas,
-            added: Vec::new(),
-        }
+        Self { catalog, loaded, schemas, added: Vec::new() }
     }
 
     /// Adds a package if the node can run with it. `built_in` are the applications in the binary.
@@ -131,10 +126,7 @@ impl Plan {
                 return Err(Refusal::OtherSigner(newest.version));
             }
             None if built_in.iter().any(|app| app.name() == entry.name)
-                && !configuration
-                    .cordapps
-                    .replace_built_in
-                    .contains(&entry.name) =>
+                && !configuration.cordapps.replace_built_in.contains(&entry.name) =>
             {
                 return Err(Refusal::BuiltIn(entry.name));
             }
@@ -162,11 +154,7 @@ impl Plan {
     /// Returns the unit of work that installs the added packages.
     pub(super) fn to_unit(&self) -> UnitOfWork {
         let mut unit = self.catalog.to_unit();
-        unit.app_packages = self
-            .added
-            .iter()
-            .map(|it| (it.hash(), it.encode()))
-            .collect();
+        unit.app_packages = self.added.iter().map(|it| (it.hash(), it.encode())).collect();
         unit
     }
 }
@@ -174,10 +162,7 @@ impl Plan {
 fn extends(newer: &MappedSchema, older: &MappedSchema) -> bool {
     (newer.name, newer.table) == (older.name, older.table)
         && newer.versions.starts_with(&older.versions)
-        && older
-            .state_types
-            .iter()
-            .all(|it| newer.state_types.contains(it))
+        && older.state_types.iter().all(|it| newer.state_types.contains(it))
 }
 
 /// Loads a package and logs the time since `started`. Unless the package `is_used`, its flow module

@@ -33,10 +33,8 @@ pub(crate) fn list_packages(directory: &Path) -> Vec<PackageFile> {
     };
     let mut files = Vec::new();
     for entry in entries.flatten() {
-        let (path, is_hidden) = (
-            entry.path(),
-            entry.file_name().to_string_lossy().starts_with('.'),
-        );
+        let (path, is_hidden) =
+            (entry.path(), entry.file_name().to_string_lossy().starts_with('.'));
         if path.extension().is_some_and(|it| it == EXTENSION) && !is_hidden {
             let stamp = match fs::metadata(&path) {
                 Ok(it) => Ok((it.ino(), it.len(), it.ctime(), it.ctime_nsec())),
@@ -51,11 +49,7 @@ pub(crate) fn list_packages(directory: &Path) -> Vec<PackageFile> {
 
 impl PackageFile {
     pub(crate) fn name(&self) -> String {
-        self.path
-            .file_name()
-            .unwrap_or_default()
-            .to_string_lossy()
-            .into_owned()
+        self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
     /// Reads the package, and verifies its hashes and signatures.

@@ -115,11 +115,7 @@ impl Applications {
                 continue;
             };
             let app = package.app.as_ref();
-            this.add_flows(
-                &mut registry,
-                app,
-                catalog.status(entry) == AppStatus::Current,
-            )?;
+            this.add_flows(&mut registry, app, catalog.status(entry) == AppStatus::Current)?;
             // Releases that change only flows share their contract module.
             if registered.insert(entry.contract_code) {
                 add_contracts(&mut contracts, app)?;
@@ -155,10 +151,7 @@ impl Applications {
         let name = || app.name().to_owned();
         for (effect, handler) in app.side_effects() {
             if self.effects.insert(effect.to_owned(), handler).is_some() {
-                return Err(AppError::SideEffect {
-                    app: name(),
-                    name: effect.to_owned(),
-                });
+                return Err(AppError::SideEffect { app: name(), name: effect.to_owned() });
             }
         }
         if !is_current {
@@ -199,24 +192,15 @@ impl Applications {
 
     /// Returns the version of each application that new flows use.
     pub(crate) fn current(&self) -> Vec<Arc<dyn App>> {
-        let built_in = self
-            .built_in
-            .iter()
-            .filter(|app| self.catalog.newest(app.name()).is_none());
+        let built_in = self.built_in.iter().filter(|app| self.catalog.newest(app.name()).is_none());
         let loaded = self.loaded.iter();
         let loaded = loaded.filter(|(entry, _)| self.catalog.status(entry) == AppStatus::Current);
-        built_in
-            .cloned()
-            .chain(loaded.map(|(_, it)| it.app.clone() as _))
-            .collect()
+        built_in.cloned().chain(loaded.map(|(_, it)| it.app.clone() as _)).collect()
     }
 
     /// Returns the names of the contracts of all versions of each application, by application name.
     pub(crate) fn contracts_by_app(&self) -> BTreeMap<String, BTreeSet<String>> {
-        let packaged = self
-            .loaded
-            .iter()
-            .map(|(_, it)| it.app.as_ref() as &dyn App);
+        let packaged = self.loaded.iter().map(|(_, it)| it.app.as_ref() as &dyn App);
         let mut by_app = BTreeMap::<String, BTreeSet<String>>::new();
         for app in self.built_in.iter().map(Arc::as_ref).chain(packaged) {
             let names = by_app.entry(app.name().to_owned()).or_default();
@@ -285,10 +269,7 @@ impl Applications {
     /// unconsumed. The hash then comes from the application with the highest version. On a tie, the
     /// application installed last wins.
     pub(crate) fn contract_codes(&self) -> BTreeMap<String, SecureHash> {
-        self.codes
-            .iter()
-            .map(|(name, (_, code))| (name.clone(), *code))
-            .collect()
+        self.codes.iter().map(|(name, (_, code))| (name.clone(), *code)).collect()
     }
 }
 
@@ -296,10 +277,7 @@ fn add_contracts(contracts: &mut ContractRegistry, app: &dyn App) -> Result<(), 
     for contract in app.contracts() {
         contracts
             .register(contract)
-            .map_err(|source| AppError::Contract {
-                app: app.name().to_owned(),
-                source,
-            })?;
+            .map_err(|source| AppError::Contract { app: app.name().to_owned(), source })?;
     }
     Ok(())
 }
@@ -372,10 +350,7 @@ mod tests {
         let key = KeyPair::generate(SignatureScheme::Ed25519);
         let name = X500Name::new("Notary", "London", "GB").unwrap();
         let state = |data: &[u8]| TransactionState {
-            contract: ContractRef {
-                name: "careless.Contract".to_owned(),
-                code: SecureHash::ZERO,
-            },
+            contract: ContractRef { name: "careless.Contract".to_owned(), code: SecureHash::ZERO },
             state_type: "careless.State".to_owned(),
             data: data.to_vec(),
             participants: Vec::new(),

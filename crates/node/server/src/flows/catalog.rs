@@ -62,9 +62,7 @@ impl Catalog {
     }
 
     pub(crate) fn find(&self, name: &str, version: u32) -> Option<&Entry> {
-        self.entries
-            .iter()
-            .find(|it| it.name == name && it.version == version)
+        self.entries.iter().find(|it| it.name == name && it.version == version)
     }
 
     /// Returns the highest version of an application, even if it is retired.
@@ -112,10 +110,7 @@ mod tests {
             hash
         );
         let entries = serde_json::from_str(&golden).unwrap();
-        let catalog = Catalog {
-            stored: None,
-            entries,
-        };
+        let catalog = Catalog { stored: None, entries };
         assert_eq!(catalog.to_unit().settings, [("apps".into(), Some(golden))]);
     }
 }

@@ -100,8 +100,7 @@ struct FinishedFlows {
 impl FinishedFlows {
     fn insert(&mut self, finished: &Arc<FlowRecord>) {
         self.records.insert(finished.flow, Arc::clone(finished));
-        self.buffer
-            .push((finished.flow, Some(Arc::clone(finished))));
+        self.buffer.push((finished.flow, Some(Arc::clone(finished))));
         while let Some((oldest, _)) = self.buffer.evict_one() {
             self.records.remove(&oldest);
         }
@@ -476,10 +475,7 @@ mod tests {
         let found = [1, 2, 3].map(|first| changes.recently_finished(flow(first)).is_some());
         assert_eq!(found, [true, false, false]);
         finish(&changes, 4, MAX_RECORD_BYTES);
-        assert!(
-            changes.recently_finished(flow(1)).is_none(),
-            "the result of flow 1 was evicted"
-        );
+        assert!(changes.recently_finished(flow(1)).is_none(), "the result of flow 1 was evicted");
         assert!(changes.recently_finished(flow(4)).is_some());
     }
 }

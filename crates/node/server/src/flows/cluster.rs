@@ -80,10 +80,7 @@ impl From<StoredFlow> for FoundFlow {
 
 impl From<Arc<FlowRecord>> for FoundFlow {
     fn from(record: Arc<FlowRecord>) -> Self {
-        Self::from(StoredFlow {
-            record: Arc::unwrap_or_clone(record),
-            hospital_reason: None,
-        })
+        Self::from(StoredFlow { record: Arc::unwrap_or_clone(record), hospital_reason: None })
     }
 }
 
@@ -386,10 +383,7 @@ impl ClusterFlows {
             if self.owned().contains(Partition::SINGLETONS)
                 && let Err(error) = delete().await
             {
-                tracing::warn!(
-                    error = error_chain(&error),
-                    "cannot delete old flow changes"
-                );
+                tracing::warn!(error = error_chain(&error), "cannot delete old flow changes");
             }
         }
     }

@@ -105,9 +105,7 @@ impl Contracts {
     /// input was needed earlier, for the transaction that produced it.
     pub(crate) fn not_installed<'a>(&self, tx: &'a SignedTransaction) -> BTreeSet<&'a ContractRef> {
         let contracts = tx.wire().outputs().iter().map(|state| &state.contract);
-        contracts
-            .filter(|it| self.installed.get(it).is_none())
-            .collect()
+        contracts.filter(|it| self.installed.get(it).is_none()).collect()
     }
 
     /// Fetches from `peer` the trusted modules that a transaction needs and this node lacks, and
@@ -187,10 +185,7 @@ impl Contracts {
             let contract = &state.contract;
             if !self.may_create(contract, &state.state_type) {
                 let (contract, state_type) = (contract.name.clone(), state.state_type.clone());
-                return Err(InvalidTransaction::ForeignType {
-                    contract,
-                    state_type,
-                });
+                return Err(InvalidTransaction::ForeignType { contract, state_type });
             }
         }
         if is_new && tx.wire().is_contract_upgrade() {
@@ -226,10 +221,7 @@ impl Contracts {
         &'a self,
         network: &'a NetworkSnapshot,
     ) -> impl Iterator<Item = &'a Retirement> {
-        self.policy
-            .retired
-            .iter()
-            .chain(&network.parameters().contracts.retired)
+        self.policy.retired.iter().chain(&network.parameters().contracts.retired)
     }
 
     fn trust<'a>(&self, contract: &'a ContractRef) -> Option<Trust<'a>> {
@@ -250,11 +242,7 @@ fn module_error(tx: &SignedTransaction, contract: &ContractRef, error: &ModuleEr
         format!("contract {name} with code hash {code} is not installed on this node, and {cause}");
     match error.is_transient() {
         true => HostError::Transient(reason),
-        false => FlowError::Verification {
-            tx: tx.id(),
-            reason,
-        }
-        .into(),
+        false => FlowError::Verification { tx: tx.id(), reason }.into(),
     }
 }
 
@@ -270,9 +258,7 @@ impl SideEffect for UpgradeEffect {
             let request: UpgradeRequest = serde_json::from_value(arguments).map_err(|error| {
                 FlowError::internal(format!("invalid upgrade request: {error}"))
             })?;
-            Ok(runner
-                .run_blocking(move || request.perform(&installed))
-                .await??)
+            Ok(runner.run_blocking(move || request.perform(&installed)).await??)
         })
     }
 }

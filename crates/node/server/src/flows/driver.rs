@@ -291,12 +291,7 @@ impl FlowDriver {
     fn apply(&mut self, command: DriverCommand) {
         match command {
             DriverCommand::Start(request) => self.request_start(request),
-            DriverCommand::Deliver {
-                inbox,
-                envelope,
-                partitions,
-                ..
-            } => {
+            DriverCommand::Deliver { inbox, envelope, partitions, .. } => {
                 let seed = self.context.entropy.bytes();
                 self.handle_event(Event::Deliver {
                     inbox,
@@ -318,27 +313,15 @@ impl FlowDriver {
                 self.publish_restoration();
                 let _ = done.send(());
             }
-            DriverCommand::RestoreHeaders {
-                headers,
-                missing,
-                done,
-            } => {
+            DriverCommand::RestoreHeaders { headers, missing, done } => {
                 self.restore_headers(headers, missing);
                 let _ = done.send(());
             }
-            DriverCommand::HostResult {
-                flow,
-                sequence,
-                result,
-            } => {
+            DriverCommand::HostResult { flow, sequence, result } => {
                 self.request_cancellers.remove(&flow);
                 self.releases.work_ended(Partition::of_flow(flow));
                 let failed = result.is_err();
-                self.handle_event(Event::HostResult {
-                    flow,
-                    sequence,
-                    result,
-                });
+                self.handle_event(Event::HostResult { flow, sequence, result });
                 if failed && let Some(failure) = self.context.machine.transient_failure(flow) {
                     let now = self.context.clock.monotonic();
                     self.retry_log.log_failure(now, flow, failure);
@@ -354,12 +337,7 @@ impl FlowDriver {
                     }
                 }
             }
-            DriverCommand::Fetched {
-                flow,
-                inbox,
-                result,
-                ..
-            } => {
+            DriverCommand::Fetched { flow, inbox, result, .. } => {
                 self.releases.work_ended(Partition::of_flow(flow));
                 self.handle_event(Event::Fetched {
                     flow,
@@ -383,11 +361,7 @@ impl FlowDriver {
                 self.begin_release(partitions);
                 self.releases.add(partitions, done);
             }
-            DriverCommand::OperatorAction {
-                flow,
-                action,
-                reply,
-            } => {
+            DriverCommand::OperatorAction { flow, action, reply } => {
                 let _ = reply.send(self.apply_action(flow, action));
             }
             DriverCommand::KillIfUncommitted(flow, reply) => {
@@ -534,11 +508,7 @@ impl FlowDriver {
                     unit
                 });
             }
-            Action::EndSessions {
-                inbox,
-                partitions,
-                messages,
-            } => {
+            Action::EndSessions { inbox, partitions, messages } => {
                 tracing::debug!(peer = %inbox.peer, "ending the sessions that a peer has lost");
                 self.queue_commit(None, StepSummary::default(), move || {
                     let mut unit = UnitOfWork::new();
@@ -547,11 +517,9 @@ impl FlowDriver {
                     unit
                 });
             }
-            Action::Execute {
-                flow,
-                sequence,
-                request,
-            } => self.spawn_request(flow, sequence, request),
+            Action::Execute { flow, sequence, request } => {
+                self.spawn_request(flow, sequence, request)
+            }
             Action::Load { flow } => {
                 self.releases.work_started(Partition::of_flow(flow));
                 let store = self.context.store.clone();
@@ -559,12 +527,10 @@ impl FlowDriver {
                     let store = store.clone();
                     async move { Ok(store.checkpoint(flow).await?.map(Box::new)) }
                 };
-                self.spawn_read("load flow", read, move |result, _permit| {
-                    DriverCommand::Loaded {
-                        flow,
-                        result,
-                        _permit,
-                    }
+                self.spawn_read("load flow", read, move |result, _permit| DriverCommand::Loaded {
+                    flow,
+                    result,
+                    _permit,
                 });
             }
             Action::Fetch { flow, inbox } => {
@@ -626,11 +592,7 @@ impl FlowDriver {
                 Err(FlowError::NeedsOperator(reason).into())
             });
             drop(timer);
-            let command = DriverCommand::HostResult {
-                flow,
-                sequence,
-                result,
-            };
+            let command = DriverCommand::HostResult { flow, sequence, result };
             let _ = commands.send(command).await;
         });
     }
@@ -735,13 +697,9 @@ impl FlowDriver {
             let outcome = step.outcome.clone();
             encode_change(flow, outcome.and_then(|it| self.final_record(flow, it)))
         });
-        let lock = self
-            .context
-            .machine
-            .pending_lock(flow)
-            .and_then(|(sequence, request)| {
-                (self.context.host).first_lock_attempt(flow, sequence, request)
-            });
+        let lock = self.context.machine.pending_lock(flow).and_then(|(sequence, request)| {
+            (self.context.host).first_lock_attempt(flow, sequence, request)
+        });
         self.queue_commit(Some(flow), summary, move || {
             let mut unit = UnitOfWork::step(step.clone());
             unit.lock.clone_from(&lock);
@@ -822,10 +780,7 @@ impl FlowDriver {
                 for reply in self.starts.take_waiting(flow) {
                     let _ = reply.send(Err(StartError::Store(reason.clone())));
                 }
-                self.handle_event(Event::CommitFailed {
-                    flow,
-                    reason: reason.clone(),
-                });
+                self.handle_event(Event::CommitFailed { flow, reason: reason.clone() });
                 let final_record = match self.context.machine.view(flow) {
                     Some(_) => None,
                     None => self.on_start_rejected(flow, reason),
@@ -866,11 +821,7 @@ impl FlowDriver {
                     })),
                     _ => Reply::States(states),
                 });
-                self.handle_event(Event::HostResult {
-                    flow,
-                    sequence,
-                    result,
-                });
+                self.handle_event(Event::HostResult { flow, sequence, result });
             } else {
                 self.execute(action);
             }
@@ -882,10 +833,7 @@ impl FlowDriver {
     ///
     /// Returns a failure record for readers that have already seen the flow.
     fn on_start_rejected(&mut self, flow: FlowId, reason: String) -> Option<Arc<FlowRecord>> {
-        let start = FlowStart {
-            arguments: String::new(),
-            ..self.starts.get(flow)?.clone()
-        };
+        let start = FlowStart { arguments: String::new(), ..self.starts.get(flow)?.clone() };
         let error = serde_json::to_string(&FlowError::failed(reason)).unwrap_or_default();
         self.starts.remove(flow);
         let outcome = FlowOutcome::Failed { error };

@@ -268,11 +268,7 @@ impl FlowHost {
         match request {
             HostRequest::Sign { id, by } => self.sign(id, &by).await,
             HostRequest::SignNotarisation { request } => self.sign_notarisation(request).await,
-            HostRequest::Notarise {
-                requester,
-                message,
-                invalid,
-            } => {
+            HostRequest::Notarise { requester, message, invalid } => {
                 let notary = self.notary.as_ref().ok_or_else(|| {
                     FlowError::internal(
                         "this node is not a notary: its node.conf has no notary {} section",
@@ -300,15 +296,8 @@ impl FlowHost {
                     (_, Some(_)) => Age::Offered,
                     (_, None) => Age::Created,
                 };
-                self.verify(
-                    &transaction,
-                    &dependencies,
-                    attachments,
-                    recorded,
-                    &signatures,
-                    age,
-                )
-                .await?;
+                self.verify(&transaction, &dependencies, attachments, recorded, &signatures, age)
+                    .await?;
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
@@ -377,8 +366,7 @@ impl FlowHost {
                 Ok(Reply::Done)
             }
             HostRequest::SideEffect { name, arguments } => {
-                self.perform_side_effect(flow, sequence, &name, &arguments)
-                    .await
+                self.perform_side_effect(flow, sequence, &name, &arguments).await
             }
         }
     }
@@ -453,13 +441,9 @@ impl FlowHost {
             })
         })?;
         let arguments = serde_json::from_str(arguments).map_err(|error| {
-            FlowError::internal(format!(
-                "invalid arguments for the side effect {name}: {error}"
-            ))
+            FlowError::internal(format!("invalid arguments for the side effect {name}: {error}"))
         })?;
-        let result = effect
-            .perform(format!("{flow}/{sequence}"), arguments)
-            .await?;
+        let result = effect.perform(format!("{flow}/{sequence}"), arguments).await?;
         Ok(Reply::Json(result.to_string()))
     }
 
@@ -478,8 +462,7 @@ impl FlowHost {
                 Some(self.selector.without_avoided(request))
             }
             HostRequest::Select(request) => {
-                self.selector
-                    .first_attempt(flow, sequence, &self.without_retired(request))
+                self.selector.first_attempt(flow, sequence, &self.without_retired(request))
             }
             _ => None,
         }
@@ -569,9 +552,7 @@ impl FlowHost {
     async fn next_in_flight(&self, before: Timestamp) -> Result<Vec<TxId>, HostError> {
         let mut in_flight_cursor = self.in_flight_cursor.lock().await;
         let read = async |after| {
-            let found = self
-                .store
-                .transactions_in_flight(before, after, IN_FLIGHT_PAGE_SIZE);
+            let found = self.store.transactions_in_flight(before, after, IN_FLIGHT_PAGE_SIZE);
             found.await.map_err(store_error)
         };
         let mut found = read(*in_flight_cursor).await?;
@@ -646,10 +627,8 @@ impl FlowHost {
     ) -> Result<(), HostError> {
         let tx = transaction.id();
         let attachments = attachments.into_iter().map(|item| (item.id(), item));
-        let mut resolved = ResolvedReferences {
-            states: HashMap::new(),
-            attachments: attachments.collect(),
-        };
+        let mut resolved =
+            ResolvedReferences { states: HashMap::new(), attachments: attachments.collect() };
         let all = || dependencies.iter().chain(std::iter::once(transaction));
         let mut ids = BTreeSet::new();
         let mut attachment_ids = BTreeSet::new();
@@ -673,8 +652,7 @@ impl FlowHost {
                 None => stored_attachments.get(id).copied(),
             });
             let attachment_bytes = sizes.sum();
-            self.check_new_transaction(transaction, attachment_bytes)
-                .await?;
+            self.check_new_transaction(transaction, attachment_bytes).await?;
         }
         let network = Arc::clone(&self.network.borrow());
         for item in all() {
@@ -778,12 +756,7 @@ impl FlowHost {
 
 /// Returns the transactions from a peer that `request` verifies, each with that peer.
 fn received(request: &HostRequest) -> Vec<(&X500Name, &SignedTransaction)> {
-    let HostRequest::Verify {
-        transaction,
-        dependencies,
-        sender: Some(sender),
-        ..
-    } = request
+    let HostRequest::Verify { transaction, dependencies, sender: Some(sender), .. } = request
     else {
         return Vec::new();
     };
@@ -844,10 +817,9 @@ fn query_error(error: quorate_storage::Error) -> HostError {
 
 fn selection_error(error: SelectionError) -> HostError {
     match error {
-        SelectionError::Lock(LockError::Insufficient {
-            available,
-            requested: wanted,
-        }) => FlowError::Insufficient { wanted, available }.into(),
+        SelectionError::Lock(LockError::Insufficient { available, requested: wanted }) => {
+            FlowError::Insufficient { wanted, available }.into()
+        }
         SelectionError::Lock(LockError::Commit(error)) => commit_error(error),
         SelectionError::Lock(LockError::FlowEnded(_))
         | SelectionError::Search(quorate_storage::Error::Query(_)) => {

@@ -98,11 +98,7 @@ impl HttpEffect {
 
     /// Returns whether the server has repeated a credential, as some error pages do.
     fn reveals_secret(&self, body: &str) -> bool {
-        let secrets = self
-            .endpoint
-            .headers
-            .values()
-            .filter(|it| it.is_sensitive());
+        let secrets = self.endpoint.headers.values().filter(|it| it.is_sensitive());
         let secrets = secrets.flat_map(|value| str::from_utf8(value.as_bytes()));
         let mut words = secrets.flat_map(str::split_whitespace);
         words.any(|word| word.len() >= MIN_SECRET_BYTES && body.contains(word))
@@ -133,9 +129,9 @@ impl HttpEffect {
         let transient = |reason: &str| HostError::Transient(self.describe(reason));
         let response = self.client.send(method, &url, headers, body, limit).await;
         let response = response.map_err(|error| match error {
-            HttpError::TooLarge(..) => self.failure(format!(
-                "the response exceeds maxResponseSize, {limit} bytes"
-            )),
+            HttpError::TooLarge(..) => {
+                self.failure(format!("the response exceeds maxResponseSize, {limit} bytes"))
+            }
             HttpError::Request(_, cause) => transient(&error_chain(&*cause)),
             _ => transient("this system has no CA certificates; set caCertificatesPath"),
         })?;

@@ -185,9 +185,7 @@ impl InFlightResolver {
 
         let network = Arc::clone(&self.network.borrow());
         let groups = questions.values();
-        let groups: Vec<_> = groups
-            .flat_map(|group| group.chunk_by(|a, b| a.0 == b.0))
-            .collect();
+        let groups: Vec<_> = groups.flat_map(|group| group.chunk_by(|a, b| a.0 == b.0)).collect();
         let mut asking = Vec::new();
         for group in &groups {
             let inputs = group.iter().flat_map(|(_, it)| it.inputs.iter().copied());
@@ -302,12 +300,8 @@ impl Schedule {
                 entry.seen_in_pass = true;
                 due.extend((entry.due <= now).then_some((entry.due, tx)));
             } else if has_room {
-                let entry = Entry {
-                    first_seen: now,
-                    due: now,
-                    unresolved_since: None,
-                    seen_in_pass: true,
-                };
+                let entry =
+                    Entry { first_seen: now, due: now, unresolved_since: None, seen_in_pass: true };
                 self.entries.insert(tx, entry);
             } else {
                 due.push((now, tx));
@@ -344,8 +338,7 @@ impl Schedule {
 
     /// Forgets the transactions that a complete pass over the database no longer found.
     fn end_pass(&mut self) {
-        self.entries
-            .retain(|_, entry| std::mem::take(&mut entry.seen_in_pass));
+        self.entries.retain(|_, entry| std::mem::take(&mut entry.seen_in_pass));
     }
 }
 

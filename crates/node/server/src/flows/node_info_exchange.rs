@@ -78,11 +78,7 @@ impl SideEffect for NodeInfoExchange {
             match request {
                 NodeInfoRequest::Of(keys) => to_json(&this.serials_of_key_owners(&keys)),
                 NodeInfoRequest::Lacking(offered) => {
-                    look_up(
-                        &this.flow_snapshot,
-                        &Vec::from_iter(offered.keys().cloned()),
-                    )
-                    .await;
+                    look_up(&this.flow_snapshot, &Vec::from_iter(offered.keys().cloned())).await;
                     to_json(&this.missing_or_outdated(offered))
                 }
                 NodeInfoRequest::Signed(names) => to_json(&this.signed_infos(&names)?),
@@ -108,9 +104,7 @@ impl NodeInfoExchange {
         };
         let network = self.flow_snapshot.borrow();
         let nodes = network.nodes().filter(owns_key);
-        nodes
-            .map(|node| (node.identities[0].name().clone(), node.serial))
-            .collect()
+        nodes.map(|node| (node.identities[0].name().clone(), node.serial)).collect()
     }
 
     fn missing_or_outdated(&self, offered: BTreeMap<X500Name, u64>) -> BTreeSet<X500Name> {

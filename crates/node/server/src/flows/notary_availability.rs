@@ -223,10 +223,7 @@ mod tests {
         for (result, is_available) in [
             (Ok(false), false),
             (Ok(true), true),
-            (
-                Err(quorate_messaging::QueryError::not_running().into()),
-                true,
-            ),
+            (Err(quorate_messaging::QueryError::not_running().into()), true),
             (Err(QueryError::Refused("unknown node".to_owned())), false),
             (Err(QueryError::Unsupported(IsServing::NAME)), true),
         ] {

@@ -129,10 +129,8 @@ pub(crate) async fn read_page(
         }
         ids.push(*id);
     }
-    let mut page = EvidencePage {
-        items: Vec::new(),
-        next: listed.get(ids.len()).map(|(id, _)| cursor(id)),
-    };
+    let mut page =
+        EvidencePage { items: Vec::new(), next: listed.get(ids.len()).map(|(id, _)| cursor(id)) };
     let mut page_bytes = canonical::encode(&page).len();
     let stored = store.transactions(&ids).await?;
     let archived = store.archived_evidence(&ids).await?;

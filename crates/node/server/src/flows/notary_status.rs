@@ -69,9 +69,8 @@ pub(crate) async fn ask_notary(
     // by a transaction that appears not to be committed.
     let state_pages = states.chunks(MAX_PAGE_SIZE).map(|page| (page, &[][..]));
     let transaction_pages = transactions.chunks(MAX_PAGE_SIZE);
-    let pages: Vec<(&[StateRef], &[TxId])> = state_pages
-        .chain(transaction_pages.map(|page| (&[][..], page)))
-        .collect();
+    let pages: Vec<(&[StateRef], &[TxId])> =
+        state_pages.chain(transaction_pages.map(|page| (&[][..], page))).collect();
     for (states, transactions) in pages {
         let request = &NotaryStatusRequest {
             nonce: Entropy::system().bytes(),
@@ -205,17 +204,13 @@ impl NotaryStatusServer {
             let signatures = try_sign_batch(&key, &committed)?;
             let spent = consumers.iter();
             let status = NotaryStatus {
-                spent: spent
-                    .map(|(state, tx)| (*state, HashedTxId::of(tx)))
-                    .collect(),
+                spent: spent.map(|(state, tx)| (*state, HashedTxId::of(tx))).collect(),
                 signatures: committed.into_iter().zip(signatures).collect(),
             };
             SignedNotaryStatus::sign(&key, &request, status)
         };
         let signed = blocking("signing a notary status", sign).await;
-        signed
-            .map_err(QueryFailure::internal)?
-            .map_err(QueryFailure::internal)
+        signed.map_err(QueryFailure::internal)?.map_err(QueryFailure::internal)
     }
 }
 
@@ -233,9 +228,7 @@ mod tests {
             if worker.organisation() == "Frozen" {
                 sleep(QUERY_TIMEOUT).await;
             }
-            (worker.organisation() == "Up")
-                .then_some(())
-                .ok_or(WorkerFailure::NotSigned)
+            (worker.organisation() == "Up").then_some(()).ok_or(WorkerFailure::NotSigned)
         };
         let (notary, start) = (name("Notary"), Instant::now());
         for _ in 0..2 {

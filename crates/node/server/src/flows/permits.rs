@@ -68,10 +68,9 @@ impl CategoryPermits {
         runs_modules: bool,
     ) -> impl Send + use<'a> {
         let share = match request {
-            HostRequest::Verify {
-                sender: Some(sender),
-                ..
-            } if runs_modules => Some(self.senders.acquire(sender).await),
+            HostRequest::Verify { sender: Some(sender), .. } if runs_modules => {
+                Some(self.senders.acquire(sender).await)
+            }
             HostRequest::SideEffect { name, .. } if name.ends_with(HTTP_EFFECT_SUFFIX) => {
                 Some(self.endpoints.acquire(name).await)
             }

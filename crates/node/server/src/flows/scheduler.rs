@@ -136,11 +136,7 @@ impl Scheduler {
         now: Timestamp,
     ) -> Result<(), SchedulingError> {
         let state = due.state;
-        match self
-            .flows
-            .start(FlowStart::scheduled(state, class, now), None)
-            .await
-        {
+        match self.flows.start(FlowStart::scheduled(state, class, now), None).await {
             Ok(started) => {
                 tracing::info!(flow = %started.flow, class, %state, "started a scheduled flow");
                 Ok(())

@@ -54,10 +54,7 @@ pub(crate) enum InvalidTransaction {
     #[error(transparent)]
     Retired(#[from] RetirementError),
     #[error("contract {contract} cannot have a state of type {state_type} of another application")]
-    ForeignType {
-        contract: String,
-        state_type: String,
-    },
+    ForeignType { contract: String, state_type: String },
     #[error(
         "this node signs an upgrade only to a version that its operator has installed, and {} \
          with code hash {} is not installed", .0.name, .0.code
@@ -117,9 +114,9 @@ pub(super) fn run_contracts(
     let verify = || ledger.verify_allowing_mixed(contracts, may_mix);
     match catch_unwind(AssertUnwindSafe(verify)) {
         Ok(verified) => Ok(verified?),
-        Err(panic) => Err(InvalidTransaction::ContractPanicked(
-            panic_text(panic.as_ref()).to_owned(),
-        )),
+        Err(panic) => {
+            Err(InvalidTransaction::ContractPanicked(panic_text(panic.as_ref()).to_owned()))
+        }
     }
 }
 
@@ -137,10 +134,7 @@ pub(crate) struct ContractRunner {
 impl ContractRunner {
     pub(crate) fn new() -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self {
-            average: Mutex::default(),
-            threads: Arc::new(Semaphore::new(cpus)),
-        }
+        Self { average: Mutex::default(), threads: Arc::new(Semaphore::new(cpus)) }
     }
 
     /// Runs native contracts, on a blocking thread only while they are slow.

@@ -73,11 +73,7 @@ impl HsmKeyProvider {
             Some(config) => Some(Hsm::open(&config.options)?),
             None => None,
         };
-        Ok(Self {
-            identity,
-            tls,
-            aliases: services.aliases.clone(),
-        })
+        Ok(Self { identity, tls, aliases: services.aliases.clone() })
     }
 
     fn hsm_for(&self, purpose: KeyPurpose) -> Option<&Hsm> {
@@ -119,12 +115,7 @@ impl KeyProvider for HsmKeyProvider {
         };
         let (public, generated) = ensured?;
         let alias = self.aliases.get(purpose);
-        tracing::info!(
-            alias,
-            key = public.to_string_short(),
-            generated,
-            "using a key in the HSM"
-        );
+        tracing::info!(alias, key = public.to_string_short(), generated, "using a key in the HSM");
         self.find_key(purpose, &public)
     }
 
@@ -197,10 +188,7 @@ pub fn generate(services: &CryptoServices, with_service: bool) -> Result<Vec<Lis
         let (public, generated) = ensured?;
         keys.push(ListedKey {
             token: hsm.token().to_owned(),
-            key: StoredKey {
-                label: provider.aliases.get(purpose).to_owned(),
-                public,
-            },
+            key: StoredKey { label: provider.aliases.get(purpose).to_owned(), public },
             purpose: Some(purpose),
             generated,
         });

@@ -325,9 +325,7 @@ pub fn renew_certificates(
         return Err(dir.incomplete_error());
     };
     dir.validate_names(&keys)?;
-    let keys = keys
-        .with_renewed_certificates(now)
-        .map_err(|source| dir.issue_error(source))?;
+    let keys = keys.with_renewed_certificates(now).map_err(|source| dir.issue_error(source))?;
     dir.validate_certificates(&keys, now)?;
     for store in [SSL_KEY_STORE, NODE_KEY_STORE] {
         back_up(&options.directory.join(store)).map_err(|source| dir.directory_error(source))?;
@@ -441,9 +439,7 @@ impl<'a> CertificatesDirectory<'a> {
     /// Takes the key store passwords from the configuration and logs in to any configured HSMs.
     pub(crate) fn new(options: &'a KeyOptions<'a>) -> Result<Self, NodeKeysError> {
         if options.notary_service == Some(options.legal_name) {
-            return Err(NodeKeysError::ServiceNamedLikeNode {
-                name: options.legal_name.clone(),
-            });
+            return Err(NodeKeysError::ServiceNamedLikeNode { name: options.legal_name.clone() });
         }
         let choose = |configured: Option<&'a Secret>, development, option| match configured {
             Some(password) => Ok(password.expose()),
@@ -451,27 +447,17 @@ impl<'a> CertificatesDirectory<'a> {
             None => Err(NodeKeysError::PasswordMissing { option }),
         };
         let passwords = (
-            choose(
-                options.key_store_password,
-                DEVELOPMENT_KEY_STORE_PASSWORD,
-                "keyStorePassword",
-            )?,
+            choose(options.key_store_password, DEVELOPMENT_KEY_STORE_PASSWORD, "keyStorePassword")?,
             choose(
                 options.trust_store_password,
                 DEVELOPMENT_TRUST_STORE_PASSWORD,
                 "trustStorePassword",
             )?,
         );
-        let key_provider =
-            HsmKeyProvider::open(options.crypto_services).map_err(|source| NodeKeysError::Hsm {
-                name: options.legal_name.clone(),
-                source: Box::new(source),
-            })?;
-        Ok(Self {
-            options,
-            passwords,
-            key_provider,
-        })
+        let key_provider = HsmKeyProvider::open(options.crypto_services).map_err(|source| {
+            NodeKeysError::Hsm { name: options.legal_name.clone(), source: Box::new(source) }
+        })?;
+        Ok(Self { options, passwords, key_provider })
     }
 
     /// Reads the key stores in the certificates directory without validating them.
@@ -511,10 +497,7 @@ impl<'a> CertificatesDirectory<'a> {
     /// Builds the error for missing key store files that cannot be regenerated without destroying
     /// existing keys.
     pub(crate) fn incomplete_error(&self) -> NodeKeysError {
-        NodeKeysError::Incomplete {
-            directory: self.directory(),
-            missing: self.missing_files(),
-        }
+        NodeKeysError::Incomplete { directory: self.directory(), missing: self.missing_files() }
     }
 
     /// Checks that the keys match the configuration and that peers would accept them.
@@ -536,12 +519,11 @@ impl<'a> CertificatesDirectory<'a> {
         keys: &NodeKeys,
         now: UnixTime,
     ) -> Result<(), NodeKeysError> {
-        keys.validate(now)
-            .map_err(|source| NodeKeysError::InvalidCertificates {
-                directory: self.directory(),
-                remedy: remedy(&source, keys, now),
-                source: Box::new(source),
-            })
+        keys.validate(now).map_err(|source| NodeKeysError::InvalidCertificates {
+            directory: self.directory(),
+            remedy: remedy(&source, keys, now),
+            source: Box::new(source),
+        })
     }
 
     /// Checks that the legal names and root certificate in the key stores match the configuration.
@@ -557,9 +539,7 @@ impl<'a> CertificatesDirectory<'a> {
         }
         let roots = keys.trust().roots();
         if roots.iter().any(CertificateAuthority::is_development_root) && !options.dev_mode {
-            return Err(NodeKeysError::DevelopmentRoot {
-                directory: self.directory(),
-            });
+            return Err(NodeKeysError::DevelopmentRoot { directory: self.directory() });
         }
         match (options.notary_service, keys.notary_service()) {
             (Some(configured), Some(held)) if configured != held.name() => {
@@ -617,8 +597,7 @@ impl<'a> CertificatesDirectory<'a> {
                      value on this node"
                 );
                 let ca = CertificateAuthority::development();
-                self.generate_keys(&ca, now)
-                    .map_err(|source| self.issue_error(source))?
+                self.generate_keys(&ca, now).map_err(|source| self.issue_error(source))?
             }
         };
         let keys = match options.notary_service {
@@ -657,10 +636,7 @@ impl<'a> CertificatesDirectory<'a> {
         let key = self
             .key_provider
             .generate_key(KeyPurpose::NotaryService, IDENTITY_SCHEME)
-            .map_err(|source| IssueError::Key {
-                subject: service.clone(),
-                source,
-            })?;
+            .map_err(|source| IssueError::Key { subject: service.clone(), source })?;
         ca.certify_service(service, key, now)
     }
 
@@ -685,17 +661,11 @@ impl<'a> CertificatesDirectory<'a> {
     }
 
     pub(crate) fn issue_error(&self, source: IssueError) -> NodeKeysError {
-        NodeKeysError::Issue {
-            name: self.options.legal_name.clone(),
-            source: Box::new(source),
-        }
+        NodeKeysError::Issue { name: self.options.legal_name.clone(), source: Box::new(source) }
     }
 
     fn key_store_error(&self, source: KeyStoreError) -> NodeKeysError {
-        NodeKeysError::KeyStore {
-            name: self.options.legal_name.clone(),
-            source: Box::new(source),
-        }
+        NodeKeysError::KeyStore { name: self.options.legal_name.clone(), source: Box::new(source) }
     }
 
     fn directory_error(&self, source: io::Error) -> NodeKeysError {
@@ -733,11 +703,7 @@ pub fn open_lock(directory: &Path) -> io::Result<File> {
         // Otherwise a power failure could lose the directory together with its synced files.
         File::open(directory.join(".."))?.sync_all()?;
     }
-    File::options()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(directory.join(LOCK_FILE))
+    File::options().create(true).truncate(false).write(true).open(directory.join(LOCK_FILE))
 }
 
 /// Returns whether the certificates that [`renew_certificates`] does not replace are all unexpired.

@@ -149,12 +149,7 @@ impl<'a> Registration<'a> {
         }
         let is_new = !this.path(mode.pending_store()).exists();
         this.plan(KeyPurpose::NodeCa, Some(options.legal_name), None, now)?;
-        this.plan(
-            KeyPurpose::NotaryService,
-            options.notary_service,
-            notary_key,
-            now,
-        )?;
+        this.plan(KeyPurpose::NotaryService, options.notary_service, notary_key, now)?;
         if is_new {
             // The request IDs of an abandoned registration must not be resumed.
             this.remove(&[NODE_REQUEST_FILE, NOTARY_REQUEST_FILE])?;
@@ -333,11 +328,7 @@ impl<'a> Registration<'a> {
             true => self.write_key_stores(now)?,
             false => load_or_create(self.dir.options, now)?,
         };
-        self.remove(&[
-            NODE_REQUEST_FILE,
-            NOTARY_REQUEST_FILE,
-            self.mode.pending_store(),
-        ])?;
+        self.remove(&[NODE_REQUEST_FILE, NOTARY_REQUEST_FILE, self.mode.pending_store()])?;
         Ok(keys)
     }
 

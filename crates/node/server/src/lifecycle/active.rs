@@ -169,9 +169,7 @@ impl<'a> ActiveNode<'a> {
         let (draining, draining_rx) = watch::channel(is_draining(&prepared.store).await?);
         let machine = startup.machine(&flow_snapshot.borrow(), *draining.borrow());
 
-        let (flows, router, host) = startup
-            .start_flows(machine, flow_snapshot.subscribe())
-            .await?;
+        let (flows, router, host) = startup.start_flows(machine, flow_snapshot.subscribe()).await?;
         let (messaging, max_message_bytes) = startup.start_messaging(&router).await?;
         let p2p = messaging.address();
         startup.pause_flows().await?;
@@ -244,12 +242,7 @@ impl<'a> ActiveNode<'a> {
         if let Some(operations) = resumed_stop {
             services.core.spawn("drain", operations.stop_when_drained());
         }
-        Ok(Self {
-            messaging,
-            router,
-            ownership,
-            status,
-        })
+        Ok(Self { messaging, router, ownership, status })
     }
 
     /// Stops the node gracefully, in reverse start order: RPC servers, peer connections, then

@@ -36,10 +36,7 @@ pub(super) async fn open(
             return Ok((store, applications));
         };
         // Another instance may have installed a package with a newer schema meanwhile.
-        if !matches!(
-            check(loader, &store, &applications).await,
-            Err(NodeError::AppsChanged)
-        ) {
+        if !matches!(check(loader, &store, &applications).await, Err(NodeError::AppsChanged)) {
             return Err(error.into());
         }
     }

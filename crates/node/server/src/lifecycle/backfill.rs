@@ -56,9 +56,7 @@ impl Tables {
         }
         let mut is_final = !self.has_older_instance().await?;
         if is_final {
-            self.writer
-                .commit(backfill.exclude_older_releases())
-                .await?;
+            self.writer.commit(backfill.exclude_older_releases()).await?;
             // An older instance may have joined meanwhile. Either this second check finds it, or
             // its own schema check finds the exclusion and fails.
             is_final = !self.has_older_instance().await?;

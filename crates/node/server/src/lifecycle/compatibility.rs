@@ -52,9 +52,7 @@ impl Compatibility {
             mode: prepared.configuration.mode().to_string(),
             identity: describe_identity(keys.legal_identity()),
             notary,
-            apps: built_in
-                .map(|app| (app.name().to_owned(), app.version()))
-                .collect(),
+            apps: built_in.map(|app| (app.name().to_owned(), app.version())).collect(),
             schemas: schemas.collect(),
         }
     }
@@ -66,12 +64,7 @@ impl Compatibility {
     pub(crate) fn check(&self, other: &Self, other_name: &str) -> Result<(), NodeError> {
         let mismatch = |ours: String, theirs: String, remedy| {
             let instance = other_name.to_owned();
-            Err(NodeError::InstanceMismatch {
-                ours,
-                instance,
-                theirs,
-                remedy,
-            })
+            Err(NodeError::InstanceMismatch { ours, instance, theirs, remedy })
         };
         let differ = |describe: fn(&Self) -> String, remedy| {
             mismatch(describe(self), describe(other), remedy)
@@ -121,9 +114,7 @@ impl Compatibility {
     fn apps_unlike(&self, other: &Self) -> String {
         let mut all = other.apps.clone();
         all.extend(self.apps.clone());
-        let different = all
-            .keys()
-            .filter(|name| self.apps.get(*name) != other.apps.get(*name));
+        let different = all.keys().filter(|name| self.apps.get(*name) != other.apps.get(*name));
         let described = different.map(|name| match self.apps.get(name) {
             Some(version) => format!("has version {version} of the application '{name}'"),
             None => format!("lacks the application '{name}'"),
@@ -171,17 +162,11 @@ mod tests {
             (|it| it.release = "2.4.2".into(), ["2.4.2", "1.4.2"]),
             (
                 |it| it.apps.retain(|name, _| name != "iou"),
-                [
-                    "lacks the application 'iou'",
-                    "version 2 of the application 'iou'",
-                ],
+                ["lacks the application 'iou'", "version 2 of the application 'iou'"],
             ),
             (
                 |it| it.apps = [("cash".into(), 3), ("iou".into(), 1)].into(),
-                [
-                    "version 3 of the application 'cash'",
-                    "version 1 of the application 'iou'",
-                ],
+                ["version 3 of the application 'cash'", "version 1 of the application 'iou'"],
             ),
         ];
         for (change, parts) in cases {

@@ -418,13 +418,11 @@ impl NodeControl {
                 listed.map(|all| instances = all).map(|()| String::new())
             }
             ControlRequest::Prefer { instance } => {
-                self.change_instances(|all| all.prefer(instance.as_deref()))
-                    .await
+                self.change_instances(|all| all.prefer(instance.as_deref())).await
             }
             ControlRequest::PreferNone => self.change_instances(Instances::prefer_none).await,
             ControlRequest::Drain { instance, drained } => {
-                self.change_instances(|all| all.set_drained(instance.as_deref(), drained))
-                    .await
+                self.change_instances(|all| all.set_drained(instance.as_deref(), drained)).await
             }
             ControlRequest::Check => self.check(clock).await.and_then(|summary| {
                 notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
@@ -441,15 +439,11 @@ impl NodeControl {
             }),
             ControlRequest::Ping { name, notaries } => {
                 let pinged = self.ping(name.as_deref(), notaries, clock).await;
-                pinged
-                    .map(|results| pings = results)
-                    .map(|()| String::new())
+                pinged.map(|results| pings = results).map(|()| String::new())
             }
             ControlRequest::Diagnostics => {
                 let collected = self.diagnostics().await;
-                collected
-                    .map(|found| diagnostics = Some(found))
-                    .map(|()| String::new())
+                collected.map(|found| diagnostics = Some(found)).map(|()| String::new())
             }
         };
         let report = self.inner.report.borrow().clone();
@@ -474,10 +468,7 @@ impl NodeControl {
         if let Some(worker) = lock(&self.inner.notary_worker).as_ref() {
             return Ok(NotaryWorkerStatus::from(&*worker.borrow()));
         }
-        match (
-            self.role(),
-            self.quarantine().or_else(|| self.standby_failure()),
-        ) {
+        match (self.role(), self.quarantine().or_else(|| self.standby_failure())) {
             (_, Some(failure)) => Err(RequestError::CannotTakeOver(failure)),
             (role, None) if role == "active" => Err(RequestError::NotWorker),
             (role, None) => Err(RequestError::InTransition(role)),
@@ -541,10 +532,7 @@ impl NodeControl {
         };
         let checks = health.run().await.into_iter();
         let health = checks.map(|(component, outcome)| (component, describe_check(&outcome)));
-        Ok(Diagnostics {
-            health: health.collect(),
-            metrics: metrics.render(),
-        })
+        Ok(Diagnostics { health: health.collect(), metrics: metrics.render() })
     }
 
     pub(super) fn role(&self) -> String {
@@ -692,25 +680,20 @@ impl NodeControl {
                 let (stream, _) = listener.accept().await?;
                 Ok(((stream, permit), "a local client"))
             };
-            accept_loop(
-                "control socket",
-                &connection_tasks,
-                accept,
-                |(stream, permit), _| {
-                    let (control, clock) = (control.clone(), clock.clone());
-                    Some(async move {
-                        let _permit = permit;
-                        let exchange = serve_connection(stream, &control, &clock);
-                        match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
-                            Ok(Ok(())) => {}
-                            Ok(Err(error)) => {
-                                tracing::debug!(%error, "a control socket connection closed early");
-                            }
-                            Err(_) => tracing::debug!("a control socket connection timed out"),
+            accept_loop("control socket", &connection_tasks, accept, |(stream, permit), _| {
+                let (control, clock) = (control.clone(), clock.clone());
+                Some(async move {
+                    let _permit = permit;
+                    let exchange = serve_connection(stream, &control, &clock);
+                    match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
+                        Ok(Ok(())) => {}
+                        Ok(Err(error)) => {
+                            tracing::debug!(%error, "a control socket connection closed early");
                         }
-                    })
-                },
-            )
+                        Err(_) => tracing::debug!("a control socket connection timed out"),
+                    }
+                })
+            })
             .await;
             let _ = std::fs::remove_file(&path);
         });
@@ -730,9 +713,7 @@ fn reported_failure(report: &ReadinessReport, is_quarantined: bool) -> Option<St
 pub fn check_not_running(base_directory: &Path) -> Result<(), NodeError> {
     let socket = base_directory.join(CONTROL_SOCKET);
     match std::os::unix::net::UnixStream::connect(socket) {
-        Ok(_) => Err(NodeError::AlreadyRunning {
-            base_directory: base_directory.to_owned(),
-        }),
+        Ok(_) => Err(NodeError::AlreadyRunning { base_directory: base_directory.to_owned() }),
         Err(_) => Ok(()),
     }
 }
@@ -754,9 +735,7 @@ async fn serve_connection(
 ) -> io::Result<()> {
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
-    BufReader::new(read.take(MAX_LINE_BYTES))
-        .read_line(&mut line)
-        .await?;
+    BufReader::new(read.take(MAX_LINE_BYTES)).read_line(&mut line).await?;
     let response = match serde_json::from_str(&line) {
         Ok(request) => control.handle(request, clock).await,
         Err(error) => ControlResponse {
@@ -788,14 +767,10 @@ pub async fn send_request(
         text.push(b'\n');
         stream.write_all(&text).await?;
         let mut line = String::new();
-        BufReader::new(stream.take(MAX_RESPONSE_BYTES))
-            .read_line(&mut line)
-            .await?;
+        BufReader::new(stream.take(MAX_RESPONSE_BYTES)).read_line(&mut line).await?;
         Ok(serde_json::from_str(&line)?)
     };
-    response
-        .await
-        .map_err(|source| UnreachableError { socket, source })
+    response.await.map_err(|source| UnreachableError { socket, source })
 }
 
 #[cfg(test)]

@@ -63,10 +63,9 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
         "quorate_revoked_certificates",
         "Certificates on the CRLs that this instance holds.",
     );
-    let own_revoked = prepared.metrics.gauge(
-        "quorate_own_certificate_revoked",
-        "1 if a certificate of this node is revoked.",
-    );
+    let own_revoked = prepared
+        .metrics
+        .gauge("quorate_own_certificate_revoked", "1 if a certificate of this node is revoked.");
     let expiry = prepared.metrics.gauge(
         "quorate_crl_expiration_timestamp",
         "Unix time at which the first CRL of this node's CAs expires, or 0 if none is held.",
@@ -79,11 +78,7 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
         loop {
             if version != keys.trust().crl_version() {
                 version = keys.trust().crl_version();
-                revoked.set(
-                    revoked_certificates(keys.trust())
-                        .try_into()
-                        .unwrap_or(i64::MAX),
-                );
+                revoked.set(revoked_certificates(keys.trust()).try_into().unwrap_or(i64::MAX));
                 expiry.set(first_expiry(&keys).map_or(0, |time| time.0));
             }
             let failure = own_failure(&keys, UnixTime(clock.now_seconds()));
@@ -106,9 +101,7 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
 fn first_expiry(keys: &NodeKeys) -> Option<UnixTime> {
     let crls = keys.trust().crls();
     let expiries = keys.tls().path().certificates().iter().filter_map(|ca| {
-        let issued = crls
-            .iter()
-            .filter(|crl| crl.issuer().key_hash() == ca.key_hash());
+        let issued = crls.iter().filter(|crl| crl.issuer().key_hash() == ca.key_hash());
         issued.map(Crl::next_update).max()
     });
     expiries.min()

@@ -112,9 +112,7 @@ impl ReplicationCheck {
         }
         let shared = prepared.notary_database.as_ref();
         Some(Self {
-            store: shared
-                .map_or(&prepared.store, |shared| &shared.store)
-                .clone(),
+            store: shared.map_or(&prepared.store, |shared| &shared.store).clone(),
             is_shared: shared.is_some(),
         })
     }

@@ -92,17 +92,8 @@ fn load_map(
     clock: Clock,
     listing: Option<MapListing>,
 ) -> Result<NetworkMap, NetworkMapError> {
-    let (base, parameters) = (
-        &configuration.base_directory,
-        &configuration.parameters_directory,
-    );
-    NetworkMap::load_listed(
-        base,
-        parameters,
-        &configuration.local_node_info(keys),
-        clock,
-        listing,
-    )
+    let (base, parameters) = (&configuration.base_directory, &configuration.parameters_directory);
+    NetworkMap::load_listed(base, parameters, &configuration.local_node_info(keys), clock, listing)
 }
 
 impl Node {
@@ -197,10 +188,7 @@ impl Node {
         let login_key = store.login_key().await?;
         let http_effects = configuration.http_endpoints.iter().map(HttpEffect::new);
         let http_effects = Result::from_iter(http_effects).map_err(NodeError::HttpEndpoint)?;
-        let oidc = configuration
-            .oidc
-            .clone()
-            .map(|settings| Oidc::start(settings, &clock, &tasks));
+        let oidc = configuration.oidc.clone().map(|settings| Oidc::start(settings, &clock, &tasks));
         let oidc = oidc.transpose().map_err(NodeError::Oidc)?;
         // Spawn tasks only after the last step that can fail, so that the caller can try again.
         follow_promotions(&store, &tasks);
@@ -209,8 +197,7 @@ impl Node {
         }
         let broker = broker.map(|broker| Broker::start(broker, options.entropy.clone(), &tasks));
         let map_handle = map.handle();
-        map.with_poll_interval(configuration.node_info_poll_interval)
-            .spawn_watcher(&tasks);
+        map.with_poll_interval(configuration.node_info_poll_interval).spawn_watcher(&tasks);
         map_handle.add_crls(crls).await;
         agreement.apply(&accepted).await;
         let follow = agreement.clone().follow(tasks.shutdown().clone());

@@ -99,9 +99,7 @@ impl Operations<Caller> for InstanceOperations {
 
     /// Does not wait for the handover, because the instance waits for this call before it stops.
     async fn hand_over(&self, _: &Caller, instance: String, generation: u64) -> RpcResult<()> {
-        Ok(self
-            .control
-            .request_handover(Some((&instance, generation)))?)
+        Ok(self.control.request_handover(Some((&instance, generation)))?)
     }
 
     async fn set_instance_preferred(

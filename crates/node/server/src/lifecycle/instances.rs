@@ -79,11 +79,7 @@ impl Instances {
     pub(super) async fn history(&self) -> Result<api::FailoverHistory, InstancesError> {
         let members = self.members().await?;
         let timeline = lease::timeline(&self.store, &members).await?;
-        let mode = if self.is_single {
-            "single"
-        } else {
-            self.mode.name()
-        };
+        let mode = if self.is_single { "single" } else { self.mode.name() };
         Ok(api::FailoverHistory {
             mode: mode.to_owned(),
             instance: self.own_name(),
@@ -182,9 +178,9 @@ impl Instances {
         match (found.next(), found.next()) {
             (Some(holder), None) => Ok(holder.instance()),
             (Some(_), Some(_)) => Err(InstancesError::Ambiguous(name.to_owned())),
-            (None, _) => Err(InstancesError::Unknown(
-                name.chars().take(MAX_QUOTED_CHARS).collect(),
-            )),
+            (None, _) => {
+                Err(InstancesError::Unknown(name.chars().take(MAX_QUOTED_CHARS).collect()))
+            }
         }
     }
 

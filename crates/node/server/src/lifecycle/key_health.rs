@@ -43,11 +43,7 @@ impl KeyHealth {
                 }
             });
         }
-        Self {
-            keys: keys.clone(),
-            clock: clock.clone(),
-            hsm_failure,
-        }
+        Self { keys: keys.clone(), clock: clock.clone(), hsm_failure }
     }
 
     /// Returns the reason why the keys are unusable now, if there is one.

@@ -60,14 +60,8 @@ pub(super) fn lease_policy(settings: &MutualExclusion) -> Policy {
     let (update_interval, wait_interval) = (settings.update_interval, settings.wait_interval);
     match settings.mode {
         _ if !settings.enabled => Policy::Always,
-        Mode::HotCold | Mode::HotWarm => Policy::Exclusive {
-            update_interval,
-            wait_interval,
-        },
-        Mode::HotHot => Policy::Shared {
-            update_interval,
-            wait_interval,
-        },
+        Mode::HotCold | Mode::HotWarm => Policy::Exclusive { update_interval, wait_interval },
+        Mode::HotHot => Policy::Shared { update_interval, wait_interval },
     }
 }
 

@@ -194,10 +194,7 @@ fn check_sole_provider(
     let others = nodes.filter(|node| node != own_name && node != notary);
     match others.min() {
         None => Ok(()),
-        Some(other) => Err(NodeError::NotaryDatabaseNotShared {
-            notary: notary.clone(),
-            other,
-        }),
+        Some(other) => Err(NodeError::NotaryDatabaseNotShared { notary: notary.clone(), other }),
     }
 }
 

@@ -62,18 +62,10 @@ impl OfflineNode {
         witness::serve(&mut router, &prepared.store, &prepared.network);
         notary_availability::serve(&mut router, || false);
         let server = QueryServer::new(prepared.network.clone(), router);
-        let handle = bind(&prepared)?
-            .with_queries(server.clone())
-            .start(&messaging);
+        let handle = bind(&prepared)?.with_queries(server.clone()).start(&messaging);
         let peers = PeerClient::new(prepared.network.clone());
         peers.connect(handle.queries(), &server);
-        Ok(Self {
-            prepared,
-            holder,
-            peers,
-            server,
-            messaging,
-        })
+        Ok(Self { prepared, holder, peers, server, messaging })
     }
 
     /// Returns the client for querying other members. Behind a firewall, a query waits for a

@@ -86,12 +86,7 @@ impl Overview {
             },
             stored: StoredReader::new(prepared, holder),
             assessor,
-            prober: Prober::start(
-                control.clone(),
-                prepared.network.clone(),
-                notary.clone(),
-                tasks,
-            ),
+            prober: Prober::start(control.clone(), prepared.network.clone(), notary.clone(), tasks),
             activity: Activity::start(prepared, control.clone(), tasks),
             notary: notary.map(|name| (name, kind)),
         }
@@ -104,8 +99,7 @@ impl Overview {
         let mut peers = self.peers(&stored);
         let peer_count = peers.len() as u64;
         peers.truncate(MAX_PEERS);
-        self.prober
-            .set_peers(peers.iter().map(|peer| peer.name.clone()).collect());
+        self.prober.set_peers(peers.iter().map(|peer| peer.name.clone()).collect());
         self.prober.refresh().await;
         for peer in &mut peers {
             peer.reachability = self.prober.result(&peer.name).reachability;
@@ -124,12 +118,8 @@ impl Overview {
             peer_count,
             activity: self.activity.samples(),
         };
-        let failure = self
-            .control
-            .standby_failure()
-            .or_else(|| self.control.quarantine());
-        self.assessor
-            .assess(&mut overview, failure, stored.is_draining, now);
+        let failure = self.control.standby_failure().or_else(|| self.control.quarantine());
+        self.assessor.assess(&mut overview, failure, stored.is_draining, now);
         for package in self.control.apps().unwrap_or_default().rejected {
             overview.warnings.push(api::NodeWarning {
                 code: "package-rejected".to_owned(),
@@ -150,9 +140,7 @@ impl Overview {
     /// Returns the stored instances together with this one, which may have no lease row.
     fn instances(&self, stored: &Stored) -> Vec<api::InstanceOverview> {
         let (mut instances, role) = (stored.instances.clone(), self.control.role());
-        let position = instances
-            .iter()
-            .position(|it| it.instance == self.info.instance);
+        let position = instances.iter().position(|it| it.instance == self.info.instance);
         let row = position.map(|position| instances.remove(position));
         // Without standbys, another row is left from a former directory or machine.
         instances.retain(|it| self.mode != "single" || it.role != "down");
@@ -161,9 +149,7 @@ impl Overview {
             release: Some(self.info.release.clone()),
             drained: row.as_ref().is_some_and(|row| row.drained),
             preferred: row.as_ref().is_some_and(|row| row.preferred),
-            partitions: row
-                .filter(|_| role == "active")
-                .map_or(Vec::new(), |row| row.partitions),
+            partitions: row.filter(|_| role == "active").map_or(Vec::new(), |row| row.partitions),
             role,
         });
         instances.sort_by(|left, right| left.instance.cmp(&right.instance));
@@ -219,9 +205,6 @@ impl Overview {
         }
         conflicts.sort_by_key(|conflict| Reverse(conflict.at));
         conflicts.truncate(MAX_CONFLICTS);
-        api::NotaryStatus {
-            notaries,
-            conflicts,
-        }
+        api::NotaryStatus { notaries, conflicts }
     }
 }

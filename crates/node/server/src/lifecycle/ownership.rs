@@ -116,8 +116,7 @@ impl<'a> Ownership<'a> {
                 start_rpc_servers(prepared, operations, traces, tasks).await?;
             self.dispatcher = Arc::downgrade(&dispatcher);
             let p2p = self.p2p;
-            self.addresses
-                .send_replace(Some(ListenAddresses { p2p, rpc, web }));
+            self.addresses.send_replace(Some(ListenAddresses { p2p, rpc, web }));
         }
         Ok(())
     }

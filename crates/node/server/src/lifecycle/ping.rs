@@ -114,11 +114,6 @@ impl Pinger {
             let responded = self.peers.ask(&node, Ping, TARGET_TIMEOUT).await;
             responded.err().map(|error| error_chain(&error))
         };
-        PingResult {
-            node,
-            notary,
-            elapsed: start_time.elapsed(),
-            failure,
-        }
+        PingResult { node, notary, elapsed: start_time.elapsed(), failure }
     }
 }

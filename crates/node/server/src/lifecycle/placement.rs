@@ -235,10 +235,7 @@ mod tests {
         if instances[own].state != State::Active {
             return 0;
         }
-        let (step, free) = (
-            next_step(Mode::HotHot, instances, own),
-            free_partitions(instances),
-        );
+        let (step, free) = (next_step(Mode::HotHot, instances, own), free_partitions(instances));
         let this = &mut instances[own];
         match step {
             Step::Stay => {}

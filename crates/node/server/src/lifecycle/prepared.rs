@@ -101,10 +101,7 @@ impl PreparedNode {
             applications: Arc::clone(&self.applications),
             clock: self.clock.clone(),
             instance_info: Arc::clone(&self.instance_info),
-            instance_operations: self
-                .instance_operations
-                .clone()
-                .map(|operations| operations as _),
+            instance_operations: self.instance_operations.clone().map(|operations| operations as _),
         }
     }
 
@@ -173,18 +170,16 @@ impl PreparedNode {
             address: listen.to_string(),
             source,
         };
-        let mut resolved = (listen.host(), listen.port())
-            .to_socket_addrs()
-            .map_err(address_error)?;
+        let mut resolved =
+            (listen.host(), listen.port()).to_socket_addrs().map_err(address_error)?;
         let no_address = || std::io::Error::other("the host name resolves to no address");
         let address = resolved.next().ok_or_else(|| address_error(no_address()))?;
         let mut options =
             quorate_messaging::Options::new(self.instance_info.legal_name.clone(), address);
         options.additional_names = self.keys.served_names();
         let max_message_size = self.network.borrow().parameters().max_message_size;
-        options.max_message_bytes = usize::try_from(max_message_size)
-            .unwrap_or(usize::MAX)
-            .min(options.max_message_bytes);
+        options.max_message_bytes =
+            usize::try_from(max_message_size).unwrap_or(usize::MAX).min(options.max_message_bytes);
         Ok(options)
     }
 }

@@ -127,10 +127,7 @@ impl PreparedNode {
     /// Returns the real cause of an active instance's failure. A rollback or a swap of the database
     /// can first appear as a lost lease or as a failed write.
     pub(super) async fn diagnose(&self, failure: Arc<NodeError>) -> Arc<NodeError> {
-        if matches!(
-            *failure,
-            NodeError::Quarantined { .. } | NodeError::LeaseNotRenewed { .. }
-        ) {
+        if matches!(*failure, NodeError::Quarantined { .. } | NodeError::LeaseNotRenewed { .. }) {
             return failure;
         }
         match timeout(CHECK_TIMEOUT, self.verify_databases()).await {

@@ -146,10 +146,7 @@ pub(crate) async fn with_lease<T, E: From<RecoveryError>>(
     } else {
         (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL)
     };
-    let policy = Policy::Exclusive {
-        update_interval,
-        wait_interval,
-    };
+    let policy = Policy::Exclusive { update_interval, wait_interval };
     let candidate = Candidate::new(store, LEASE_RESOURCE, node.holder.clone(), policy);
     // This comes first, because an emptied database that has a lease looks like another node's.
     check_marks(node).await?;
@@ -183,10 +180,7 @@ pub(crate) async fn with_lease<T, E: From<RecoveryError>>(
 /// stores the start of the mark's term there, so that [`UnitOfWork::restored()`] voids that mark.
 pub(crate) async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
     let shared = node.prepared.notary_database.iter();
-    for store in shared
-        .map(|shared| &shared.store)
-        .chain([&node.prepared.store])
-    {
+    for store in shared.map(|shared| &shared.store).chain([&node.prepared.store]) {
         match store.verify().await {
             Ok(()) | Err(quorate_storage::Error::Quarantined { .. }) => {}
             Err(error) => return Err(error.into()),
@@ -343,9 +337,7 @@ where
 {
     let (mut ended, mut after) = (0, None);
     loop {
-        let page = store
-            .unfinished_flows(PartitionSet::ALL, after, PAGE_SIZE)
-            .await?;
+        let page = store.unfinished_flows(PartitionSet::ALL, after, PAGE_SIZE).await?;
         ended += page.flows.len() as u64;
         let mut unit = UnitOfWork::new();
         unit.steps.extend(page.flows.into_iter().map(last_step));
@@ -402,8 +394,7 @@ where
             let is_initiation = matches!(envelope.body, SessionMessage::Initiate { .. });
             if is_initiation && !is_notarisation(&envelope) {
                 unit.consumed.push(message.id);
-                unit.outgoing
-                    .push(envelope.undeliverable(RESTORED_MESSAGE).1);
+                unit.outgoing.push(envelope.undeliverable(RESTORED_MESSAGE).1);
             }
         }
         fail::fail_point!("recovery::before_rejecting_sessions");

@@ -88,10 +88,8 @@ impl Node {
         mut on_event: impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
         let reporter = Reporter::new(&self);
-        self.control
-            .set_monitoring(&self.health, &self.prepared.metrics);
-        self.control
-            .set_instances(Instances::new(&self.prepared, self.holder.clone()));
+        self.control.set_monitoring(&self.health, &self.prepared.metrics);
+        self.control.set_instances(Instances::new(&self.prepared, self.holder.clone()));
         self.control.set_apps(&self.prepared.app_loader);
         self.control.register_quarantine_check(&self.health);
         let operations = Arc::new(InstanceOperations::new(&self, tasks));
@@ -111,13 +109,8 @@ impl Node {
                 });
             }
             let mut membership = Membership::new(&self.prepared, self.holder.clone());
-            let roles = run_roles(
-                &mut self.prepared,
-                &reporter,
-                tasks,
-                &mut membership,
-                &mut on_event,
-            );
+            let roles =
+                run_roles(&mut self.prepared, &reporter, tasks, &mut membership, &mut on_event);
             let result = Box::pin(roles).await;
             let _ = timeout(LEAVE_TIMEOUT, membership.leave()).await;
             result
@@ -146,11 +139,7 @@ async fn run_roles(
 ) -> Result<(), NodeError> {
     let (mut held, mut standby) = (None, StandbyState::default());
     loop {
-        let roles = Roles {
-            prepared,
-            reporter,
-            tasks,
-        };
+        let roles = Roles { prepared, reporter, tasks };
         let exit = roles.alternate(membership, held, &mut standby, on_event);
         held = match exit.await {
             Ok(Exit::Shutdown) => return Ok(()),
@@ -198,10 +187,8 @@ async fn serve_read_only(
     on_event: &mut impl FnMut(LifecycleEvent),
 ) -> Result<(), NodeError> {
     let shutdown = tasks.shutdown();
-    let operations = Arc::new(ReadOnlyOperations {
-        queries: prepared.queries(),
-        shutdown: shutdown.root(),
-    });
+    let operations =
+        Arc::new(ReadOnlyOperations { queries: prepared.queries(), shutdown: shutdown.root() });
     let (rpc, web, _) = start_rpc_servers(prepared, operations, Traces::disabled(), tasks).await?;
     reporter.register_ping("database", &prepared.store);
     reporter.publish(reporter.report(true, READ_ONLY));
@@ -614,10 +601,7 @@ fn activation_failure(error: NodeError) -> Result<StopReason, NodeError> {
     if let NodeError::AppsChanged = error {
         return Ok(StopReason::Reload);
     }
-    let is_fenced = matches!(
-        error,
-        NodeError::Store(quorate_storage::Error::Fenced { .. })
-    );
+    let is_fenced = matches!(error, NodeError::Store(quorate_storage::Error::Fenced { .. }));
     match is_fenced || error.can_clear() {
         true => Ok(StopReason::Failed(Arc::new(error))),
         false => Err(error),

@@ -80,12 +80,7 @@ pub(super) fn connect_console(
         entropy: prepared.entropy.clone(),
     };
     let dispatcher = Arc::new(RpcDispatcher::new(operations, options));
-    console.connect(
-        logins,
-        prepared.rpc_tls.as_deref(),
-        dispatcher,
-        tasks.shutdown().clone(),
-    );
+    console.connect(logins, prepared.rpc_tls.as_deref(), dispatcher, tasks.shutdown().clone());
     Ok(())
 }
 

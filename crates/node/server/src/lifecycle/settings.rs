@@ -135,9 +135,8 @@ impl SharedSettings {
     ) -> Result<BTreeSet<String>, NodeError> {
         let stored = self.store.settings(REVOCATION_PREFIX).await?;
         let stored = stored.iter().flat_map(|it| serde_json::from_str(it));
-        let mut revokers: BTreeMap<String, String> = stored
-            .map(|revocation: Revocation| (revocation.file, revocation.instance))
-            .collect();
+        let mut revokers: BTreeMap<String, String> =
+            stored.map(|revocation: Revocation| (revocation.file, revocation.instance)).collect();
         let mut unit = UnitOfWork::new();
         // The instance that recorded a revocation may no longer exist, so any instance withdraws
         // the revocation when its own empty file is replaced. An instance whose file is still empty
@@ -146,21 +145,12 @@ impl SharedSettings {
             !are_empty.contains(file) && (*revoker == self.instance || were_empty.contains(file))
         };
         for (file, _) in revokers.extract_if(.., is_withdrawn) {
-            tracing::info!(
-                file,
-                "withdrawing the revocation of a node on all instances"
-            );
+            tracing::info!(file, "withdrawing the revocation of a node on all instances");
             unit.settings.push((setting_name(&file), None));
         }
         for file in are_empty.iter().filter(|it| !revokers.contains_key(*it)) {
-            tracing::info!(
-                file,
-                "a node info is empty; revoking its node on all instances"
-            );
-            let revocation = Revocation {
-                file: file.clone(),
-                instance: self.instance.clone(),
-            };
+            tracing::info!(file, "a node info is empty; revoking its node on all instances");
+            let revocation = Revocation { file: file.clone(), instance: self.instance.clone() };
             let value = serde_json::to_string(&revocation).expect("strings serialise to JSON");
             unit.settings.push((setting_name(file), Some(value)));
         }

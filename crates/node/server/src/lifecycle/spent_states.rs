@@ -116,9 +116,7 @@ impl SpentStates<'_> {
 /// Replaces each queued response with a request to retry. The recovery may have overridden the
 /// decision, and every worker has its own queues, which the recovery command cannot reach.
 async fn withdraw_responses(store: &Store, writer: &Writer) -> Result<(), NodeError> {
-    let retry = NotaryError::Overloaded {
-        retry_after_millis: 0,
-    };
+    let retry = NotaryError::Overloaded { retry_after_millis: 0 };
     let retry = NotarisationResponse::Refused(retry).encode();
     for queue in store.outbox_peers().await? {
         let mut after = 0;

@@ -171,9 +171,7 @@ impl<'a> Standby<'a> {
                 }
                 Ok(Poll::HeldByOther(member)) => {
                     self.report(&member, on_event)?;
-                    member
-                        .expires_in
-                        .clamp(FAST_POLL_INTERVAL.min(interval), interval)
+                    member.expires_in.clamp(FAST_POLL_INTERVAL.min(interval), interval)
                 }
                 Ok(Poll::BackingOff) => {
                     let report = reporter.report(false, "standby");
@@ -347,11 +345,7 @@ impl<'a> Standby<'a> {
             && let Some(Member { lease, expires_in }) = latest
             && (self.state.reported_generation.is_some() || !lease.released)
         {
-            let expires_in = if lease.released {
-                Duration::ZERO
-            } else {
-                *expires_in
-            };
+            let expires_in = if lease.released { Duration::ZERO } else { *expires_in };
             let lease = lease.clone();
             return Some(Poll::HeldByOther(Member { lease, expires_in }));
         }
@@ -404,16 +398,8 @@ impl<'a> Standby<'a> {
             on_event(LifecycleEvent::Drained);
             return Ok(());
         }
-        tracing::info!(
-            holder,
-            ?expires_in,
-            "standing by: another instance holds the lease"
-        );
-        on_event(LifecycleEvent::Standby {
-            holder,
-            expires_in,
-            waits_for_promotion,
-        });
+        tracing::info!(holder, ?expires_in, "standing by: another instance holds the lease");
+        on_event(LifecycleEvent::Standby { holder, expires_in, waits_for_promotion });
         Ok(())
     }
 

@@ -203,10 +203,7 @@ impl<'a> Startup<'a> {
         let router_context = RouterContext {
             store: prepared.store.clone(),
             writer: writer.clone(),
-            consumer: Box::new(InboxDispatcher {
-                flows: flows.clone(),
-                notary: notary.clone(),
-            }),
+            consumer: Box::new(InboxDispatcher { flows: flows.clone(), notary: notary.clone() }),
             // Flows must know a new member before they receive its messages.
             network: flow_snapshot.clone(),
             own_names: self.own_names(),
@@ -228,9 +225,10 @@ impl<'a> Startup<'a> {
             prepared.network.clone(),
             notary,
         );
-        let host = prepared.http_effects.iter().fold(host, |host, effect| {
-            host.with_effect(&effect.name(), Arc::new(effect.clone()))
-        });
+        let host = prepared
+            .http_effects
+            .iter()
+            .fold(host, |host, effect| host.with_effect(&effect.name(), Arc::new(effect.clone())));
         let host = host.with_app_effects(&prepared.applications.effects);
         let host = host.with_soft_lock_timeout(prepared.configuration.soft_lock_timeout);
         let host = Arc::new(host.with_effect(NODE_INFOS, Arc::new(node_infos)));
@@ -287,14 +285,8 @@ impl<'a> Startup<'a> {
         let metrics = NotaryMetrics::new(&prepared.metrics);
         let clock = prepared.clock.clone();
         let notary = identity.party.name.clone();
-        let (service, handle) = Service::new(
-            identity,
-            options,
-            provider,
-            directory,
-            clock,
-            metrics.clone(),
-        );
+        let (service, handle) =
+            Service::new(identity, options, provider, directory, clock, metrics.clone());
         let service = service.with_validating_listing({
             let (network, name) = (prepared.network.clone(), notary.clone());
             move || {
@@ -375,18 +367,13 @@ impl<'a> Startup<'a> {
     ) -> Result<(Messaging, usize), NodeError> {
         let prepared = self.prepared;
         let options = prepared.messaging_options()?;
-        let notary_store = prepared
-            .notary_database
-            .as_ref()
-            .map(|shared| &shared.store);
+        let notary_store = prepared.notary_database.as_ref().map(|shared| &shared.store);
         let cluster = (self.notary_worker.get()).zip(prepared.configuration.notary_ordering());
         let witnesses = Witnesses::new(WitnessContext {
             router: router.clone(),
             identity: prepared.keys.legal_identity().key().clone(),
             own: (prepared.store.clone(), self.writer.position()),
-            shared: notary_store
-                .cloned()
-                .zip(self.notary_position.get().cloned()),
+            shared: notary_store.cloned().zip(self.notary_position.get().cloned()),
             history: cluster.map(|(worker, ordering)| {
                 WitnessedHistory::new(worker.clone(), ordering.accept_loss_up_to_page)
             }),

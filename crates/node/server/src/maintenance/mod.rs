@@ -88,9 +88,7 @@ impl ProcessedMessageCleanup {
     pub fn retention(self, event_horizon: Duration) -> Duration {
         let sender = u64::from(self.sender_retention_days);
         let horizon = (event_horizon.as_secs() / SECONDS_PER_DAY).min(MAX_EVENT_HORIZON_DAYS);
-        let general = self
-            .general_retention_days
-            .map_or(sender + horizon, u64::from);
+        let general = self.general_retention_days.map_or(sender + horizon, u64::from);
         Duration::from_secs(general.max(sender) * SECONDS_PER_DAY)
     }
 }
@@ -110,15 +108,11 @@ impl MaintenanceTask {
     /// Returns the configured maintenance tasks. The network's event horizon affects the default
     /// retention of deduplication records.
     pub(crate) fn from_config(mode: &MaintenanceMode, event_horizon: Duration) -> Vec<Self> {
-        let audit = Self::RpcAudit {
-            retention: mode.rpc_audit_retention,
-        };
+        let audit = Self::RpcAudit { retention: mode.rpc_audit_retention };
         let messages = |cleanup: ProcessedMessageCleanup| Self::ProcessedMessages {
             retention: cleanup.retention(event_horizon),
         };
-        std::iter::once(audit)
-            .chain(mode.processed_messages.map(messages))
-            .collect()
+        std::iter::once(audit).chain(mode.processed_messages.map(messages)).collect()
     }
 
     /// Returns the maintenance task's name in logs and metrics.
@@ -210,11 +204,7 @@ impl TableCleaner {
             let committed = self.writer.commit(UnitOfWork::cleanup(outdated)).await?;
             // A batch may delete nothing. Rows that came back into use since the query are kept,
             // and rows that only just got a timestamp are deleted in a later window.
-            empty_rounds = if committed.removed_rows == 0 {
-                empty_rounds + 1
-            } else {
-                0
-            };
+            empty_rounds = if committed.removed_rows == 0 { empty_rounds + 1 } else { 0 };
             removed += committed.removed_rows;
             metrics.removed(task.name(), committed.removed_rows);
         }
@@ -239,8 +229,7 @@ impl MaintenanceScheduler {
         tasks: impl Fn() -> Vec<MaintenanceTask> + Send,
     ) {
         let (this, cleaner) = (&self, &cleaner);
-        this.run_windows(|| this.perform_all(cleaner, tasks()))
-            .await;
+        this.run_windows(|| this.perform_all(cleaner, tasks())).await;
     }
 
     /// Runs every maintenance task once. A failed task does not prevent the others from running.

@@ -34,9 +34,7 @@ impl FromStr for Period {
 
     fn from_str(text: &str) -> Result<Self, PeriodError> {
         let text = text.trim();
-        let end = text
-            .find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len());
+        let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
         let (number, unit) = text.split_at(end);
         let number: u32 = number.parse().map_err(|_| PeriodError)?;
         let (factor, max, constructor): (u32, u32, fn(u32) -> Self) = match unit.trim_start() {
@@ -109,17 +107,7 @@ mod tests {
             let period: Period = text.parse().unwrap();
             assert_eq!(period.before(now), then.parse().unwrap(), "{text}");
         }
-        for text in [
-            "",
-            "d",
-            "0d",
-            "-1d",
-            "1.5d",
-            "1h",
-            "101y",
-            "99999999999d",
-            "5 d d",
-        ] {
+        for text in ["", "d", "0d", "-1d", "1.5d", "1h", "101y", "99999999999d", "5 d d"] {
             assert_eq!(text.parse::<Period>(), Err(PeriodError), "{text}");
         }
     }

@@ -102,9 +102,8 @@ fn parse(fields: [&str; 6]) -> Option<Cron> {
     let weekdays: Vec<_> = fields[5].split(',').map(name_leading_sunday).collect();
     let text = format!("{} {}", fields[..5].join(" "), weekdays.join(",")).replace('?', "*");
     // By default, `croner` does not count `*/2` as a wildcard in a day field.
-    let match_both_day_fields = [fields[3], fields[5]]
-        .iter()
-        .any(|field| field.starts_with(['*', '?']));
+    let match_both_day_fields =
+        [fields[3], fields[5]].iter().any(|field| field.starts_with(['*', '?']));
     let parser = CronParser::builder()
         .seconds(Seconds::Required)
         .year(Year::Disallowed)
@@ -118,22 +117,15 @@ fn parse(fields: [&str; 6]) -> Option<Cron> {
 /// Finds the invalid list element of a cron expression by parsing each one alone, because
 /// `croner`'s errors do not name the field.
 fn invalid_field(fields: [&str; 6]) -> Option<ScheduleError> {
-    FIELDS
-        .into_iter()
-        .enumerate()
-        .find_map(|(index, (field, values))| {
-            let part = fields[index].split(',').find(|part| {
-                let mut alone = ["*"; 6];
-                alone[index] = part;
-                parse(alone).is_none()
-            })?;
-            let part = part.to_owned();
-            Some(ScheduleError::InvalidField {
-                field,
-                part,
-                values,
-            })
-        })
+    FIELDS.into_iter().enumerate().find_map(|(index, (field, values))| {
+        let part = fields[index].split(',').find(|part| {
+            let mut alone = ["*"; 6];
+            alone[index] = part;
+            parse(alone).is_none()
+        })?;
+        let part = part.to_owned();
+        Some(ScheduleError::InvalidField { field, part, values })
+    })
 }
 
 impl FromStr for Schedule {
@@ -149,10 +141,7 @@ impl FromStr for Schedule {
         let Some(cron) = parse(fields) else {
             return Err(invalid_field(fields).unwrap_or(ScheduleError::NeverMatches));
         };
-        let schedule = Self {
-            text: fields.join(" "),
-            cron: Box::new(cron),
-        };
+        let schedule = Self { text: fields.join(" "), cron: Box::new(cron) };
         match schedule.next_after(Timestamp::from_seconds(FIRST_MATCH_SEARCH_START)) {
             Some(_) => Ok(schedule),
             None => Err(ScheduleError::NeverMatches),
@@ -258,9 +247,7 @@ impl CronDateTime for Utc {
     }
 
     fn checked_add_seconds(&self, seconds: i64) -> Option<Self> {
-        self.0
-            .checked_add(time::Duration::seconds(seconds))
-            .map(Self)
+        self.0.checked_add(time::Duration::seconds(seconds)).map(Self)
     }
 
     fn cmp_instant(&self, other: &Self) -> Ordering {
@@ -279,8 +266,7 @@ mod tests {
     }
 
     fn schedule(text: &str) -> Schedule {
-        text.parse()
-            .unwrap_or_else(|error| panic!("{text}: {error}"))
+        text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
     #[test]
@@ -335,19 +321,10 @@ mod tests {
             ("", "has 0 fields"),
             ("30 14 * * 5", "has 5 fields"),
             ("0 30 14 * * 5 root", "has 7 fields"),
-            (
-                "60 * * * * *",
-                "'60' in the seconds field is not a number from 0 to 59",
-            ),
+            ("60 * * * * *", "'60' in the seconds field is not a number from 0 to 59"),
             ("0 * 24 * * *", "hours"),
-            (
-                "0 * * 0 * *",
-                "days of the month field is not a number from 1 to 31",
-            ),
-            (
-                "0 * * * 13 *",
-                "months field is not a number from 1 to 12 or a name from JAN to DEC",
-            ),
+            ("0 * * 0 * *", "days of the month field is not a number from 1 to 31"),
+            ("0 * * * 13 *", "months field is not a number from 1 to 12 or a name from JAN to DEC"),
             ("0 * * * * 8", "days of the week"),
             ("0 * * * * MO", "'MO'"),
             ("0 1, * * * *", "'' in the minutes field"),
@@ -407,14 +384,8 @@ mod tests {
     }
 
     fn any_schedule() -> impl Strategy<Value = String> {
-        let fields = (
-            field(0, 59),
-            field(0, 59),
-            field(0, 23),
-            field(1, 28),
-            field(1, 12),
-            field(0, 7),
-        );
+        let fields =
+            (field(0, 59), field(0, 59), field(0, 23), field(1, 28), field(1, 12), field(0, 7));
         fields.prop_map(|(a, b, c, d, e, f)| format!("{a} {b} {c} {d} {e} {f}"))
     }
 

@@ -51,11 +51,7 @@ impl TestScheduler {
             };
             running.run_windows(window).await;
         });
-        Self {
-            maintenance,
-            clock: manual,
-            started,
-        }
+        Self { maintenance, clock: manual, started }
     }
 
     /// Advances the clock one second at a time, letting tasks run after each step.
@@ -145,10 +141,7 @@ async fn shutdown_interrupts_wait() {
     let scheduler = TestScheduler::start("0 0 0 29 2 *", 600, 1);
     scheduler.advance(1).await;
     assert_eq!(Arc::strong_count(&scheduler.maintenance), 2);
-    scheduler
-        .maintenance
-        .shutdown
-        .request("the test has finished");
+    scheduler.maintenance.shutdown.request("the test has finished");
     scheduler.run_ready_tasks().await;
     assert_eq!(Arc::strong_count(&scheduler.maintenance), 1);
 }
@@ -208,28 +201,17 @@ async fn tasks_delete_only_expired_rows() {
         parameters: String::new(),
         allowed: true,
     });
-    let calls = UnitOfWork {
-        rpc_audit: calls.collect(),
-        ..UnitOfWork::default()
-    };
+    let calls = UnitOfWork { rpc_audit: calls.collect(), ..UnitOfWork::default() };
     writer.commit(calls).await.unwrap();
     // Wait until the database clock is past the timestamps of all rows.
     let written = store.now().await.unwrap();
     while store.now().await.unwrap() <= written {}
 
-    let cleaner = TableCleaner {
-        store: store.clone(),
-        writer,
-        shutdown: Shutdown::new(),
-    };
+    let cleaner = TableCleaner { store: store.clone(), writer, shutdown: Shutdown::new() };
     let metrics = MaintenanceMetrics::new(&Metrics::new());
     let unexpired = [
-        MaintenanceTask::RpcAudit {
-            retention: Period::Days(1),
-        },
-        MaintenanceTask::ProcessedMessages {
-            retention: Duration::from_secs(60),
-        },
+        MaintenanceTask::RpcAudit { retention: Period::Days(1) },
+        MaintenanceTask::ProcessedMessages { retention: Duration::from_secs(60) },
     ];
     for task in unexpired {
         assert_eq!(cleaner.perform(task, &metrics).await.unwrap(), 0);
@@ -245,9 +227,7 @@ async fn tasks_delete_only_expired_rows() {
     let unit = UnitOfWork::cleanup(outdated);
     let removed = cleaner.writer.commit(unit).await.unwrap().removed_rows;
     assert_eq!(removed, u64::from(quorate_storage::MAX_CLEANUP_ROWS));
-    let expired = MaintenanceTask::ProcessedMessages {
-        retention: Duration::ZERO,
-    };
+    let expired = MaintenanceTask::ProcessedMessages { retention: Duration::ZERO };
     assert_eq!(cleaner.perform(expired, &metrics).await.unwrap(), 2);
     assert_eq!(cleaner.perform(expired, &metrics).await.unwrap(), 0);
     assert_eq!(store.inbox(None, 10).await.unwrap().len(), 3);

@@ -91,19 +91,13 @@ impl AgreementState {
                 update,
             }))
         });
-        Ok(Self {
-            current: current.transpose()?,
-            accepted: accepted.transpose()?,
-        })
+        Ok(Self { current: current.transpose()?, accepted: accepted.transpose()? })
     }
 
     fn to_json(&self) -> String {
         let stored = StoredAgreement {
             current: self.current.as_ref().map(|entry| entry.signed.clone()),
-            accepted: self
-                .accepted
-                .as_ref()
-                .and_then(|entry| entry.signed.clone()),
+            accepted: self.accepted.as_ref().and_then(|entry| entry.signed.clone()),
         };
         serde_json::to_string(&stored).expect("strings and options always serialise to JSON")
     }
@@ -127,10 +121,7 @@ impl AgreementState {
             modified_at > accepted.parameters.modified_time && modified_at < deadline
         });
         if superseded || withdrawn {
-            return Some(Self {
-                accepted: None,
-                ..self.clone()
-            });
+            return Some(Self { accepted: None, ..self.clone() });
         }
         (now >= UnixTime::from(deadline)).then(|| Self {
             current: Some(Arc::new(VerifiedParameters {
@@ -235,11 +226,7 @@ struct KnownAgreement {
 
 impl ParametersAcceptor {
     pub(crate) fn new(agreement: AgreementFollower, writer: Writer) -> Self {
-        Self {
-            agreement,
-            writer,
-            known: Mutex::default(),
-        }
+        Self { agreement, writer, known: Mutex::default() }
     }
 
     /// Records that the operator accepts the network parameters in `proposal`, replacing any
@@ -260,10 +247,7 @@ impl ParametersAcceptor {
             self.agreement.network.borrow().request_poll();
             return Ok(());
         }
-        let next = AgreementState {
-            accepted: Some(proposal),
-            ..known.state.clone()
-        };
+        let next = AgreementState { accepted: Some(proposal), ..known.state.clone() };
         self.persist(&known, next).await
     }
 
@@ -390,10 +374,8 @@ mod tests {
     fn proposal(epoch: u32, modified_at: i64, deadline: i64) -> ParametersProposal {
         let ca = CertificateAuthority::development();
         let modified_at = Timestamp::from_seconds(NOW + modified_at);
-        let parameters = NetworkParameters {
-            epoch,
-            ..NetworkParameters::initial(Vec::new(), modified_at)
-        };
+        let parameters =
+            NetworkParameters { epoch, ..NetworkParameters::initial(Vec::new(), modified_at) };
         let signer = ca.network_map();
         let update = ParametersUpdate {
             parameters: SignedNetworkParameters::sign(&parameters, signer).unwrap(),
@@ -407,10 +389,7 @@ mod tests {
     #[test]
     fn accepted_parameters_take_effect_unless_withdrawn() {
         let ours = proposal(2, 0, 100);
-        let state = AgreementState {
-            current: None,
-            accepted: Some(Arc::new(ours.clone())),
-        };
+        let state = AgreementState { current: None, accepted: Some(Arc::new(ours.clone())) };
         let after = |epoch, proposed: Option<ParametersProposal>, seconds| {
             let after = state.transition(epoch, proposed.as_ref(), UnixTime(NOW + seconds));
             after.map(|state| {
@@ -428,10 +407,7 @@ mod tests {
         // An instance that was down at the deadline reaches the same decision as the others.
         assert_eq!(after(1, Some(proposal(3, 50, 300)), 200), Some(None));
         assert_eq!(after(1, Some(proposal(3, 150, 300)), 200), Some(Some(2)));
-        assert_eq!(
-            AgreementState::default().transition(1, Some(&ours), UnixTime(NOW)),
-            None
-        );
+        assert_eq!(AgreementState::default().transition(1, Some(&ours), UnixTime(NOW)), None);
     }
 
     #[test]

@@ -76,15 +76,9 @@ impl DoormanClient {
     /// Creates a client without connecting. Fails if the token or the HTTPS trust file is invalid.
     pub fn new(services: &NetworkServices) -> Result<Self, DoormanError> {
         let mut headers = HeaderMap::new();
-        headers.insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("application/octet-stream"),
-        );
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         headers.insert("platform-version", PLATFORM_VERSION.into());
-        headers.insert(
-            "client-version",
-            HeaderValue::from_static(env!("CARGO_PKG_VERSION")),
-        );
+        headers.insert("client-version", HeaderValue::from_static(env!("CARGO_PKG_VERSION")));
         if let Some(token) = &services.csr_token {
             let token = HeaderValue::from_str(token.expose());
             let mut token = token.map_err(|_| DoormanError::InvalidToken)?;
@@ -101,9 +95,7 @@ impl DoormanClient {
     /// Submits a CSR and returns its request ID. Repeating a pending request returns the same ID.
     pub async fn submit(&self, csr: &Csr) -> Result<String, DoormanError> {
         let (headers, body) = (self.submission_headers.clone(), csr.der().to_vec());
-        let response = self
-            .http
-            .send(Method::POST, &self.url, headers, body, MAX_RESPONSE_BYTES);
+        let response = self.http.send(Method::POST, &self.url, headers, body, MAX_RESPONSE_BYTES);
         let response = response.await?;
         if response.status() != StatusCode::OK {
             return Err(status_error(&self.url, &response));
@@ -117,9 +109,7 @@ impl DoormanClient {
     /// Fetches the state of the request with this ID.
     pub async fn status(&self, id: &str) -> Result<RequestStatus, DoormanError> {
         let (url, headers) = (self.url.join(id), HeaderMap::new());
-        let response = self
-            .http
-            .send(Method::GET, &url, headers, Vec::new(), MAX_RESPONSE_BYTES);
+        let response = self.http.send(Method::GET, &url, headers, Vec::new(), MAX_RESPONSE_BYTES);
         let response = response.await?;
         match response.status() {
             StatusCode::OK => unzip_chain(response.body())

@@ -125,8 +125,7 @@ pub(crate) struct MapHandle {
 impl MapHandle {
     /// Replaces what the network map service provides, and returns once the change is published.
     pub(crate) async fn set_listing(&self, listing: MapListing) {
-        self.request(|reply| MapRequest::SetListing(listing, reply))
-            .await;
+        self.request(|reply| MapRequest::SetListing(listing, reply)).await;
     }
 
     /// Runs [`NetworkMap::import`] on the map's task. Returns `None` if the node is stopping.
@@ -142,8 +141,7 @@ impl MapHandle {
     /// Excludes the nodes whose node info files have these names, whatever this map's own files
     /// contain. Replaces the earlier set, and returns once the change is published.
     pub(crate) async fn set_revoked(&self, files: BTreeSet<String>) {
-        self.request(|reply| MapRequest::SetRevoked(files, reply))
-            .await;
+        self.request(|reply| MapRequest::SetRevoked(files, reply)).await;
     }
 
     /// Subscribes to the names of the empty files in the node info directory.
@@ -247,10 +245,8 @@ impl NetworkMap {
             &mut notices,
         );
         let (requests, import_requests) = mpsc::channel(IMPORT_QUEUE_CAPACITY);
-        let handle = MapHandle {
-            requests,
-            empty_files: watch::Sender::new(directory.empty_files()),
-        };
+        let handle =
+            MapHandle { requests, empty_files: watch::Sender::new(directory.empty_files()) };
         let mut map = Self {
             directory,
             revocations,
@@ -458,10 +454,7 @@ impl NetworkMap {
 }
 
 fn poll_time(clock: &Clock) -> PollTime {
-    PollTime {
-        wall: UnixTime(clock.now_seconds()),
-        monotonic: clock.monotonic(),
-    }
+    PollTime { wall: UnixTime(clock.now_seconds()), monotonic: clock.monotonic() }
 }
 
 fn build_snapshot<'a>(
@@ -483,11 +476,7 @@ fn build_snapshot<'a>(
         !revoked.is_empty()
             && (revoked.contains(*file) || revoked.contains(&node_info_file(info.name())))
     };
-    let listed = parameters
-        .known()
-        .listing
-        .iter()
-        .flat_map(|it| it.nodes.values());
+    let listed = parameters.known().listing.iter().flat_map(|it| it.nodes.values());
     let listed = listed
         .filter(|node| in_files.contains(node.name()) || !directory.has_file_of(node.name()))
         .map(|node| (SERVICE_SOURCE, node));
@@ -506,10 +495,7 @@ fn build_snapshot<'a>(
             info.name()
         )
     }));
-    let own = VerifiedNodeInfo {
-        info: own.info.clone(),
-        signed: own.signed.clone(),
-    };
+    let own = VerifiedNodeInfo { info: own.info.clone(), signed: own.signed.clone() };
     let (snapshot, snapshot_notices) =
         NetworkSnapshot::build(own, nodes, parameters.known().clone(), revocations.names());
     notices.extend(snapshot_notices);

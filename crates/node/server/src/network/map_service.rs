@@ -129,9 +129,7 @@ impl MapContext {
     /// because a stolen key could otherwise block all later maps with the highest possible serial.
     fn supersedes(&self, map: &HeldMap, other: &HeldMap) -> bool {
         let rank = |map: &HeldMap| {
-            let checked = self
-                .trust()
-                .check_revocation(map.signed.signer(), self.now());
+            let checked = self.trust().check_revocation(map.signed.signer(), self.now());
             (checked.is_ok(), map.content.serial)
         };
         rank(map) > rank(other)
@@ -181,11 +179,7 @@ impl MapService {
     /// Returns the names of the current and the former members.
     pub(crate) fn all_members(&self) -> Vec<X500Name> {
         let map = &self.state.borrow().map.content;
-        map.node_infos
-            .keys()
-            .chain(&map.former_members)
-            .cloned()
-            .collect()
+        map.node_infos.keys().chain(&map.former_members).cloned().collect()
     }
 
     /// Spawns the tasks that store the map and publish the node's own node info in `network`. Every
@@ -195,9 +189,7 @@ impl MapService {
         let publishing = publisher::run(self.clone(), network.own().clone());
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("network map cache and publisher", async move {
-            shutdown
-                .run(futures::future::join(storing, publishing))
-                .await;
+            shutdown.run(futures::future::join(storing, publishing)).await;
         });
     }
 }

@@ -231,9 +231,9 @@ impl QueryHandler for QueryServer {
             };
             let reply = handler(from, query).await;
             match reply.len() {
-                size if size > limit => refusal(&format!(
-                    "the response has {size} bytes, and the limit is {limit}"
-                )),
+                size if size > limit => {
+                    refusal(&format!("the response has {size} bytes, and the limit is {limit}"))
+                }
                 _ => reply,
             }
         })
@@ -282,11 +282,7 @@ pub struct PeerClient {
 impl PeerClient {
     /// Creates a client whose queries fail until [`PeerClient::connect`] is called.
     pub(crate) fn new(network: watch::Receiver<Arc<NetworkSnapshot>>) -> Self {
-        Self {
-            network,
-            transport: Arc::default(),
-            pending: OnceLock::new(),
-        }
+        Self { network, transport: Arc::default(), pending: OnceLock::new() }
     }
 
     /// Lists this client's queries in `pending` from now on. Only the first call has an effect.

@@ -135,10 +135,8 @@ impl MessageRouter {
         tasks.spawn_essential("outbox settlement", async move {
             this.shutdown.run(this.settle_when_idle()).await;
         });
-        for (name, topic) in [
-            ("inbox follower", Topic::Inbox),
-            ("outbox follower", Topic::Outbox),
-        ] {
+        for (name, topic) in [("inbox follower", Topic::Inbox), ("outbox follower", Topic::Outbox)]
+        {
             // Subscribe now, so that no change after an adoption is missed.
             let (this, changes) = (router.clone(), router.writer.changes(topic));
             tasks.spawn_essential(name, async move {
@@ -257,8 +255,7 @@ impl MessageRouter {
     /// Passes outgoing messages that were just committed to the tasks that send them.
     pub(crate) fn enqueued(&self, queued: Vec<Queued>) {
         let is_sent_here = |message: &&Queued| self.outboxes.owns(&message.peer);
-        self.spans
-            .start_send_spans(queued.iter().filter(is_sent_here));
+        self.spans.start_send_spans(queued.iter().filter(is_sent_here));
         self.outboxes.push(queued);
     }
 
@@ -322,10 +319,8 @@ impl MessageRouter {
         last_delivered: &mut u64,
     ) -> Result<(), LoopbackError> {
         while self.outboxes.owns(own_name) {
-            let (epoch, batch) = self
-                .outboxes
-                .next_messages(own_name, *last_delivered, LOOPBACK_BATCH_SIZE)
-                .await?;
+            let (epoch, batch) =
+                self.outboxes.next_messages(own_name, *last_delivered, LOOPBACK_BATCH_SIZE).await?;
             let Some(last) = batch.last().map(|message| message.sequence) else {
                 return Ok(());
             };
@@ -373,9 +368,7 @@ impl MessageRouter {
             _ => return Err(QueueError::new(failure)),
         };
         if matches!(envelope.body, SessionMessage::Error { .. }) {
-            return Err(QueueError::new(format!(
-                "{failure}: it is already an error message"
-            )));
+            return Err(QueueError::new(format!("{failure}: it is already an error message")));
         }
         let session = envelope.session;
         let description = format!("a message from {} is too large: {reason}", envelope.sender);
@@ -644,9 +637,7 @@ mod tests {
             info.publish(&dir, &[], time).unwrap();
         }
         let (clock, _) = Clock::manual(now.0 * 1_000_000);
-        NetworkMap::load(path, path, &own_info, clock)
-            .unwrap()
-            .snapshot()
+        NetworkMap::load(path, path, &own_info, clock).unwrap().snapshot()
     }
 
     #[test]
@@ -659,20 +650,13 @@ mod tests {
                 name(recipient),
                 (SessionId::from_bytes([3; 16]), true),
                 0,
-                Owner {
-                    instance: "test:/".to_owned(),
-                    generation: 1,
-                },
+                Owner { instance: "test:/".to_owned(), generation: 1 },
                 SessionMessage::End,
             );
             check_member(&name(from), &network)?;
             check_addresses(&envelope, &name(from), &own_names, &network)
         };
-        for (from, sender) in [
-            ("PartyB", "PartyB"),
-            ("Worker", "Worker"),
-            ("Worker", "Notary"),
-        ] {
+        for (from, sender) in [("PartyB", "PartyB"), ("Worker", "Worker"), ("Worker", "Notary")] {
             assert_eq!(check(from, sender, "PartyA"), Ok(()), "{from} as {sender}");
         }
         let assert_rejected = |from, sender, recipient, retry: bool, parts: &[&str]| {

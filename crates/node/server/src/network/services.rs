@@ -76,9 +76,7 @@ pub fn unzip_chain(zip: &[u8]) -> Result<CertificatePath, ChainError> {
     // Reading just beyond each limit lets `from_ders` report it.
     let mut ders = vec![Vec::new(); archive.len().min(MAX_PATH_CERTIFICATES + 1)];
     for (index, der) in ders.iter_mut().enumerate() {
-        let mut file = archive
-            .by_index(index)?
-            .take(MAX_CERTIFICATE_BYTES as u64 + 1);
+        let mut file = archive.by_index(index)?.take(MAX_CERTIFICATE_BYTES as u64 + 1);
         file.read_to_end(der).map_err(ZipError::from)?;
     }
     Ok(CertificatePath::from_ders(&ders)?)

@@ -146,8 +146,7 @@ fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
     positions.pages = pages;
     let certified = encode(KEY_DOMAIN, &key);
     identity.verify(&certified, &signed.certificate).ok()?;
-    key.verify(&positions.signed_bytes(), &signed.signature)
-        .ok()?;
+    key.verify(&positions.signed_bytes(), &signed.signature).ok()?;
     Some(positions)
 }
 
@@ -164,10 +163,7 @@ impl PeerQuery for WitnessQuery {
 
 /// Returns the other nodes that provide one of the services of `node`.
 fn fellow_workers(network: &NetworkSnapshot, node: &X500Name) -> BTreeSet<X500Name> {
-    let parties = network
-        .node(node)
-        .into_iter()
-        .flat_map(|info| info.parties());
+    let parties = network.node(node).into_iter().flat_map(|info| info.parties());
     let served = parties.filter(|party| network.can_act_for(node, &party.name));
     let workers = served.flat_map(|party| network.serving_nodes(&party.name));
     workers.filter(|worker| worker != node).collect()
@@ -206,11 +202,7 @@ pub(crate) struct WitnessedHistory {
 
 impl WitnessedHistory {
     pub(crate) fn new(worker: Worker, accepted_loss: u64) -> Self {
-        Self {
-            worker,
-            accepted_loss,
-            witnessed: AtomicU64::new(0),
-        }
+        Self { worker, accepted_loss, witnessed: AtomicU64::new(0) }
     }
 
     /// Keeps the worker from signing with fewer than `pages` pages.
@@ -303,10 +295,7 @@ impl Witnesses {
             self.cleared.send_replace(true);
             return Ok(());
         }
-        if timeout(SURVEY_WAIT, wait_for_bridge(messaging))
-            .await
-            .is_ok()
-        {
+        if timeout(SURVEY_WAIT, wait_for_bridge(messaging)).await.is_ok() {
             self.wait_until_cleared().await;
         }
         let failure = self.context.shutdown.failure::<CommitError>();
@@ -338,10 +327,7 @@ impl Witnesses {
                 Err(error) => error_chain(&error),
             };
             if !std::mem::replace(&mut is_logged, true) {
-                tracing::warn!(
-                    error,
-                    "messages carry no witness until the identity key can sign"
-                );
+                tracing::warn!(error, "messages carry no witness until the identity key can sign");
             }
             attempted.send_replace(());
             sleep(RETRY_DELAY).await;
@@ -479,9 +465,7 @@ impl OutboundQueue for Witnesses {
         sequence: u64,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
-        self.context
-            .router
-            .replace_oversized(peer, sequence, reason)
+        self.context.router.replace_oversized(peer, sequence, reason)
     }
 
     fn witness(&self) -> Option<Arc<[u8]>> {
@@ -494,10 +478,7 @@ impl OutboundQueue for Witnesses {
         };
         // An empty witness would replace the one that the peer holds.
         positions.own.as_ref()?;
-        if latest
-            .as_ref()
-            .is_none_or(|(signed, _)| *signed != positions)
-        {
+        if latest.as_ref().is_none_or(|(signed, _)| *signed != positions) {
             let witness = key.sign(&positions).into();
             *latest = Some((positions, witness));
         }
@@ -584,11 +565,7 @@ mod tests {
             started: Timestamp::from_seconds(4),
             batch: 5,
         };
-        let positions = Positions {
-            own: Some(position),
-            shared: None,
-            pages,
-        };
+        let positions = Positions { own: Some(position), shared: None, pages };
         let witness = TermKey::certify(&ours).unwrap().sign(&positions);
         assert_eq!(authenticate(&witness, ours.public()), Some(positions));
         assert_eq!(authenticate(&witness, theirs.public()), None);
@@ -624,11 +601,7 @@ mod hostile_tests {
         };
         let (own, shared) = (Some(position.clone()), Some(position));
         let key = TermKey::certify(&identity).unwrap();
-        let witness = key.sign(&Positions {
-            own,
-            shared,
-            pages: 0,
-        });
+        let witness = key.sign(&Positions { own, shared, pages: 0 });
         ([witness], identity.public().clone())
     });
 

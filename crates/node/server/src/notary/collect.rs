@@ -60,13 +60,7 @@ impl<'a> Collector<'a> {
         writer: Option<&'a Writer>,
         on_progress: &'a dyn Fn(f64),
     ) -> Self {
-        Self {
-            node,
-            spent,
-            writer,
-            on_progress,
-            progress: Cell::default(),
-        }
+        Self { node, spent, writer, on_progress, progress: Cell::default() }
     }
 
     /// Fetches the remaining pages of all members, and returns the members' new reports.

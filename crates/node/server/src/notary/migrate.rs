@@ -166,10 +166,7 @@ fn check_cluster<'a>(
         .filter(|new| new.service_legal_name.as_ref() == Some(notary))
         .filter(|new| new.service.validating == validating)
         .and_then(|new| new.ordering.as_ref())
-        .ok_or_else(|| MigrationError::OtherCluster {
-            notary: notary.clone(),
-            validating,
-        })
+        .ok_or_else(|| MigrationError::OtherCluster { notary: notary.clone(), validating })
 }
 
 /// Returns whether the database is sealed. Fails if it may have lost spent states.

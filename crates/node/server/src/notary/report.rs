@@ -42,14 +42,7 @@ pub struct MemberReport {
 
 impl MemberReport {
     pub(super) fn new(name: X500Name) -> Self {
-        Self {
-            name,
-            transactions: 0,
-            missing: 0,
-            contradicting: 0,
-            failure: None,
-            next: Some(0),
-        }
+        Self { name, transactions: 0, missing: 0, contradicting: 0, failure: None, next: Some(0) }
     }
 
     /// Returns whether the member has returned its last page.
@@ -69,12 +62,8 @@ impl MemberReport {
     /// Returns all stored progress. Unreadable progress is left out, so the member is asked again.
     pub(super) async fn stored(store: &Store) -> Result<BTreeMap<X500Name, Self>, Error> {
         let stored = store.settings(MEMBER_PREFIX).await?;
-        let members = stored
-            .iter()
-            .filter_map(|json| serde_json::from_str::<Self>(json).ok());
-        Ok(members
-            .map(|member| (member.name.clone(), member))
-            .collect())
+        let members = stored.iter().filter_map(|json| serde_json::from_str::<Self>(json).ok());
+        Ok(members.map(|member| (member.name.clone(), member)).collect())
     }
 
     /// Returns the progress with each of `names`.
@@ -172,9 +161,6 @@ impl fmt::Display for RecoveryReport {
             writeln!(f, "DOUBLE SPEND: {state} by {first} and by {second}")?;
         }
         let overridden = self.overridden;
-        write!(
-            f,
-            "Decisions overridden by signed transactions: {overridden}"
-        )
+        write!(f, "Decisions overridden by signed transactions: {overridden}")
     }
 }

@@ -345,9 +345,7 @@ impl<'a> MemberRecovery<'a> {
         if exchanges.is_empty() {
             return Ok(Vec::new());
         }
-        let query = || FindArchived {
-            transactions: exchanges.iter().map(|it| it.tx).collect(),
-        };
+        let query = || FindArchived { transactions: exchanges.iter().map(|it| it.tx).collect() };
         match self.ask(query).await {
             // Earlier releases do not archive.
             Err(QueryError::Unsupported(_)) => Ok(Vec::new()),
@@ -517,10 +515,7 @@ impl<'a> MemberRecovery<'a> {
             return Ok(attachments);
         }
         for attachment in self.node.prepared.store.missing_attachments(ids).await? {
-            let query = || FetchAttachment {
-                transaction: (transaction.id(), ticket),
-                attachment,
-            };
+            let query = || FetchAttachment { transaction: (transaction.id(), ticket), attachment };
             let content = self.ask(query).await?;
             let received = content.and_then(|content| Attachment::new(content).ok());
             let Some(received) = received.filter(|received| received.id() == attachment) else {
@@ -540,10 +535,7 @@ impl<'a> MemberRecovery<'a> {
         wanted: &[(TxId, Option<Ticket>)],
         ancestors: u32,
     ) -> Result<Delivery, PassError> {
-        let query = || FetchTransactions {
-            wanted: wanted.to_vec(),
-            ancestors,
-        };
+        let query = || FetchTransactions { wanted: wanted.to_vec(), ancestors };
         let delivery = self.ask(query).await?;
         if !(1..=wanted.len()).contains(&(delivery.covered as usize))
             || delivery.transactions.len() > wanted.len() + ancestors as usize

@@ -27,11 +27,7 @@ pub(super) async fn compare(
     writer: Option<&Writer>,
     on_progress: OnProgress<'_>,
 ) -> Result<NotaryReport, RecoveryError> {
-    let mut comparison = Comparison {
-        node,
-        writer,
-        report: NotaryReport::default(),
-    };
+    let mut comparison = Comparison { node, writer, report: NotaryReport::default() };
     // In this order, a state is not reported as lost if an in-flight transaction has spent it.
     comparison.settle_in_flight(on_progress).await?;
     // This precedes `check_vault`, so that the states which that marks are not counted twice.
@@ -86,9 +82,8 @@ impl Comparison<'_> {
     fn settle(&mut self, stored: SignedTransaction, status: &NotaryStatus) -> Option<Recording> {
         let (id, signature) = (stored.id(), status.signatures.get(&stored.id()));
         let transaction = stored.with_signatures(signature.cloned()).unwrap_or(stored);
-        let mut consumers = used_states(&transaction)
-            .into_iter()
-            .filter_map(|state| status.spent.get(&state));
+        let mut consumers =
+            used_states(&transaction).into_iter().filter_map(|state| status.spent.get(&state));
         let finality = if transaction.verify_required_signatures().is_ok() {
             self.report.finalised += 1;
             Finality::Final
@@ -99,11 +94,7 @@ impl Comparison<'_> {
             self.report.in_flight += 1;
             return None;
         };
-        Some(Recording {
-            transaction,
-            states: StatesToRecord::OnlyRelevant,
-            finality,
-        })
+        Some(Recording { transaction, states: StatesToRecord::OnlyRelevant, finality })
     }
 
     /// Reports the states that an earlier recovery or a notary conflict has marked as consumed, and
@@ -151,8 +142,7 @@ impl Comparison<'_> {
                     }
                 }
             }
-            self.commit(UnitOfWork::consumed_elsewhere(consumed))
-                .await?;
+            self.commit(UnitOfWork::consumed_elsewhere(consumed)).await?;
         }
     }
 

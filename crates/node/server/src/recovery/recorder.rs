@@ -121,11 +121,7 @@ impl<'a> Recorder<'a> {
             self.accepted.insert(transaction.id(), transaction.clone());
         }
         self.batch_bytes += transaction.encoded_len();
-        self.batch.recordings.push(Recording {
-            transaction,
-            states,
-            finality,
-        });
+        self.batch.recordings.push(Recording { transaction, states, finality });
         Ok(Ok(is_final))
     }
 
@@ -180,12 +176,8 @@ impl<'a> Recorder<'a> {
             return Ok(Err(invalid.into()));
         }
         let verified = async {
-            self.contracts
-                .fetch_missing(transaction, &self.member)
-                .await?;
-            self.contracts
-                .verify(transaction, &resolved, Age::History)
-                .await
+            self.contracts.fetch_missing(transaction, &self.member).await?;
+            self.contracts.verify(transaction, &resolved, Age::History).await
         };
         Ok(Box::pin(verified).await.map_err(|error| match error {
             HostError::Failed(FlowError::Verification { reason, .. }) => {
@@ -235,9 +227,6 @@ impl<'a> Recorder<'a> {
                 attachments.extend(attachment.map(|attachment| (id, attachment)));
             }
         }
-        Ok(Ok(ResolvedReferences {
-            states,
-            attachments,
-        }))
+        Ok(Ok(ResolvedReferences { states, attachments }))
     }
 }

@@ -79,10 +79,7 @@ async fn flows_are_controlled_from_another_instance(spec: NodeSpec) {
     let error = status(&other, sick.id(), Duration::ZERO).await.error;
     assert_contains(&error.unwrap(), "is unhealthy");
     let records = other.hospital().await.unwrap();
-    assert_eq!(
-        (records.len(), &records),
-        (1, &owner.hospital().await.unwrap())
-    );
+    assert_eq!((records.len(), &records), (1, &owner.hospital().await.unwrap()));
     assert_eq!(control(FlowControl::PauseAllHospitalized).await, 1);
     wait_for_state(&other, sick.id(), FlowState::Paused).await;
     let healthy = &world.external("PartyA").healthy;
@@ -139,10 +136,7 @@ async fn client_id_sent_to_two_instances_starts_one_flow() {
 
 /// The subscriber reads nothing while its instance stops and flows finish on the other one.
 async fn subscriptions_resume_on_another_instance(mode: Mode) {
-    let specs = vec![
-        node_spec("PartyA").in_mode(mode),
-        node_spec("Notary").notary(),
-    ];
+    let specs = vec![node_spec("PartyA").in_mode(mode), node_spec("Notary").notary()];
     let world = TestNetwork::new(specs).await;
     let [one, two] = world.start_instances("PartyA").await;
     let subscriber = client_of(&[&one, &two]).await;
@@ -248,10 +242,7 @@ async fn resolver_leaves_transactions_to_flows_on_any_instance() {
     let (killed, abandoned) = propose(&clients[0]).await;
     assert!(clients[0].force_kill_flow(killed).await.unwrap());
     let is_stored = async |tx| clients[0].transaction(tx).await.is_ok();
-    until("the abandoned transaction is discarded", async || {
-        !is_stored(abandoned).await
-    })
-    .await;
+    until("the abandoned transaction is discarded", async || !is_stored(abandoned).await).await;
     for (_, tx) in held {
         assert!(is_stored(tx).await);
     }

@@ -75,10 +75,7 @@ impl App for TestApp {
     fn side_effects(&self) -> Vec<(&'static str, Arc<dyn SideEffect>)> {
         vec![
             ("test.Notify", Arc::new(NotifyEffect(Arc::clone(&self.0)))),
-            (
-                "test.Examine",
-                Arc::new(HealthCheckEffect(Arc::clone(&self.0))),
-            ),
+            ("test.Examine", Arc::new(HealthCheckEffect(Arc::clone(&self.0)))),
         ]
     }
 }
@@ -321,9 +318,7 @@ impl Flow for Share {
         let peer = ctx.party(&self.peer).await?;
         let notary = ctx.notaries().await?.remove(0).identity;
         let code = ctx.contract(Note::CONTRACT).await?.code;
-        let note = Note {
-            owners: vec![me.owning_key.clone(), peer.owning_key.clone()],
-        };
+        let note = Note { owners: vec![me.owning_key.clone(), peer.owning_key.clone()] };
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&note, code, notary))
             .add_command(Command::new("test.Make", [me.owning_key.clone()]))
@@ -438,8 +433,7 @@ impl Flow for Offer {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        ctx.record(self.history, StatesToRecord::None, Finality::Final)
-            .await?;
+        ctx.record(self.history, StatesToRecord::None, Finality::Final).await?;
         let session = ctx.session_for(&self.peer, Share::NAME).await?;
         send_transaction(&ctx, &session, &self.transaction).await
     }
@@ -500,9 +494,7 @@ impl Flow for Counterfeit {
     async fn call(self, ctx: Context) -> Result<Vec<SignedTransaction>, FlowError> {
         let coin = ctx.states(vec![self.state]).await?;
         let away = change_notary(&ctx, &coin, &ctx.me()).await?;
-        let away = away
-            .with_signatures(notarise(&ctx, &away).await?)
-            .map_err(failed)?;
+        let away = away.with_signatures(notarise(&ctx, &away).await?).map_err(failed)?;
         let coin = away.wire().outputs_with_refs();
         let notary = ctx.party(&self.notary).await?;
         let back = vec![
@@ -511,8 +503,7 @@ impl Flow for Counterfeit {
         ];
         let mut all = back.clone();
         all.push(away);
-        ctx.record(all, StatesToRecord::None, Finality::Final)
-            .await?;
+        ctx.record(all, StatesToRecord::None, Finality::Final).await?;
         Ok(back)
     }
 }

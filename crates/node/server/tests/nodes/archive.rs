@@ -97,15 +97,8 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
 
     // PartyB lacks nothing while it has the payment, and learns what it lacks afterwards.
     let a = world.start("PartyA").await;
-    let mut options = RecoveryOptions {
-        dry_run: true,
-        ..RecoveryOptions::default()
-    };
-    assert!(
-        recover(&world, "PartyB", options.clone())
-            .await
-            .is_complete()
-    );
+    let mut options = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
+    assert!(recover(&world, "PartyB", options.clone()).await.is_complete());
     delete_database(&world, "PartyB");
     let report = recover(&world, "PartyB", RecoveryOptions::default()).await;
     let archived: u64 = report.members.iter().map(|member| member.archived).sum();
@@ -183,10 +176,7 @@ async fn record_chain(store: &Store, length: u32) {
     let [owner, notary_key] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
     let notary = Party::new(name("Notary"), notary_key.public().clone());
     let state = TransactionState {
-        contract: ContractRef {
-            name: "test.Note".to_owned(),
-            code: SecureHash::ZERO,
-        },
+        contract: ContractRef { name: "test.Note".to_owned(), code: SecureHash::ZERO },
         state_type: "test.Note.State".to_owned(),
         data: Vec::new(),
         participants: vec![owner.public().clone()],

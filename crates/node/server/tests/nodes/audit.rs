@@ -69,15 +69,9 @@ async fn calls_are_audited_without_secrets() {
         assert!(lines.contains(&expected), "{expected}\n=> {lines:#?}");
     }
     let query = "admin quorate.rpc.v1.NodeRpc vaultQuery(criteria: ";
-    assert!(
-        lines.iter().any(|line| line.starts_with(query)),
-        "{lines:#?}"
-    );
+    assert!(lines.iter().any(|line| line.starts_with(query)), "{lines:#?}");
     for secret in [text, "secret", "guess"] {
-        assert!(
-            !lines.iter().any(|line| line.contains(secret)),
-            "{lines:#?}"
-        );
+        assert!(!lines.iter().any(|line| line.contains(secret)), "{lines:#?}");
     }
     // Records are in call order.
     assert!(lines[0].contains("startFlow"), "{lines:#?}");
@@ -136,10 +130,7 @@ async fn maintenance_windows_remove_expired_rows() {
     };
     // Maintenance windows keep recent records.
     let before = metric_value("windows_total").await;
-    until("two windows", async || {
-        metric_value("windows_total").await >= before + 2
-    })
-    .await;
+    until("two windows", async || metric_value("windows_total").await >= before + 2).await;
     assert_eq!(audit(&store, &all).await.len(), 5);
 
     // Make three records 101 days old, and add two long-superseded queue epochs of a peer.

@@ -82,10 +82,8 @@ impl Flow for Extend {
             chain.push(SignedTransaction::new(wire, keys.each_ref().map(sign)).unwrap());
         }
         let last = chain.split_off(chain.len() - 1);
-        ctx.record(chain, StatesToRecord::None, Finality::Final)
-            .await?;
-        ctx.record(last, StatesToRecord::OnlyRelevant, Finality::Final)
-            .await?;
+        ctx.record(chain, StatesToRecord::None, Finality::Final).await?;
+        ctx.record(last, StatesToRecord::OnlyRelevant, Finality::Final).await?;
         Ok(coin)
     }
 }
@@ -99,10 +97,7 @@ async fn start_payer(world: &TestNetwork, length: u32) -> ActiveNode {
 async fn start_with_coin(world: &TestNetwork, length: u32) -> (ActiveNode, StateRef) {
     for organisation in ["PartyA", "Notary"] {
         let directory = world.directory(organisation).join("certificates");
-        let (private, trusted) = (
-            DEVELOPMENT_KEY_STORE_PASSWORD,
-            DEVELOPMENT_TRUST_STORE_PASSWORD,
-        );
+        let (private, trusted) = (DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD);
         let keys = NodeKeys::load(&directory, private, trusted).unwrap();
         let key = keys.legal_identity().key().clone();
         KEYS.lock().unwrap().insert(key.public().clone(), key);
@@ -149,10 +144,7 @@ async fn pay_with_backchain(client: &Client, recipient: &str) -> TxId {
 }
 
 async fn wait_for_balance(client: &Client, pence: i64) {
-    until("the payment arrives", async || {
-        balance(client).await == pence
-    })
-    .await;
+    until("the payment arrives", async || balance(client).await == pence).await;
 }
 
 /// The payer sends only the offer and the notary's signature, whether the parent is uncommitted,
@@ -295,10 +287,7 @@ async fn ledger_recovery_fetches_a_long_backchain_in_segments() {
     store.close().await;
     let a = world.start("PartyA").await;
 
-    let options = RecoveryOptions {
-        member_timeout: LONG_TIMEOUT,
-        ..RecoveryOptions::default()
-    };
+    let options = RecoveryOptions { member_timeout: LONG_TIMEOUT, ..RecoveryOptions::default() };
     let store = connect_store(&world.directory("PartyB")).await;
     let first_commit = async {
         let sql = "SELECT 1 FROM transactions LIMIT 1";

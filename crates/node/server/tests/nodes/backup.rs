@@ -16,10 +16,8 @@ use tokio::sync::Notify;
 use crate::ledger_recovery::{recover, rows};
 use crate::world::*;
 
-pub(crate) const OVERWRITE: RestoreOptions = RestoreOptions {
-    overwrite: true,
-    shared_database: false,
-};
+pub(crate) const OVERWRITE: RestoreOptions =
+    RestoreOptions { overwrite: true, shared_database: false };
 
 pub(crate) async fn backup_of(world: &TestNetwork, organisation: &str) -> PathBuf {
     let configuration = load_configuration(&world.directory(organisation));
@@ -152,10 +150,7 @@ async fn damaged_or_forged_backup_writes_no_file() {
     let elsewhere = format!("{settings}\ncertificatesDirectory = {outside:?}");
     type Attack<'a> = &'a dyn Fn(&Path);
     let attacks: [(Attack<'_>, &str); 6] = [
-        (
-            &|at| fs::write(at.join("database"), "x").unwrap(),
-            "checksum",
-        ),
+        (&|at| fs::write(at.join("database"), "x").unwrap(), "checksum"),
         (&|at| forge(at, "network/../../escaped", "x"), "unsafe"),
         (&|at| forge(at, "configuration/.profile", "x"), "unsafe"),
         (&|at| forge(at, "configuration/unused", "x"), "review"),
@@ -213,14 +208,8 @@ async fn shared_database_is_restored_only_on_request() {
     assert_eq!(shared_quarantine(&base).await, None);
 
     let moved = world.copy("Worker", "moved", |text| text.replace(&live, &replacement));
-    let options = RestoreOptions {
-        overwrite: false,
-        shared_database: true,
-    };
-    let command = restore(&backup, &moved, options)
-        .await
-        .unwrap()
-        .recovery_command;
+    let options = RestoreOptions { overwrite: false, shared_database: true };
+    let command = restore(&backup, &moved, options).await.unwrap().recovery_command;
     assert!(command.starts_with("quorate notary recover"), "{command}");
     assert!(shared_quarantine(&moved).await.is_some());
 }

@@ -95,18 +95,12 @@ impl TestNetwork {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, policy).unwrap();
         let contracts = Some(read_contract_policy(file.path()).unwrap());
-        self.bootstrap(BootstrapOptions {
-            contracts,
-            proposal,
-            ..BootstrapOptions::default()
-        })
-        .await;
+        self.bootstrap(BootstrapOptions { contracts, proposal, ..BootstrapOptions::default() })
+            .await;
     }
 
     async fn fetched_modules(&self, organisation: &str) -> usize {
-        rows(self, organisation, "SELECT 1 FROM contract_modules")
-            .await
-            .len()
+        rows(self, organisation, "SELECT 1 FROM contract_modules").await.len()
     }
 }
 
@@ -120,18 +114,11 @@ async fn vault(client: &Client) -> Vec<State> {
 }
 
 async fn codes(client: &Client) -> Vec<SecureHash> {
-    vault(client)
-        .await
-        .iter()
-        .map(|it| it.contract.code)
-        .collect()
+    vault(client).await.iter().map(|it| it.contract.code).collect()
 }
 
 async fn wait_for_balance(client: &Client, expected: i64) {
-    until("the cash has arrived", async || {
-        balance(client).await == expected
-    })
-    .await;
+    until("the cash has arrived", async || balance(client).await == expected).await;
 }
 
 async fn assert_refused(payer: &Client, payee: &str, reason: &str) {
@@ -141,26 +128,13 @@ async fn assert_refused(payer: &Client, payee: &str, reason: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_trusted_module_is_fetched() {
     let package = cash_package();
-    let specs = vec![
-        member("PartyA"),
-        member("PartyB"),
-        member("PartyC"),
-        validating_notary(),
-    ];
+    let specs = vec![member("PartyA"), member("PartyB"), member("PartyC"), validating_notary()];
     let world = TestNetwork::new(specs).await;
     world.copy_package(&package, &["PartyA"]);
     world.set_policy("PartyB", &trust("cash", CASH_VENDOR));
-    world.set_policy(
-        "PartyC",
-        &(trust("cash", DEEDS_VENDOR) + &trust("deeds", CASH_VENDOR)),
-    );
-    world.set_policy(
-        "Notary",
-        &format!("trusted.cash.codes = [\"{}\"]", code(&package)),
-    );
-    let nodes = world
-        .start_all(["PartyA", "PartyB", "PartyC", "Notary"])
-        .await;
+    world.set_policy("PartyC", &(trust("cash", DEEDS_VENDOR) + &trust("deeds", CASH_VENDOR)));
+    world.set_policy("Notary", &format!("trusted.cash.codes = [\"{}\"]", code(&package)));
+    let nodes = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
     let (a, b) = (nodes[0].client().await, nodes[1].client().await);
     issue(&a, "10").await;
     assert_refused(&a, "PartyC", "no signer of its package is trusted").await;
@@ -179,12 +153,7 @@ async fn only_a_trusted_module_is_fetched() {
 #[ignore = "full tier: restarts and recovers nodes"]
 async fn fetched_module_is_durable_served_onward_and_recovered() {
     let hot_hot = member("PartyC").in_mode(Mode::HotHot);
-    let specs = vec![
-        member("PartyA"),
-        member("PartyB"),
-        hot_hot,
-        node_spec("Notary").notary(),
-    ];
+    let specs = vec![member("PartyA"), member("PartyB"), hot_hot, node_spec("Notary").notary()];
     let world = TestNetwork::new(specs).await;
     world.limit_messages(128 * 1024).await;
     world.copy_package(&cash_package(), &["PartyA"]);
@@ -239,18 +208,10 @@ async fn two_packages_swap_atomically_and_an_issuer_approves_the_upgrade() {
     let [s, b, notary] = world.start_all(["Seller", "Buyer", "Notary"]).await;
     let (seller, buyer) = (s.client().await, b.client().await);
     issue(&buyer, "5").await;
-    run_ok(
-        &seller,
-        "deeds.Sell",
-        json!({ "buyer": name("Buyer"), "price": 500 }),
-    )
-    .await;
+    run_ok(&seller, "deeds.Sell", json!({ "buyer": name("Buyer"), "price": 500 })).await;
     assert_eq!(codes(&seller).await, [code(&cash)]);
     assert_eq!(codes(&buyer).await, [code(&first)]);
-    assert_eq!(
-        vault(&seller).await[0].reference.tx,
-        vault(&buyer).await[0].reference.tx
-    );
+    assert_eq!(vault(&seller).await[0].reference.tx, vault(&buyer).await[0].reference.tx);
 
     // The seller, who issued the deed, trusts the second version but has not installed it.
     let arguments = json!({ "contract": "deeds.Deed" });
@@ -261,10 +222,7 @@ async fn two_packages_swap_atomically_and_an_issuer_approves_the_upgrade() {
     let s = world.start("Seller").await;
     run_ok(&buyer, UPGRADE, arguments).await;
     assert_eq!(codes(&buyer).await, [code(&second)]);
-    assert_eq!(
-        vault(&buyer).await[0].content.as_ref().unwrap()["upgrades"],
-        1
-    );
+    assert_eq!(vault(&buyer).await[0].content.as_ref().unwrap()["upgrades"], 1);
     stop_all([s, b, notary]).await;
     assert_eq!(world.fetched_modules("Notary").await, 3);
 }
@@ -286,10 +244,7 @@ impl Flow for Relabel {
         let input = ctx.states(vec![self.coin]).await?.remove(0).state;
         let (me, owner) = (ctx.me().owning_key, ctx.party(&name("PartyA")).await?);
         let session = ctx.session_for(&owner.name, "cash.Payment").await?;
-        let cash = Cash {
-            owner,
-            ..input.read().unwrap()
-        };
+        let cash = Cash { owner, ..input.read().unwrap() };
         let mut output = TransactionState::new(&cash, self.code, input.notary.clone());
         output.contract.name = self.contract;
         let builder = TransactionBuilder::new(input.notary)
@@ -388,11 +343,7 @@ async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
 async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
     let (genuine, deeds) = (cash_package(), deeds().package());
     let fake = imitation(&genuine);
-    let specs = vec![
-        member("PartyA"),
-        member("Mallory"),
-        node_spec("Notary").notary(),
-    ];
+    let specs = vec![member("PartyA"), member("Mallory"), node_spec("Notary").notary()];
     let world = TestNetwork::new(specs).await;
     let policy = trust("cash", CASH_VENDOR) + &trust("deeds", DEEDS_VENDOR);
     world.set_network_policy(&policy, None).await;
@@ -417,12 +368,7 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
     wait_for_balance(&mallory, 1000).await;
     let relabel = async |coin, contract: &str, package, command: &str| {
         let (contract, command) = (contract.to_owned(), command.to_owned());
-        let flow = Relabel {
-            coin,
-            contract,
-            code: code(package),
-            command,
-        };
+        let flow = Relabel { coin, contract, code: code(package), command };
         run(&mallory, Relabel::NAME, json!(flow)).await
     };
     let (name, upgrade) = (Cash::CONTRACT, Command::CONTRACT_UPGRADE);
@@ -432,12 +378,7 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
         (real_coin, name, &deeds, "package does not contain it"),
         (real_coin, "deeds.Deed", &deeds, "of another application"),
     ] {
-        assert_contains(
-            &relabel(coin, contract, package, cash::MOVE)
-                .await
-                .unwrap_err(),
-            reason,
-        );
+        assert_contains(&relabel(coin, contract, package, cash::MOVE).await.unwrap_err(), reason);
     }
     a.stop().await;
     assert_eq!(world.fetched_modules("PartyA").await, 0);
@@ -450,15 +391,10 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
         (fake_coin, &genuine, cash::MOVE, "must keep the code"),
         (fake_coin, &genuine, upgrade, "does not upgrade from"),
     ] {
-        assert_contains(
-            &relabel(coin, name, package, command).await.unwrap_err(),
-            reason,
-        );
+        assert_contains(&relabel(coin, name, package, command).await.unwrap_err(), reason);
     }
     assert_eq!(codes(&a.client().await).await, [code(&deeds)]);
-    relabel(real_coin, name, &genuine, cash::MOVE)
-        .await
-        .unwrap();
+    relabel(real_coin, name, &genuine, cash::MOVE).await.unwrap();
     stop_all([a, m, notary]).await;
 }
 
@@ -476,12 +412,7 @@ async fn start_with_old_coins(world: &TestNetwork, amounts: &[&str]) -> [ActiveN
 }
 
 async fn two_members() -> TestNetwork {
-    TestNetwork::new(vec![
-        member("PartyA"),
-        member("PartyB"),
-        node_spec("Notary").notary(),
-    ])
-    .await
+    TestNetwork::new(vec![member("PartyA"), member("PartyB"), node_spec("Notary").notary()]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -509,10 +440,7 @@ async fn upgrade_stops_at_its_limit_and_continues() {
     let nodes = start_with_old_coins(&world, &["1"; 610]).await;
     let a = nodes[0].client().await;
     let upgrade = async |arguments| -> UpgradeResult {
-        let result = start_flow(&a, UPGRADE, arguments)
-            .await
-            .result(TIMEOUT * 4)
-            .await;
+        let result = start_flow(&a, UPGRADE, arguments).await.result(TIMEOUT * 4).await;
         serde_json::from_value(result.unwrap()).unwrap()
     };
     let first = upgrade(json!({ "contract": "cash.Cash" })).await;
@@ -521,14 +449,8 @@ async fn upgrade_stops_at_its_limit_and_continues() {
     let rest =
         upgrade(json!({ "contract": "cash.Cash", "after": after, "statesPerTransaction": size }))
             .await;
-    assert_eq!(
-        (rest.upgraded.len(), rest.upgraded[99].index, rest.next),
-        (110, 99, None)
-    );
-    assert_eq!(
-        upgrade(json!({ "contract": "cash.Cash" })).await,
-        UpgradeResult::default()
-    );
+    assert_eq!((rest.upgraded.len(), rest.upgraded[99].index, rest.next), (110, 99, None));
+    assert_eq!(upgrade(json!({ "contract": "cash.Cash" })).await, UpgradeResult::default());
     assert_eq!(balance(&a).await, 61_000);
     stop_all(nodes).await;
 }
@@ -547,10 +469,7 @@ async fn retirement_takes_effect_on_flag_day_and_leaves_only_the_upgrade() {
     let policy = format!("retired = [{{ code = \"{}\" }}]", CashContract.code());
     world.set_network_policy(&policy, Some(proposal)).await;
     let parameters = async || b.network_parameters().await.unwrap();
-    until("the proposal is known", async || {
-        parameters().await.update.is_some()
-    })
-    .await;
+    until("the proposal is known", async || parameters().await.update.is_some()).await;
     let hash = parameters().await.update.unwrap().hash;
     b.accept_new_network_parameters(hash).await.unwrap();
     until("it is in effect", async || parameters().await.hash == hash).await;
@@ -574,23 +493,14 @@ async fn deadline_and_refusal_apply_to_backchains() {
     run_ok(&payer, UPGRADE, json!({ "contract": "cash.Cash" })).await;
     let deadline = |time: Timestamp| format!("upgradeDeadline = \"{time}\"");
     for (rule, refusal) in [
-        (
-            deadline(now() - Duration::from_secs(7200)),
-            Some("upgrades from it ended"),
-        ),
-        (
-            "refuseHistory = true".to_owned(),
-            Some("its history is refused"),
-        ),
+        (deadline(now() - Duration::from_secs(7200)), Some("upgrades from it ended")),
+        ("refuseHistory = true".to_owned(), Some("its history is refused")),
         (deadline(now()), None),
     ] {
         b.stop().await;
         world.set_policy(
             "PartyB",
-            &format!(
-                "retired = [{{ code = \"{}\", {rule} }}]",
-                CashContract.code()
-            ),
+            &format!("retired = [{{ code = \"{}\", {rule} }}]", CashContract.code()),
         );
         b = world.start("PartyB").await;
         match refusal {
@@ -605,10 +515,7 @@ async fn deadline_and_refusal_apply_to_backchains() {
 #[ignore = "full tier: reloads a node's applications"]
 async fn retired_package_blocks_shared_states_until_all_participants_upgrade() {
     let first = cash_package();
-    let second = TestApp::new("apps/cash")
-        .version(2)
-        .upgrades(&first)
-        .package();
+    let second = TestApp::new("apps/cash").version(2).upgrades(&first).package();
     let world = two_members().await;
     let [a, b, notary] = start_with_old_coins(&world, &[]).await;
     let debt = json!({ "amount": "5", "currency": "GBP", "lender": name("PartyB") });
@@ -626,10 +533,7 @@ async fn retired_package_blocks_shared_states_until_all_participants_upgrade() {
     a.stop().await;
     let a = world.start("PartyA").await;
     let borrower = a.client().await;
-    assert_contains(
-        &run_err(&borrower, "cash.SettleIOU", settlement.clone()).await,
-        "is retired",
-    );
+    assert_contains(&run_err(&borrower, "cash.SettleIOU", settlement.clone()).await, "is retired");
     run_ok(&borrower, UPGRADE, json!({ "contract": "cash.IOU" })).await;
     run_ok(&borrower, "cash.SettleIOU", settlement).await;
     wait_for_balance(&lender, 200).await;

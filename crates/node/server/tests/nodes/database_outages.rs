@@ -28,10 +28,7 @@ const SHORT_LEASE: &str = "enterpriseConfiguration.mutualExclusionConfiguration 
                            machineName = one, updateInterval = 200, waitInterval = 2200 }";
 
 fn start_server(databases: &[&str]) -> Postgres {
-    let options = PostgresOptions {
-        durable: false,
-        settings: Vec::new(),
-    };
+    let options = PostgresOptions { durable: false, settings: Vec::new() };
     let server = Postgres::start(&options).unwrap();
     for database in databases {
         server.create_database(database).unwrap();
@@ -46,10 +43,7 @@ fn node_on(organisation: &'static str, ports: &[u16]) -> NodeSpec {
 }
 
 async fn role(node: &ActiveNode) -> String {
-    let status = node
-        .control
-        .handle(ControlRequest::Status, &Clock::system())
-        .await;
+    let status = node.control.handle(ControlRequest::Status, &Clock::system()).await;
     status.role
 }
 
@@ -73,10 +67,7 @@ async fn outage_longer_than_lease_ends_process_only_if_lease_is_taken() {
     let a = world.start("PartyA").await;
     let interrupt = async || {
         proxy.cut();
-        until("the instance steps down", async || {
-            role(&a).await == "standby"
-        })
-        .await;
+        until("the instance steps down", async || role(&a).await == "standby").await;
         wait_for_status(&a, 503, Duration::ZERO).await;
     };
     interrupt().await;
@@ -103,10 +94,7 @@ async fn idle_node_reports_full_disk() {
         CREATE TRIGGER no_room BEFORE UPDATE ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
     world.sql("Idle", fill).await;
     wait_for_status(&node, 503, DETECTION_LIMIT).await;
-    let check = node
-        .control
-        .handle(ControlRequest::Check, &Clock::system())
-        .await;
+    let check = node.control.handle(ControlRequest::Check, &Clock::system()).await;
     assert_contains(&check.message, "disk_full");
     world.sql("Idle", "DROP FUNCTION no_room CASCADE").await;
     wait_for_status(&node, 200, TIMEOUT).await;
@@ -177,10 +165,7 @@ async fn postgres_on_full_tmpfs_is_reported_until_space_returns() {
     let server = start_server(&[]);
     let process = std::fs::metadata(format!("/proc/{}", server.pid().unwrap()));
     chown(dir.path(), Some(process.unwrap().uid()), None).unwrap();
-    let tablespace = format!(
-        "CREATE TABLESPACE small LOCATION '{}'",
-        dir.path().display()
-    );
+    let tablespace = format!("CREATE TABLESPACE small LOCATION '{}'", dir.path().display());
     server.psql("postgres", &tablespace).unwrap();
     let database = "CREATE DATABASE \"PartyA\" TABLESPACE small";
     server.psql("postgres", database).unwrap();
@@ -294,9 +279,6 @@ async fn payments_resume_promptly_after_promotion() {
     }
     pay(&client, "1", "PartyB").await.unwrap();
     let payee = nodes[1].client().await;
-    until("the payee has every payment", async || {
-        balance(&payee).await == 300
-    })
-    .await;
+    until("the payee has every payment", async || balance(&payee).await == 300).await;
     stop_all(nodes).await;
 }

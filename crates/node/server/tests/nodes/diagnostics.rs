@@ -66,15 +66,10 @@ unfinished PLANTED-inc"#;
     std::os::unix::fs::symlink("notes", base.join("logs/node-b.log")).unwrap();
     let variables = [
         ("RPC_PASSWORD", "PLANTED-variable"),
-        (
-            "CORDA_dataSourceProperties_dataSource_password",
-            "PLANTED-override",
-        ),
+        ("CORDA_dataSourceProperties_dataSource_password", "PLANTED-override"),
     ];
-    let options = LoadOptions {
-        environment: variables.into_iter().collect(),
-        ..LoadOptions::default()
-    };
+    let options =
+        LoadOptions { environment: variables.into_iter().collect(), ..LoadOptions::default() };
     let configuration = NodeConfiguration::load(base, None, &options).unwrap();
 
     let files = bundle(&configuration, &base.join("bundle.tar.gz")).await;

@@ -23,9 +23,8 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let mut plans = two_parties_and_notary();
     plans.push(validating_notary);
     let world = TestNetwork::new(plans).await;
-    let [a, b, notary, validating_notary] = world
-        .start_all(["PartyA", "PartyB", "Notary", "OtherNotary"])
-        .await;
+    let [a, b, notary, validating_notary] =
+        world.start_all(["PartyA", "PartyB", "Notary", "OtherNotary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     let victim = client_b.party_from_name(name("PartyB")).await.unwrap();
     let victim = victim.unwrap();
@@ -58,10 +57,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     };
 
     // The forger's own issuance is valid, but the move was never notarised.
-    let own = issuance(
-        coin(&forger, &forger, 100),
-        cash::issue_command(&token(&forger)),
-    );
+    let own = issuance(coin(&forger, &forger, 100), cash::issue_command(&token(&forger)));
     let own_coin = StateRef::new(own.id(), 0);
     let moved = spend(own_coin, coin(&forger, &forger, 100));
     let moved_coin = StateRef::new(moved.id(), 0);
@@ -71,29 +67,21 @@ async fn forged_transactions_are_rejected_and_not_stored() {
         SignedTransaction::new(Arc::clone(own.wire()), moved.signatures().to_vec()).unwrap();
     let debt = coin(&victim, &victim, 100);
     let debtor_signs = cash::issue_command(&token(&victim));
-    let forger_signs = Command {
-        signers: vec![forger.owning_key.clone()],
-        ..debtor_signs.clone()
-    };
+    let forger_signs = Command { signers: vec![forger.owning_key.clone()], ..debtor_signs.clone() };
     let notarys_gift = coin(&notary_party, &victim, 100);
     let notary_signs = cash::issue_command(&token(&notary_party));
     let missing_state = StateRef::new(own.id(), 1);
     let gift = coin(&forger, &victim, 100);
     let imitation = TransactionState {
-        contract: ContractRef {
-            name: "forger.Paper".to_owned(),
-            code: SecureHash::ZERO,
-        },
+        contract: ContractRef { name: "forger.Paper".to_owned(), code: SecureHash::ZERO },
         ..gift.clone()
     };
     // Cash whose notary is the forger under a second key, so the forger could spend it any number
     // of times.
     let own_notary = KeyPair::generate(SignatureScheme::Ed25519);
     let own_notary = Party::new(forger.name.clone(), own_notary.public().clone());
-    let under_forger = |state: TransactionState| TransactionState {
-        notary: own_notary.clone(),
-        ..state
-    };
+    let under_forger =
+        |state: TransactionState| TransactionState { notary: own_notary.clone(), ..state };
     let forger_notary_issue = signed(
         TransactionBuilder::new(own_notary.clone())
             .add_output(under_forger(coin(&forger, &forger, 100)))
@@ -113,10 +101,8 @@ async fn forged_transactions_are_rejected_and_not_stored() {
             .add_command(debtor_signs.clone())
             .add_attachment(file),
     );
-    let unknown_contract = TransactionState {
-        state_type: "forger.Paper.State".to_owned(),
-        ..imitation.clone()
-    };
+    let unknown_contract =
+        TransactionState { state_type: "forger.Paper.State".to_owned(), ..imitation.clone() };
     for (forged, reason) in [
         (with_file, "lacks the signatures"),
         (forger_notary_spend, "is not a notary of the network"),
@@ -124,10 +110,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
         (issuance(debt.clone(), debtor_signs), "lacks the signatures"),
         (issuance(notarys_gift, notary_signs), "lacks the signatures"),
         (issuance(debt, forger_signs.clone()), "the issuer must sign"),
-        (
-            spend(own_coin, coin(&forger, &victim, 101)),
-            "neither create nor destroy cash",
-        ),
+        (spend(own_coin, coin(&forger, &victim, 101)), "neither create nor destroy cash"),
         (spend(missing_state, gift.clone()), "unknown states"),
         (
             issuance(unknown_contract, forger_signs.clone()),
@@ -176,10 +159,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     assert_contains(&error, "does not express consent");
     assert!(!client_b.attachment_exists(file).await.unwrap());
     let everything = VaultQuery::new(Criteria::All);
-    assert_eq!(
-        client_b.vault_query(everything).await.unwrap().total,
-        Some(0)
-    );
+    assert_eq!(client_b.vault_query(everything).await.unwrap().total, Some(0));
 
     // A counterparty forwards a transaction padded with the maximum number of signatures. The
     // notary's signature must still be added.
@@ -198,10 +178,7 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     run_ok(&client_a, "test.Offer", offer).await;
     let gift = json!({ "peer": victim.name, "transaction": gift });
     run_ok(&client_a, "test.Finish", gift).await;
-    until("the gift has arrived", async || {
-        balance(&client_b).await == 100
-    })
-    .await;
+    until("the gift has arrived", async || balance(&client_b).await == 100).await;
 
     // A coin is duplicated through a fake notary. Both the peer and a validating notary reject the
     // copies.
@@ -222,9 +199,6 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     // The two nodes can still transact.
     issue(&client_a, "10").await;
     pay(&client_a, "4", "PartyB").await.unwrap();
-    until("the money has arrived", async || {
-        balance(&client_b).await == 500
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_b).await == 500).await;
     stop_all([a, b, notary, validating_notary]).await;
 }

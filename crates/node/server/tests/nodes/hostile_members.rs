@@ -64,9 +64,7 @@ async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     let parents = hashes.iter().map(|hash| StateRef::new(TxId::new(*hash), 0));
     let with_parents = parents.fold(small.clone(), TransactionBuilder::add_reference);
     let in_backchain = signed(with_attachments(12));
-    let child = small
-        .clone()
-        .add_reference(StateRef::new(in_backchain.id(), 0));
+    let child = small.clone().add_reference(StateRef::new(in_backchain.id(), 0));
     for (transaction, reason) in [
         (unsigned(with_parents.clone()), "lacks the signatures"),
         (signed(with_parents), "too large to send or verify"),
@@ -122,9 +120,7 @@ async fn avoided_and_excluded_coins_are_not_selected_although_they_are_oldest() 
     let notary = world.start("Notary").await;
     let mut apps = world.apps("PartyA");
     apps.push(Arc::new(AvoidApp));
-    let a = world
-        .launch("PartyA", &world.directory("PartyA"), apps)
-        .await;
+    let a = world.launch("PartyA", &world.directory("PartyA"), apps).await;
     let a = a.unwrap().wait_until_active().await.unwrap();
     let client = a.client().await;
     let oldest = StateRef::new(issue(&client, "10").await, 0);

@@ -94,10 +94,7 @@ async fn member_gets_only_what_it_exchanged() {
     let bait = forger.sign(bait.add_reference(StateRef::new(secret, 0)));
     let offer = json!({ "peer": name("PartyA"), "history": [], "transaction": bait });
     run_ok(&client_spy, "test.Offer", offer).await;
-    until("PartyA has finished", async || {
-        client_a.flows().await.unwrap().is_empty()
-    })
-    .await;
+    until("PartyA has finished", async || client_a.flows().await.unwrap().is_empty()).await;
 
     let open = async |organisation| {
         let node = OfflineNode::open(world.node_options(organisation));
@@ -128,10 +125,7 @@ async fn member_gets_only_what_it_exchanged() {
         assert_eq!(delivered, [shared, shared_issue, bait.id()].into());
     }
     let fetch_attachment = async |node: &OfflineNode, tx: TxId, attachment: AttachmentId| {
-        let query = FetchAttachment {
-            transaction: (tx, None),
-            attachment,
-        };
+        let query = FetchAttachment { transaction: (tx, None), attachment };
         node.peers().ask(&victim, query, TIMEOUT).await.unwrap()
     };
     assert!(fetch_attachment(&as_b, note, attachment).await.is_some());
@@ -165,18 +159,9 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
     let gift = forger.issuance(me, &victim).build([8; 32]).unwrap();
     let forged = [
         (spend(valid.id()), "lacks the signatures"),
-        (
-            forger.sign(forger.issuance(&victim, &victim)),
-            "lacks the signatures",
-        ),
-        (
-            forger.sign(forger.output(&victim, &victim).add_command(by_forger)),
-            "is not valid",
-        ),
-        (
-            SignedTransaction::new(gift, valid.signatures().to_vec()).unwrap(),
-            "invalid signature",
-        ),
+        (forger.sign(forger.issuance(&victim, &victim)), "lacks the signatures"),
+        (forger.sign(forger.output(&victim, &victim).add_command(by_forger)), "is not valid"),
+        (SignedTransaction::new(gift, valid.signatures().to_vec()).unwrap(), "invalid signature"),
     ];
     let mut offered = Vec::from_iter(forged.iter().map(|(it, _)| it.clone()));
     // The victim's signature would entitle the member to the whole backchain.
@@ -208,10 +193,8 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
     let hostile = hostile.unwrap();
     hostile.serve(router);
 
-    let options = RecoveryOptions {
-        member_timeout: Duration::from_secs(2),
-        ..RecoveryOptions::default()
-    };
+    let options =
+        RecoveryOptions { member_timeout: Duration::from_secs(2), ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", options).await;
     let member = report.members.iter().find(|it| it.name == name("PartyB"));
     let member = member.unwrap();
@@ -280,10 +263,7 @@ async fn invalid_old_segment_ends_the_recovery_of_a_long_backchain() {
             next = transaction.wire().inputs().first().map(|input| input.tx);
             transactions.push((transaction, Vec::new()));
         }
-        ready(Ok(Delivery {
-            covered: 1,
-            transactions,
-        }))
+        ready(Ok(Delivery { covered: 1, transactions }))
     });
     let hostile = OfflineNode::open(world.node_options("PartyB")).await;
     let hostile = hostile.unwrap();

@@ -38,10 +38,7 @@ async fn notary_answers_while_its_partitions_move() {
     pay_all().await;
 
     let expected = 100 * (PAYMENTS * (rounds + 1)) as i64;
-    until("every payment has arrived once", async || {
-        balance(&client_b).await == expected
-    })
-    .await;
+    until("every payment has arrived once", async || balance(&client_b).await == expected).await;
     stop_all([a, b]).await;
     stop_instances([one, two]).await;
 }

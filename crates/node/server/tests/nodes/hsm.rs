@@ -35,10 +35,8 @@ async fn pay_through_outage(tokens: Tokens) {
     let dir = tempfile::tempdir().unwrap();
     let conf = dir.path().join("hsm.conf");
     let library = library().unwrap();
-    let text = format!(
-        "library = \"{}\"\ntokenLabel = \"{TOKEN}\"\npin = \"{PIN}\"\n",
-        library.display()
-    );
+    let text =
+        format!("library = \"{}\"\ntokenLabel = \"{TOKEN}\"\npin = \"{PIN}\"\n", library.display());
     std::fs::write(&conf, text).unwrap();
     let world = TestNetwork::new(vec![
         hsm_node("PartyA", &conf).with("cryptoServiceFlowRetryCount = 1"),
@@ -51,10 +49,7 @@ async fn pay_through_outage(tokens: Tokens) {
         let directory = world.directory(organisation);
         for file in ["nodekeystore.json", "sslkeystore.json"] {
             let text = std::fs::read_to_string(directory.join("certificates").join(file)).unwrap();
-            assert!(
-                text.contains("certificates") && !text.contains("privateKey"),
-                "{text}"
-            );
+            assert!(text.contains("certificates") && !text.contains("privateKey"), "{text}");
         }
         let configuration = load_configuration(&directory);
         assert!(!format!("{configuration:?}{}", configuration.describe()).contains(PIN));
@@ -67,10 +62,7 @@ async fn pay_through_outage(tokens: Tokens) {
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "100").await;
     pay(&client_a, "30", "PartyB").await.unwrap();
-    until("the money is there", async || {
-        balance(&client_b).await == 3000
-    })
-    .await;
+    until("the money is there", async || balance(&client_b).await == 3000).await;
     pay(&client_b, "10", "PartyA").await.unwrap();
 
     tokens.unplug().unwrap();
@@ -82,10 +74,7 @@ async fn pay_through_outage(tokens: Tokens) {
     .await;
     let records = client_a.hospital().await.unwrap();
     let output = format!("{records:?}");
-    assert!(
-        output.contains("is temporarily unavailable") && !output.contains(PIN),
-        "{output}"
-    );
+    assert!(output.contains("is temporarily unavailable") && !output.contains(PIN), "{output}");
     let failed = pay(&client_b, "5", "PartyA").await.unwrap_err();
     assert_contains(&failed, "is temporarily unavailable");
     wait_for_status(&a, 503, DETECTION_LIMIT).await;

@@ -50,10 +50,7 @@ async fn killed_payment_is_resolved_when_the_notary_returns() {
     let refusal = payer.kill_flow(flow.clone()).await.unwrap_err();
     assert_eq!(refusal.code(), Some(ErrorCode::Conflict));
     let refusal = refusal.to_string();
-    let tx: TxId = refusal
-        .split(' ')
-        .find_map(|word| word.parse().ok())
-        .expect(&refusal);
+    let tx: TxId = refusal.split(' ').find_map(|word| word.parse().ok()).expect(&refusal);
     let responder = payee.flows().await.unwrap().remove(0).flow_id;
     let refusal = payee.kill_flow(responder.clone()).await.unwrap_err();
     assert_contains(&refusal.to_string(), &tx.to_string());
@@ -102,12 +99,7 @@ impl Flow for BuyAndVanish {
         let reference: StateRef = session.send_and_receive(&opening).await?;
         let received = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
         let input = received.transaction.wire().output(reference.index).unwrap();
-        ctx.record(
-            vec![received.transaction],
-            StatesToRecord::None,
-            Finality::Final,
-        )
-        .await?;
+        ctx.record(vec![received.transaction], StatesToRecord::None, Finality::Final).await?;
         let coin = ctx.states(vec![self.coin]).await?.remove(0);
         let (iou, notary) = (input.read::<Iou>().unwrap(), input.state.notary.clone());
         let price = coin.read::<Cash>().unwrap().token().held_by(&seller, 5_000);
@@ -119,11 +111,7 @@ impl Flow for BuyAndVanish {
         let wire = TransactionBuilder::new(notary.clone())
             .add_input(&input)
             .add_input(&coin)
-            .add_output(TransactionState::new(
-                &iou.with_lender(&me),
-                iou_code,
-                notary.clone(),
-            ))
+            .add_output(TransactionState::new(&iou.with_lender(&me), iou_code, notary.clone()))
             .add_output(TransactionState::new(&price, cash_code, notary))
             .add_command(iou::transfer_command(&iou))
             .add_command(cash::move_command(movers))
@@ -183,10 +171,8 @@ async fn seller_learns_of_swaps_that_the_buyer_notarises_alone() {
             "amount": 50, "currency": "GBP", "lender": name("PartyB"), "issuer": name("PartyA"),
         });
         let iou = run_ok(&borrower, "cash.IssueIOU", terms).await["iou"].clone();
-        until("the seller has recorded the IOU", async || {
-            seller.flows().await.unwrap().is_empty()
-        })
-        .await;
+        until("the seller has recorded the IOU", async || seller.flows().await.unwrap().is_empty())
+            .await;
         let coin = StateRef::new(issue(&buyer, "50").await, 0);
         let arguments =
             json!({ "seller": name("PartyB"), "iou": iou, "coin": coin, "cosigner": cosigner });

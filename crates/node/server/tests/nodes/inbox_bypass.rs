@@ -47,10 +47,8 @@ async fn only_a_message_that_has_to_wait_gets_an_inbox_row() {
     client_b.set_flows_draining_mode(true).await.unwrap();
     let asking = start_flow(&client_a, "test.Ask", request("PartyB")).await;
     let waiting = "SELECT COUNT(*) FROM inbox";
-    until("the request is in the inbox", async || {
-        number(&world, "PartyB", waiting).await > 0
-    })
-    .await;
+    until("the request is in the inbox", async || number(&world, "PartyB", waiting).await > 0)
+        .await;
     wait_until_outboxes_are_empty(&client_a).await;
     b.stop().await;
     let b = world.start("PartyB").await;

@@ -100,10 +100,7 @@ impl TestNetwork {
             std::fs::write(file, text).unwrap();
         }
         let instance = self.start_without_proxy(organisation, number).await;
-        Instance {
-            database,
-            ..instance
-        }
+        Instance { database, ..instance }
     }
 
     /// Like [`Self::start_instance`], but with direct connections to the database.
@@ -188,14 +185,12 @@ impl Instance {
     /// Drains the instance, or ends that. Does not wait for the partitions to move.
     pub(crate) async fn set_drained(&self, drained: bool) {
         let instance = None;
-        self.command(ControlRequest::Drain { instance, drained })
-            .await;
+        self.command(ControlRequest::Drain { instance, drained }).await;
     }
 
     /// Makes this instance the preferred one. Does not wait for the switch.
     pub(crate) async fn prefer(&self) {
-        self.command(ControlRequest::Prefer { instance: None })
-            .await;
+        self.command(ControlRequest::Prefer { instance: None }).await;
     }
 }
 
@@ -218,9 +213,7 @@ pub(crate) async fn wait_until_balanced(instances: &[&Instance]) {
             counts.push(instance.partitions().await);
         }
         counts.iter().sum::<usize>() == Partition::COUNT
-            && counts
-                .iter()
-                .all(|count| (share..=share + 1).contains(count))
+            && counts.iter().all(|count| (share..=share + 1).contains(count))
     })
     .await;
 }

@@ -28,10 +28,7 @@ async fn wait_until_ports_closed(node: &ActiveNode) {
     let addresses = &node.addresses;
     let ports = [Some(addresses.p2p), addresses.rpc, addresses.web];
     for address in ports.into_iter().flatten() {
-        until("the port is closed", async || {
-            TcpStream::connect(address).await.is_err()
-        })
-        .await;
+        until("the port is closed", async || TcpStream::connect(address).await.is_err()).await;
     }
 }
 
@@ -46,13 +43,8 @@ async fn fenced_instance_stops() {
     let store = connect_store(&world.directory("PartyA")).await;
     // Simulate an operator's forced promotion of another instance.
     let other = Holder::this_process("two", "/opt/node");
-    let taken = Candidate::new(&store, "node", other, Policy::Always)
-        .try_acquire()
-        .await;
-    assert!(
-        matches!(taken, Ok(AcquireOutcome::Acquired(_))),
-        "{taken:?}"
-    );
+    let taken = Candidate::new(&store, "node", other, Policy::Always).try_acquire().await;
+    assert!(matches!(taken, Ok(AcquireOutcome::Acquired(_))), "{taken:?}");
     wait_until_ports_closed(&a).await;
     let failure = a.stopped().await;
     let fenced = match failure.as_deref() {
@@ -79,10 +71,7 @@ async fn failed_renewal_closes_ports_before_lease_expires() {
     assert!(blocked.elapsed() < WAIT, "{:?}", blocked.elapsed());
     // The instance steps down without waiting for the database to recover.
     until("the instance is an unhealthy standby", async || {
-        let check = a
-            .control
-            .handle(ControlRequest::Check, &Clock::system())
-            .await;
+        let check = a.control.handle(ControlRequest::Check, &Clock::system()).await;
         check.role == "standby" && check.message.contains("[errorCode=database]")
     })
     .await;
@@ -90,20 +79,14 @@ async fn failed_renewal_closes_ports_before_lease_expires() {
     let unlock = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
         WHERE datname = current_database() AND wait_event = 'PgSleep'";
     world.sql("PartyA", unlock).await;
-    blocking
-        .await
-        .unwrap()
-        .expect_err("its session was terminated");
+    blocking.await.unwrap().expect_err("its session was terminated");
     a.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: waits for a timeout"]
 async fn handover_without_standby_is_reported() {
-    let plans = vec![
-        node_spec("PartyA").with(&lease_config(20_000, 40_000)),
-        node_spec("PartyB"),
-    ];
+    let plans = vec![node_spec("PartyA").with(&lease_config(20_000, 40_000)), node_spec("PartyB")];
     let world = TestNetwork::new(plans).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let clock = Clock::system();
@@ -136,9 +119,7 @@ async fn handover_without_standby_is_reported() {
 #[ignore = "full tier: a variant of `safe_start_pauses_existing_flows`"]
 async fn safe_start_pauses_flows_once_per_process() {
     let exclusion = lease_config(20_000, 40_000);
-    let safe = node_spec("PartyA")
-        .with(&exclusion)
-        .with("smmStartMode = Safe");
+    let safe = node_spec("PartyA").with(&exclusion).with("smmStartMode = Safe");
     let world = TestNetwork::new(vec![safe]).await;
     let a = world.start("PartyA").await;
     let client = a.client().await;
@@ -161,10 +142,7 @@ async fn safe_start_pauses_flows_once_per_process() {
     assert_eq!(states().await, [FlowState::Paused; 2]);
     assert!(client.retry_flow(naps[0].clone()).await.unwrap());
     let one_resumed = [FlowState::Suspended, FlowState::Paused];
-    until("one flow has resumed", async || {
-        states().await == one_resumed
-    })
-    .await;
+    until("one flow has resumed", async || states().await == one_resumed).await;
 
     let clock = Clock::system();
     a.control.handle(ControlRequest::HandOver, &clock).await;
@@ -175,10 +153,7 @@ async fn safe_start_pauses_flows_once_per_process() {
     })
     .await
     .unwrap();
-    until("one flow has resumed", async || {
-        states().await == one_resumed
-    })
-    .await;
+    until("one flow has resumed", async || states().await == one_resumed).await;
     a.stop().await;
 }
 
@@ -195,10 +170,7 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
     let directory = world.directory("Hindered");
     let standby = world.launch("Hindered", &directory, world.apps("Hindered"));
     let standby = standby.await.unwrap();
-    until("the instance is on standby", async || {
-        standby.role().await == "standby"
-    })
-    .await;
+    until("the instance is on standby", async || standby.role().await == "standby").await;
     let check = standby.send_control(ControlRequest::Check).await;
     assert!(!check.ok, "{check:?}");
     for expected in ["disk_full", "[errorCode=database]"] {
@@ -212,10 +184,7 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
 
     world.sql("Hindered", "DROP FUNCTION no_room CASCADE").await;
     let active = standby.wait_until_active().await.unwrap();
-    assert_eq!(
-        http(active.operations, "GET", "/healthz", None, "").await.0,
-        200
-    );
+    assert_eq!(http(active.operations, "GET", "/healthz", None, "").await.0, 200);
     active.stop().await;
 }
 
@@ -235,10 +204,7 @@ async fn write_failure_on_activation_returns_to_standby() {
     let directory = world.directory("Beginner");
     let instance = world.launch("Beginner", &directory, world.apps("Beginner"));
     let instance = instance.await.unwrap();
-    until("the instance is on standby", async || {
-        instance.role().await == "standby"
-    })
-    .await;
+    until("the instance is on standby", async || instance.role().await == "standby").await;
     let clear = "DROP FUNCTION no_room CASCADE";
     world.sql("Beginner", clear).await;
     instance.wait_until_active().await.unwrap().stop().await;

@@ -55,10 +55,7 @@ fn recovered(report: &RecoveryReport) -> u64 {
 
 async fn unconsumed(client: &Client) -> BTreeSet<StateRef> {
     let mut states = BTreeSet::new();
-    let mut query = VaultQuery {
-        page: PageRequest::first(1_000),
-        ..VaultQuery::default()
-    };
+    let mut query = VaultQuery { page: PageRequest::first(1_000), ..VaultQuery::default() };
     loop {
         let page = client.vault_query(query.clone()).await.unwrap();
         assert!(page.states.iter().all(|state| state.locked_by.is_none()));
@@ -73,10 +70,7 @@ async fn unconsumed(client: &Client) -> BTreeSet<StateRef> {
 
 pub(crate) async fn wait_until_idle(clients: [&Client; 2]) {
     for client in clients {
-        until("no flow remains", async || {
-            client.flows().await.unwrap().is_empty()
-        })
-        .await;
+        until("no flow remains", async || client.flows().await.unwrap().is_empty()).await;
     }
 }
 
@@ -128,10 +122,7 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
     // PartyB waits for a flow that the backup does not have.
     let request = json!({ "peer": name("PartyA"), "millis": 600_000 });
     start_flow(&client_b, "test.Ask", request).await;
-    until("the responder has started", async || {
-        client_a.flows().await.unwrap().len() == 1
-    })
-    .await;
+    until("the responder has started", async || client_a.flows().await.unwrap().len() == 1).await;
     // A responder starts before its request is acknowledged, and a resent one would start another.
     wait_until_delivered(&client_b).await;
     a.stop().await;
@@ -139,13 +130,7 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
 
     let dump = async || {
         let mut all = Vec::new();
-        for table in [
-            "leases",
-            "transactions",
-            "flows",
-            "settings",
-            "database_state",
-        ] {
+        for table in ["leases", "transactions", "flows", "settings", "database_state"] {
             all.extend(rows(&world, "PartyA", &format!("SELECT * FROM {table}")).await);
         }
         all
@@ -171,10 +156,7 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
     let freed = client_a.remove_client_id_as_admin(lost_id.clone()).await;
     assert!(freed.unwrap());
     let unknown = client_a.reattach_flow_with_client_id(lost_id).await;
-    assert_eq!(
-        unknown.unwrap_err().code(),
-        Some(quorate_rpc::ErrorCode::NotFound)
-    );
+    assert_eq!(unknown.unwrap_err().code(), Some(quorate_rpc::ErrorCode::NotFound));
     pay(&client_a, "95", "PartyB").await.unwrap();
     wait_until_idle([&client_a, &client_b]).await;
     assert_eq!(balance(&client_b).await, 10_000);
@@ -259,10 +241,7 @@ async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_d
     assert_eq!(store.incarnation().await.unwrap(), incarnation);
     store.close().await;
     // The coin is now marked as consumed, but the payment is still missing.
-    let options = RecoveryOptions {
-        fetch_only: true,
-        ..RecoveryOptions::default()
-    };
+    let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", options.clone()).await;
     assert_eq!(report.notaries.spent_elsewhere.first, [coin]);
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
@@ -357,10 +336,7 @@ async fn observer_recovers_other_states_only_from_a_named_member() {
     delete_database(&world, "PartyB");
 
     for (observed, states) in [(vec![], 0), (vec![name("PartyA")], 1)] {
-        let options = RecoveryOptions {
-            observed,
-            ..RecoveryOptions::default()
-        };
+        let options = RecoveryOptions { observed, ..RecoveryOptions::default() };
         let report = recover(&world, "PartyB", options).await;
         assert_eq!(report.is_complete(), states == 1, "{report:?}");
         let vault = rows(&world, "PartyB", "SELECT idx FROM vault_states").await;

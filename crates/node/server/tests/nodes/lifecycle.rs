@@ -69,9 +69,7 @@ async fn payment_works_with_quoted_name_moved_parameters_and_no_rpc() {
     let world = TestNetwork::new(vec![
         node_spec("PartyA").with("networkParametersPath = parameters"),
         node_spec("PartyB").with(&legal_name),
-        node_spec("Notary")
-            .notary()
-            .with("rpcSettings = null, webAddress = null"),
+        node_spec("Notary").notary().with("rpcSettings = null, webAddress = null"),
     ])
     .await;
     let directory = world.directory("PartyA");
@@ -82,10 +80,7 @@ async fn payment_works_with_quoted_name_moved_parameters_and_no_rpc() {
     let (payer, payee) = (a.client().await, b.client().await);
     issue(&payer, "5").await;
     pay(&payer, "5", PAYEE).await.unwrap();
-    until("the payee has the cash", async || {
-        balance(&payee).await == 500
-    })
-    .await;
+    until("the payee has the cash", async || balance(&payee).await == 500).await;
     stop_all([a, b, notary]).await;
 }
 
@@ -147,11 +142,7 @@ async fn start_with_unusable_addresses() {
 #[ignore = "full tier: takes several seconds"]
 async fn corrupt_flow_keeps_its_pending_messages() {
     let checking = node_spec("Damaged").with("notaryHealthCheck { waitPeriodSeconds = 1 }");
-    let plans = vec![
-        checking.on_postgres(),
-        node_spec("PartyB"),
-        node_spec("Notary").notary(),
-    ];
+    let plans = vec![checking.on_postgres(), node_spec("PartyB"), node_spec("Notary").notary()];
     let world = TestNetwork::new(plans).await;
     // PartyB starts later, so that its response arrives after the row is corrupted.
     let [a, notary] = world.start_all(["Damaged", "Notary"]).await;
@@ -198,10 +189,7 @@ async fn corrupt_flow_keeps_its_pending_messages() {
 
 /// Puts a request from PartyA into PartyB's inbox. The responder flow sleeps for ten minutes.
 async fn receive_request(store: &Store) {
-    let owner = Owner {
-        instance: "a:/".to_owned(),
-        generation: 1,
-    };
+    let owner = Owner { instance: "a:/".to_owned(), generation: 1 };
     let request = SessionMessage::Initiate {
         flow: "test.Ask".to_owned(),
         app_version: 1,
@@ -282,10 +270,7 @@ async fn restored_node_communicates_with_existing_peers() {
     assert_eq!(balance(&client_b).await, 1_000);
     wait_until_delivered(&client_b).await;
     pay(&client_a, "7", "PartyB").await.unwrap();
-    until("new money arrives", async || {
-        balance(&client_b).await == 1_700
-    })
-    .await;
+    until("new money arrives", async || balance(&client_b).await == 1_700).await;
     pay(&client_b, "4", "PartyA").await.unwrap();
     assert_eq!(balance(&client_b).await, 1_300);
     stop_all([a, b, notary]).await;
@@ -325,9 +310,7 @@ async fn oversized_queued_message_fails_only_its_flow() {
 }
 
 fn alive_tasks() -> usize {
-    tokio::runtime::Handle::current()
-        .metrics()
-        .num_alive_tasks()
+    tokio::runtime::Handle::current().metrics().num_alive_tasks()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -349,10 +332,7 @@ async fn operator_accepts_proposed_parameters() {
     .await;
     let update = client_a.network_parameters().await.unwrap().update.unwrap();
     assert!(!update.accepted);
-    client_a
-        .accept_new_network_parameters(update.hash)
-        .await
-        .unwrap();
+    client_a.accept_new_network_parameters(update.hash).await.unwrap();
     until("the new parameters are in effect", async || {
         client_a.network_parameters().await.unwrap().hash == update.hash
     })
@@ -361,10 +341,7 @@ async fn operator_accepts_proposed_parameters() {
     let error = run_err(&client_a, "cash.Issue", more).await;
     assert_contains(&error, "maxTransactionSize");
     // PartyB has not accepted the proposal.
-    assert_eq!(
-        client_b.network_parameters().await.unwrap().hash,
-        before.hash
-    );
+    assert_eq!(client_b.network_parameters().await.unwrap().hash, before.hash);
 
     // Another instance of the node, which has only the old file, loads the accepted parameters from
     // the database.
@@ -390,10 +367,7 @@ async fn new_party_is_discovered_at_runtime() {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "10").await;
-    assert_eq!(
-        client_a.party_from_name(name("PartyB")).await.unwrap(),
-        None
-    );
+    assert_eq!(client_a.party_from_name(name("PartyB")).await.unwrap(), None);
     assert_eq!(client_a.network_map_snapshot().await.unwrap().len(), 2);
     let mut watcher = client_a.watch_network_map().await.unwrap();
     let mut next = async || {
@@ -403,10 +377,7 @@ async fn new_party_is_discovered_at_runtime() {
             other => panic!("{other:?}"),
         }
     };
-    assert_eq!(
-        [next().await, next().await],
-        [name("Notary"), name("PartyA")]
-    );
+    assert_eq!([next().await, next().await], [name("Notary"), name("PartyA")]);
     let error = pay(&client_a, "4", "PartyB").await.unwrap_err();
     assert_contains(&error, "PartyB");
     assert_contains(&error, "not known");
@@ -414,27 +385,18 @@ async fn new_party_is_discovered_at_runtime() {
         std::fs::rename(from, to).unwrap();
     }
     until("the node has read the file", async || {
-        client_a
-            .party_from_name(name("PartyB"))
-            .await
-            .unwrap()
-            .is_some()
+        client_a.party_from_name(name("PartyB")).await.unwrap().is_some()
     })
     .await;
     assert_eq!(next().await, name("PartyB"));
     // A separate task passes the new network map to flows, so RPC can show the party first.
-    until("flows can find the party", async || {
-        match pay(&client_a, "4", "PartyB").await {
-            Ok(_) => true,
-            Err(error) if error.to_string().contains("not known") => false,
-            Err(error) => panic!("{error}"),
-        }
+    until("flows can find the party", async || match pay(&client_a, "4", "PartyB").await {
+        Ok(_) => true,
+        Err(error) if error.to_string().contains("not known") => false,
+        Err(error) => panic!("{error}"),
     })
     .await;
-    until("the money has arrived", async || {
-        balance(&client_b).await == 400
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_b).await == 400).await;
     assert_eq!(client_a.network_map_snapshot().await.unwrap().len(), 3);
     stop_all([a, b, notary]).await;
 }
@@ -448,9 +410,7 @@ async fn peer_introduces_unknown_party() {
     let directory = world.directory("PartyB");
     let aside = tempfile::tempdir_in(directory.parent().unwrap()).unwrap();
     take_node_info(&directory, "PartyC", aside.path());
-    let [a, b, c, notary] = world
-        .start_all(["PartyA", "PartyB", "PartyC", "Notary"])
-        .await;
+    let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
     let (client_a, client_b, client_c) = (a.client().await, b.client().await, c.client().await);
     issue(&client_b, "10").await;
     let error = pay(&client_b, "4", "PartyC").await.unwrap_err();
@@ -469,10 +429,7 @@ async fn peer_introduces_unknown_party() {
     let b = world.start("PartyB").await;
     let client_b = b.client().await;
     pay(&client_b, "4", "PartyC").await.unwrap();
-    until("the money has arrived", async || {
-        balance(&client_c).await == 800
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_c).await == 800).await;
 
     // PartyB's operator blocks PartyC with an empty node info file.
     let file = node_info_file(&name("PartyC"));

@@ -42,9 +42,7 @@ pub(crate) struct Served {
 
 impl Served {
     pub(crate) fn signed(&self) -> Vec<u8> {
-        SignedNetworkMap::sign(&self.map, &self.signer)
-            .unwrap()
-            .encode()
+        SignedNetworkMap::sign(&self.map, &self.signer).unwrap().encode()
     }
 
     pub(crate) fn listed(&self, name: &X500Name) -> Option<&SignedNodeInfo> {
@@ -93,10 +91,8 @@ impl MapServer {
     /// them. It runs until the test's runtime stops.
     pub(crate) async fn start(specs: Vec<NodeSpec>) -> (Self, TestNetwork) {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!(
-            "\ncompatibilityZoneURL = \"http://{}\"\n",
-            listener.local_addr().unwrap()
-        );
+        let url =
+            format!("\ncompatibilityZoneURL = \"http://{}\"\n", listener.local_addr().unwrap());
         let organisations = Vec::from_iter(specs.iter().map(|spec| spec.organisation));
         let world = TestNetwork::new(specs).await;
         let mut parameters = Vec::new();
@@ -125,9 +121,7 @@ impl MapServer {
             faults: BTreeMap::new(),
             requests: Vec::new(),
         })));
-        let router = axum::Router::new()
-            .fallback(handle)
-            .with_state(server.clone());
+        let router = axum::Router::new().fallback(handle).with_state(server.clone());
         tokio::spawn(async { axum::serve(listener, router).await });
         (server, world)
     }
@@ -148,19 +142,12 @@ impl MapServer {
     }
 
     pub(crate) fn requests(&self, path: &str) -> usize {
-        self.state()
-            .requests
-            .iter()
-            .filter(|it| *it == path)
-            .count()
+        self.state().requests.iter().filter(|it| *it == path).count()
     }
 
     pub(crate) async fn wait_for_polls(&self, count: usize) {
         let expected = self.requests("") + count;
-        until("the nodes have polled", async || {
-            self.requests("") >= expected
-        })
-        .await;
+        until("the nodes have polled", async || self.requests("") >= expected).await;
     }
 }
 

@@ -59,30 +59,17 @@ fn list(server: &MapServer, organisation: &str) -> String {
 
 fn crl(issuer: &Identity, revoked: &Identity) -> Vec<u8> {
     let (serial, time) = (revoked.path().leaf().serial().clone(), now());
-    let crl = Crl::issue(
-        issuer,
-        &[Revocation { serial, time }],
-        1,
-        time,
-        time.plus_days(1),
-    );
+    let crl = Crl::issue(issuer, &[Revocation { serial, time }], 1, time, time.plus_days(1));
     canonical::encode(&crl.unwrap())
 }
 
 async fn knows(client: &Client, organisation: &str) -> bool {
-    client
-        .party_from_name(name(organisation))
-        .await
-        .unwrap()
-        .is_some()
+    client.party_from_name(name(organisation)).await.unwrap().is_some()
 }
 
 async fn wait_until_known(client: &Client, organisation: &str, expected: bool) {
     let description = format!("{organisation} is known: {expected}");
-    until(&description, async || {
-        knows(client, organisation).await == expected
-    })
-    .await;
+    until(&description, async || knows(client, organisation).await == expected).await;
 }
 
 async fn wait_for_warning(client: &Client, part: &str) {
@@ -131,10 +118,7 @@ async fn forged_expired_and_replayed_maps_are_refused() {
     for (body, reason) in [
         (b"<html>".to_vec(), "malformed encoding"),
         (tampered, "the signature of"),
-        (
-            sign(&later, other_ca().network_map()),
-            "the certificate path of",
-        ),
+        (sign(&later, other_ca().network_map()), "the certificate path of"),
         (sign(&expired, &signer), "map expired at"),
         (replay, "is replayed"),
     ] {
@@ -165,11 +149,9 @@ async fn bad_entries_do_not_block_the_others() {
     let ca = CertificateAuthority::development();
     let impostor = Fault::Body(member(&ca, "Swapped").encode());
     server.change(|it| {
-        for (organisation, fault) in [
-            ("Hanging", Fault::Hang),
-            ("Swapped", impostor),
-            ("Updated", Fault::Unavailable),
-        ] {
+        for (organisation, fault) in
+            [("Hanging", Fault::Hang), ("Swapped", impostor), ("Updated", Fault::Unavailable)]
+        {
             let hash = SecureHash::sha256(organisation.as_bytes());
             it.map.node_infos.insert(name(organisation), hash);
             it.faults.insert(format!("/node-info/{hash}"), fault);
@@ -183,13 +165,8 @@ async fn bad_entries_do_not_block_the_others() {
     wait_until_known(&client, "Valid", true).await;
     server.wait_for_polls(3).await;
     let nodes = client.network_map_snapshot().await.unwrap();
-    let names = nodes
-        .iter()
-        .map(|it| it.legal_identities[0].party.name.clone());
-    assert_eq!(
-        Vec::from_iter(names),
-        ["PartyA", "Unchanged", "Updated", "Valid"].map(name)
-    );
+    let names = nodes.iter().map(|it| it.legal_identities[0].party.name.clone());
+    assert_eq!(Vec::from_iter(names), ["PartyA", "Unchanged", "Updated", "Valid"].map(name));
     assert_eq!(server.requests(&unchanged), 1);
 
     // A node that the service has dropped publishes its node info again.
@@ -229,10 +206,7 @@ async fn fresh_instance_transacts_while_the_service_is_down() {
     pay(&client, "4", "PartyB").await.unwrap();
     wait_for_warning(&client, "cannot update the network map").await;
     for path in ["/readyz", "/healthz"] {
-        assert_eq!(
-            http(two.node.operations, "GET", path, None, "").await.0,
-            200
-        );
+        assert_eq!(http(two.node.operations, "GET", path, None, "").await.0, 200);
     }
     two.stop().await;
     stop_all([b, notary]).await;
@@ -297,12 +271,7 @@ async fn revocation_takes_one_poll_and_outlives_the_cache() {
     assert!(matches!(refused, Err(RecoveryError::LeaseHeld { .. })));
     a.stop().await;
     server.fail("", Fault::Body(old));
-    assert_eq!(
-        clear_network_cache(world.node_options("PartyA"))
-            .await
-            .unwrap(),
-        2
-    );
+    assert_eq!(clear_network_cache(world.node_options("PartyA")).await.unwrap(), 2);
     let a = world.start("PartyA").await;
     let client = a.client().await;
     assert!(knows(&client, "Removed").await && !knows(&client, "PartyB").await);
@@ -312,13 +281,9 @@ async fn revocation_takes_one_poll_and_outlives_the_cache() {
 #[tokio::test(flavor = "multi_thread")]
 async fn serial_of_a_revoked_signer_does_not_block_later_maps() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
-    let (ca, key) = (
-        CertificateAuthority::development(),
-        other_ca().network_map().key().clone(),
-    );
+    let (ca, key) = (CertificateAuthority::development(), other_ca().network_map().key().clone());
     let path =
-        ca.root_identity()
-            .certify(CertRole::NetworkMap, &name("Stolen"), key.public(), now());
+        ca.root_identity().certify(CertRole::NetworkMap, &name("Stolen"), key.public(), now());
     let stolen = Identity::new(key, path.unwrap()).unwrap();
     server.change(|it| (it.signer, it.map.serial) = (stolen.clone(), u64::MAX / 2));
     let a = world.start("PartyA").await;
@@ -435,14 +400,7 @@ fn propose(server: &MapServer, change: impl FnOnce(&mut NetworkParameters)) -> S
 
 fn flag_day(server: &MapServer) {
     server.change(|it| {
-        it.map.parameters = it
-            .map
-            .update
-            .take()
-            .unwrap()
-            .unverified()
-            .unwrap()
-            .parameters
+        it.map.parameters = it.map.update.take().unwrap().unverified().unwrap().parameters
     });
 }
 
@@ -463,42 +421,20 @@ async fn parameters_switch_with_the_map_where_they_are_accepted() {
     let first = in_effect(&client).await;
 
     let unsupported = propose(&server, |it| it.minimum_platform_version = 99);
-    until("the proposal has arrived", async || {
-        client.network_parameters().await.unwrap().update
-    })
-    .await;
+    until("the proposal has arrived", async || client.network_parameters().await.unwrap().update)
+        .await;
     let refused = client.accept_new_network_parameters(unsupported).await;
     assert_contains(&refused.unwrap_err(), "upgrade this node");
 
     let second = propose(&server, |it| it.event_horizon_days = 7);
-    until("it is accepted", async || {
-        client.accept_new_network_parameters(second).await
-    })
-    .await;
-    until("it is acknowledged", async || {
-        server.state().acknowledged == [(name("PartyA"), second)]
-    })
-    .await;
-    assert!(
-        client
-            .network_parameters()
-            .await
-            .unwrap()
-            .update
-            .unwrap()
-            .accepted
-    );
+    until("it is accepted", async || client.accept_new_network_parameters(second).await).await;
+    until("it is acknowledged", async || server.state().acknowledged == [(name("PartyA"), second)])
+        .await;
+    assert!(client.network_parameters().await.unwrap().update.unwrap().accepted);
     server.wait_for_polls(60).await;
-    assert_eq!(
-        in_effect(&client).await,
-        first,
-        "the deadline has no effect"
-    );
+    assert_eq!(in_effect(&client).await, first, "the deadline has no effect");
     flag_day(&server);
-    until("PartyA has switched", async || {
-        in_effect(&client).await == second
-    })
-    .await;
+    until("PartyA has switched", async || in_effect(&client).await == second).await;
 
     // PartyB keeps the old parameters across a restart, works, and accepts late.
     wait_until_stored(&server, &world, "PartyB").await;
@@ -507,16 +443,10 @@ async fn parameters_switch_with_the_map_where_they_are_accepted() {
     let late = b.client().await;
     wait_for_warning(&late, "outdated-parameters").await;
     let outdated = async || metric_value(&b, "quorate_network_parameters_outdated").await;
-    assert_eq!(
-        (in_effect(&late).await, outdated().await),
-        (first, Some(1.0))
-    );
+    assert_eq!((in_effect(&late).await, outdated().await), (first, Some(1.0)));
     pay(&client, "4", "PartyB").await.unwrap();
     late.accept_new_network_parameters(second).await.unwrap();
-    until("PartyB has switched", async || {
-        in_effect(&late).await == second
-    })
-    .await;
+    until("PartyB has switched", async || in_effect(&late).await == second).await;
     assert_eq!(outdated().await, Some(0.0));
 
     // PartyC has never seen the parameters of this payment's backchain.
@@ -535,10 +465,7 @@ async fn cache_outlives_the_root_of_its_signer() {
     let (old, directory) = (other_ca(), world.directory("PartyA"));
     let (keys, configuration) = (keys_in(&directory), load_configuration(&directory));
     let save = |keys: &NodeKeys| {
-        let passwords = [
-            &configuration.key_store_password,
-            &configuration.trust_store_password,
-        ];
+        let passwords = [&configuration.key_store_password, &configuration.trust_store_password];
         keys.save(
             &configuration.certificates_directory,
             passwords[0].expose(),
@@ -571,20 +498,9 @@ async fn cache_outlives_the_root_of_its_signer() {
 async fn differing_instances_converge_on_one_node_info() {
     let spec = node_spec("PartyA").in_mode(Mode::HotHot).on_postgres();
     let (server, world) = MapServer::start(vec![spec]).await;
-    let listed = || {
-        Some(
-            server
-                .state()
-                .listed(&name("PartyA"))?
-                .unverified()
-                .unwrap(),
-        )
-    };
+    let listed = || Some(server.state().listed(&name("PartyA"))?.unverified().unwrap());
     let assert_published = async |count: usize| {
-        until("it is published", async || {
-            server.state().infos.len() >= count
-        })
-        .await;
+        until("it is published", async || server.state().infos.len() >= count).await;
         server.wait_for_polls(30).await;
         assert_eq!(server.state().infos.len(), count);
     };
@@ -607,9 +523,6 @@ async fn differing_instances_converge_on_one_node_info() {
     one.stop().await;
     let one = world.start_instance("PartyA", 0).await;
     assert_published(3).await;
-    assert_eq!(
-        listed().unwrap().identities[0].path(),
-        keys_in(&directory).legal_identity().path()
-    );
+    assert_eq!(listed().unwrap().identities[0].path(), keys_in(&directory).legal_identity().path());
     stop_instances([one, moved, renewed]).await;
 }

@@ -7,10 +7,8 @@ use crate::world::*;
 
 /// Metrics that exist only with notary health checks or after a gap. The tests in `lifecycle` and
 /// `witnesses` wait for them.
-const CONDITIONAL_METRICS: [&str; 2] = [
-    "quorate_notary_check_healthy",
-    "quorate_p2p_sequence_gaps_total",
-];
+const CONDITIONAL_METRICS: [&str; 2] =
+    ["quorate_notary_check_healthy", "quorate_p2p_sequence_gaps_total"];
 
 async fn metrics(node: &ActiveNode) -> String {
     let (status, text) = http(node.operations, "GET", "/metrics", None, "").await;
@@ -29,10 +27,7 @@ pub(crate) async fn metric_value(node: &ActiveNode, metric: &str) -> Option<f64>
 /// Returns whether only the workers of a notary cluster export the metric `name`.
 fn is_cluster_metric(name: &str) -> bool {
     name.starts_with("quorate_notary_log_")
-        || matches!(
-            name,
-            "quorate_notary_serving" | "quorate_notary_clock_problem"
-        )
+        || matches!(name, "quorate_notary_serving" | "quorate_notary_clock_problem")
 }
 
 /// Checks that `worker` exports the queried metrics of a notary cluster.
@@ -95,10 +90,7 @@ async fn flows_and_messages_are_measured_on_both_sides() {
         metric_value(&b, duration).await == Some(1.0)
     })
     .await;
-    for metric in [
-        "quorate_flows_finished_total",
-        "quorate_flows_success_total",
-    ] {
+    for metric in ["quorate_flows_finished_total", "quorate_flows_success_total"] {
         assert_eq!(metric_value(&b, metric).await, Some(1.0), "{metric}");
     }
 

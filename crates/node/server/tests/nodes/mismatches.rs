@@ -33,13 +33,8 @@ impl App for Coins {
     fn schemas(&self) -> Vec<MappedSchema> {
         let mut cash = quorate_cash::cash::schema();
         // Only one schema of a state type may have a selection index.
-        cash.versions
-            .retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
-        vec![MappedSchema {
-            name: "coins",
-            table: "coins",
-            ..cash
-        }]
+        cash.versions.retain(|change| !matches!(change, SchemaChange::SetSelectionIndex(_)));
+        vec![MappedSchema { name: "coins", table: "coins", ..cash }]
     }
 
     fn register_flows(&self, _: &mut FlowRegistry) {}
@@ -152,11 +147,8 @@ async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
         world.sql("PartyA", &sql).await;
         holder.await.unwrap().unwrap_err();
     };
-    let (one, two, ()) = tokio::join!(
-        start(&world, 0, &apps, "1.2.3"),
-        start(&world, 1, &apps, "2.0.0"),
-        free_turn
-    );
+    let (one, two, ()) =
+        tokio::join!(start(&world, 0, &apps, "1.2.3"), start(&world, 1, &apps, "2.0.0"), free_turn);
     let (active, refused) = match (one, two) {
         (Ok(active), Err(refused)) | (Err(refused), Ok(active)) => (active, refused),
         (one, two) => panic!("the errors are {:?} and {:?}", one.err(), two.err()),
@@ -182,10 +174,7 @@ async fn running_instance_refills_table_after_instance_without_it_has_left() {
     issue(&old.client().await, "1").await;
     assert!(migrate::check_backfilled(&store).await.is_err());
     old.stop().await;
-    until("the table is complete", async || {
-        migrate::check_backfilled(&store).await
-    })
-    .await;
+    until("the table is complete", async || migrate::check_backfilled(&store).await).await;
     let query = VaultQuery::new(Criteria::column("coins", "amount", Cmp::Greater, 0i64));
     assert_eq!(store.vault_query(&query).await.unwrap().total, Some(1));
     store.close().await;

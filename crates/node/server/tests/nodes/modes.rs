@@ -38,9 +38,7 @@ async fn metric(instance: &Instance, name: &str) -> f64 {
 }
 
 async fn readiness(instance: &Instance) -> u16 {
-    http(instance.node.operations, "GET", "/readyz", None, "")
-        .await
-        .0
+    http(instance.node.operations, "GET", "/readyz", None, "").await.0
 }
 
 /// Pays PartyB from three concurrent loops while `changes` runs. No payment may fail, and each must
@@ -74,10 +72,7 @@ async fn pay_during(payer: &Client, payee: &Client, changes: impl Future<Output 
     );
     let paid = first + second + third;
     assert_eq!(balance(payer).await, 30_000 - paid);
-    until("all payments have arrived", async || {
-        balance(payee).await == paid
-    })
-    .await;
+    until("all payments have arrived", async || balance(payee).await == paid).await;
 }
 
 /// Starts flows that wait for a response from PartyB, which has not started yet.
@@ -94,9 +89,7 @@ async fn ask_absent_peer(client: &Client) -> Vec<RunningFlow> {
 #[ignore = "full tier: a variant of `hot_warm_instance_is_drained_and_promoted` under load"]
 async fn planned_switches_lose_no_payment() {
     let mut specs = two_parties_and_notary();
-    specs[0] = node_spec("PartyA")
-        .in_mode(Mode::HotWarm)
-        .with(NO_FAILBACK_DELAY);
+    specs[0] = node_spec("PartyA").in_mode(Mode::HotWarm).with(NO_FAILBACK_DELAY);
     let world = TestNetwork::new(specs).await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
     let [one, two] = world.start_instances("PartyA").await;
@@ -125,10 +118,7 @@ async fn planned_switch_waits_for_neither_slow_clients_nor_side_effects() {
     let [one, two] = world.start_instances("PartyA").await;
     let client = one.client().await;
     start_flow(&client, "test.Notify", json!({ "text": "hang" })).await;
-    until("the side effect hangs", async || {
-        !world.performed("PartyA").is_empty()
-    })
-    .await;
+    until("the side effect hangs", async || !world.performed("PartyA").is_empty()).await;
 
     // The interim response shows that the node is waiting for the body. The user is admin:secret.
     let web = load_configuration(&world.instance_directory("PartyA", 0)).web_address;
@@ -144,10 +134,7 @@ async fn planned_switch_waits_for_neither_slow_clients_nor_side_effects() {
 
     two.prefer().await;
     let started = Instant::now();
-    until("the standby takes over", async || {
-        two.node.role().await != "standby"
-    })
-    .await;
+    until("the standby takes over", async || two.node.role().await != "standby").await;
     // Waiting for either of them would take the whole stop timeout.
     assert!(started.elapsed() < Duration::from_secs(5));
     slow.write_all(body.as_bytes()).await.unwrap();
@@ -190,11 +177,7 @@ async fn preferred_instance_returns_after_failback_delay() {
     let handed_over = Instant::now();
     one.command(ControlRequest::HandOver).await;
     one.wait_for_role("active").await;
-    assert!(
-        handed_over.elapsed() >= DELAY,
-        "{:?}",
-        handed_over.elapsed()
-    );
+    assert!(handed_over.elapsed() >= DELAY, "{:?}", handed_over.elapsed());
     assert_eq!(metric(&two, "quorate_lease_terms_total").await, 2.0);
     stop_instances([one, two]).await;
 }
@@ -246,10 +229,7 @@ async fn drained_instance_backs_off_while_standby_cannot_take_over() {
 
 /// The first instance loses its database silently, but can still reach its peers and clients.
 async fn survive_loss_of_database(mode: Mode) {
-    let spec = node_spec("PartyA")
-        .on_postgres()
-        .in_mode(mode)
-        .with(SHORT_LEASE);
+    let spec = node_spec("PartyA").on_postgres().in_mode(mode).with(SHORT_LEASE);
     let world = TestNetwork::new(vec![spec, node_spec("PartyB")]).await;
     let [one, two] = world.start_instances("PartyA").await;
     let client = client_of(&[&one, &two]).await;
@@ -258,10 +238,8 @@ async fn survive_loss_of_database(mode: Mode) {
     one.database.as_ref().unwrap().silence();
     wait_until_balanced(&[&two]).await;
     assert_ne!(one.node.role().await, "active");
-    until("the ports are closed", async || {
-        !is_open(one.rpc).await && !is_open(one.p2p).await
-    })
-    .await;
+    until("the ports are closed", async || !is_open(one.rpc).await && !is_open(one.p2p).await)
+        .await;
     let b = world.start("PartyB").await;
     for flow in flows {
         flow.result(TIMEOUT).await.unwrap();
@@ -334,14 +312,8 @@ async fn hot_hot_instances_join_drain_and_stop_during_payments() {
         (listed[2].role == "down").then_some(listed)
     })
     .await;
-    let summary = listed
-        .iter()
-        .map(|it| (it.role.as_str(), it.drained, it.partitions.len()));
-    let expected = [
-        ("standby", true, 0),
-        ("active", false, 64),
-        ("down", false, 0),
-    ];
+    let summary = listed.iter().map(|it| (it.role.as_str(), it.drained, it.partitions.len()));
+    let expected = [("standby", true, 0), ("active", false, 64), ("down", false, 0)];
     assert_eq!(Vec::from_iter(summary), expected);
     assert_eq!(listed[1].release.as_deref(), Some("1.2.3"));
     assert_eq!(metric(&one, "quorate_partitions_owned").await, 0.0);
@@ -359,10 +331,7 @@ async fn singleton_jobs_move_with_their_partition() {
     let world = TestNetwork::new(vec![spec, node_spec("Notary").notary()]).await;
     let notary = world.start("Notary").await;
     let [one, two] = world.start_instances("PartyA").await;
-    until("a check has passed", async || {
-        metric(&one, CHECKS).await == 1.0
-    })
-    .await;
+    until("a check has passed", async || metric(&one, CHECKS).await == 1.0).await;
     let finished = metric(&one, "quorate_flows_success_total").await;
     until("two more checks have passed", async || {
         metric(&one, "quorate_flows_success_total").await >= finished + 2.0
@@ -371,10 +340,7 @@ async fn singleton_jobs_move_with_their_partition() {
     assert_eq!(metric(&two, CHECKS).await, 0.0);
 
     one.set_drained(true).await;
-    until("the other instance checks", async || {
-        metric(&two, CHECKS).await == 1.0
-    })
-    .await;
+    until("the other instance checks", async || metric(&two, CHECKS).await == 1.0).await;
     assert_eq!(metric(&one, CHECKS).await, 0.0);
     stop_instances([one, two]).await;
     notary.stop().await;
@@ -418,15 +384,9 @@ async fn hot_hot_refuses_what_needs_one_active_instance() {
     let (instance, drained) = (Some("m9".to_owned()), true);
     for (request, expected) in [
         (ControlRequest::HandOver, "quorate node drain"),
-        (
-            ControlRequest::Promote { force: true },
-            "quorate node drain",
-        ),
+        (ControlRequest::Promote { force: true }, "quorate node drain"),
         (ControlRequest::PreferNone, "only hot-warm"),
-        (
-            ControlRequest::Drain { instance, drained },
-            "no instance 'm9'",
-        ),
+        (ControlRequest::Drain { instance, drained }, "no instance 'm9'"),
     ] {
         let response = one.node.send_control(request).await;
         assert!(!response.ok);

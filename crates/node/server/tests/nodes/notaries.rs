@@ -25,15 +25,9 @@ async fn assert_double_spend_is_rejected(world: &TestNetwork) {
     assert_eq!(balance(&client_a).await, 600);
     // Build a longer backchain.
     for _ in 0..3 {
-        until("the money has arrived", async || {
-            balance(&client_b).await == 400
-        })
-        .await;
+        until("the money has arrived", async || balance(&client_b).await == 400).await;
         pay(&client_b, "4", "PartyA").await.unwrap();
-        until("the money is back", async || {
-            balance(&client_a).await == 1000
-        })
-        .await;
+        until("the money is back", async || balance(&client_a).await == 1000).await;
         pay(&client_a, "4", "PartyB").await.unwrap();
     }
     stop_all([a, b, notary]).await;
@@ -53,10 +47,7 @@ async fn validating_notary_prevents_double_spends() {
     // enter its vault.
     let node = world.start("Notary").await;
     let client = node.client().await;
-    let everything = VaultQuery {
-        criteria: Criteria::All,
-        ..VaultQuery::default()
-    };
+    let everything = VaultQuery { criteria: Criteria::All, ..VaultQuery::default() };
     assert_eq!(client.vault_query(everything).await.unwrap().total, Some(0));
     assert!(client.flows().await.unwrap().is_empty());
     node.stop().await;
@@ -74,9 +65,7 @@ async fn concurrent_payments_gather_cash_in_a_configured_currency() {
         node_spec("NotaryC").notary(),
     ];
     let world = TestNetwork::new(plans).await;
-    let nodes = world
-        .start_all(["PartyA", "PartyB", "NotaryA", "NotaryB", "NotaryC"])
-        .await;
+    let nodes = world.start_all(["PartyA", "PartyB", "NotaryA", "NotaryB", "NotaryC"]).await;
     let (client_a, client_b) = (nodes[0].client().await, nodes[1].client().await);
     for notary in ["NotaryA", "NotaryB", "NotaryC"] {
         let issue = json!({ "amount": 10, "currency": "XYZ", "notary": name(notary) });
@@ -86,18 +75,12 @@ async fn concurrent_payments_gather_cash_in_a_configured_currency() {
     let mut pinned = to("PartyB");
     pinned["notary"] = json!(name("NotaryA"));
     let error = run_err(&client_a, "cash.Payment", pinned).await;
-    assert_contains(
-        &error,
-        &format!("and 10.00 XYZ under '{}'", name("NotaryC")),
-    );
+    assert_contains(&error, &format!("and 10.00 XYZ under '{}'", name("NotaryC")));
 
     let pay = || run_ok(&client_a, "cash.Payment", to("PartyB"));
     tokio::join!(pay(), pay());
     assert_eq!(balance(&client_a).await, 200);
-    until("the money has arrived", async || {
-        balance(&client_b).await == 2800
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_b).await == 2800).await;
     // PartyB does not list the currency, so it can spend it but not issue it.
     run_ok(&client_b, "cash.Payment", to("PartyA")).await;
     let error = run_err(&client_b, "cash.IssueAndPay", to("PartyA")).await;
@@ -116,9 +99,7 @@ async fn states_change_their_notary() {
         node_spec("OtherNotary").notary(),
     ];
     let world = TestNetwork::new(plans).await;
-    let [a, b, old, new] = world
-        .start_all(["PartyA", "PartyB", "Notary", "OtherNotary"])
-        .await;
+    let [a, b, old, new] = world.start_all(["PartyA", "PartyB", "Notary", "OtherNotary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     let notaries = client_a.notary_identities().await.unwrap();
     let names: BTreeSet<_> = notaries.iter().map(|notary| notary.name.clone()).collect();
@@ -134,10 +115,7 @@ async fn states_change_their_notary() {
     let change = json!({ "states": [state], "notary": name("OtherNotary") });
     run_ok(&client_a, "quorate.ChangeNotary", change.clone()).await;
     run_ok(&client_a, "cash.Payment", under_new).await;
-    until("the money has arrived", async || {
-        balance(&client_b).await == 300
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_b).await == 300).await;
     assert_eq!(balance(&client_a).await, 700);
     // The original state is consumed, both in the vault and at the old notary.
     let error = run_err(&client_a, "quorate.ChangeNotary", change).await;
@@ -162,10 +140,8 @@ async fn states_change_their_notary() {
     let changed = run_ok(&client_a, "quorate.ChangeNotary", change).await;
     let changed: TxId = serde_json::from_value(changed).unwrap();
     let client_old = old.client().await;
-    until("the lender has the transaction", async || {
-        client_old.transaction(changed).await.is_ok()
-    })
-    .await;
+    until("the lender has the transaction", async || client_old.transaction(changed).await.is_ok())
+        .await;
 
     // A notary can run a health check against itself.
     let check = json!({ "notary": name("Notary") });
@@ -183,10 +159,7 @@ async fn states_change_their_notary() {
     let mut late = payment("1", "PartyC");
     late["notary"] = json!(name("OtherNotary"));
     run_ok(&client_a, "cash.Payment", late).await;
-    until("the money has arrived", async || {
-        balance(&client_c).await == 100
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_c).await == 100).await;
     stop_all([a, b, c, new]).await;
 }
 
@@ -196,11 +169,7 @@ async fn states_change_their_notary() {
 async fn clients_retry_overloaded_notary() {
     const PAYMENTS: usize = 24;
     let small = "notary { validating = false, jpa { maxQueueSize = 1, maxBatchSize = 1 } }";
-    let plans = vec![
-        node_spec("PartyA"),
-        node_spec("PartyB"),
-        node_spec("Notary").with(small),
-    ];
+    let plans = vec![node_spec("PartyA"), node_spec("PartyB"), node_spec("Notary").with(small)];
     let world = TestNetwork::new(plans).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     let (client_a, client_b) = (a.client().await, b.client().await);
@@ -212,14 +181,10 @@ async fn clients_retry_overloaded_notary() {
     for flow in flows {
         flow.unwrap().result(TIMEOUT).await.unwrap();
     }
-    until("all has arrived", async || {
-        balance(&client_b).await == PAYMENTS as i64 * 100
-    })
-    .await;
+    until("all has arrived", async || balance(&client_b).await == PAYMENTS as i64 * 100).await;
     let (_, metrics) = http(notary.operations, "GET", "/metrics", None, "").await;
-    let overloads = metrics
-        .lines()
-        .find_map(|line| line.strip_prefix("quorate_notary_overloads_total "));
+    let overloads =
+        metrics.lines().find_map(|line| line.strip_prefix("quorate_notary_overloads_total "));
     let overloads: u64 = overloads.expect("the metric is there").parse().unwrap();
     assert!(overloads > 0, "the test must overload the notary");
     stop_all([a, b, notary]).await;

@@ -147,10 +147,7 @@ pub(crate) async fn assert_spent(client: &Client, state: StateRef) {
 /// A session fails if it starts before that node has learnt of the worker's reset.
 async fn ask(client: &Client, worker: &str) {
     let arguments = json!({ "peer": name(worker), "millis": 1 });
-    until("the worker replies", async || {
-        run(client, "test.Ask", arguments.clone()).await
-    })
-    .await;
+    until("the worker replies", async || run(client, "test.Ask", arguments.clone()).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,14 +160,7 @@ async fn three_workers_notarise_payments() {
     let (code, health) = http(one.operations, "GET", "/healthz", None, "").await;
     assert_eq!(code, 503);
     assert_contains(&health, "errorCode=notary-not-serving");
-    let liveness = http(
-        one.operations,
-        "GET",
-        "/healthz?exclude=notary-log",
-        None,
-        "",
-    )
-    .await;
+    let liveness = http(one.operations, "GET", "/healthz?exclude=notary-log", None, "").await;
     assert_eq!(liveness.0, 200, "{}", liveness.1);
     let clock = Clock::system();
     let check = one.control.handle(ControlRequest::Check, &clock).await;
@@ -187,19 +177,13 @@ async fn three_workers_notarise_payments() {
     assert_spent(&client, coin).await;
     wait_until_agreed(&[&one, &two, &three], 3).await;
     assert_cluster_metrics(&one).await;
-    assert_eq!(
-        http(one.operations, "GET", "/healthz", None, "").await.0,
-        200
-    );
+    assert_eq!(http(one.operations, "GET", "/healthz", None, "").await.0, 200);
     assert!(one.control.handle(ControlRequest::Check, &clock).await.ok);
     let other = a.control.handle(ControlRequest::NotaryWorker, &clock).await;
     assert_contains(&other.message, "not a worker");
 
     // A recovery compares the vault with the notary's signed status.
-    let options = RecoveryOptions {
-        dry_run: true,
-        ..RecoveryOptions::default()
-    };
+    let options = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     let report = recover_node(world.node_options("PartyA"), &options, &|_, _, _| {}).await;
     assert_eq!(report.unwrap().notaries.failures, []);
     stop_all([one, two, three]).await;
@@ -228,9 +212,7 @@ async fn worker_explains_what_it_cannot_use() {
     let pending = PendingQueries::default();
     for refused in [
         notary::initialise(options(), false).await.err(),
-        notary::recover(options(), false, &|_| {}, &pending)
-            .await
-            .err(),
+        notary::recover(options(), false, &|_| {}, &pending).await.err(),
         notary::resume(options(), Acceptance::default()).await.err(),
     ] {
         assert!(matches!(refused, Some(NotaryCommandError::ClusterWorker)));
@@ -354,10 +336,7 @@ async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
         ask(&client, "One").await;
         let incarnation = cluster.incarnation("One").await;
         // PostgreSQL may choose the statement as the victim of a deadlock with the worker.
-        until("the commits are lost", async || {
-            world.spawn_sql("One", loss).await.unwrap()
-        })
-        .await;
+        until("the commits are lost", async || world.spawn_sql("One", loss).await.unwrap()).await;
         until("the worker has reset its database", async || {
             cluster.incarnation("One").await > incarnation
         })
@@ -419,10 +398,7 @@ async fn reset_does_not_promote_a_manual_standby() {
     run_ok(&one.client().await, "test.Nap", json!({ "millis": 1 })).await;
 
     world.sql("One", RESTORE).await;
-    until("the worker has reset its database", async || {
-        cluster.incarnation("One").await > 0
-    })
-    .await;
+    until("the worker has reset its database", async || cluster.incarnation("One").await > 0).await;
     wait_until_agreed(&[&one, &two], 0).await;
     until("the second instance stands by again", is_standby).await;
     standby.stop().await;
@@ -451,10 +427,7 @@ async fn worker_with_a_vault_waits_for_the_operator() {
     for database in [empty, old] {
         replace_database(database.path(), &base);
         let one = cluster.launch("One").await;
-        until("the worker is quarantined", async || {
-            one.role().await == "quarantined"
-        })
-        .await;
+        until("the worker is quarantined", async || one.role().await == "quarantined").await;
         let status = one.send_control(ControlRequest::NotaryWorker).await;
         assert_contains(&status.message, "vault states needs `quorate node recover`");
         one.stop().await;
@@ -501,10 +474,8 @@ async fn snapshot_of_a_running_worker_restores_an_old_wiped_or_new_one() {
     assert_eq!((verified.transactions, verified.states), (1, 1));
 
     // This worker reaches no orderer, so it is not ahead of the snapshot.
-    let (configuration, apps) = (
-        load_configuration(&world.directory("Three")),
-        world.apps("Three"),
-    );
+    let (configuration, apps) =
+        (load_configuration(&world.directory("Three")), world.apps("Three"));
     let idle: LogConnector = Arc::new(|_, _, _, _| {
         let log: Arc<dyn Log> = Arc::new(SilentLog);
         Ok(log)

@@ -10,10 +10,7 @@ const WORKERS: [&str; 2] = ["First", "Second"];
 
 async fn pay_while_workers_are_silent(validating: bool) {
     let shared = tempfile::tempdir().unwrap();
-    let mut specs = vec![
-        node_spec("PartyA").with("flowTimeout.timeout = 1h"),
-        node_spec("PartyB"),
-    ];
+    let mut specs = vec![node_spec("PartyA").with("flowTimeout.timeout = 1h"), node_spec("PartyB")];
     let proxies = WORKERS.map(|worker| {
         let port = free_port();
         let proxy = Proxy::start(port).unwrap();

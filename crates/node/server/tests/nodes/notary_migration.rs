@@ -46,10 +46,8 @@ async fn migrate(world: &TestNetwork, file: &str) -> Result<SecureHash, Migratio
 }
 
 async fn try_bootstrap(world: &TestNetwork) -> Result<(), BootstrapError> {
-    let options = BootstrapOptions {
-        directory: world.directory(""),
-        ..BootstrapOptions::default()
-    };
+    let options =
+        BootstrapOptions { directory: world.directory(""), ..BootstrapOptions::default() };
     let run = move || bootstrap(&options, &Clock::system(), &Entropy::system()).map(drop);
     tokio::task::spawn_blocking(run).await.unwrap()
 }
@@ -83,19 +81,11 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
     let generated = std::fs::read_to_string(&file).unwrap();
     let wrong = format!("notary.ordering.initialDigest = \"{}\"", SecureHash::ZERO);
     // The bootstrapper neither replaces a digest nor damages a file that it cannot extend.
-    for text in [
-        format!("{generated}\n{wrong}"),
-        format!("{{ {generated} }}"),
-    ] {
+    for text in [format!("{generated}\n{wrong}"), format!("{{ {generated} }}")] {
         std::fs::write(&file, &text).unwrap();
         assert_contains(&try_bootstrap(world).await.unwrap_err(), &setting);
         assert_eq!(std::fs::read_to_string(&file).unwrap(), text);
-        assert!(
-            !world
-                .directory("Two")
-                .join("certificates/nodekeystore.json")
-                .exists()
-        );
+        assert!(!world.directory("Two").join("certificates/nodekeystore.json").exists());
     }
     std::fs::write(&file, &generated).unwrap();
     try_bootstrap(world).await.unwrap();

@@ -36,9 +36,7 @@ pub(crate) async fn command<T>(
 }
 
 pub(crate) async fn initialise(world: &TestNetwork) -> Result<usize, NotaryCommandError> {
-    let silent = command(world, "Notary", async |node| {
-        notary::initialise(node, false).await
-    });
+    let silent = command(world, "Notary", async |node| notary::initialise(node, false).await);
     Ok(silent.await?.len())
 }
 
@@ -57,10 +55,7 @@ pub(crate) async fn resume(
 }
 
 pub(crate) async fn resume_without_some_members(world: &TestNetwork) {
-    let accepted = Acceptance {
-        missing_members: true,
-        ..Acceptance::default()
-    };
+    let accepted = Acceptance { missing_members: true, ..Acceptance::default() };
     let run = async |node| notary::resume(node, accepted).await;
     command(world, "Notary", run).await.unwrap();
 }
@@ -97,10 +92,7 @@ async fn spend_coin(a: &ActiveNode, b: &ActiveNode) -> (StateRef, TxId) {
     let (client_a, client_b) = (a.client().await, b.client().await);
     let issued = issue(&client_a, "10").await;
     let paid = pay(&client_a, "10", "PartyB").await.unwrap();
-    until("the money has arrived", async || {
-        balance(&client_b).await == 1000
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_b).await == 1000).await;
     (StateRef::new(issued, 0), paid)
 }
 
@@ -227,10 +219,7 @@ async fn workers_recover_their_shared_database() {
         panic!("the queued message is not a response");
     };
     let response = NotarisationResponse::decode(&payload).unwrap();
-    assert!(matches!(
-        response.error(),
-        Some(NotaryError::Overloaded { .. })
-    ));
+    assert!(matches!(response.error(), Some(NotaryError::Overloaded { .. })));
     assert_spent(&a, spend).await;
     stop_all([a, b, first, second]).await;
 }
@@ -244,10 +233,7 @@ async fn notary_signs_only_after_one_initialisation() {
     let notary = launch_unhealthy(&world, "Notary", "quorate notary init").await;
     assert_eq!(initialise(&world).await.unwrap(), 0);
     let notary = notary.wait_until_active().await.unwrap();
-    assert_contains(
-        &initialise(&world).await.unwrap_err(),
-        "already initialised",
-    );
+    assert_contains(&initialise(&world).await.unwrap_err(), "already initialised");
 
     // The notary loses its database and its high-water mark. The members still show that it served.
     spend_coin(&a, &b).await;
@@ -287,21 +273,12 @@ type Evidence = (FilteredTransaction, TransactionSignature);
 async fn members_return_evidence_only_to_the_notary() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let a = world.start("PartyA").await;
-    let notary = a
-        .client()
-        .await
-        .notary_identities()
-        .await
-        .unwrap()
-        .remove(0);
+    let notary = a.client().await.notary_identities().await.unwrap().remove(0);
     command(&world, "PartyB", async |options| {
         let hostile = OfflineNode::open(options).await.unwrap();
         let (victim, query) = (name("PartyA"), EvidenceQuery(notary, 0));
         let refused = hostile.peers().ask(&victim, query, TIMEOUT).await;
-        assert!(
-            matches!(refused, Err(QueryError::Refused(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(QueryError::Refused(_))), "{refused:?}");
     })
     .await;
     a.stop().await;
@@ -370,10 +347,7 @@ fn tear_off(wire: &WireTransaction) -> FilteredTransaction {
 async fn forged_evidence_spends_nothing() {
     let lost = LostPayment::new().await;
     let (wire, (genuine, signature)) = (lost.payment.wire(), lost.proof());
-    let (forger, victim) = (
-        KeyPair::ed25519_from_seed(&[1; 32]),
-        StateRef::new(wire.id(), 0),
-    );
+    let (forger, victim) = (KeyPair::ed25519_from_seed(&[1; 32]), StateRef::new(wire.id(), 0));
     let theft = TransactionBuilder::new(wire.notary().unwrap().clone())
         .add_input(victim)
         .add_command(quorate_cash::cash::move_command([forger.public().clone()]));

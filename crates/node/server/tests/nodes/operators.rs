@@ -41,9 +41,7 @@ async fn client_id_identifies_one_flow_until_removed() {
     let started: Vec<_> = started.into_iter().map(Result::unwrap).collect();
     let flow = started[0].id().clone();
     assert!(started.iter().all(|running| *running.id() == flow));
-    let fresh = started
-        .iter()
-        .filter(|running| !running.handle().reattached);
+    let fresh = started.iter().filter(|running| !running.handle().reattached);
     assert_eq!(fresh.count(), 1);
     let result = started[0].result(TIMEOUT).await.unwrap();
     assert_eq!(result["received"], "x");
@@ -147,10 +145,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     assert_eq!(state(&client, long.id()).await, FlowState::Paused);
     assert!(client.retry_flow(long.id().clone()).await.unwrap());
     wait_for_state(&client, long.id(), FlowState::Suspended).await;
-    assert!(
-        !client.retry_flow(long.id().clone()).await.unwrap(),
-        "the flow is already running"
-    );
+    assert!(!client.retry_flow(long.id().clone()).await.unwrap(), "the flow is already running");
 
     // A hospitalised flow fails again when retried, and completes once the cause is fixed.
     let control = async |action| client.control_flows(action).await.unwrap();
@@ -169,10 +164,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
     assert_eq!(control(FlowControl::PauseAllHospitalized).await, 1);
     wait_for_state(&client, hospitalised.id(), FlowState::Paused).await;
-    world
-        .external("PartyA")
-        .healthy
-        .store(true, Ordering::SeqCst);
+    world.external("PartyA").healthy.store(true, Ordering::SeqCst);
     assert_eq!(control(FlowControl::RetryAllPausedHospitalized).await, 1);
     assert_eq!(hospitalised.result(TIMEOUT).await.unwrap(), "healthy");
     let checkpoints = client.dump_checkpoints().await.unwrap();
@@ -182,10 +174,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     let client_b = b.client().await;
     let ask = json!({ "peer": name("PartyB"), "millis": 600_000 });
     let request_flow = start_flow(&client, "test.Ask", ask).await;
-    until("the peer's flow runs", async || {
-        client_b.flows().await.unwrap().len() == 1
-    })
-    .await;
+    until("the peer's flow runs", async || client_b.flows().await.unwrap().len() == 1).await;
     let theirs = client_b.flows().await.unwrap().remove(0).flow_id;
     for flow in [request_flow.id(), long.id()] {
         assert!(client.kill_flow(flow.clone()).await.unwrap());
@@ -198,10 +187,7 @@ async fn flows_are_listed_paused_retried_and_killed() {
     );
     assert!(client_b.kill_flow(theirs).await.unwrap());
     for client in [&client, &client_b] {
-        until("no flow is left", async || {
-            client.flows().await.unwrap().is_empty()
-        })
-        .await;
+        until("no flow is left", async || client.flows().await.unwrap().is_empty()).await;
     }
 
     // Invalid start requests.
@@ -291,9 +277,7 @@ async fn diagnostics_report_oldest_queued_message() {
     let client = a.client().await;
     let queue = async || {
         let queues = client.diagnostics().await.unwrap().queues;
-        queues
-            .into_iter()
-            .find(|queue| queue.peer == name("PartyB"))
+        queues.into_iter().find(|queue| queue.peer == name("PartyB"))
     };
     let ask = json!({ "peer": name("PartyB"), "millis": 1 });
     let request_flow = start_flow(&client, "test.Ask", ask).await;
@@ -336,10 +320,7 @@ async fn draining_node_rejects_starts_and_defers_responders() {
     assert!(client_b.diagnostics().await.unwrap().draining);
     let ready = async || http(b.operations, "GET", "/readyz", None, "").await;
     let (status, report) = ready().await;
-    assert!(
-        status == 200 && report.contains("\"draining\":true"),
-        "{status} {report}"
-    );
+    assert!(status == 200 && report.contains("\"draining\":true"), "{status} {report}");
     let nap = client_b.start_flow("test.Nap", json!({ "millis": 1 }));
     assert_code(nap.await, ErrorCode::Draining);
     until("the peer's message is here", async || {
@@ -350,10 +331,8 @@ async fn draining_node_rejects_starts_and_defers_responders() {
     assert!(client_b.flows().await.unwrap().is_empty());
     assert!(!state(&client_a, waiting.id()).await.is_finished());
     client_b.set_flows_draining_mode(false).await.unwrap();
-    until("/readyz no longer reports draining", async || {
-        !ready().await.1.contains("draining")
-    })
-    .await;
+    until("/readyz no longer reports draining", async || !ready().await.1.contains("draining"))
+        .await;
     assert_eq!(waiting.result(TIMEOUT).await.unwrap(), json!(2));
     stop_all([a, b]).await;
 }
@@ -376,10 +355,7 @@ async fn graceful_shutdown_drains_flows() {
     b.stop().await;
     let a = world.start("PartyA").await;
     let status = request_flow.status().await.unwrap();
-    assert_eq!(
-        (status.state, status.result),
-        (FlowState::Completed, Some(json!(2)))
-    );
+    assert_eq!((status.state, status.result), (FlowState::Completed, Some(json!(2))));
     assert!(
         !client.is_flows_draining_mode().await.unwrap(),
         "draining must be off after the restart"
@@ -392,20 +368,11 @@ async fn graceful_shutdown_drains_flows() {
     let will_stop = async || {
         let (_, report) = http(a.operations, "GET", "/readyz", None, "").await;
         let diagnostics = client.diagnostics().await.unwrap();
-        (
-            report.contains("\"stopsWhenDrained\":true"),
-            diagnostics.stops_when_drained,
-        )
+        (report.contains("\"stopsWhenDrained\":true"), diagnostics.stops_when_drained)
     };
-    until("the pending shutdown is reported", async || {
-        will_stop().await == (true, true)
-    })
-    .await;
+    until("the pending shutdown is reported", async || will_stop().await == (true, true)).await;
     client.set_flows_draining_mode(false).await.unwrap();
-    until("the shutdown is no longer reported", async || {
-        will_stop().await == (false, false)
-    })
-    .await;
+    until("the shutdown is no longer reported", async || will_stop().await == (false, false)).await;
     assert!(client.kill_flow(nap.id().clone()).await.unwrap());
     run_ok(&client, "test.Nap", json!({ "millis": 200 })).await;
     // Without draining, flows resume at the next start.

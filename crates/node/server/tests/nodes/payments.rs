@@ -29,10 +29,7 @@ async fn pay_and_check_vaults(world: TestNetwork) {
     let update = next(&mut track).await;
     assert_eq!(update.tx, paid);
     assert_eq!((update.produced.len(), update.consumed.len()), (1, 0));
-    assert_eq!(
-        update.produced[0].content.as_ref().unwrap()["amount"],
-        json!("30.50 GBP")
-    );
+    assert_eq!(update.produced[0].content.as_ref().unwrap()["amount"], json!("30.50 GBP"));
     assert_eq!(balance(&client_b).await, 3050);
 
     // Both have the same transaction with the notary's signature; the payer sees what it consumed.
@@ -45,10 +42,8 @@ async fn pay_and_check_vaults(world: TestNetwork) {
     assert_eq!(payer_tx.content, recipient_tx.content);
     // The recipient also received the backchain.
     assert!(client_b.transaction(issued).await.unwrap().is_final);
-    let consumed = VaultQuery {
-        criteria: Criteria::Status(StateStatus::Consumed),
-        ..VaultQuery::default()
-    };
+    let consumed =
+        VaultQuery { criteria: Criteria::Status(StateStatus::Consumed), ..VaultQuery::default() };
     let page = client_a.vault_query(consumed.clone()).await.unwrap();
     assert_eq!(page.total, Some(1));
     assert_eq!(page.states[0].state.reference.tx, issued);
@@ -60,26 +55,20 @@ async fn pay_and_check_vaults(world: TestNetwork) {
     let pounds = json!({
         "currency": "GBP", "total": "69.50", "available": "69.50", "locked": "0.00", "states": 1,
     });
-    for (arguments, expected) in [
-        (json!({}), json!([pounds])),
-        (json!({ "currency": "USD" }), json!([])),
-    ] {
+    for (arguments, expected) in
+        [(json!({}), json!([pounds])), (json!({ "currency": "USD" }), json!([]))]
+    {
         let balances = run(&client_a, "cash.Balance", arguments).await;
         assert_eq!(balances.unwrap(), expected);
     }
     // An invalid query fails its flow, because no retry could succeed.
     let arguments = json!({ "query": { "groupBy": ["cash.colour"] } });
-    let error = run(&client_a, "test.Summarise", arguments)
-        .await
-        .unwrap_err();
+    let error = run(&client_a, "test.Summarise", arguments).await.unwrap_err();
     assert!(error.to_string().contains("column cash.colour"), "{error}");
 
     // Pay everything back, then try to overspend.
     pay(&client_b, "30.50", "PartyA").await.unwrap();
-    until("the money is back", async || {
-        balance(&client_a).await == 10000
-    })
-    .await;
+    until("the money is back", async || balance(&client_a).await == 10000).await;
     assert_eq!(balance(&client_b).await, 0);
     let error = pay(&client_b, "0.01", "PartyA").await.unwrap_err();
     assert_contains(&error, "not enough");
@@ -97,10 +86,7 @@ async fn two_parties_pay_each_other_on_sqlite() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_parties_pay_each_other_on_postgres() {
-    let plans = two_parties_and_notary()
-        .into_iter()
-        .map(NodeSpec::on_postgres)
-        .collect();
+    let plans = two_parties_and_notary().into_iter().map(NodeSpec::on_postgres).collect();
     pay_and_check_vaults(TestNetwork::new(plans).await).await;
 }
 
@@ -138,10 +124,7 @@ async fn vault_tracking_survives_node_restart() {
     expected[1..].sort();
     assert_eq!(seen, expected);
     // A restarted application resumes from its saved cursor.
-    let mut again = client_b
-        .vault_track(TrackFrom::Cursor(first.cursor))
-        .await
-        .unwrap();
+    let mut again = client_b.vault_track(TrackFrom::Cursor(first.cursor)).await.unwrap();
     let mut later = Vec::new();
     for _ in 0..3 {
         later.push(next(&mut again).await.tx);
@@ -206,16 +189,10 @@ async fn payments_survive_restarts_of_all_nodes() {
         result.await.unwrap();
     }
     let all = payments as i64 * 100;
-    until("the recipient has it all", async || {
-        balance(&client_b).await == all
-    })
-    .await;
+    until("the recipient has it all", async || balance(&client_b).await == all).await;
     assert_eq!(balance(&client_a).await, 0);
     for client in [&client_a, &client_b] {
-        until("no flow is left", async || {
-            client.flows().await.unwrap().is_empty()
-        })
-        .await;
+        until("no flow is left", async || client.flows().await.unwrap().is_empty()).await;
     }
     stop_all(nodes.into_iter().flatten()).await;
 }

@@ -99,10 +99,7 @@ impl PeerQuery for NotaryReport {
 async fn member_cannot_read_a_notarys_report() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let (notary, member) = (world.start("Notary").await, open(&world, "PartyA").await);
-    let refused = member
-        .peers()
-        .ask(&name("Notary"), NotaryReport, TIMEOUT)
-        .await;
+    let refused = member.peers().ask(&name("Notary"), NotaryReport, TIMEOUT).await;
     assert_contains(&refused.unwrap_err(), "only this notary's workers");
     let client = notary.client().await;
     until("the notary reads its own report", async || {

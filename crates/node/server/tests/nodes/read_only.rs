@@ -39,20 +39,10 @@ enterpriseConfiguration {{ readOnlyMode = true }}
     let nap = client.start_flow_with_client_id(id.clone(), "test.Nap", nap);
     nap.await.unwrap().result(TIMEOUT).await.unwrap();
 
-    let reports = world
-        .launch("PartyA", &directory, world.apps("PartyA"))
-        .await
-        .unwrap();
+    let reports = world.launch("PartyA", &directory, world.apps("PartyA")).await.unwrap();
     // The node publishes its role after it has opened its ports.
-    until("the instance is read-only", async || {
-        reports.role().await == "read-only"
-    })
-    .await;
-    let address = load_configuration(&directory)
-        .rpc
-        .address
-        .unwrap()
-        .to_string();
+    until("the instance is read-only", async || reports.role().await == "read-only").await;
+    let address = load_configuration(&directory).rpc.address.unwrap().to_string();
     let options = Options::new([address], "admin", Password::new("secret"));
     let reader = Client::connect(options).await.unwrap();
     // The watchdog's health check passes.
@@ -75,11 +65,7 @@ enterpriseConfiguration {{ readOnlyMode = true }}
 
     let start = reader.start_flow("cash.Issue", json!({ "amount": "1", "currency": "GBP" }));
     let rejection = start.await.err().unwrap();
-    assert_eq!(
-        rejection.code(),
-        Some(ErrorCode::Unimplemented),
-        "{rejection}"
-    );
+    assert_eq!(rejection.code(), Some(ErrorCode::Unimplemented), "{rejection}");
     assert_contains(&rejection, "read-only");
     assert!(reader.control_flows(FlowControl::PauseAll).await.is_err());
     assert!(reader.upload_attachment(&[1, 2, 3]).await.is_err());

@@ -41,10 +41,9 @@ impl App for NextCash {
             if schema.name == quorate_cash::cash::schema().name {
                 let column = Column::nullable("notary", ColumnKind::Text);
                 schema.versions.push(SchemaChange::AddColumn(column));
-                schema.versions.push(SchemaChange::AddIndex {
-                    name: "by_notary",
-                    columns: vec!["notary"],
-                });
+                schema
+                    .versions
+                    .push(SchemaChange::AddIndex { name: "by_notary", columns: vec!["notary"] });
                 schema.map = Mapper::new(with_notary);
             }
         }
@@ -69,10 +68,7 @@ fn with_notary(state: &TransactionState) -> Option<Vec<ColumnValue>> {
 /// Waits until the node has the given balance. A recipient records a payment shortly after the
 /// payer does.
 async fn wait_for_balance(owner: &Client, pence: i64) {
-    until("the payment has come", async || {
-        balance(owner).await == pence
-    })
-    .await;
+    until("the payment has come", async || balance(owner).await == pence).await;
 }
 
 /// Counts the vault states whose `notary` column, added by the next release, is null.
@@ -143,27 +139,18 @@ async fn rolling_upgrade_with_migration_during_payments() {
     assert!(count_without_notary(&store).await > 0);
 
     let standby = world.launch("PartyB", &cold, next()).await.unwrap();
-    until("the new release is on standby", async || {
-        standby.role().await == "standby"
-    })
-    .await;
+    until("the new release is on standby", async || standby.role().await == "standby").await;
     let paying = {
         let payer = payer.clone();
         tokio::spawn(async move { pay(&payer, "30.00", "PartyB").await.unwrap() })
     };
-    let response = b
-        .control
-        .handle(ControlRequest::HandOver, &Clock::system())
-        .await;
+    let response = b.control.handle(ControlRequest::HandOver, &Clock::system()).await;
     assert!(response.ok, "{}", response.message);
     let second = standby.wait_until_active().await.unwrap();
     paying.await.unwrap();
     let owner = second.client().await;
     assert_eq!(count_without_notary(&store).await, 0);
-    until("the payment has come", async || {
-        balance(&owner).await == 6_000
-    })
-    .await;
+    until("the payment has come", async || balance(&owner).await == 6_000).await;
     let c = world.start("PartyC").await;
     let request_flow = owner.reattach_flow_with_client_id(client_id).await.unwrap();
     assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
@@ -181,10 +168,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
     let reason = quorate_runtime::tasks::error_chain(&rejected);
     assert_contains(&reason, "newer");
     let upgraded = world.launch("PartyB", &directory, next()).await.unwrap();
-    until("the first instance is on standby", async || {
-        upgraded.role().await == "standby"
-    })
-    .await;
+    until("the first instance is on standby", async || upgraded.role().await == "standby").await;
     second.stop().await;
     let b = upgraded.wait_until_active().await.unwrap();
     pay(&payer, "5.00", "PartyB").await.unwrap();

@@ -13,9 +13,7 @@ use crate::world::*;
 async fn wait_for_response(node: &ActiveNode, path: &str, status: u16, text: &str) {
     until(&format!("{path} returns {status} {text}"), async || {
         let (found, body) = http(node.operations, "GET", path, None, "").await;
-        (found == status && body.contains(text))
-            .then_some(())
-            .ok_or(body)
+        (found == status && body.contains(text)).then_some(()).ok_or(body)
     })
     .await;
 }
@@ -28,9 +26,7 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     let world = TestNetwork::new(specs).await;
     let remove_crl = |node| fs::remove_file(world.directory(node).join(CRL_FILE)).unwrap();
     remove_crl("PartyC");
-    let [a, b, c, notary] = world
-        .start_all(["PartyA", "PartyB", "PartyC", "Notary"])
-        .await;
+    let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
     wait_for_response(&c, "/healthz", 503, "crlCheckSoftFail").await;
     let (client_a, client_b) = (a.client().await, b.client().await);
     issue(&client_a, "10").await;
@@ -40,12 +36,7 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     until("PartyA is paid", async || balance(&client_a).await == 1000).await;
 
     let revoked = vec![name("PartyB")];
-    world
-        .bootstrap(BootstrapOptions {
-            revoked,
-            ..BootstrapOptions::default()
-        })
-        .await;
+    world.bootstrap(BootstrapOptions { revoked, ..BootstrapOptions::default() }).await;
     wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
     wait_for_response(&b, "/metrics", 200, "\nquorate_own_certificate_revoked 1").await;
     wait_for_response(&a, "/metrics", 200, "\nquorate_revoked_certificates 1").await;

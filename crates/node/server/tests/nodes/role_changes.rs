@@ -49,9 +49,7 @@ impl Usage {
         }
         Self {
             heap_kib: heap_bytes / 1024,
-            tasks: tokio::runtime::Handle::current()
-                .metrics()
-                .num_alive_tasks(),
+            tasks: tokio::runtime::Handle::current().metrics().num_alive_tasks(),
             file_descriptors: std::fs::read_dir("/proc/self/fd").unwrap().count(),
             connections: connections.trim().parse().unwrap(),
         }

@@ -88,11 +88,8 @@ pub(crate) fn replace_database(from: &Path, to: &Path) {
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_node_waits_for_recovery_when_its_generation_goes_back() {
     let world = TestNetwork::new(vec![node_spec("PartyA").on_postgres()]).await;
-    let reports = another_instance(
-        &world,
-        "reports",
-        "enterpriseConfiguration.readOnlyMode = true",
-    );
+    let reports =
+        another_instance(&world, "reports", "enterpriseConfiguration.readOnlyMode = true");
     world.start("PartyA").await.stop().await;
     world.sql("PartyA", BACK_UP).await;
     let a = world.start("PartyA").await;
@@ -138,10 +135,7 @@ async fn standby_does_not_take_over_a_rolled_back_database() {
     world.sql("PartyA", BACK_UP).await;
     run_ok(&a.client().await, "test.Nap", json!({ "millis": 1 })).await;
     let standby = launch(&world, "PartyA", &base).await;
-    until("the standby has polled", async || {
-        standby.role().await == "standby"
-    })
-    .await;
+    until("the standby has polled", async || standby.role().await == "standby").await;
     a.stop().await;
 
     world.sql("PartyA", RESTORE).await;

@@ -43,10 +43,7 @@ async fn pay_while_queues_move(payer: NodeSpec) {
     }
     pay_from(one).await;
 
-    until("every payment has arrived once", async || {
-        balance(&client_b).await == paid
-    })
-    .await;
+    until("every payment has arrived once", async || balance(&client_b).await == paid).await;
     let store = connect_store(&world.directory("PartyA")).await;
     until("the queues are empty", async || {
         let outboxes = store.outbox_peers().await.unwrap();

@@ -78,16 +78,11 @@ impl Flow for IssueCurrencies {
         let (me, notary) = (ctx.me(), ctx.notaries().await?.remove(0).identity);
         let mut builder = TransactionBuilder::new(notary.clone());
         for currency in self.currencies {
-            let token = Token {
-                currency,
-                issuer: me.clone(),
-                reference: IssuanceReference::default(),
-            };
+            let token =
+                Token { currency, issuer: me.clone(), reference: IssuanceReference::default() };
             let coin = token.held_by(&me, 1);
             let coin = TransactionState::new(&coin, CashContract.code(), notary.clone());
-            builder = builder
-                .add_command(cash::issue_command(&token))
-                .add_output(coin);
+            builder = builder.add_command(cash::issue_command(&token)).add_output(coin);
         }
         sign_and_finalise(&ctx, builder).await
     }
@@ -138,11 +133,7 @@ async fn parallel_payments_from_one_coin_all_succeed() {
     let client = a.client().await;
     issue(&client, "1000000").await;
     pay(&client, "1", "PartyA").await.unwrap();
-    assert_eq!(
-        coins(&client).await,
-        2,
-        "change is not split without contention"
-    );
+    assert_eq!(coins(&client).await, 2, "change is not split without contention");
     let holder = start_flow(&client, "cash.Payment", payment("2", "PartyB")).await;
     wait_until_queued(&client, "PartyB", 1).await;
     let start = async || start_flow(&client, "cash.Payment", payment("2", "PartyB")).await;
@@ -157,10 +148,7 @@ async fn parallel_payments_from_one_coin_all_succeed() {
     let error = pay(&client, "1000001", "PartyB").await.unwrap_err();
     assert_contains(
         &error,
-        &format!(
-            "1.00 GBP available, 999999.00 GBP locked by flow {}",
-            holder.id()
-        ),
+        &format!("1.00 GBP available, 999999.00 GBP locked by flow {}", holder.id()),
     );
 
     // The waiting payments survive a restart.
@@ -192,10 +180,7 @@ async fn dust_is_merged_after_a_payment_and_before_one_that_needs_it() {
 
     let paid = pay(&client, "2", "PartyB").await.unwrap();
     let paid = client.transaction(paid).await.unwrap().signed;
-    assert_eq!(
-        Vec::from_iter(paid.wire().inputs().iter().map(|it| it.tx)),
-        [large]
-    );
+    assert_eq!(Vec::from_iter(paid.wire().inputs().iter().map(|it| it.tx)), [large]);
     // A tenth of the amount is 20 coins.
     assert_eq!(coins(&client).await, 521);
 

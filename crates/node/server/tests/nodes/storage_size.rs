@@ -44,10 +44,7 @@ async fn node_vacuums_only_its_tables_that_need_it() {
                    ORDER BY relname";
         world.spawn_sql(PAYER, sql).await.unwrap().unwrap()
     };
-    until("two tables are vacuumed", async || {
-        vacuumed().await.lines().count() >= 2
-    })
-    .await;
+    until("two tables are vacuumed", async || vacuumed().await.lines().count() >= 2).await;
     assert_eq!(vacuumed().await, "journal\nrpc_audit");
     node.stop().await;
 }
@@ -58,8 +55,7 @@ async fn sizes(world: &TestNetwork) -> BTreeMap<String, i64> {
                WHERE relnamespace = 'public'::regnamespace AND relkind IN ('r', 'i')";
     let rows = world.spawn_sql(PAYER, sql).await.unwrap().unwrap();
     let rows = rows.lines().map(|row| row.trim().split_once(' ').unwrap());
-    rows.map(|(name, bytes)| (name.to_owned(), bytes.parse().unwrap()))
-        .collect()
+    rows.map(|(name, bytes)| (name.to_owned(), bytes.parse().unwrap())).collect()
 }
 
 async fn run_payments(client: &Client, flow: &str, round: u32, count: u32) {

@@ -50,10 +50,7 @@ async fn many_flows_survive_a_takeover(spec: NodeSpec) {
     let client = two.client().await;
     let again = ask(&client).await;
     assert_eq!(*again.id(), asked);
-    assert_eq!(
-        client.hospital().await.unwrap().len(),
-        usize::from(is_damaged)
-    );
+    assert_eq!(client.hospital().await.unwrap().len(), usize::from(is_damaged));
     assert!(client.kill_flow(doomed).await.unwrap());
     assert_eq!(again.result(TIMEOUT).await.unwrap(), 2);
     let flows = until("only the sleeping flows are left", async || {

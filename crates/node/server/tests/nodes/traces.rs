@@ -116,9 +116,7 @@ async fn handle_export(mut stream: TcpStream, reject: bool, seen: &CollectedSpan
         let text = String::from_utf8_lossy(&bytes).into_owned();
         if let Some(end) = text.find("\r\n\r\n") {
             let head = text[..end].to_ascii_lowercase();
-            let length = head
-                .lines()
-                .find_map(|line| line.strip_prefix("content-length: "));
+            let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
             let length: usize = length.unwrap().parse().unwrap();
             break (head, end + 4 + length);
         }
@@ -128,20 +126,13 @@ async fn handle_export(mut stream: TcpStream, reject: bool, seen: &CollectedSpan
     while bytes.len() < length {
         stream.read_buf(&mut bytes).await.unwrap();
     }
-    let status = if reject {
-        "503 Service Unavailable"
-    } else {
-        "200 OK"
-    };
+    let status = if reject { "503 Service Unavailable" } else { "200 OK" };
     if !reject {
         let request = Request::decode(&bytes[bytes.len() - (length - head.len() - 4)..]).unwrap();
         for resource in request.resource_spans {
             let attributes = resource.resource.unwrap_or_default().attributes;
             let node = value(&attributes, "service.name").unwrap_or_default();
-            let spans = resource
-                .scope_spans
-                .into_iter()
-                .flat_map(|scope| scope.spans);
+            let spans = resource.scope_spans.into_iter().flat_map(|scope| scope.spans);
             let spans = spans.map(|span| (node.clone(), span));
             seen.lock().unwrap().extend(spans);
         }
@@ -177,10 +168,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     let traceparent = format!("00-{}-{}-01", caller.0, caller.1);
     let started = start_over_http(&a, &traceparent, &body.to_string()).await;
     assert!((200..300).contains(&started.0), "{started:?}");
-    until("the money has arrived", async || {
-        balance(&client_b).await == 400
-    })
-    .await;
+    until("the money has arrived", async || balance(&client_b).await == 400).await;
 
     let (party_a, party_b) = (name("PartyA").to_string(), name("PartyB").to_string());
     let trace_spans = |seen: &CollectedSpans| -> Vec<(String, Span)> {
@@ -222,10 +210,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     assert_eq!(responder.parent_span_id, flow.span_id);
     assert_eq!(sent.parent_span_id, flow.span_id);
     assert_eq!(received.parent_span_id, flow.span_id);
-    assert_eq!(
-        value(&call.attributes, "enduser.id").as_deref(),
-        Some("admin")
-    );
+    assert_eq!(value(&call.attributes, "enduser.id").as_deref(), Some("admin"));
     assert!(flow.start <= flow.end && flow.end > 1_600_000_000_000_000_000);
     // The default status is `UNSET`, which OTLP treats like an absent one.
     assert_eq!(flow.status, Some(Status::default()));
@@ -239,9 +224,7 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     until("the failure has come", async || {
         let spans = seen.lock().unwrap();
         let failed = spans.iter().filter(|(_, span)| span.name == "cash.Payment");
-        failed
-            .filter_map(|(_, span)| span.status.clone())
-            .any(|status| status.code == 2)
+        failed.filter_map(|(_, span)| span.status.clone()).any(|status| status.code == 2)
     })
     .await;
     stop_all([a, b, notary]).await;

@@ -19,11 +19,7 @@ async fn web_api_and_operations_endpoint_respond() {
     assert!(description["paths"].get("/api/v1/vault/query").is_some());
 
     let api = async |method: &str, path: &str, body: Value| {
-        let body = if body.is_null() {
-            String::new()
-        } else {
-            body.to_string()
-        };
+        let body = if body.is_null() { String::new() } else { body.to_string() };
         let path = format!("/api/v1{path}");
         let (status, body) = http(web, method, &path, Some("admin:secret"), &body).await;
         let body: Value = serde_json::from_str(&body).unwrap_or_default();

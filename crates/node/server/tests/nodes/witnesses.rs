@@ -136,9 +136,7 @@ async fn restored_notary_does_not_serve_a_member_without_witness() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("PartyC"));
     let world = TestNetwork::new(specs).await;
-    let [a, b, c, notary] = world
-        .start_all(["PartyA", "PartyB", "PartyC", "Notary"])
-        .await;
+    let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
     notary.stop().await;
     let backup = back_up(&world, "Notary");
     let notary = world.start("Notary").await;
@@ -162,10 +160,7 @@ async fn restored_notary_does_not_serve_a_member_without_witness() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_and_foreign_witnesses_are_ignored() {
-    let specs = vec![
-        node_spec("PartyA").notary(),
-        node_spec("PartyB").on_postgres(),
-    ];
+    let specs = vec![node_spec("PartyA").notary(), node_spec("PartyB").on_postgres()];
     let world = TestNetwork::new(specs).await;
     let [mut a, b] = world.start_all(["PartyA", "PartyB"]).await;
     ask_b(&a.client().await).await;

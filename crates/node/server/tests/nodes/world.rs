@@ -46,11 +46,7 @@ pub(crate) struct NodeSpec {
 }
 
 pub(crate) fn node_spec(organisation: &'static str) -> NodeSpec {
-    NodeSpec {
-        organisation,
-        extra: String::new(),
-        postgres: false,
-    }
+    NodeSpec { organisation, extra: String::new(), postgres: false }
 }
 
 impl NodeSpec {
@@ -72,11 +68,7 @@ impl NodeSpec {
 
 /// PartyA, PartyB and a notary.
 pub(crate) fn two_parties_and_notary() -> Vec<NodeSpec> {
-    vec![
-        node_spec("PartyA"),
-        node_spec("PartyB"),
-        node_spec("Notary").notary(),
-    ]
+    vec![node_spec("PartyA"), node_spec("PartyB"), node_spec("Notary").notary()]
 }
 
 pub(crate) fn name(organisation: &str) -> X500Name {
@@ -179,12 +171,7 @@ database {{ runMigration = true }}
             let file = dir.path().join(format!("{organisation}_node.conf"));
             std::fs::write(file, text).unwrap();
         }
-        let network = Self {
-            dir,
-            external,
-            postgres,
-            number,
-        };
+        let network = Self { dir, external, postgres, number };
         network.bootstrap(BootstrapOptions::default()).await;
         network
     }
@@ -213,10 +200,8 @@ database {{ runMigration = true }}
 
     /// Sets the network's maximum message size, effective at each node's next start.
     pub(crate) async fn limit_messages(&self, bytes: u64) {
-        let options = BootstrapOptions {
-            max_message_size: Some(bytes),
-            ..BootstrapOptions::default()
-        };
+        let options =
+            BootstrapOptions { max_message_size: Some(bytes), ..BootstrapOptions::default() };
         self.bootstrap(options).await;
     }
 
@@ -297,8 +282,7 @@ database {{ runMigration = true }}
         directory: &Path,
         apps: Vec<Arc<dyn App>>,
     ) -> Result<StartedNode, NodeError> {
-        self.launch_release(organisation, directory, apps, "1.2.3")
-            .await
+        self.launch_release(organisation, directory, apps, "1.2.3").await
     }
 
     /// Like [`Self::launch`], for an instance that reports `release`.
@@ -337,10 +321,7 @@ database {{ runMigration = true }}
             readiness: readiness.clone(),
             metrics: metrics.clone(),
             logs: LogControl::detached(),
-            version: Version {
-                version: release.to_owned(),
-                commit: "abc".to_owned(),
-            },
+            version: Version { version: release.to_owned(), commit: "abc".to_owned() },
             clock: Clock::system(),
         };
         let operations = endpoint.start(&tasks, "127.0.0.1:0").await.unwrap();
@@ -374,14 +355,7 @@ database {{ runMigration = true }}
                 .await
             })
         };
-        Ok(StartedNode {
-            organisation,
-            wait_until_active,
-            operations,
-            control,
-            tasks,
-            run,
-        })
+        Ok(StartedNode { organisation, wait_until_active, operations, control, tasks, run })
     }
 
     /// Starts several nodes at once.
@@ -442,10 +416,7 @@ impl StartedNode {
     /// Waits for the instance to exit by itself.
     pub(crate) async fn wait_for_exit(self, timeout: Duration) {
         let wait_for_exit = tokio::time::timeout(timeout, self.run).await;
-        wait_for_exit
-            .expect("the instance exits in time")
-            .unwrap()
-            .unwrap();
+        wait_for_exit.expect("the instance exits in time").unwrap().unwrap();
         stop_tasks(&self.tasks, self.organisation).await;
     }
 
@@ -516,9 +487,7 @@ pub(crate) async fn wait_until_queued(client: &Client, peer: &str, count: u64) {
     let description = format!("{count} messages are queued for {peer}");
     until(&description, async || {
         let queues = client.diagnostics().await.unwrap().queues;
-        queues
-            .iter()
-            .any(|queue| queue.peer == name(peer) && queue.queued >= count)
+        queues.iter().any(|queue| queue.peer == name(peer) && queue.queued >= count)
     })
     .await;
 }

@@ -43,18 +43,14 @@ async fn flow_result_survives_failover() {
         async move { flow.result(TIMEOUT).await }
     });
     let first_address = first.kill();
-    assert!(
-        matches!(event(&mut events).await, Event::Disconnected { address, .. }
-        if address == first_address.to_string())
-    );
+    assert!(matches!(event(&mut events).await, Event::Disconnected { address, .. }
+        if address == first_address.to_string()));
     shared.finish(flow.id(), Ok(json!({ "tx": "A" })));
     // The second instance rejects connections while on standby. The client cycles through the
     // addresses until one is active.
     second.node.serving.store(true, Ordering::SeqCst);
-    assert!(
-        matches!(event(&mut events).await, Event::Connected { address, .. }
-        if address == second.rpc.to_string())
-    );
+    assert!(matches!(event(&mut events).await, Event::Connected { address, .. }
+        if address == second.rpc.to_string()));
     assert_eq!(waiting.await.unwrap().unwrap(), json!({ "tx": "A" }));
     assert!(start().await.unwrap().handle().reattached);
     assert_eq!(shared.started.load(Ordering::SeqCst), 1);
@@ -93,10 +89,7 @@ async fn vault_tracking_is_exactly_once_across_restarts() {
         }
         let turn = round % 2;
         if round % 3 == 0 {
-            assert!(
-                instances[turn].stop().await,
-                "a graceful shutdown closes the streams"
-            );
+            assert!(instances[turn].stop().await, "a graceful shutdown closes the streams");
         }
         let replaced = instances.remove(turn);
         let address = replaced.kill().to_string();
@@ -112,10 +105,7 @@ async fn vault_tracking_is_exactly_once_across_restarts() {
     assert_eq!(next_cursor(&mut from_now).await, VaultCursor::new(0, 3));
     // A restarted application resumes from its saved cursor.
     let mut resumed = track_from(VaultCursor::new(0, 500)).await.unwrap();
-    assert_eq!(
-        resumed.next().await.unwrap().cursor,
-        VaultCursor::new(0, 501)
-    );
+    assert_eq!(resumed.next().await.unwrap().cursor, VaultCursor::new(0, 501));
     let beyond = track_from(VaultCursor::new(0, 10_000)).await.unwrap_err();
     assert_eq!(beyond.code(), Some(ErrorCode::InvalidArgument));
 }
@@ -149,11 +139,8 @@ async fn watcher_reports_flows_finished_during_failover() {
     shared.finish(&flows[0], Ok(json!(null)));
     shared.finish(&flows[1], Ok(json!(null)));
     shared.remove_flow(&flows[1]);
-    for (flow, state) in [
-        (2, FlowState::Running),
-        (0, FlowState::Completed),
-        (1, FlowState::Gone),
-    ] {
+    for (flow, state) in [(2, FlowState::Running), (0, FlowState::Completed), (1, FlowState::Gone)]
+    {
         let expected = (flows[flow].clone(), state);
         assert_eq!(next(&mut watcher).await, expected);
     }
@@ -268,16 +255,9 @@ async fn network_map_watcher_reports_diff_after_failover() {
     first.kill();
     shared.set_other_nodes(vec![entry("PartyB", 2), entry("PartyD", 1)]);
     for expected in [
-        NetworkMapChange::Modified {
-            node: entry("PartyB", 2),
-            previous_node: entry("PartyB", 1),
-        },
-        NetworkMapChange::Added {
-            node: entry("PartyD", 1),
-        },
-        NetworkMapChange::Removed {
-            node: entry("PartyC", 1),
-        },
+        NetworkMapChange::Modified { node: entry("PartyB", 2), previous_node: entry("PartyB", 1) },
+        NetworkMapChange::Added { node: entry("PartyD", 1) },
+        NetworkMapChange::Removed { node: entry("PartyC", 1) },
     ] {
         let change = timeout(TIMEOUT, watcher.next()).await.unwrap().unwrap();
         assert_eq!(change, expected);
@@ -336,10 +316,8 @@ async fn client_fails_over_from_unresponsive_server() {
         }
         other => panic!("{other:?}"),
     }
-    assert!(
-        matches!(event(&mut events).await, Event::Connected { address, .. }
-        if address == second.rpc.to_string())
-    );
+    assert!(matches!(event(&mut events).await, Event::Connected { address, .. }
+        if address == second.rpc.to_string()));
 }
 
 /// The load balancer passes two of three connections to the frozen instance.
@@ -400,10 +378,7 @@ async fn non_idempotent_call_is_not_retried() {
     client.node_info().await.unwrap();
     let address = instance.kill();
     let outcome = timeout(TIMEOUT, stuck).await.unwrap().unwrap().unwrap_err();
-    assert!(
-        matches!(outcome, ClientError::OutcomeUnknown { .. }),
-        "{outcome}"
-    );
+    assert!(matches!(outcome, ClientError::OutcomeUnknown { .. }), "{outcome}");
     assert_contains(&outcome, "client id");
 
     let mut short_timeout = options(&[address], "ops");

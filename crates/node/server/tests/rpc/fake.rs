@@ -38,10 +38,7 @@ pub(crate) fn party(organisation: &str) -> Party {
 
 pub(crate) fn state(n: u64, data: Vec<u8>) -> State {
     let state = TransactionState {
-        contract: ContractRef {
-            name: "test.Thing".into(),
-            code: SecureHash::sha256(b"code"),
-        },
+        contract: ContractRef { name: "test.Thing".into(), code: SecureHash::sha256(b"code") },
         state_type: "test.Thing.State".into(),
         data,
         participants: vec![party("PartyA").owning_key],
@@ -340,11 +337,7 @@ impl Operations<Caller> for FakeNode {
             };
             tables.flows.insert(id.clone(), flow.clone());
             tables.changes.push(flow);
-            Ok(FlowHandle {
-                flow_id: id,
-                client_id: request.client_id,
-                reattached: false,
-            })
+            Ok(FlowHandle { flow_id: id, client_id: request.client_id, reattached: false })
         })
     }
 
@@ -411,10 +404,8 @@ impl Operations<Caller> for FakeNode {
                 return Some(updates(cursor, true, tables.running()));
             };
             // Report each flow once, in its latest state.
-            let updates_since: BTreeMap<_, _> = updates_since
-                .iter()
-                .map(|flow| (&flow.flow_id, flow))
-                .collect();
+            let updates_since: BTreeMap<_, _> =
+                updates_since.iter().map(|flow| (&flow.flow_id, flow)).collect();
             let flows: Vec<_> = updates_since.into_values().cloned().collect();
             (!flows.is_empty()).then(|| updates(cursor, false, flows))
         });
@@ -478,11 +469,8 @@ impl Operations<Caller> for FakeNode {
 
     /// Returns one fixed checkpoint, followed by one checkpoint per started flow.
     async fn dump_checkpoints(&self, _: &Caller) -> RpcResult<Vec<Checkpoint>> {
-        let checkpoint = |flow_id, content| Checkpoint {
-            flow_id,
-            class: "test.Ill".into(),
-            content,
-        };
+        let checkpoint =
+            |flow_id, content| Checkpoint { flow_id, class: "test.Ill".into(), content };
         let first = checkpoint(FlowId::from_bytes([9; 16]), json!({ "journal": [1, 2] }));
         let tables = self.shared.tables();
         let started = tables.flows.values().cloned();
@@ -547,20 +535,11 @@ impl Operations<Caller> for FakeNode {
         let latest = VaultCursor::new(0, self.shared.tables().updates.len() as u64);
         let after = cursor.unwrap_or(latest);
         let found = self.shared.wait(wait.duration(), |tables| {
-            let updates_since = tables
-                .updates
-                .get(after.position as usize..)
-                .unwrap_or_default();
+            let updates_since = tables.updates.get(after.position as usize..).unwrap_or_default();
             let batch: Vec<_> = updates_since.iter().take(limit).cloned().collect();
-            Some(VaultUpdates {
-                cursor: batch.last()?.cursor,
-                updates: batch,
-            })
+            Some(VaultUpdates { cursor: batch.last()?.cursor, updates: batch })
         });
-        let nothing = VaultUpdates {
-            cursor: after,
-            updates: vec![],
-        };
+        let nothing = VaultUpdates { cursor: after, updates: vec![] };
         Ok(found.await.unwrap_or(nothing))
     }
 
@@ -571,8 +550,7 @@ impl Operations<Caller> for FakeNode {
 
     async fn upload_attachment(&self, _: &Caller, bytes: Vec<u8>) -> RpcResult<AttachmentId> {
         let id = attachment_id(&bytes);
-        self.shared
-            .change(|tables| tables.attachments.insert(id, bytes));
+        self.shared.change(|tables| tables.attachments.insert(id, bytes));
         Ok(id)
     }
 
@@ -691,10 +669,7 @@ impl Operations<Caller> for FakeNode {
             draining: false,
             stops_when_drained: true,
             started_at: Timestamp::from_micros(7),
-            apps: vec![AppInfo {
-                name: "test".into(),
-                version: "1".into(),
-            }],
+            apps: vec![AppInfo { name: "test".into(), version: "1".into() }],
         })
     }
 
@@ -733,10 +708,7 @@ fn users() -> Users {
                 "InvokeRpc.stateMachinesFeed",
             ],
         ),
-        user(
-            "viewer",
-            &["InvokeRpc.vaultTrack", "InvokeRpc.stateMachinesFeed"],
-        ),
+        user("viewer", &["InvokeRpc.vaultTrack", "InvokeRpc.stateMachinesFeed"]),
     ])
     .unwrap()
 }
@@ -799,10 +771,7 @@ impl Instance {
         let dispatcher = api::new_dispatcher(node.clone(), options);
         let tasks = Tasks::new("test");
         let owner = tasks.clone();
-        let web = ListenOptions {
-            address: "127.0.0.1:0".into(),
-            ..listen.clone()
-        };
+        let web = ListenOptions { address: "127.0.0.1:0".into(), ..listen.clone() };
         // `block_on` cannot run inside the test's runtime, so another thread opens the ports.
         let handle = runtime.handle().clone();
         let (rpc, web) = std::thread::spawn(move || {
@@ -827,13 +796,7 @@ impl Instance {
         })
         .join()
         .unwrap();
-        Self {
-            runtime: Some(runtime),
-            tasks,
-            node,
-            rpc,
-            web,
-        }
+        Self { runtime: Some(runtime), tasks, node, rpc, web }
     }
 
     /// Kills the instance without closing its connections gracefully.
@@ -845,9 +808,7 @@ impl Instance {
     /// Returns the number of open RPC and web connections.
     pub(crate) fn connections(&self) -> usize {
         let running = self.tasks.running();
-        let connections = running
-            .iter()
-            .filter(|task| task.contains("connection from"));
+        let connections = running.iter().filter(|task| task.contains("connection from"));
         connections.count()
     }
 

@@ -40,9 +40,7 @@ async fn connect(addresses: &[SocketAddr], user: &str) -> Client {
 }
 
 fn has_failed_to_connect(client: &Client) -> bool {
-    client
-        .connect_error()
-        .is_some_and(|reason| reason != "not connected yet")
+    client.connect_error().is_some_and(|reason| reason != "not connected yet")
 }
 
 #[tokio::test]
@@ -111,15 +109,10 @@ async fn every_operation_round_trips() {
     let id = client.upload_attachment(&attachment).await.unwrap();
     assert!(client.attachment_exists(id).await.unwrap());
     assert_eq!(client.open_attachment(id).await.unwrap(), attachment);
-    let mut query = AttachmentQuery {
-        uploader: Some("user ops".into()),
-        ..AttachmentQuery::default()
-    };
+    let mut query =
+        AttachmentQuery { uploader: Some("user ops".into()), ..AttachmentQuery::default() };
     let found = client.query_attachments(query.clone()).await.unwrap();
-    assert_eq!(
-        (found.len(), found[0].id, found[0].size),
-        (1, id, 1_000_000)
-    );
+    assert_eq!((found.len(), found[0].id, found[0].size), (1, id, 1_000_000));
     query.from = Some(found[0].stored_at);
     let since = client.query_attachments(query.clone()).await.unwrap();
     assert_eq!(since, found);
@@ -143,10 +136,7 @@ async fn client_id_deduplicates_starts_and_keeps_outcome() {
     assert_eq!(first.id(), again.id());
     assert_eq!(first.status().await.unwrap().state, FlowState::Running);
     let timed_out = first.result(Duration::ZERO).await.unwrap_err();
-    assert!(
-        matches!(timed_out, ClientError::TimedOut { .. }),
-        "{timed_out}"
-    );
+    assert!(matches!(timed_out, ClientError::TimedOut { .. }), "{timed_out}");
 
     let (result, ()) = tokio::join!(first.result(TIMEOUT), async {
         shared.finish(first.id(), Ok(json!("done")));
@@ -154,10 +144,7 @@ async fn client_id_deduplicates_starts_and_keeps_outcome() {
     assert_eq!(result.unwrap(), "done");
     let finished = client.finished_flows_with_client_ids().await.unwrap();
     assert_eq!(finished[0].client_id, client_id("pay-1"));
-    let attached = client
-        .reattach_flow_with_client_id(client_id("pay-1"))
-        .await
-        .unwrap();
+    let attached = client.reattach_flow_with_client_id(client_id("pay-1")).await.unwrap();
     assert_eq!(attached.result(TIMEOUT).await.unwrap(), "done");
     assert!(attached.remove_client_id().await.unwrap());
     assert!(!client.remove_client_id(client_id("pay-1")).await.unwrap());
@@ -166,13 +153,7 @@ async fn client_id_deduplicates_starts_and_keeps_outcome() {
     let failing = client.start_flow("test.Hold", json!({})).await.unwrap();
     shared.finish(failing.id(), Err("no coins".into()));
     let failed = failing.result(TIMEOUT).await.unwrap_err();
-    assert!(matches!(
-        &failed,
-        ClientError::FlowFailed {
-            state: FlowState::Failed,
-            ..
-        }
-    ));
+    assert!(matches!(&failed, ClientError::FlowFailed { state: FlowState::Failed, .. }));
     assert_contains(&failed, "no coins");
 }
 
@@ -311,10 +292,7 @@ async fn wrong_password_is_fatal_and_throttled() {
         // A throttled client retries until its call times out.
         wrong.call_timeout = Duration::from_millis(100);
         let client = Client::new(wrong).unwrap();
-        until("the connection fails", async || {
-            has_failed_to_connect(&client)
-        })
-        .await;
+        until("the connection fails", async || has_failed_to_connect(&client)).await;
         let error = client.connected().await.unwrap_err();
         match attempt {
             0..3 => assert_eq!(error.code(), Some(ErrorCode::Unauthenticated), "{error}"),
@@ -394,25 +372,16 @@ async fn invalid_requests_are_rejected_with_field_name() {
     assert_invalid(stub.flow_status(authenticated(no_key)).await, "key");
     let control = proto::ControlFlowsRequest { action: 99 };
     assert_invalid(stub.control_flows(authenticated(control)).await, "action");
-    let query = |json: &str| {
-        authenticated(proto::VaultQueryRequest {
-            query_json: json.into(),
-        })
-    };
+    let query = |json: &str| authenticated(proto::VaultQueryRequest { query_json: json.into() });
     let response = stub.vault_query(query("{\"criterai\":1}")).await;
     assert_invalid(response, "criterai");
     let response = stub.vault_query(query("{\"page\":{\"number\":0}}")).await;
     assert_invalid(response, "start at 1");
-    let name = proto::PartyFromNameRequest {
-        name: "PartyA".into(),
-    };
+    let name = proto::PartyFromNameRequest { name: "PartyA".into() };
     assert_invalid(stub.party_from_name(authenticated(name)).await, "name");
     let tx = proto::TransactionRequest { tx: "12".into() };
     assert_invalid(stub.transaction(authenticated(tx)).await, "tx");
-    let track = proto::VaultTrackRequest {
-        cursor: 5,
-        ..Default::default()
-    };
+    let track = proto::VaultTrackRequest { cursor: 5, ..Default::default() };
     assert_invalid(stub.vault_track(authenticated(track)).await, "cursor 5");
     let nothing = tokio_stream::iter([proto::AttachmentChunk { data: vec![] }]);
     let response = stub.upload_attachment(authenticated(nothing)).await;
@@ -431,9 +400,7 @@ async fn invalid_requests_are_rejected_with_field_name() {
         let _ = stream.read_to_end(&mut Vec::new()).await;
     }
     assert_eq!(shared.started.load(Ordering::SeqCst), 0);
-    stub.node_info(authenticated(proto::Empty {}))
-        .await
-        .unwrap();
+    stub.node_info(authenticated(proto::Empty {})).await.unwrap();
 }
 
 /// The server's routes are not generated from the `.proto` file, so a name could differ.
@@ -445,9 +412,7 @@ async fn every_rpc_in_the_proto_file_is_routed() {
         let request = axum::http::Request::post(format!("/quorate.rpc.v1.NodeRpc/{rpc}"))
             .header("authorization", "Basic b3BzOnNlY3JldA==")
             .body(tonic::body::Body::empty());
-        poll_fn(|context| channel.poll_ready(context))
-            .await
-            .unwrap();
+        poll_fn(|context| channel.poll_ready(context)).await.unwrap();
         let response = channel.call(request.unwrap()).await.unwrap();
         // A route rejects the missing message before it calls the node.
         response.headers()["grpc-status"] != "12"
@@ -473,9 +438,7 @@ async fn authentication_precedes_reading_the_body() {
         .header("content-type", "application/grpc")
         .body(body)
         .unwrap();
-    poll_fn(|context| channel.poll_ready(context))
-        .await
-        .unwrap();
+    poll_fn(|context| channel.poll_ready(context)).await.unwrap();
     let response = timeout(TIMEOUT, channel.call(request)).await.unwrap();
     assert_eq!(response.unwrap().headers()["grpc-status"], "16");
 }
@@ -495,17 +458,11 @@ async fn message_size_is_limited_in_both_directions() {
     stub.start_flow(request(7 * 1024 * 1024)).await.unwrap();
     let status = stub.start_flow(request(9 * 1024 * 1024)).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::InvalidArgument);
-    let status = stub
-        .start_flow(request(30 * 1024 * 1024))
-        .await
-        .unwrap_err();
+    let status = stub.start_flow(request(30 * 1024 * 1024)).await.unwrap_err();
     assert_eq!(status.code(), tonic::Code::OutOfRange, "{status}");
 
     let client = connect(&[instance.rpc], "ops").await;
-    let page_query = |size| VaultQuery {
-        page: PageRequest::first(size),
-        ..VaultQuery::default()
-    };
+    let page_query = |size| VaultQuery { page: PageRequest::first(size), ..VaultQuery::default() };
     client.vault_query(page_query(800)).await.unwrap();
     let error = client.vault_query(page_query(900)).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::TooLarge), "{error}");
@@ -579,9 +536,7 @@ async fn unauthenticated_connections_are_evicted() {
     unauthenticated.push(TcpStream::connect(instance.rpc).await.unwrap());
     for mut connection in unauthenticated {
         // The server may have sent data before closing the connection.
-        let _ = timeout(TIMEOUT, connection.read_to_end(&mut Vec::new()))
-            .await
-            .unwrap();
+        let _ = timeout(TIMEOUT, connection.read_to_end(&mut Vec::new())).await.unwrap();
     }
     for client in others.iter().chain([&logged_in]) {
         client.node_info().await.unwrap();
@@ -624,11 +579,9 @@ async fn client_that_stops_reading_is_disconnected() {
     // Request more data than the socket buffers can hold.
     let large = b"GET /openapi.json HTTP/1.1\r\nHost: node\r\n\r\n".repeat(1_000);
     client.write_all(&large).await.unwrap();
-    within(TIMEOUT, "all connections are closed", async || {
-        instance.connections() == 0
-    })
-    .await
-    .unwrap();
+    within(TIMEOUT, "all connections are closed", async || instance.connections() == 0)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -636,10 +589,8 @@ async fn wrong_port_is_reported() {
     let instance = Instance::start(&FakeDatabase::new());
     let client = Client::new(options(&[instance.web], "ops")).unwrap();
     let is_wrong_port = |reason: String| reason.contains("this is not an RPC port");
-    until("the wrong port is reported", async || {
-        client.connect_error().is_some_and(is_wrong_port)
-    })
-    .await;
+    until("the wrong port is reported", async || client.connect_error().is_some_and(is_wrong_port))
+        .await;
 }
 
 #[tokio::test]
@@ -662,10 +613,7 @@ async fn tls_handshake_verifies_server() {
             .with_root_certificates(roots)
             .with_no_client_auth();
         let mut options = options(&[instance.rpc], "ops");
-        options.tls = Some(Tls {
-            config: Arc::new(config),
-            server_name: Some(name.into()),
-        });
+        options.tls = Some(Tls { config: Arc::new(config), server_name: Some(name.into()) });
         // Less than the 10 s after which the server drops a silent connection.
         options.call_timeout = Duration::from_secs(9);
         options
@@ -677,9 +625,7 @@ async fn tls_handshake_verifies_server() {
     }
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate.cert.der().clone()).unwrap();
-    let client = Client::connect(trusting(roots.clone(), "node.example"))
-        .await
-        .unwrap();
+    let client = Client::connect(trusting(roots.clone(), "node.example")).await.unwrap();
     client.node_info().await.unwrap();
 
     for wrong in [
@@ -687,15 +633,9 @@ async fn tls_handshake_verifies_server() {
         trusting(rustls::RootCertStore::empty(), "node.example"),
         options(&[instance.rpc], "ops"),
     ] {
-        let timed_out = quorate_rpc::Options {
-            call_timeout: Duration::from_millis(100),
-            ..wrong
-        };
+        let timed_out = quorate_rpc::Options { call_timeout: Duration::from_millis(100), ..wrong };
         let rejected = Client::new(timed_out).unwrap();
-        until("the connection fails", async || {
-            has_failed_to_connect(&rejected)
-        })
-        .await;
+        until("the connection fails", async || has_failed_to_connect(&rejected)).await;
         let error = rejected.connected().await.unwrap_err();
         assert!(matches!(error, ClientError::Unreachable { .. }), "{error}");
     }

@@ -94,9 +94,7 @@ impl Fixture {
             require_access_token_type: true,
             user_claim: "sub".into(),
             roles_claim: vec!["groups".into()],
-            roles: roles
-                .map(|(name, granted)| (name.into(), vec![granted.into()]))
-                .into(),
+            roles: roles.map(|(name, granted)| (name.into(), vec![granted.into()])).into(),
             console: None,
         };
         configure(&mut settings);
@@ -105,23 +103,12 @@ impl Fixture {
         let listen = ListenOptions::new("127.0.0.1:0", None);
         let database = FakeDatabase::new();
         let instance = Instance::with_oidc(&database, listen, Some(oidc), node_clock);
-        Self {
-            instance,
-            database,
-            issuer,
-            key,
-            published,
-            clock,
-            _tasks: tasks,
-        }
+        Self { instance, database, issuer, key, published, clock, _tasks: tasks }
     }
 
     /// Returns a token that is valid for two days, apart from the given changes.
     fn sign(&self, key: &EncodingKey, header: Value, claims: Value) -> String {
-        let header = patched(
-            json!({ "alg": "ES256", "typ": "at+jwt", "kid": "1" }),
-            header,
-        );
+        let header = patched(json!({ "alg": "ES256", "typ": "at+jwt", "kid": "1" }), header);
         let valid = json!({
             "iss": self.issuer, "aud": "node", "sub": "ops", "groups": ["admin"],
             "exp": NOW + 2 * 86_400,
@@ -185,15 +172,9 @@ async fn forged_signatures_are_refused() {
         (valid.clone(), ACCEPTED),
         (sign(&fixture.key, json!({ "kid": null })), ACCEPTED),
         ("opaque".to_owned(), algorithm),
-        (
-            format!("{}.{}.", encode(r#"{"alg":"none"}"#), parts[1]),
-            algorithm,
-        ),
+        (format!("{}.{}.", encode(r#"{"alg":"none"}"#), parts[1]), algorithm),
         (sign(&hmac, json!({ "alg": "HS256" })), algorithm),
-        (
-            valid.replace(parts[0], &encode(r#"{"alg":"RS256"}"#)),
-            signature,
-        ),
+        (valid.replace(parts[0], &encode(r#"{"alg":"RS256"}"#)), signature),
         (valid.replace(parts[1], &encode("{}")), signature),
         (valid.replace(parts[2], ""), signature),
         (sign(&attacker, json!({ "jwk": embedded })), signature),
@@ -252,31 +233,19 @@ async fn nested_roles_and_verified_email_addresses_are_mapped() {
     })
     .await;
     let mut claims = json!({ "email": "a@example.com", "realm": { "roles": ["reader"] } });
-    assert_contains(
-        &fixture.call(&fixture.token(claims.clone())).await,
-        "not verified",
-    );
+    assert_contains(&fixture.call(&fixture.token(claims.clone())).await, "not verified");
     claims["email_verified"] = true.into();
     let token = fixture.token(claims);
     assert_contains(&fixture.call(&token).await, ACCEPTED);
     let (_, body) = request_json(&fixture.instance, "GET /api/v1/flows", &bearer(&token), "").await;
-    assert_contains(
-        &body.to_string(),
-        "'oidc:a@example.com' lacks the permission",
-    );
+    assert_contains(&body.to_string(), "'oidc:a@example.com' lacks the permission");
 }
 
 #[tokio::test]
 async fn oidc_user_does_not_own_the_flows_of_a_configured_user_with_its_name() {
     let fixture = Fixture::start(|_| ()).await;
     let (instance, start) = (&fixture.instance, r#"{"flow":"test.Hold","clientId":"a"}"#);
-    request_json(
-        instance,
-        "POST /api/v1/flows",
-        &format!("{OPS}{JSON}"),
-        start,
-    )
-    .await;
+    request_json(instance, "POST /api/v1/flows", &format!("{OPS}{JSON}"), start).await;
     for (user, expected) in [(OPS, 200), (&bearer(&fixture.token(json!({}))), 404)] {
         let (status, body) = request_json(instance, "GET /api/v1/client-ids/a", user, "").await;
         assert_eq!(status, expected, "{body}");
@@ -294,10 +263,7 @@ async fn stream_ends_when_its_token_expires() {
     assert_eq!(&status, b"HTTP/1.1 200");
     fixture.clock.advance(Duration::from_secs(10));
     let mut events = String::new();
-    timeout(TIMEOUT, stream.read_to_string(&mut events))
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(TIMEOUT, stream.read_to_string(&mut events)).await.unwrap().unwrap();
     assert_contains(&events, "the token has expired");
 }
 
@@ -321,11 +287,7 @@ async fn unknown_keys_cause_one_rate_limited_refresh() {
     fixture.published.lock().unwrap().keys = vec![public];
     let rotated = fixture.sign(&key, json!({ "kid": "2" }), json!({}));
     let mut calls = join_all((0..10).map(|_| fixture.call(&rotated)));
-    assert!(
-        timeout(Duration::from_millis(100), &mut calls)
-            .await
-            .is_err()
-    );
+    assert!(timeout(Duration::from_millis(100), &mut calls).await.is_err());
     assert_eq!(fixture.published.lock().unwrap().key_requests, 1);
     fixture.clock.advance(Duration::from_secs(5));
     for outcome in calls.await {
@@ -357,8 +319,5 @@ async fn cached_keys_outlast_a_failing_discovery_for_a_day() {
     assert_contains(&fixture.call(&token).await, ACCEPTED);
     fixture.clock.advance(DAY / 2);
     assert_contains(&fixture.call(&token).await, "status 503");
-    assert_eq!(
-        request_json(&fixture.instance, NODE_INFO, OPS, "").await.0,
-        200
-    );
+    assert_eq!(request_json(&fixture.instance, NODE_INFO, OPS, "").await.0, 200);
 }

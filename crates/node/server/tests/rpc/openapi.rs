@@ -45,9 +45,7 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> bool {
             .is_none_or(|schema| items.all(|item| conforms(document, schema, item)))
         && schema.get("properties").is_none_or(|known| {
             fields.all(|(name, field)| {
-                known
-                    .get(name)
-                    .is_some_and(|schema| conforms(document, schema, field))
+                known.get(name).is_some_and(|schema| conforms(document, schema, field))
             })
         })
 }
@@ -70,10 +68,7 @@ fn full_vault_query() -> VaultQuery {
         Criteria::ExternalIds(vec!["INV-1".into()]),
         Criteria::Notaries(vec![party("Notary").name]),
         Criteria::Participants(vec![party("PartyA").owning_key]),
-        Criteria::RecordedBetween {
-            from: Some(Timestamp::from_micros(1)),
-            until: None,
-        },
+        Criteria::RecordedBetween { from: Some(Timestamp::from_micros(1)), until: None },
         column(ColumnValue::Text("GBP".into())),
         column(ColumnValue::BigInt(1)),
         column(ColumnValue::Bytes(vec![1, 2])),
@@ -81,10 +76,7 @@ fn full_vault_query() -> VaultQuery {
     ]));
     let (schema, column) = ("cash".into(), "amount".into());
     for by in [SortKey::Recorded, SortKey::Column { schema, column }] {
-        query.sort.push(Sort {
-            by,
-            descending: true,
-        });
+        query.sort.push(Sort { by, descending: true });
     }
     query.page.size = 1;
     query
@@ -129,10 +121,7 @@ async fn requests_and_responses_conform_to_their_schemas() {
             let path = path
                 .replace("{flowId}", flow)
                 .replace("{clientId}", if verb == "get" { "done" } else { "none" })
-                .replace(
-                    "transactions/{id}",
-                    &format!("transactions/{}", fake::transaction().id),
-                )
+                .replace("transactions/{id}", &format!("transactions/{}", fake::transaction().id))
                 .replace("{id}", &attachment)
                 .replace("{parametersHash}", &attachment);
             if let Some(schema) = json_schema(&operation["requestBody"]).filter(|_| !body.is_null())
@@ -159,15 +148,9 @@ async fn requests_and_responses_conform_to_their_schemas() {
     assert!(conforms(&document, schema("ErrorBody"), &error), "{error}");
     for (name, wrong) in [
         ("FlowHandle", json!({ "flowId": flow })),
-        (
-            "FlowHandle",
-            json!({ "flowId": flow, "reattached": true, "other": 1 }),
-        ),
+        ("FlowHandle", json!({ "flowId": flow, "reattached": true, "other": 1 })),
         ("FlowHandle", json!({ "flowId": 1, "reattached": true })),
-        (
-            "VaultQuery",
-            json!({ "criteria": { "not": { "status": "spent" } } }),
-        ),
+        ("VaultQuery", json!({ "criteria": { "not": { "status": "spent" } } })),
         ("VaultQuery", json!({ "sort": [{ "by": "size" }] })),
     ] {
         assert!(!conforms(&document, schema(name), &wrong), "{wrong}");
@@ -189,18 +172,11 @@ async fn undocumented_forms_and_nul_characters_are_rejected() {
             "recordedBetween: expected an object",
         ),
         (r#""all""#, r#"{"all": null}"#, "expected a string"),
-        (
-            r#"{"stateTypes": ["a"]}"#,
-            r#"{"stateTypes": ["a\u0000"]}"#,
-            "NUL",
-        ),
+        (r#"{"stateTypes": ["a"]}"#, r#"{"stateTypes": ["a\u0000"]}"#, "NUL"),
     ] {
         assert_eq!(query(valid).await.0, 200, "{valid}");
         let (status, error) = query(invalid).await;
-        assert!(
-            status == 400 && error.to_string().contains(reason),
-            "{error}"
-        );
+        assert!(status == 400 && error.to_string().contains(reason), "{error}");
     }
     for (user, status) in [("a", 200), ("a%00", 400)] {
         let line = format!("GET /api/v1/attachments?uploader=user+{user}");
@@ -215,10 +191,8 @@ async fn generated_clients_are_up_to_date() {
     let (_, document) = request_json(&instance, "GET /openapi.json", "", "").await;
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, document.to_string()).unwrap();
-    let mut generate = Command::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../clients/generate"
-    ));
+    let mut generate =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../clients/generate"));
     if std::env::var_os("TEST_UPDATE_CLIENTS").is_none() {
         generate.arg("--check");
     }

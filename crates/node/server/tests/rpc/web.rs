@@ -18,10 +18,8 @@ pub(crate) const JSON: &str = "Content-Type: application/json\r\n";
 
 pub(crate) async fn open(instance: &Instance, head: &str, body: &[u8]) -> TcpStream {
     let mut stream = TcpStream::connect(instance.web).await.unwrap();
-    let head = format!(
-        "{head}Host: node\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
-        body.len()
-    );
+    let head =
+        format!("{head}Host: node\r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len());
     stream.write_all(head.as_bytes()).await.unwrap();
     // The server may reject the request from its headers and not read the body.
     let _ = stream.write_all(body).await;
@@ -35,9 +33,7 @@ async fn exchange(instance: &Instance, head: &str, body: &[u8]) -> (u16, String,
     read.unwrap().unwrap();
     let blank_line = response.windows(4).position(|four| four == b"\r\n\r\n");
     let end = blank_line.unwrap() + 4;
-    let head = std::str::from_utf8(&response[..end])
-        .unwrap()
-        .to_lowercase();
+    let head = std::str::from_utf8(&response[..end]).unwrap().to_lowercase();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     let mut body = response[end..].to_vec();
     if head.contains("transfer-encoding: chunked") {
@@ -67,11 +63,7 @@ pub(crate) async fn request_json(
 ) -> (u16, Value) {
     let head = format!("{line} HTTP/1.1\r\n{headers}");
     let (status, _, body) = exchange(instance, &head, body.as_bytes()).await;
-    let value = if body.is_empty() {
-        Value::Null
-    } else {
-        serde_json::from_slice(&body).unwrap()
-    };
+    let value = if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).unwrap() };
     (status, value)
 }
 
@@ -179,39 +171,15 @@ async fn invalid_requests_get_helpful_errors() {
     let json_ops = format!("{OPS}{JSON}");
     for (line, headers, body, status, expected) in [
         ("POST /api/v1/flows", &*json_ops, "{\"flow\":", 400, "EOF"),
-        (
-            "POST /api/v1/flows",
-            &json_ops,
-            "{\"flow\":\"test.Hold\",\"args\":{}}",
-            400,
-            "args",
-        ),
+        ("POST /api/v1/flows", &json_ops, "{\"flow\":\"test.Hold\",\"args\":{}}", 400, "args"),
         ("POST /api/v1/flows", OPS, "{}", 400, "Content-Type"),
-        (
-            "POST /api/v1/vault/query",
-            &json_ops,
-            "{\"page\":{\"size\":0}}",
-            400,
-            "states",
-        ),
+        ("POST /api/v1/vault/query", &json_ops, "{\"page\":{\"size\":0}}", 400, "states"),
         ("GET /api/v1/flows/x", OPS, "", 400, "'x' is not a flow id"),
-        (
-            "GET /api/v1/flows/00000000-0000-0000-0000-000000000000",
-            OPS,
-            "",
-            404,
-            "not known",
-        ),
+        ("GET /api/v1/flows/00000000-0000-0000-0000-000000000000", OPS, "", 404, "not known"),
         ("GET /api/v1/flows?unknown=1&waitMillis=x", OPS, "", 200, ""),
         ("GET /api/v1/vault/updates?cursor=x", OPS, "", 400, "cursor"),
         ("GET /api/v1/transactions/12", OPS, "", 400, "id"),
-        (
-            "GET /api/v1/attachments?from=today",
-            OPS,
-            "",
-            400,
-            "invalid time",
-        ),
+        ("GET /api/v1/attachments?from=today", OPS, "", 400, "invalid time"),
         (
             "GET /api/v1/attachments?from=2026-01-31T10:30:00+01:00&until=2027-01-31T10:30:00%2B01:00",
             OPS,
@@ -380,9 +348,7 @@ async fn openapi_paths_are_served() {
         for verb in verbs.as_object().unwrap().keys() {
             operations += 1;
             let path = path.replace("{flowId}", "00000000-0000-0000-0000-000000000000");
-            let path = path
-                .replace("{id}", &"0".repeat(64))
-                .replace("{clientId}", "none");
+            let path = path.replace("{id}", &"0".repeat(64)).replace("{clientId}", "none");
             let line = format!("{} {path}", verb.to_uppercase());
             // A 401 shows that the route exists and requires authentication.
             let (status, _) = request_json(&instance, &line, "", "").await;

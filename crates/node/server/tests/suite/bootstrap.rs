@@ -154,10 +154,7 @@ impl NetworkDir {
             self.clock.clone(),
         )
         .unwrap();
-        assert!(
-            !map.own().written,
-            "the bootstrapper must already have written the node info"
-        );
+        assert!(!map.own().written, "the bootstrapper must already have written the node info");
         map
     }
 
@@ -167,9 +164,7 @@ impl NetworkDir {
 
     fn parties(&self, directory: &str) -> Vec<String> {
         let network = self.start(directory).snapshot();
-        let names = network
-            .parties()
-            .map(|party| party.name.organisation().to_owned());
+        let names = network.parties().map(|party| party.name.organisation().to_owned());
         names.collect()
     }
 }
@@ -327,10 +322,7 @@ fn adding_node_keeps_existing_identities() {
     assert!(report.parameters.notary(&left.name).is_some());
     let no_effect = |warning: &&String| warning.contains("has no effect");
     let no_effect: Vec<_> = report.warnings.iter().filter(no_effect).collect();
-    assert!(
-        matches!(no_effect[..], [only] if only.contains("O=Notary,")),
-        "{report}"
-    );
+    assert!(matches!(no_effect[..], [only] if only.contains("O=Notary,")), "{report}");
 }
 
 #[test]
@@ -463,9 +455,7 @@ fn added_notaries_do_not_replace_the_default() {
     assert_eq!(fixture.run().unwrap().parameters_change, Unchanged);
     let network = fixture.start("PartyA").snapshot();
     let notaries = network.notaries().iter();
-    let names: Vec<_> = notaries
-        .map(|notary| notary.identity.name.clone())
-        .collect();
+    let names: Vec<_> = notaries.map(|notary| notary.identity.name.clone()).collect();
     assert_eq!(names, ["Notary", "Beta", "Alpha"].map(name));
 }
 
@@ -583,10 +573,7 @@ fn invalid_network_is_rejected_before_writing() {
     let party = |port, more: &str| configuration("PartyA", port, &format!("{DEVELOPMENT}{more}"));
     let other = |port, more: &str| configuration("PartyB", port, &format!("{DEVELOPMENT}{more}"));
 
-    assert_rejected(
-        &[("readme.txt", String::new())],
-        &["one *_node.conf file for each node"],
-    );
+    assert_rejected(&[("readme.txt", String::new())], &["one *_node.conf file for each node"]);
     assert_pair_rejected(
         party(10000, ""),
         party(10010, ""),
@@ -602,22 +589,13 @@ fn invalid_network_is_rejected_before_writing() {
         &["x_node.conf", ":5:14", "myLegalNme"],
     );
     assert_rejected(
-        &[
-            ("x/node.conf", party(10000, "")),
-            ("x_node.conf", other(10010, "")),
-        ],
+        &[("x/node.conf", party(10000, "")), ("x_node.conf", other(10010, ""))],
         &["O=PartyA", "O=PartyB", "give that file another name"],
     );
     assert_pair_rejected(
         party(10000, ""),
         other(10001, ""),
-        &[
-            "PartyA",
-            "PartyB",
-            "p2pAddress",
-            "rpcSettings.address",
-            "localhost:10001",
-        ],
+        &["PartyA", "PartyB", "p2pAddress", "rpcSettings.address", "localhost:10001"],
     );
     assert_pair_rejected(
         party(10000, "webAddress = \"0.0.0.0:20000\"\n"),
@@ -644,11 +622,7 @@ fn invalid_network_is_rejected_before_writing() {
     );
     let name_clash =
         "notary { validating = false, serviceLegalName = \"O=PartyA, L=London, C=GB\" }\n";
-    assert_pair_rejected(
-        party(10000, ""),
-        other(10010, name_clash),
-        &["named like the node"],
-    );
+    assert_pair_rejected(party(10000, ""), other(10010, name_clash), &["named like the node"]);
 }
 
 #[test]

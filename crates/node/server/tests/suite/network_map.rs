@@ -128,10 +128,7 @@ impl Fixture {
         let [member_key, own_key] =
             [&member, &own].map(|key| KeyPair::from_pkcs8(key.serialized_der()).unwrap());
         let (role, member_name) = (CertRole::NodeCa, name(organisation));
-        let issuer_path = self
-            .ca
-            .certify(role, &member_name, member_key.public(), NOW)
-            .unwrap();
+        let issuer_path = self.ca.certify(role, &member_name, member_key.public(), NOW).unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         for (attribute, value) in [
@@ -156,9 +153,7 @@ impl Fixture {
     }
 
     fn service(&self, organisation: &str) -> Identity {
-        self.ca
-            .service_identity(&name(organisation), SignatureScheme::Ed25519, NOW)
-            .unwrap()
+        self.ca.service_identity(&name(organisation), SignatureScheme::Ed25519, NOW).unwrap()
     }
 }
 
@@ -218,10 +213,7 @@ impl Node {
 }
 
 fn names(snapshot: &NetworkSnapshot) -> Vec<String> {
-    snapshot
-        .nodes()
-        .map(|info| info.identities[0].name().organisation().to_owned())
-        .collect()
+    snapshot.nodes().map(|info| info.identities[0].name().organisation().to_owned()).collect()
 }
 
 /// Runs `work` and returns its result and the number of warnings that it logged.
@@ -238,10 +230,7 @@ fn parties_services_and_addresses_are_learnt_from_files() {
     let mut worker_1 = fixture.node("Worker1", 10022).with_service(&service);
     worker_1.addresses.push(address(10023));
     let worker_2 = fixture.node("Worker2", 10032).with_service(&service);
-    let notary = NotaryInfo {
-        identity: service.party(),
-        validating: true,
-    };
+    let notary = NotaryInfo { identity: service.party(), validating: true };
     fixture.put_parameters(&fixture.parameters(vec![notary.clone()]));
     for node in [&party_b, &worker_1, &worker_2] {
         fixture.put_node(node, 1);
@@ -253,10 +242,7 @@ fn parties_services_and_addresses_are_learnt_from_files() {
 
     assert_eq!(names(&network), ["PartyA", "PartyB", "Worker1", "Worker2"]);
     assert_eq!(network.party(&party_b.name), Some(&party_b.party()));
-    assert_eq!(
-        network.party(&name("Notary Service")),
-        Some(&service.party())
-    );
+    assert_eq!(network.party(&name("Notary Service")), Some(&service.party()));
     assert_eq!(network.party(&name("Nobody")), None);
     let ports = |name: &X500Name| -> Vec<u16> {
         let addresses = network.addresses(name);
@@ -265,20 +251,13 @@ fn parties_services_and_addresses_are_learnt_from_files() {
     assert_eq!(ports(&party_b.name), [10012]);
     assert_eq!(ports(&name("Nobody")), [0_u16; 0]);
     let mut service_ports = ports(service.name());
-    assert_eq!(
-        service_ports.pop(),
-        Some(10023),
-        "second addresses come last"
-    );
+    assert_eq!(service_ports.pop(), Some(10023), "second addresses come last");
     service_ports.sort_unstable();
     assert_eq!(service_ports, [10022, 10032]);
 
     let workers = [worker_1.name.clone(), worker_2.name.clone()];
     assert_eq!(network.serving_nodes(service.name()), workers);
-    assert_eq!(
-        network.serving_nodes(&party_b.name),
-        std::slice::from_ref(&party_b.name)
-    );
+    assert_eq!(network.serving_nodes(&party_b.name), std::slice::from_ref(&party_b.name));
     assert!(network.can_act_for(&worker_1.name, service.name()));
     assert!(network.can_act_for(&party_b.name, &party_b.name));
     assert!(!network.can_act_for(&party_b.name, service.name()));
@@ -370,10 +349,7 @@ fn invalid_files_are_reported_once_and_ignored() {
     let impostor = Node::with_identity(generate_keys(&fixture.ca, "PartyE", NOW).tls(), 10042);
     fixture.put("nodeInfo-tls", &impostor.signed(1).encode());
     // An outdated platform version.
-    let old = Node {
-        platform_version: 0,
-        ..fixture.node("PartyF", 10052)
-    };
+    let old = Node { platform_version: 0, ..fixture.node("PartyF", 10052) };
     fixture.put("nodeInfo-old", &old.signed(1).encode());
 
     let bad = std::fs::read_dir(fixture.node_info_dir()).unwrap().count() - 1;
@@ -457,10 +433,7 @@ fn highest_serial_wins_and_keys_do_not_roll_back() {
     let twin = fixture.node("PartyA", 10032);
     fixture.put("nodeInfo-3", &twin.signed(u64::MAX).encode());
     assert_eq!(count_warnings(|| map.poll()).1, 1);
-    assert_eq!(
-        map.snapshot().own().identities[0].party(),
-        fixture.keys.party()
-    );
+    assert_eq!(map.snapshot().own().identities[0].party(), fixture.keys.party());
 }
 
 #[test]
@@ -566,13 +539,9 @@ fn only_holders_of_the_right_key_provide_a_service() {
     let right = fixture.node("Worker1", 10012).with_service(&service);
     // This node info is newer, but the network parameters fix the notary's key.
     let wrong = fixture.node("Worker2", 10022).with_service(&other_key);
-    let named_like_a_node = fixture
-        .node("Worker3", 10032)
-        .with_service(&fixture.service("Worker1"));
-    let notary = NotaryInfo {
-        identity: service.party(),
-        validating: false,
-    };
+    let named_like_a_node =
+        fixture.node("Worker3", 10032).with_service(&fixture.service("Worker1"));
+    let notary = NotaryInfo { identity: service.party(), validating: false };
     fixture.put_parameters(&fixture.parameters(vec![notary]));
     fixture.put_node(&right, 1);
     fixture.put_node(&wrong, 2);
@@ -581,10 +550,7 @@ fn only_holders_of_the_right_key_provide_a_service() {
     assert_eq!(warnings, 2);
     let network = map.snapshot();
     assert_eq!(network.party(service.name()), Some(&service.party()));
-    assert_eq!(
-        network.serving_nodes(service.name()),
-        std::slice::from_ref(&right.name)
-    );
+    assert_eq!(network.serving_nodes(service.name()), std::slice::from_ref(&right.name));
     assert!(!network.can_act_for(&wrong.name, service.name()));
     assert!(!network.can_act_for(&named_like_a_node.name, &right.name));
     assert_eq!(network.party(&right.name), Some(&right.party()));
@@ -628,11 +594,7 @@ fn network_parameters_are_verified_and_only_newer_ones_replace_them() {
     let mut map = fixture.load().unwrap();
     let hash = map.snapshot().parameters_hash();
     for epoch in [1, 2] {
-        let other = NetworkParameters {
-            epoch,
-            event_horizon_days: 99,
-            ..parameters.clone()
-        };
+        let other = NetworkParameters { epoch, event_horizon_days: 99, ..parameters.clone() };
         fixture.put_parameters(&other);
         assert_eq!(count_warnings(|| map.poll()), (false, 1));
     }

@@ -74,10 +74,8 @@ fn development_keys_are_generated_once() {
 
     // Adding a notary service keeps the node's identity.
     let service = name("Notary Service");
-    let options = KeyOptions {
-        notary_service: Some(&service),
-        ..development_options(&certificates, &party)
-    };
+    let options =
+        KeyOptions { notary_service: Some(&service), ..development_options(&certificates, &party) };
     let notary = load_or_create(&options, NOW).unwrap();
     assert_eq!(notary.party(), created.party());
     let key = notary.notary_service().unwrap().party();
@@ -87,10 +85,7 @@ fn development_keys_are_generated_once() {
 
     // The service key is never replaced.
     let other = name("Another Service");
-    let options = KeyOptions {
-        notary_service: Some(&other),
-        ..options
-    };
+    let options = KeyOptions { notary_service: Some(&other), ..options };
     let error = load_error(&options, NOW);
     assert_contains(
         &error,
@@ -107,15 +102,9 @@ fn processes_that_start_together_get_the_same_keys() {
         let options = || development_options(directory.path(), &party);
         let start = move || load_or_create(&options(), NOW).unwrap().party();
         let threads: Vec<_> = (0..4).map(|_| scope.spawn(start)).collect();
-        threads
-            .into_iter()
-            .map(|thread| thread.join().unwrap())
-            .collect()
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
-    assert!(
-        parties.iter().all(|party| *party == parties[0]),
-        "{parties:?}"
-    );
+    assert!(parties.iter().all(|party| *party == parties[0]), "{parties:?}");
 }
 
 #[test]
@@ -134,17 +123,12 @@ fn only_incomplete_development_keys_are_regenerated() {
     production_keys(real.path(), &party);
     std::fs::remove_file(real.path().join("nodekeystore.json")).unwrap();
     let passwords = Passwords::new("one", "two");
-    let options = KeyOptions {
-        dev_mode: true,
-        ..passwords.production_options(real.path(), &party)
-    };
+    let options =
+        KeyOptions { dev_mode: true, ..passwords.production_options(real.path(), &party) };
     let before = std::fs::read(real.path().join("truststore.json")).unwrap();
     let error = load_error(&options, NOW);
     assert_contains(&error, "nodekeystore.json is missing");
-    assert_eq!(
-        std::fs::read(real.path().join("truststore.json")).unwrap(),
-        before
-    );
+    assert_eq!(std::fs::read(real.path().join("truststore.json")).unwrap(), before);
 }
 
 #[test]
@@ -154,11 +138,7 @@ fn production_mode_requires_existing_keys() {
     let passwords = Passwords::new("one", "two");
     let options = passwords.production_options(directory.path(), &party);
     let error = load_error(&options, NOW);
-    for word in [
-        "nodekeystore.json",
-        "quorate node initial-registration",
-        "devMode = true",
-    ] {
+    for word in ["nodekeystore.json", "quorate node initial-registration", "devMode = true"] {
         assert_contains(&error, word);
     }
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
@@ -167,17 +147,11 @@ fn production_mode_requires_existing_keys() {
     assert_eq!(load_or_create(&options, NOW).unwrap().party(), keys.party());
 
     let service = name("Notary Service");
-    let notary = KeyOptions {
-        notary_service: Some(&service),
-        ..options
-    };
+    let notary = KeyOptions { notary_service: Some(&service), ..options };
     let error = load_error(&notary, NOW);
     assert_contains(&error, "holds no key of that service");
 
-    let without = KeyOptions {
-        key_store_password: None,
-        ..options
-    };
+    let without = KeyOptions { key_store_password: None, ..options };
     let error = load_error(&without, NOW);
     assert_contains(&error, "keyStorePassword is not configured");
 }
@@ -201,10 +175,7 @@ fn mismatched_keys_are_rejected_with_details() {
 
     let typo = X500Name::new("PartyA", "Londn", "GB").unwrap();
     let error = load_error(&passwords.production_options(directory.path(), &typo), NOW);
-    assert_contains(
-        &error,
-        "L: configured \"Londn\", in the certificate \"London\"",
-    );
+    assert_contains(&error, "L: configured \"Londn\", in the certificate \"London\"");
     assert_contains(&error, "correct myLegalName");
 
     for (wrong, file) in [
@@ -233,11 +204,8 @@ fn mismatched_keys_are_rejected_with_details() {
     // Combine the node's keys with another network's trust store.
     let other = tempfile::tempdir().unwrap();
     production_keys(other.path(), &party);
-    std::fs::copy(
-        other.path().join("truststore.json"),
-        directory.path().join("truststore.json"),
-    )
-    .unwrap();
+    std::fs::copy(other.path().join("truststore.json"), directory.path().join("truststore.json"))
+        .unwrap();
     let error = load_error(&options, NOW);
     assert_contains(&error, "must come from the same network");
 }

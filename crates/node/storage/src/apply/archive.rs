@@ -61,9 +61,7 @@ pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u6
     let tombstones = pruning.transactions.iter();
     let tombstones = tombstones.flat_map(|(tx, evidence)| values![tx, evidence.clone()]);
     let tombstones = tombstones.collect();
-    batch
-        .write(operation, &WRITE_TOMBSTONES, &archive, tombstones)
-        .await?;
+    batch.write(operation, &WRITE_TOMBSTONES, &archive, tombstones).await?;
 
     let ids = id_rows(pruning.transactions.iter().map(|(tx, _)| tx));
     let mut states = Vec::new();
@@ -77,10 +75,7 @@ pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u6
         deleted.await?;
     }
     let attachments = id_rows(pruning.attachments.iter().map(|id| id.as_bytes()));
-    for (statement, rows) in [
-        (&DELETE_ATTACHMENTS, attachments),
-        (&DELETE_STATES, ids.clone()),
-    ] {
+    for (statement, rows) in [(&DELETE_ATTACHMENTS, attachments), (&DELETE_STATES, ids.clone())] {
         batch.write(operation, statement, &[], rows).await?;
     }
     batch.write(operation, &DELETE_TRANSACTIONS, &[], ids).await

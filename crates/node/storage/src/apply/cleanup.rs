@@ -42,23 +42,15 @@ pub(super) async fn apply(
             Some(Outdated::RpcAudit(outdated)) => {
                 let operation = "deleting expired RPC audit records";
                 let rows = outdated.iter();
-                let rows = rows
-                    .flat_map(|(at, id)| values![at.as_micros(), id])
-                    .collect();
+                let rows = rows.flat_map(|(at, id)| values![at.as_micros(), id]).collect();
                 batch.write(operation, &DELETE_RPC_AUDIT, &[], rows).await?
             }
-            Some(Outdated::Epochs {
-                superseded,
-                before,
-                undated,
-            }) => {
+            Some(Outdated::Epochs { superseded, before, undated }) => {
                 let operation = "deleting superseded epochs of peers' queues";
                 let (now, rows) = ([batch.now()], epoch_rows(undated));
                 batch.write(operation, &DATE_EPOCHS, &now, rows).await?;
                 let (before, rows) = ([before.as_micros().into()], epoch_rows(superseded));
-                batch
-                    .write(operation, &DELETE_EPOCHS, &before, rows)
-                    .await?
+                batch.write(operation, &DELETE_EPOCHS, &before, rows).await?
             }
             Some(Outdated::FlowChanges(up_to)) => {
                 let operation = "deleting outdated flow changes";
@@ -84,19 +76,11 @@ pub(super) async fn apply(
 }
 
 fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
-    epochs
-        .iter()
-        .flat_map(|(peer, epoch)| values![peer.as_str(), epoch])
-        .collect()
+    epochs.iter().flat_map(|(peer, epoch)| values![peer.as_str(), epoch]).collect()
 }
 
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![
-        &DELETE_RPC_AUDIT,
-        &DELETE_FLOWS,
-        &DATE_EPOCHS,
-        &DELETE_EPOCHS,
-    ]
+    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DATE_EPOCHS, &DELETE_EPOCHS]
 }

@@ -216,11 +216,8 @@ fn write_flows(
         }
     }
     let fence = batch.fence;
-    let scalars: [Value; 3] = [
-        fence.instance().into(),
-        int(fence.generation())?.into(),
-        batch.now(),
-    ];
+    let scalars: [Value; 3] =
+        [fence.instance().into(), int(fence.generation())?.into(), batch.now()];
     let [owner, generation, now] = scalars.clone();
     let empty_checkpoint = Vec::<u8>::new().into();
     let finish_scalars = [now, owner, generation, empty_checkpoint];
@@ -266,9 +263,8 @@ fn write_journals(
     for step in steps.filter(|step| changes[&step.flow].outcome.is_none()) {
         // Each step writes one row, keyed by its first entry number. The primary key therefore
         // rejects a step that is already stored.
-        let runs = step
-            .entries
-            .chunk_by(|previous, next| previous.0.checked_add(1) == Some(next.0));
+        let runs =
+            step.entries.chunk_by(|previous, next| previous.0.checked_add(1) == Some(next.0));
         for entries in runs {
             rows.extend(values![step.flow.as_bytes(), entries[0].0, pack(entries)]);
         }

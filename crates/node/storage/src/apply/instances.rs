@@ -62,12 +62,7 @@ fn append_changes(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<
 
 async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Result<(), Error> {
     let statements = match request {
-        InstanceRequest::Ask {
-            id,
-            partitions,
-            body,
-            timeout,
-        } => {
+        InstanceRequest::Ask { id, partitions, body, timeout } => {
             let timeout = i64::try_from(timeout.as_micros()).unwrap_or(i64::MAX);
             let expires_at = batch.now.as_micros().saturating_add(timeout);
             let pending = mask(*partitions);
@@ -83,11 +78,7 @@ async fn write_request(batch: &mut Batch<'_>, request: &InstanceRequest) -> Resu
                 ),
             ]
         }
-        InstanceRequest::Respond {
-            id,
-            partitions,
-            body,
-        } => {
+        InstanceRequest::Respond { id, partitions, body } => {
             let answered = mask(*partitions);
             [
                 (

@@ -137,9 +137,7 @@ pub(super) async fn apply(
                     let result = match (&mut by_amount, &request.target) {
                         (Some(by_amount), LockTarget::Sum { at_least, .. }) if *at_least > 0 => {
                             let max_states = request.max_states;
-                            by_amount
-                                .select(batch, *at_least, max_states, &taken)
-                                .await?
+                            by_amount.select(batch, *at_least, max_states, &taken).await?
                         }
                         _ => by_age.select(batch, request, &taken).await?,
                     };
@@ -158,17 +156,12 @@ pub(super) async fn apply(
         }
     }
     let operation = "writing soft locks";
-    batch
-        .write(operation, &WRITE_LOCKS, &[batch.now()], rows)
-        .await?;
+    batch.write(operation, &WRITE_LOCKS, &[batch.now()], rows).await?;
     let decode = |locked: &LockableState| decode_state(locked.reference, &locked.state);
     let mut decoded = Vec::new();
     for result in results {
         decoded.push(match result.unwrap_or(Ok(Vec::new())) {
-            Ok(locked) => Ok(locked
-                .iter()
-                .map(decode)
-                .collect::<Result<Vec<_>, Error>>()?),
+            Ok(locked) => Ok(locked.iter().map(decode).collect::<Result<Vec<_>, Error>>()?),
             Err(error) => Err(error),
         });
     }
@@ -202,9 +195,7 @@ async fn existing_locks(
 ) -> Result<BTreeMap<(FlowId, u32), Vec<LockableState>>, BatchError> {
     let operation = "reading existing soft locks";
     let requests = requests.iter().filter(|request| request.is_selection);
-    let keys: BTreeSet<_> = requests
-        .map(|request| (request.flow, request.seq))
-        .collect();
+    let keys: BTreeSet<_> = requests.map(|request| (request.flow, request.seq)).collect();
     let rows = keys.iter().flat_map(|(flow, seq)| values![flow, *seq]);
     let rows = rows.collect();
     let mut found: BTreeMap<(FlowId, u32), Vec<LockableState>> = BTreeMap::new();
@@ -304,9 +295,7 @@ impl<'a> CandidatesByAge<'a> {
             let refs: BTreeSet<&StateRef> = refs.iter().collect();
             let found = refs.into_iter().filter_map(|state| referenced.get(state));
             let free = found.filter(|(_, holder)| holder.is_none_or(|flow| flow == request.flow));
-            named
-                .candidates
-                .extend(free.map(|(candidate, _)| candidate.clone()));
+            named.candidates.extend(free.map(|(candidate, _)| candidate.clone()));
         }
         named
     }
@@ -380,8 +369,7 @@ impl<'a> CandidatesByAge<'a> {
         request: &PreparedLock,
         taken: &BTreeSet<StateRef>,
     ) -> Result<Result<Vec<LockableState>, LockError>, BatchError> {
-        self.candidates
-            .retain(|candidate| !taken.contains(&candidate.reference));
+        self.candidates.retain(|candidate| !taken.contains(&candidate.reference));
         let (requested, max_states) = match &request.target {
             LockTarget::Sum { at_least, .. } => (*at_least, request.max_states),
             LockTarget::Count(count) => (i64::from(*count), request.max_states),
@@ -398,14 +386,10 @@ impl<'a> CandidatesByAge<'a> {
         while sum < requested {
             if next == self.candidates.len() {
                 if self.is_exhausted {
-                    return Ok(Err(LockError::Insufficient {
-                        available,
-                        requested,
-                    }));
+                    return Ok(Err(LockError::Insufficient { available, requested }));
                 }
                 self.read_page(batch).await?;
-                self.candidates
-                    .retain(|candidate| !taken.contains(&candidate.reference));
+                self.candidates.retain(|candidate| !taken.contains(&candidate.reference));
                 continue;
             }
             let candidate = &self.candidates[next];
@@ -422,9 +406,7 @@ impl<'a> CandidatesByAge<'a> {
             {
                 // The limit on the number of states is reached, so a larger amount replaces the
                 // smallest selected one.
-                sum = sum
-                    .saturating_sub(chosen[smallest].amount)
-                    .saturating_add(candidate.amount);
+                sum = sum.saturating_sub(chosen[smallest].amount).saturating_add(candidate.amount);
                 chosen[smallest] = candidate.clone();
             }
         }

@@ -133,9 +133,7 @@ impl<'a> Batch<'a> {
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<u64, Error> {
-        self.connection
-            .execute_batch(operation, statement, scalars, rows)
-            .await
+        self.connection.execute_batch(operation, statement, scalars, rows).await
     }
 
     /// Queues a statement over `rows` until [`flush_deferred`](Self::flush_deferred), which saves
@@ -214,9 +212,7 @@ impl<'a> Batch<'a> {
         scalars: &[Value],
         rows: Vec<Value>,
     ) -> Result<Vec<Row>, Error> {
-        self.connection
-            .fetch_batch(operation, statement, scalars, rows)
-            .await
+        self.connection.fetch_batch(operation, statement, scalars, rows).await
     }
 }
 
@@ -370,10 +366,7 @@ async fn record_restore(
                  ) AS bounds)",
             values![],
         ),
-        (
-            "UPDATE database_state SET incarnation = valid_from",
-            values![],
-        ),
+        ("UPDATE database_state SET incarnation = valid_from", values![]),
     ] {
         let operation = "recording the restore from a backup";
         batch.connection.execute(operation, sql, parameters).await?;
@@ -434,10 +427,7 @@ async fn check_settings(
     for (name, expected) in &unit.expected_settings {
         let sql = "SELECT value FROM settings WHERE name = $1";
         let (operation, parameters) = ("reading a setting", values![name.as_str()]);
-        let row = batch
-            .connection
-            .fetch_one(operation, sql, parameters)
-            .await?;
+        let row = batch.connection.fetch_one(operation, sql, parameters).await?;
         if row.map(|row| row.text(0)).transpose()? != *expected {
             let rejection = RejectionError::SettingChanged(name.clone());
             return Err(BatchError::Unit(index, rejection));
@@ -451,10 +441,7 @@ async fn write_packages(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<()
                      ON CONFLICT (hash) DO UPDATE SET package = excluded.package";
     let fetched = "INSERT INTO contract_modules (code, package) VALUES ($1, $2)
                    ON CONFLICT (code) DO UPDATE SET package = excluded.package";
-    for (sql, packages) in [
-        (installed, &unit.app_packages),
-        (fetched, &unit.contract_modules),
-    ] {
+    for (sql, packages) in [(installed, &unit.app_packages), (fetched, &unit.contract_modules)] {
         for (hash, package) in packages {
             let (operation, row) = ("storing a package", values![hash.as_bytes(), &package[..]]);
             batch.connection.execute(operation, sql, row).await?;
@@ -472,10 +459,7 @@ async fn write_settings(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<()
                  ON CONFLICT (name) DO UPDATE SET value = excluded.value",
                 values![name.as_str(), value.as_str()],
             ),
-            None => (
-                "DELETE FROM settings WHERE name = $1",
-                values![name.as_str()],
-            ),
+            None => ("DELETE FROM settings WHERE name = $1", values![name.as_str()]),
         };
         let operation = "writing a setting";
         batch.connection.execute(operation, sql, parameters).await?;
@@ -532,13 +516,8 @@ mod tests {
         for statement in statements() {
             for rows in [1, 4, 16, 256] {
                 let input_scan = format!("SCAN {rows}");
-                let allowed = [
-                    "SCAN d",
-                    "SCAN chain",
-                    "SCAN CONSTANT ROW",
-                    "SCAN (subquery",
-                    &input_scan,
-                ];
+                let allowed =
+                    ["SCAN d", "SCAN chain", "SCAN CONSTANT ROW", "SCAN (subquery", &input_scan];
                 for line in plan(&mut connection, statement.sqlite_explain(rows), 3).await {
                     let is_allowed = allowed.iter().any(|scan| line.starts_with(scan))
                         || line.ends_with("-ROW VALUES CLAUSE");
@@ -566,9 +545,8 @@ mod tests {
             connection.script(&prepare).await.unwrap();
             let plan = plan(&mut connection, explain, 0).await;
             for (index, line) in plan.iter().enumerate() {
-                let uses_index_condition = plan
-                    .get(index + 1)
-                    .is_some_and(|next| next.contains("Index Cond"));
+                let uses_index_condition =
+                    plan.get(index + 1).is_some_and(|next| next.contains("Index Cond"));
                 let is_full_scan = line.contains("Seq Scan")
                     || line.contains("Index") && line.contains("Scan") && !uses_index_condition;
                 assert!(!is_full_scan, "{statement:?}:\n{}", plan.join("\n"));

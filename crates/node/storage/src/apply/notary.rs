@@ -157,14 +157,8 @@ pub(super) async fn seal(
         return Err(BatchError::Unit(index, RejectionError::SealQuarantined));
     }
     for (sql, parameters) in [
-        (
-            "INSERT INTO settings (name, value) VALUES ($1, 'true')",
-            values![SEALED_SETTING],
-        ),
-        (
-            "UPDATE settings SET value = '8' WHERE name = 'oldestCompatible quorate 8'",
-            values![],
-        ),
+        ("INSERT INTO settings (name, value) VALUES ($1, 'true')", values![SEALED_SETTING]),
+        ("UPDATE settings SET value = '8' WHERE name = 'oldestCompatible quorate 8'", values![]),
         (
             "UPDATE leases SET released = 1 WHERE term IS DISTINCT FROM $1 AND released = 0",
             values![&batch.fence.term],

@@ -119,9 +119,7 @@ pub(super) async fn receive(
     let mut marks: BTreeMap<_, _> = queues.map(|key| (key, ReceiveMark::default())).collect();
     for row in batch.rows(read_marks).await? {
         let (peer, epoch) = (row.text(0)?, row.bytes(1)?);
-        let found = marks
-            .iter_mut()
-            .find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
+        let found = marks.iter_mut().find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
         if let Some((_, mark)) = found {
             mark.last = row.count(2)?;
             mark.allows_gap = row.opt_int(3)?.is_some();
@@ -169,10 +167,7 @@ pub(super) async fn receive(
                 .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
             mark.last = message.sequence;
             (mark.allows_gap, mark.changed) = (false, true);
-            let id = InboxId {
-                peer: message.peer.clone(),
-                sequence: number,
-            };
+            let id = InboxId { peer: message.peer.clone(), sequence: number };
             if !consumed.remove(&id) {
                 let (envelope, partitions) = (&*message.envelope, mask(message.partitions));
                 rows.extend(values![&message.peer, stored, envelope, partitions]);
@@ -229,9 +224,9 @@ impl PendingDeletion {
     pub(super) fn check(&self, batch: &Batch<'_>) -> Result<(), BatchError> {
         match self.expected.checked_sub(batch.affected_rows(self.deleted)) {
             Some(0) | None => Ok(()),
-            Some(count) => Err(BatchError::UnidentifiedUnit(
-                RejectionError::AlreadyConsumed { count },
-            )),
+            Some(count) => {
+                Err(BatchError::UnidentifiedUnit(RejectionError::AlreadyConsumed { count }))
+            }
         }
     }
 }

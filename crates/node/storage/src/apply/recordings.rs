@@ -215,9 +215,7 @@ async fn store_transactions<'a>(
     }
     let scalars = [batch.now(), int(batch.fence.generation())?.into()];
     batch.defer_write(&WRITE_TRANSACTIONS, &scalars, rows);
-    batch
-        .write(operation, &FORGET_TRANSACTIONS, &[], voided)
-        .await?;
+    batch.write(operation, &FORGET_TRANSACTIONS, &[], voided).await?;
     Ok(effects)
 }
 
@@ -242,14 +240,12 @@ fn merge<'a>(
         true => (FINAL, visibility_code(recording.states)),
         false => (IN_FLIGHT, 0),
     };
-    let existing = stored
-        .entry(recording.tx)
-        .or_insert_with(|| TransactionRow {
-            status: ABSENT,
-            visibility: 0,
-            bytes: Vec::new(),
-            changed: true,
-        });
+    let existing = stored.entry(recording.tx).or_insert_with(|| TransactionRow {
+        status: ABSENT,
+        visibility: 0,
+        bytes: Vec::new(),
+        changed: true,
+    });
     let before = (existing.status, existing.visibility);
     let bytes = if existing.status == ABSENT || existing.bytes == recording.bytes {
         recording.bytes.clone()
@@ -270,11 +266,7 @@ fn merge<'a>(
         1 => output.relevant,
         _ => true,
     };
-    let inputs: &[StateRef] = if becomes_final {
-        &recording.inputs
-    } else {
-        &[]
-    };
+    let inputs: &[StateRef] = if becomes_final { &recording.inputs } else { &[] };
     let outputs = recording.outputs.iter();
     Ok(Some(VaultEffect {
         unit,
@@ -288,18 +280,11 @@ fn merge_signatures(
     recording: &PreparedRecording,
     stored: &[u8],
 ) -> Result<Vec<u8>, RejectionError> {
-    let rejected = |reason: String| RejectionError::Transaction {
-        tx: recording.tx,
-        reason,
-    };
+    let rejected = |reason: String| RejectionError::Transaction { tx: recording.tx, reason };
     let existing =
         SignedTransaction::decode(stored).map_err(|error| rejected(error.to_string()))?;
-    let merged = recording
-        .transaction
-        .with_signatures(existing.signatures().iter().cloned());
-    merged
-        .map(|merged| merged.encode())
-        .map_err(|error| rejected(error.to_string()))
+    let merged = recording.transaction.with_signatures(existing.signatures().iter().cloned());
+    merged.map(|merged| merged.encode()).map_err(|error| rejected(error.to_string()))
 }
 
 /// Produces and consumes vault states, and adds the resulting vault updates to `committed`.
@@ -354,11 +339,7 @@ async fn update_vault(
         for output in &effect.outputs {
             own_update.produced.push(output.state.clone());
             let reference = output.state.reference;
-            let mut state = NewState {
-                output,
-                position,
-                consumed: None,
-            };
+            let mut state = NewState { output, position, consumed: None };
             if let Some(consumer) = consumed_before.get(&reference) {
                 state.consumed = Some((late_position, *consumer));
                 let mut late = update(late_position, *consumer);
@@ -379,9 +360,7 @@ async fn update_vault(
     for (input, (consumer, position)) in stored_inputs {
         if let Some(row) = unconsumed.get(&input) {
             consumed.extend(values![&input.tx, input.index, &consumer, position]);
-            let update = by_tx
-                .get(&consumer)
-                .and_then(|first| updates.get_mut(first));
+            let update = by_tx.get(&consumer).and_then(|first| updates.get_mut(first));
             if let Some((_, update)) = update {
                 update.consumed.push(row.state(0)?);
             }
@@ -426,9 +405,7 @@ pub(super) fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewSt
         ]);
         rows.extend(IndexEntry::columns(output.index_entry));
         let schedule = output.schedule.as_ref();
-        let flow = schedule
-            .filter(|_| output.relevant)
-            .map(|it| it.flow.clone());
+        let flow = schedule.filter(|_| output.relevant).map(|it| it.flow.clone());
         rows.extend(values![schedule.map(|it| it.due_at.as_micros()), flow]);
         for (schema, row) in &output.rows {
             let rows = mapped.entry(*schema).or_default();

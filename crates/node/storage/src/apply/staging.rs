@@ -60,10 +60,7 @@ pub(super) async fn delete(
         "DELETE FROM backchain_staging WHERE transfer_id = $1",
         "DELETE FROM backchain_transfers WHERE transfer_id = $1",
     ] {
-        deleted += batch
-            .connection
-            .execute(operation, sql, values![id])
-            .await?;
+        deleted += batch.connection.execute(operation, sql, values![id]).await?;
     }
     Ok(deleted)
 }

@@ -179,11 +179,5 @@ impl Store {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(crate) fn statements() -> Vec<&'static BatchStatement> {
-    vec![
-        &READ_VISIBILITIES,
-        &READ_STATES,
-        &READ_TOMBSTONES,
-        &READ_EVIDENCE,
-        &READ_UNAVAILABLE,
-    ]
+    vec![&READ_VISIBILITIES, &READ_STATES, &READ_TOMBSTONES, &READ_EVIDENCE, &READ_UNAVAILABLE]
 }

@@ -286,12 +286,9 @@ impl ArchivePlan {
                 uses.extend(values![attachment.as_bytes(), id]);
             }
         }
-        for (statement, rows) in [
-            (&ADD_NODES, nodes),
-            (&BLOCK_PARENTS, parents),
-            (&ADD_EDGES, edges),
-            (&ADD_USES, uses),
-        ] {
+        for (statement, rows) in
+            [(&ADD_NODES, nodes), (&BLOCK_PARENTS, parents), (&ADD_EDGES, edges), (&ADD_USES, uses)]
+        {
             let added = self.graph.execute_batch(PLANNING, statement, &[], rows);
             added.await?;
         }

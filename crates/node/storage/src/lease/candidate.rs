@@ -192,9 +192,7 @@ impl Candidate {
         let mut connection = locking::begin_turn(&self.store, &[]).await?;
         let next = Box::pin(async {
             let leases = rows::read(&mut connection, Some(&self.resource)).await?;
-            let mut active = leases
-                .iter()
-                .filter(|it| !it.released && it.holder == self.holder);
+            let mut active = leases.iter().filter(|it| !it.released && it.holder == self.holder);
             let Some(own) = active.find(|lease| lease.generation == fence.generation) else {
                 return Ok(None);
             };
@@ -229,10 +227,7 @@ impl Candidate {
 
     fn members(&mut self, leases: Vec<Lease>) -> Vec<Member> {
         self.expiry.record(&leases, &self.holder);
-        let member = |lease| Member {
-            expires_in: self.expiry.expires_in(&lease),
-            lease,
-        };
+        let member = |lease| Member { expires_in: self.expiry.expires_in(&lease), lease };
         leases.into_iter().map(member).collect()
     }
 

@@ -77,10 +77,7 @@ impl LossReason {
 
     fn is_planned(self) -> bool {
         use LossReason::{Handover, Maintenance, Preferred, Rebalanced, Reloaded, Shutdown};
-        matches!(
-            self,
-            Shutdown | Handover | Preferred | Rebalanced | Maintenance | Reloaded
-        )
+        matches!(self, Shutdown | Handover | Preferred | Rebalanced | Maintenance | Reloaded)
     }
 }
 
@@ -139,14 +136,7 @@ fn parameters(
     };
     let name = reason.map(|reason| reason.name().to_owned());
     let planned = reason.is_none_or(LossReason::is_planned);
-    values![
-        resource,
-        generation,
-        mask(changed),
-        name,
-        error_code,
-        planned
-    ]
+    values![resource, generation, mask(changed), name, error_code, planned]
 }
 
 /// Records that `fence` has been granted `set`, and deletes the oldest events. The transaction must
@@ -157,9 +147,7 @@ pub(crate) async fn record_gain(
     set: PartitionSet,
 ) -> Result<(), Error> {
     let event = parameters((fence.resource(), int(fence.generation)?), set, None);
-    connection
-        .execute(RECORDING, insert!("leases"), event)
-        .await?;
+    connection.execute(RECORDING, insert!("leases"), event).await?;
     let sql = "DELETE FROM ownership_events
                WHERE number <= (SELECT MAX(number) FROM ownership_events) - $1";
     let deleted = connection.execute(RECORDING, sql, values![MAX_EVENTS]);
@@ -182,10 +170,7 @@ pub(crate) async fn record_loss(
 /// Records that a restore is about to end all active leases.
 pub(crate) async fn record_restore(connection: &mut Connection) -> Result<(), Error> {
     let sql = "SELECT generation FROM leases WHERE resource = $1 AND released = 0";
-    for row in connection
-        .fetch(RECORDING, sql, values![NODE_RESOURCE])
-        .await?
-    {
+    for row in connection.fetch(RECORDING, sql, values![NODE_RESOURCE]).await? {
         let lease = (NODE_RESOURCE, row.int(0)?);
         record_loss(connection, lease, PartitionSet::ALL, LossReason::Restored).await?;
     }
@@ -241,7 +226,5 @@ pub(super) async fn read(store: &Store) -> Result<Vec<Event>, Error> {
         })
     };
     let parameters = values![NODE_RESOURCE, MAX_EVENTS];
-    store
-        .fetch_all("reading the failover history", sql, parameters, decode)
-        .await
+    store.fetch_all("reading the failover history", sql, parameters, decode).await
 }

@@ -113,10 +113,7 @@ async fn terminate_sessions(connection: &mut Connection, ending: &[Lease]) -> Re
     }
     for row in &sessions {
         let session = row.int(0)?;
-        warn!(
-            session,
-            "terminated a database session that had stalled in a transaction"
-        );
+        warn!(session, "terminated a database session that had stalled in a transaction");
     }
     Ok(!sessions.is_empty())
 }
@@ -158,10 +155,7 @@ async fn kill_process(
     {
         return Ok(false);
     }
-    warn!(
-        process = id,
-        "killing a stalled instance that keeps the database file locked"
-    );
+    warn!(process = id, "killing a stalled instance that keeps the database file locked");
     process.kill().map_err(|error| Error::TakeoverBlocked {
         resource: lease.map(|lease| lease.resource).unwrap_or_default(),
         reason: format!(

@@ -83,12 +83,7 @@ struct Interruption {
 
 impl Expiry {
     pub(super) fn new(policy: Policy) -> Self {
-        Self {
-            policy,
-            heartbeats: BTreeMap::new(),
-            own_renewal: None,
-            interruption: None,
-        }
+        Self { policy, heartbeats: BTreeMap::new(), own_renewal: None, interruption: None }
     }
 
     /// Records one read of all leases by the instance `observer`.
@@ -102,13 +97,7 @@ impl Expiry {
         }
         let own = (leases.iter()).find(|lease| !lease.released && lease.holder == *observer);
         let previous = std::mem::replace(&mut self.own_renewal, own.map(|own| own.renewed_at));
-        let (
-            Some(own),
-            Policy::Shared {
-                update_interval, ..
-            },
-        ) = (own, self.policy)
-        else {
+        let (Some(own), Policy::Shared { update_interval, .. }) = (own, self.policy) else {
             return;
         };
         let (renewed, late) = (previous.unwrap_or(own.renewed_at), update_interval * 3 / 2);

@@ -24,11 +24,7 @@ impl ProcessIdentity {
 
     /// Returns the identity of the process that now has the PID `id` on this host.
     pub(super) fn local(id: u32) -> Self {
-        Self {
-            id,
-            started: start_time(id).unwrap_or(0),
-            host: host_identity(),
-        }
+        Self { id, started: start_time(id).unwrap_or(0), host: host_identity() }
     }
 
     /// Returns whether the process is still running, or `None` if that cannot be determined, for

@@ -59,10 +59,7 @@ pub(crate) async fn begin(store: &Store, timeout: Duration) -> Result<Connection
 pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
     let locked = evicting(store, ending, async {
         let mut connection = begin(store, TAKEOVER_TIMEOUT).await?;
-        let (operation, sql) = (
-            "waiting for the write turn",
-            "UPDATE write_turn SET term = term",
-        );
+        let (operation, sql) = ("waiting for the write turn", "UPDATE write_turn SET term = term");
         connection.execute(operation, sql, values![]).await?;
         Ok(connection)
     });

@@ -105,10 +105,7 @@ pub struct LeaseTerm {
 }
 
 pub(super) fn corrupt(resource: &str, reason: impl std::fmt::Display) -> Error {
-    Error::Lease {
-        resource: resource.to_owned(),
-        reason: reason.to_string(),
-    }
+    Error::Lease { resource: resource.to_owned(), reason: reason.to_string() }
 }
 
 /// Returns the lease on `resource` with the highest generation, or `None` if no instance has ever

@@ -87,10 +87,8 @@ pub async fn timeline(store: &Store, members: &[Member]) -> Result<Timeline, Err
     let events = events::read(store).await?;
     let now = store.now().await?;
     let first = events.first().filter(|first| first.number > Some(1));
-    let mut replay = Replay {
-        truncated_at: first.map(|first| first.occurred_at),
-        ..Replay::default()
-    };
+    let mut replay =
+        Replay { truncated_at: first.map(|first| first.occurred_at), ..Replay::default() };
     let mut unowned = PartitionSet::ALL;
     for mut event in events {
         if event.number.is_none() {
@@ -126,10 +124,7 @@ struct Replay {
 
 impl Replay {
     fn apply(&mut self, event: Event) {
-        let owner = Owner {
-            instance: event.instance.clone(),
-            generation: event.generation,
-        };
+        let owner = Owner { instance: event.instance.clone(), generation: event.generation };
         let mut unrecorded = event.owned.difference(self.owned_by(&owner));
         let gained = match event.reason {
             None => event.changed.intersection(unrecorded),
@@ -259,10 +254,6 @@ impl Replay {
             open.gap = open.gap.map(|_| now.since(open.lost_at));
             self.transfers.push(open);
         }
-        Timeline {
-            now,
-            periods: self.periods,
-            transfers: self.transfers,
-        }
+        Timeline { now, periods: self.periods, transfers: self.transfers }
     }
 }

@@ -10,10 +10,8 @@ use crate::error::{Error, ErrorContext, SchemaError};
 use crate::sql::Connection;
 
 /// The description and SQL of each migration, oldest first.
-const VERSIONS: [(&str, &str); 1] = [(
-    "requests, node infos and the signed map",
-    include_str!("../migrations/network-0001.sql"),
-)];
+const VERSIONS: [(&str, &str); 1] =
+    [("requests, node infos and the signed map", include_str!("../migrations/network-0001.sql"))];
 
 /// Returns the script that applies the pending migrations. It is empty if there are none.
 pub(crate) async fn pending_script(connection: &mut Connection) -> Result<String, Error> {
@@ -43,10 +41,7 @@ pub(crate) async fn execute(store: &Store) -> Result<(), Error> {
     let migrated = async {
         lock_and_prepare(store, &mut connection).await?;
         let script = pending_script(&mut connection).await? + "COMMIT;";
-        connection
-            .script(&script)
-            .await
-            .context("migrating the schema")
+        connection.script(&script).await.context("migrating the schema")
     };
     let migrated = migrated.await;
     connection.close().await;

@@ -95,9 +95,7 @@ impl Store {
                     WHERE consumed_seq IS NOT NULL ORDER BY consumed_seq DESC LIMIT $1) c) u
             ORDER BY u.seq DESC LIMIT $1";
         let (operation, limit) = ("reading recent transactions", values![limit.min(MAX_ROWS)]);
-        let mut ids = self
-            .fetch_all(operation, sql, limit, |row| row.tx_id(0))
-            .await?;
+        let mut ids = self.fetch_all(operation, sql, limit, |row| row.tx_id(0)).await?;
         let mut seen = std::collections::BTreeSet::new();
         ids.retain(|id| seen.insert(*id));
         Ok(ids)

@@ -115,10 +115,7 @@ impl Store {
                 select(MAX_LISTED_CHARS)
             );
             let rows = connection.fetch_dynamic(OPERATION, sql, parameters).await?;
-            let flows = rows
-                .iter()
-                .map(listed_flow)
-                .collect::<Result<Vec<_>, _>>()?;
+            let flows = rows.iter().map(listed_flow).collect::<Result<Vec<_>, _>>()?;
             let last = flows.last().map(|flow| match order {
                 FlowOrder::Newest => (flow.record.start.started_at, flow.record.flow),
                 FlowOrder::LongestSuspended => (flow.updated_at, flow.record.flow),
@@ -134,11 +131,7 @@ impl Store {
                 remaining = rows.first().map_or(Ok(0), |row| row.count(0))?;
             }
             let next = last.filter(|_| remaining > 0);
-            Ok(FlowPage {
-                flows,
-                remaining,
-                next,
-            })
+            Ok(FlowPage { flows, remaining, next })
         });
         page.await
     }
@@ -168,10 +161,7 @@ fn listed_flow(row: &Row) -> Result<ListedFlow, Error> {
     let (record, hospital_reason) = match flow_record(row) {
         Ok(record) => {
             let header = row.opt_bytes(12).unwrap_or_default();
-            (
-                record,
-                header.and_then(|it| FlowView::stored_hospital_reason(&it)),
-            )
+            (record, header.and_then(|it| FlowView::stored_hospital_reason(&it)))
         }
         // A damaged row must not fail the page on which an operator would find it.
         Err(_) => {
@@ -261,10 +251,7 @@ fn condition(
         ));
     }
     if let Some(text) = &filter.text {
-        let escaped = text
-            .replace('!', "!!")
-            .replace('%', "!%")
-            .replace('_', "!_");
+        let escaped = text.replace('!', "!!").replace('%', "!%").replace('_', "!_");
         let contains = format!("{like} {} ESCAPE '!'", bind(format!("%{escaped}%").into()));
         let columns: &[&str] = match text.parse::<TxId>() {
             Ok(_) => &["client_id", "timeline"],

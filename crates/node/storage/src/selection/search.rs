@@ -40,11 +40,7 @@ impl Search {
             amount = filter.numeric_column(schemas, schema, column)?;
             ranges = schemas.index_ranges(schema, column, criteria);
         }
-        Ok(Self {
-            filter,
-            amount,
-            ranges,
-        })
+        Ok(Self { filter, amount, ranges })
     }
 
     /// Reads the `limit` largest unlocked states and the locked amounts from one snapshot. With
@@ -78,9 +74,7 @@ impl Search {
             }
             let columns = format!("{sum}, l.flow_id");
             let is_locked = format!("l.flow_id IS NOT NULL AND {} > 0", self.amount);
-            let scan = self
-                .filter
-                .scan(schemas, &columns, LOCKED_STATES, &is_locked);
+            let scan = self.filter.scan(schemas, &columns, LOCKED_STATES, &is_locked);
             let sql = scan + " GROUP BY l.flow_id";
             let values = self.filter.clone().into_values();
             for row in connection.fetch_dynamic(OPERATION, sql, values).await? {

@@ -20,11 +20,7 @@ pub(super) struct FreeState {
 
 impl FreeState {
     pub(super) fn new(reference: StateRef, amount: i64) -> Self {
-        Self {
-            reference,
-            amount: amount.into(),
-            is_avoided: false,
-        }
+        Self { reference, amount: amount.into(), is_avoided: false }
     }
 }
 
@@ -78,9 +74,7 @@ impl Supply {
 
     /// Counts those of `states` that are unlocked as locked by `flow`, and returns their sum.
     pub(super) fn assign(&mut self, flow: FlowId, states: &BTreeSet<StateRef>) -> i128 {
-        let assigned = self
-            .free
-            .extract_if(.., |it| states.contains(&it.reference));
+        let assigned = self.free.extract_if(.., |it| states.contains(&it.reference));
         let amount: i128 = assigned.map(|state| state.amount).sum();
         if amount > 0 {
             self.add_locked(flow, amount);
@@ -89,9 +83,7 @@ impl Supply {
     }
 
     fn usable(&self, with_avoided: bool) -> impl Iterator<Item = &FreeState> {
-        self.free
-            .iter()
-            .filter(move |it| with_avoided || !it.is_avoided)
+        self.free.iter().filter(move |it| with_avoided || !it.is_avoided)
     }
 
     /// Returns true if the `count` largest states that are not avoided are all listed.
@@ -101,10 +93,7 @@ impl Supply {
 
     /// Returns the sum of the `count` largest listed states.
     pub(super) fn sum_of_largest(&self, count: usize, with_avoided: bool) -> i128 {
-        self.usable(with_avoided)
-            .take(count)
-            .map(|it| it.amount)
-            .sum()
+        self.usable(with_avoided).take(count).map(|it| it.amount).sum()
     }
 
     /// Returns the sum of all unlocked states, or a lower bound without [`Self::has_total`].
@@ -130,9 +119,7 @@ impl Supply {
         if self.sum_of_largest(max_states, with_avoided) < amount {
             return None;
         }
-        let covering = self
-            .usable(with_avoided)
-            .take_while(|it| it.amount >= amount);
+        let covering = self.usable(with_avoided).take_while(|it| it.amount >= amount);
         if let Some(state) = covering.min_by_key(|state| state.amount) {
             return Some(BTreeSet::from([state.reference]));
         }

@@ -140,9 +140,7 @@ impl Waiters {
 
     /// Returns the end of the current reservation, after which another round is due.
     pub(super) fn reserved_until(&self, now: Instant) -> Option<Instant> {
-        self.reservation
-            .map(|(_, end)| end)
-            .filter(|end| *end > now)
+        self.reservation.map(|(_, end)| end).filter(|end| *end > now)
     }
 
     /// Call this before the search whose result goes to [`Self::finish_round`].

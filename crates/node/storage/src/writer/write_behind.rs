@@ -182,10 +182,7 @@ impl Writer {
             peer.witness = Some(witness.to_vec());
         }
         Some(BufferedBatch {
-            last: InboxId {
-                peer: name.clone(),
-                sequence: after + count,
-            },
+            last: InboxId { peer: name.clone(), sequence: after + count },
             durable: peer.durable.subscribe(),
         })
     }
@@ -246,11 +243,7 @@ impl Writer {
     /// Commits the buffered messages of `peer` to the inbox, if there are any.
     pub(super) async fn store_buffered(&self, peer: &X500Name) -> Result<(), CommitError> {
         let has_buffered = |peer: &InboundPeer| !peer.buffered.is_empty();
-        if lock(&self.write_behind)
-            .peers
-            .get(peer)
-            .is_some_and(has_buffered)
-        {
+        if lock(&self.write_behind).peers.get(peer).is_some_and(has_buffered) {
             self.submit(PreparedUnit::default(), Some(peer)).await?;
         }
         Ok(())

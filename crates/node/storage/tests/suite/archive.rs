@@ -69,10 +69,7 @@ async fn prune(node: &Node, mut plan: ArchivePlan) -> Import {
         attachments: batch.prunable.iter().map(|(id, _)| *id).collect(),
     };
     node.commit(UnitOfWork::prune(pruning)).await;
-    Import {
-        transactions: transactions.unwrap(),
-        attachments: Vec::new(),
-    }
+    Import { transactions: transactions.unwrap(), attachments: Vec::new() }
 }
 
 #[rstest]
@@ -145,19 +142,11 @@ async fn needed_and_uploaded_attachments_stay(#[values(Sqlite, Postgres)] engine
     for uploader in ["flow unneeded", "flow needed", "user a"] {
         let id = AttachmentId::of(uploader.as_bytes());
         let (bytes, uploader) = (uploader.as_bytes().into(), uploader.to_owned());
-        let attachment = NewAttachment {
-            id,
-            bytes,
-            uploader,
-        };
+        let attachment = NewAttachment { id, bytes, uploader };
         node.commit(UnitOfWork::attachment(attachment)).await;
         ids.push(id);
     }
-    let add_all = |builder| {
-        ids.iter()
-            .copied()
-            .fold(builder, TransactionBuilder::add_attachment)
-    };
+    let add_all = |builder| ids.iter().copied().fold(builder, TransactionBuilder::add_attachment);
     record_foreign(&node, add_all).await;
     let needed = record_foreign(&node, |builder| builder.add_attachment(ids[1])).await;
     receive(&node, &[output(&needed, 0)]).await;

@@ -97,14 +97,8 @@ async fn audit_is_filtered_and_paginated(#[values(Sqlite, Postgres)] engine: Eng
     assert_eq!(some.len(), 5);
     assert!(some.iter().all(|record| record.username == "odd"));
     let middle = whole[20].recorded_at;
-    let before = RpcAuditFilter {
-        until: Some(middle),
-        ..all.clone()
-    };
-    let since = RpcAuditFilter {
-        from: Some(middle),
-        ..all
-    };
+    let before = RpcAuditFilter { until: Some(middle), ..all.clone() };
+    let since = RpcAuditFilter { from: Some(middle), ..all };
     let before = audit_log(&node, &before).await;
     let since = audit_log(&node, &since).await;
     assert_eq!([before, since].concat(), whole);
@@ -146,10 +140,7 @@ async fn expired_audit_records_are_removed_in_batches(#[values(Sqlite, Postgres)
 async fn only_old_flows_with_a_known_outcome_expire(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let begin = |number: u64| start(flow(number), Some(&format!("id-{number}")));
-    let finish = |number: u64, outcome| StepCommit {
-        outcome: Some(outcome),
-        ..step(flow(number))
-    };
+    let finish = |number: u64, outcome| StepCommit { outcome: Some(outcome), ..step(flow(number)) };
     let (running, unknown, recent, killed, failed) = (1, 2, 3, 4, 5);
     let completed = 6..6 + u64::from(MAX_CLEANUP_ROWS);
     let starts = steps((running..completed.end).map(begin).collect());
@@ -176,8 +167,7 @@ async fn only_old_flows_with_a_known_outcome_expire(#[values(Sqlite, Postgres)] 
         assert!(node.store.flow(flow(kept)).await.unwrap().is_some());
     }
     // An expired client id is free again.
-    node.commit(UnitOfWork::step(start(flow(0), Some("id-6"))))
-        .await;
+    node.commit(UnitOfWork::step(start(flow(0), Some("id-6")))).await;
 }
 
 #[rstest]
@@ -265,9 +255,7 @@ async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine
     let status = migrate::status(&node.store).await.unwrap();
     assert_eq!(node.count(&VaultQuery::default()).await, 2);
     let fence = node.writer.fence();
-    quorate_storage::lease::release(&node.store, fence)
-        .await
-        .unwrap();
+    quorate_storage::lease::release(&node.store, fence).await.unwrap();
     // Revert migrations 7 and 8, and then all others but the first.
     db.run_sql(
         "DROP INDEX flows_finished; DROP INDEX vault_unconsumed_order; DROP INDEX vault_unconsumed;
@@ -361,8 +349,7 @@ async fn dry_run_script_upgrades_v1(#[values(Sqlite, Postgres)] engine: Engine) 
     let (first, rest) = script.split_once("-- quorate 2:").unwrap();
     let (_, applications) = rest.split_once("-- app:").unwrap();
     db.run_sql(&format!("{first}-- app:{applications}")).await;
-    db.run_sql("INSERT INTO settings (name, value) VALUES ('kept', 'yes')")
-        .await;
+    db.run_sql("INSERT INTO settings (name, value) VALUES ('kept', 'yes')").await;
     assert!(migrate::check_current(&store).await.is_err());
     let script = migrate::dry_run(&store).await.unwrap();
     db.run_sql(&script).await;

@@ -28,10 +28,8 @@ async fn journal_rows(node: &Node) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
-    let first = StepCommit {
-        progress: Some("signing".into()),
-        ..start(flow(1), Some("payment-1"))
-    };
+    let first =
+        StepCommit { progress: Some("signing".into()), ..start(flow(1), Some("payment-1")) };
     node.commit(UnitOfWork::step(first.clone())).await;
     let second = StepCommit {
         checkpoint: b"later".to_vec(),
@@ -41,14 +39,8 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     };
     node.commit(UnitOfWork::step(second)).await;
 
-    let unfinished = node
-        .store
-        .unfinished_flows(PartitionSet::ALL, None, 10)
-        .await
-        .unwrap();
-    let [checkpoint] = &unfinished.flows[..] else {
-        panic!("{unfinished:?}")
-    };
+    let unfinished = node.store.unfinished_flows(PartitionSet::ALL, None, 10).await.unwrap();
+    let [checkpoint] = &unfinished.flows[..] else { panic!("{unfinished:?}") };
     assert_eq!(checkpoint.start, first.start.clone().unwrap());
     assert_eq!(checkpoint.status, FlowStatus::Hospitalised);
     assert_eq!(checkpoint.header, b"later");
@@ -71,23 +63,17 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     assert!(record.finished_at.is_some());
     let user = |name: &str| Origin::Rpc { user: name.into() };
     let (user1, user2) = (user("user1"), user("user2"));
-    for (origin, expected) in [
-        (None, Some(&record)),
-        (Some(&user1), Some(&record)),
-        (Some(&user2), None),
-    ] {
+    for (origin, expected) in
+        [(None, Some(&record)), (Some(&user1), Some(&record)), (Some(&user2), None)]
+    {
         let ended = node.store.finished_flows_with_client_ids(origin, None, 10);
         let ended = ended.await.unwrap();
         assert_eq!(ended.iter().collect::<Vec<_>>(), Vec::from_iter(expected));
     }
 
     // A running flow cannot be removed.
-    node.commit(UnitOfWork::step(start(flow(2), Some("payment-2"))))
-        .await;
-    let remove_flows = || UnitOfWork {
-        forgotten: vec![flow(1), flow(2)],
-        ..UnitOfWork::default()
-    };
+    node.commit(UnitOfWork::step(start(flow(2), Some("payment-2")))).await;
+    let remove_flows = || UnitOfWork { forgotten: vec![flow(1), flow(2)], ..UnitOfWork::default() };
     assert_eq!(node.commit(remove_flows()).await.forgotten, [flow(1)]);
     assert_eq!(node.commit(remove_flows()).await.forgotten, []);
     assert_eq!(node.store.flow_by_client_id(&id).await.unwrap(), None);
@@ -102,20 +88,15 @@ async fn finished_flow_without_client_id_is_deleted(#[values(Sqlite, Postgres)] 
     let unit = steps(vec![start(flow(2), None), end(flow(2), "1")]);
     node.commit(unit).await;
     assert_eq!(node.store.flow(flow(2)).await.unwrap(), None);
-    let failed = StepCommit {
-        outcome: Some(FlowOutcome::Failed { error: "{}".into() }),
-        ..step(flow(1))
-    };
+    let failed =
+        StepCommit { outcome: Some(FlowOutcome::Failed { error: "{}".into() }), ..step(flow(1)) };
     node.commit(UnitOfWork::step(failed)).await;
     assert_eq!(node.store.flow(flow(1)).await.unwrap(), None);
     assert_eq!(journal_rows(&node).await, r#"{"n":0}"#);
     // A finished flow accepts no more steps.
     let error = node.commit_error(UnitOfWork::step(step(flow(1)))).await;
     let rejection = rejection(error);
-    assert!(
-        matches!(*rejection, RejectionError::NoSuchFlow(id) if id == flow(1)),
-        "{rejection}"
-    );
+    assert!(matches!(*rejection, RejectionError::NoSuchFlow(id) if id == flow(1)), "{rejection}");
 }
 
 #[rstest]
@@ -123,10 +104,8 @@ async fn finished_flow_without_client_id_is_deleted(#[values(Sqlite, Postgres)] 
 async fn a_client_id_belongs_to_one_flow(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let start_flow = |number| UnitOfWork::step(start(flow(number), Some("same")));
-    let results = tokio::join!(
-        node.writer.commit(start_flow(1)),
-        node.writer.commit(start_flow(2))
-    );
+    let results =
+        tokio::join!(node.writer.commit(start_flow(1)), node.writer.commit(start_flow(2)));
     let rejection = match results {
         (Ok(_), Err(error)) | (Err(error), Ok(_)) => rejection(error),
         results => panic!("{results:?}"),
@@ -147,10 +126,9 @@ async fn invalid_unit_does_not_affect_its_batch(#[values(Sqlite, Postgres)] engi
         let mut unit = start_and_send(number);
         match number % 10 {
             // A duplicate journal entry, and a step of an unknown flow.
-            3 => unit.steps.push(StepCommit {
-                entries: vec![(0, b"again".to_vec())],
-                ..step(flow(1_000))
-            }),
+            3 => unit
+                .steps
+                .push(StepCommit { entries: vec![(0, b"again".to_vec())], ..step(flow(1_000)) }),
             7 => unit.steps.push(step(flow(2_000))),
             _ => {}
         }
@@ -159,10 +137,9 @@ async fn invalid_unit_does_not_affect_its_batch(#[values(Sqlite, Postgres)] engi
     let results = node.commit_concurrently(units.collect()).await;
     for (number, result) in results.into_iter().enumerate() {
         match number % 10 {
-            3 | 7 => assert!(
-                matches!(result, Err(CommitError::Rejected(_))),
-                "{number}: {result:?}"
-            ),
+            3 | 7 => {
+                assert!(matches!(result, Err(CommitError::Rejected(_))), "{number}: {result:?}")
+            }
             _ => assert_eq!(result.unwrap().outgoing.len(), 1, "{number}"),
         }
     }
@@ -192,8 +169,7 @@ async fn unfinished_flows_are_read_by_partition(#[values(Sqlite, Postgres)] engi
     assert!(!node.store.has_unpartitioned_work().await.unwrap());
 
     // An earlier release stored no partition.
-    db.run_sql("UPDATE flows SET partition_id = NULL WHERE partition_id = 0")
-        .await;
+    db.run_sql("UPDATE flows SET partition_id = NULL WHERE partition_id = 0").await;
     assert_eq!(read(outer).await, [flows[2]]);
     assert_eq!(read(PartitionSet::ALL).await, flows);
     assert!(node.store.has_unpartitioned_work().await.unwrap());
@@ -214,11 +190,7 @@ async fn corrupt_flow_does_not_break_pagination(#[values(Sqlite, Postgres)] engi
     db.run_sql(&sql).await;
     let (mut found, mut broken, mut after) = (Vec::new(), Vec::new(), None);
     loop {
-        let page = node
-            .store
-            .unfinished_flows(PartitionSet::ALL, after, 3)
-            .await
-            .unwrap();
+        let page = node.store.unfinished_flows(PartitionSet::ALL, after, 3).await.unwrap();
         for checkpoint in page.flows {
             found.push(checkpoint.flow);
             broken.extend(checkpoint.damage.map(|reason| (checkpoint.flow, reason)));
@@ -244,11 +216,7 @@ async fn corrupt_flow_does_not_break_pagination(#[values(Sqlite, Postgres)] engi
     let sql = "select flow_id from flows order by flow_id";
     let expected = format!(r#"{{"flow_id":"\\x{}"}}"#, "0".repeat(32));
     assert_eq!(node.store.ad_hoc_query(sql, 1).await.unwrap(), [expected]);
-    for invalid_sql in [
-        "delete from flows",
-        "select 1; delete from flows",
-        "select * from floes",
-    ] {
+    for invalid_sql in ["delete from flows", "select 1; delete from flows", "select * from floes"] {
         let result = node.store.ad_hoc_query(invalid_sql, 10).await;
         assert!(result.is_err(), "{invalid_sql}");
     }
@@ -268,14 +236,8 @@ async fn corrupt_journal_affects_only_its_flow(#[values(Sqlite, Postgres)] engin
          WHERE flow_id = (SELECT flow_id FROM flows ORDER BY flow_id DESC LIMIT 1)",
     )
     .await;
-    let unfinished = node
-        .store
-        .unfinished_flows(PartitionSet::ALL, None, 10)
-        .await
-        .unwrap();
-    let [intact, damaged] = &unfinished.flows[..] else {
-        panic!("{unfinished:?}")
-    };
+    let unfinished = node.store.unfinished_flows(PartitionSet::ALL, None, 10).await.unwrap();
+    let [intact, damaged] = &unfinished.flows[..] else { panic!("{unfinished:?}") };
     assert_eq!(intact.damage, None);
     assert_eq!(intact.entries, [(0, b"first".to_vec())]);
     assert_eq!(damaged.flow, flow(2));
@@ -289,11 +251,8 @@ async fn attachments_and_settings_are_kept(#[values(Sqlite, Postgres)] engine: E
     let node = new_node(engine).await;
     let id = AttachmentId::new(SecureHash::sha256(b"bytes"));
     let other = AttachmentId::new(SecureHash::sha256(b"others"));
-    let attachment = || NewAttachment {
-        id,
-        bytes: b"bytes".as_slice().into(),
-        uploader: "user me".into(),
-    };
+    let attachment =
+        || NewAttachment { id, bytes: b"bytes".as_slice().into(), uploader: "user me".into() };
     node.commit(UnitOfWork::attachment(attachment())).await;
     node.commit(UnitOfWork::attachment(attachment())).await;
     let stored = node.store.attachment(&id).await.unwrap();
@@ -309,11 +268,7 @@ async fn attachments_and_settings_are_kept(#[values(Sqlite, Postgres)] engine: E
         (Some("user".into()), None, None, 0),
         (None, None, stored_at, 0),
     ] {
-        let filter = AttachmentFilter {
-            uploader,
-            from,
-            until,
-        };
+        let filter = AttachmentFilter { uploader, from, until };
         let listed = node.store.attachments(&filter).await.unwrap();
         assert_eq!(listed.len(), found, "{filter:?}");
     }
@@ -380,10 +335,7 @@ async fn server_crash_loses_and_duplicates_nothing() {
     let server = tokio::task::spawn_blocking(|| {
         // The operating system's cache survives the crash of a process, and recovery with `fsync`
         // takes seconds.
-        let options = PostgresOptions {
-            durable: tier::is_full(),
-            settings: Vec::new(),
-        };
+        let options = PostgresOptions { durable: tier::is_full(), settings: Vec::new() };
         let server = Postgres::start(&options).unwrap();
         server.create_database("node").unwrap();
         std::sync::Arc::new(server)

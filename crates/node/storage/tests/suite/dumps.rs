@@ -134,8 +134,7 @@ async fn restore_needs_all_instances_stopped(#[values(Sqlite, Postgres)] engine:
     let (older, newer) = (join(&store, "a").await, join(&store, "b").await);
     older.commit(claiming(PartitionSet::ALL)).await;
     let bytes = dump(&store).await;
-    db.run_sql("UPDATE leases SET renewed_at = 0 WHERE machine = 'b'")
-        .await;
+    db.run_sql("UPDATE leases SET renewed_at = 0 WHERE machine = 'b'").await;
     let error = restore(&store, &bytes, OVERWRITE).await.err();
     assert!(matches!(error, Some(DumpError::InUse { .. })), "{error:?}");
 
@@ -145,11 +144,7 @@ async fn restore_needs_all_instances_stopped(#[values(Sqlite, Postgres)] engine:
     let transfers = crate::timeline::transfers(&store).await;
     assert_eq!(transfers[1..], ["a> 0-63 restored"]);
     let leases = lease::all(&store, "node").await.unwrap();
-    assert!(
-        leases
-            .iter()
-            .all(|it| it.released && it.partitions.is_empty())
-    );
+    assert!(leases.iter().all(|it| it.released && it.partitions.is_empty()));
     assert_eq!(take_lease(&store, "c").await.generation(), 3);
 }
 
@@ -163,16 +158,11 @@ async fn backfill_after_a_restore_removes_rows_of_lost_states(
     let node = node(&db).await;
     // More than one page of the backfill.
     node.issue("GBP", &[1; 600]).await;
-    let (bytes, kept) = (
-        dump(&node.store).await,
-        rows(&node.store, coins().table).await,
-    );
+    let (bytes, kept) = (dump(&node.store).await, rows(&node.store, coins().table).await);
     for amount in 2..12 {
         node.issue("GBP", &[amount]).await;
     }
-    lease::release(&node.store, node.writer.fence())
-        .await
-        .unwrap();
+    lease::release(&node.store, node.writer.fence()).await.unwrap();
 
     let without_schemas = db.store_with(Vec::new()).await;
     restore(&without_schemas, &bytes, OVERWRITE).await.unwrap();

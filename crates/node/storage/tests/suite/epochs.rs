@@ -33,12 +33,7 @@ async fn only_recent_epochs_of_a_peer_are_kept(#[values(Sqlite, Postgres)] engin
 #[tokio::test(flavor = "multi_thread")]
 async fn last_witness_of_a_peer_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
     let (node, peer) = (new_node(engine).await, them().name);
-    let cases = [
-        (None, None),
-        (Some(1), Some(1)),
-        (None, Some(1)),
-        (Some(2), Some(2)),
-    ];
+    let cases = [(None, None), (Some(1), Some(1)), (None, Some(1)), (Some(2), Some(2))];
     for (number, (sent, stored)) in (1..).zip(cases) {
         let mut unit = receiving(1, &[number]);
         unit.witness = sent.map(|byte| (peer.clone(), vec![byte]));

@@ -17,10 +17,7 @@ const RESUME_LIMIT: Duration = Duration::from_secs(2);
 
 fn start_server() -> Postgres {
     quorate_testkit::logs::init();
-    let options = PostgresOptions {
-        durable: false,
-        settings: Vec::new(),
-    };
+    let options = PostgresOptions { durable: false, settings: Vec::new() };
     let server = Postgres::start(&options).unwrap();
     server.create_database("node").unwrap();
     server
@@ -42,9 +39,7 @@ async fn start_node(options: Options) -> Node {
 
 /// Returns the port of the server that `store` reads from.
 async fn reader_port(store: &Store) -> u16 {
-    let rows = store
-        .ad_hoc_query("SELECT inet_server_port() AS p", 1)
-        .await;
+    let rows = store.ad_hoc_query("SELECT inet_server_port() AS p", 1).await;
     let row: serde_json::Value = serde_json::from_str(&rows.unwrap()[0]).unwrap();
     row["p"].as_u64().unwrap().try_into().unwrap()
 }
@@ -85,9 +80,7 @@ async fn fail_over_under_load(rounds: usize) {
         let promoted = Instant::now();
         wait_for_commits(2).await;
         assert_eq!(reader_port(&node.store).await, servers[new].port());
-        lease::renew(&node.store, node.writer.fence())
-            .await
-            .unwrap();
+        lease::renew(&node.store, node.writer.fence()).await.unwrap();
         let elapsed = promoted.elapsed();
         let limit = RESUME_LIMIT * tier::scale(5, 1);
         assert!(elapsed < limit, "round {round} took {elapsed:?}");
@@ -149,10 +142,7 @@ async fn standby_and_former_primary_are_avoided() {
     .await;
     node.set("a", "2").await;
     let read = "SELECT value FROM settings WHERE name = 'a'";
-    assert_eq!(
-        [&old, &new].map(|server| server.psql("node", read).unwrap()),
-        ["1", "2"]
-    );
+    assert_eq!([&old, &new].map(|server| server.psql("node", read).unwrap()), ["1", "2"]);
     let restarted = Store::connect(options(&ports), Vec::new()).await.unwrap();
     assert_eq!(reader_port(&restarted).await, new.port());
 }
@@ -165,9 +155,7 @@ async fn silent_server_is_abandoned_but_slow_statement_is_not() {
     let mut options = options(&[proxy.port()]);
     options.silence_timeout = Duration::from_millis(700);
     let store = Store::connect(options, Vec::new()).await.unwrap();
-    let slow = store
-        .ad_hoc_query("SELECT CAST(pg_sleep(1.5) AS TEXT)", 1)
-        .await;
+    let slow = store.ad_hoc_query("SELECT CAST(pg_sleep(1.5) AS TEXT)", 1).await;
     slow.unwrap();
 
     proxy.silence();
@@ -194,9 +182,7 @@ async fn weak_synchronous_commit_is_raised_for_all_writes() {
         db.run_sql(&weaken).await;
         let node = node(&db).await;
         node.set("a", level).await;
-        lease::renew(&node.store, node.writer.fence())
-            .await
-            .unwrap();
+        lease::renew(&node.store, node.writer.fence()).await.unwrap();
     }
 }
 
@@ -213,15 +199,9 @@ async fn commit_in_doubt_is_resolved_after_long_outage() {
     let waiting = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
     let writer = node.writer.clone();
     let commit = tokio::spawn(async move { writer.commit(start_and_send(1)).await });
-    until("the commit waits", async || {
-        server.psql("node", waiting).unwrap() == "1"
-    })
-    .await;
+    until("the commit waits", async || server.psql("node", waiting).unwrap() == "1").await;
     proxy.cut();
-    until("the outage is reported", async || {
-        node.writer.health().outage()
-    })
-    .await;
+    until("the outage is reported", async || node.writer.health().outage()).await;
     assert!(!commit.is_finished());
     server.set("synchronous_standby_names", "").unwrap();
     proxy.resume();
@@ -248,16 +228,10 @@ async fn pgbouncer_works_only_in_session_mode() {
                  CREATE TRIGGER stall BEFORE INSERT ON own.settings
                      FOR EACH ROW WHEN (NEW.name = 'stall') EXECUTE FUNCTION stall()";
     server.psql("node", stall).unwrap();
-    let (writer, unit) = (
-        node.writer.clone(),
-        UnitOfWork::setting("stall", Some("".into())),
-    );
+    let (writer, unit) = (node.writer.clone(), UnitOfWork::setting("stall", Some("".into())));
     let stalled = tokio::spawn(async move { writer.commit(unit).await });
     let sleeping = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
-    until("the holder stalls", async || {
-        server.psql("node", sleeping).unwrap() == "1"
-    })
-    .await;
+    until("the holder stalls", async || server.psql("node", sleeping).unwrap() == "1").await;
     let started = Instant::now();
     let successor = start_writer(node.store.clone(), "b").await;
     successor.set("a", "2").await;

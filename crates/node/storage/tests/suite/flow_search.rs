@@ -37,9 +37,7 @@ async fn flows_are_filtered_and_paged(#[values(Sqlite, Postgres)] engine: Engine
     let mut steps = [(1, "100%"), (2, "1000"), (3, "Rent"), (4, "a_b")]
         .map(|(number, id)| start(flow(number), Some(id)));
     steps[0].parties.insert(BANK.parse().unwrap());
-    steps[1]
-        .parties
-        .insert(format!("CN=Worker, {BANK}").parse().unwrap());
+    steps[1].parties.insert(format!("CN=Worker, {BANK}").parse().unwrap());
     steps[1].status = FlowStatus::Paused;
     let oldest = steps[3].start.as_mut().unwrap();
     oldest.started_at = Timestamp::from_seconds(5);
@@ -92,8 +90,7 @@ async fn timeline_is_bounded_and_outlives_its_flow(#[values(Sqlite, Postgres)] e
         text: text.into(),
     };
     let commit = async |step, timeline| {
-        node.commit(UnitOfWork::step(StepCommit { timeline, ..step }))
-            .await;
+        node.commit(UnitOfWork::step(StepCommit { timeline, ..step })).await;
         node.store.listed_flow(flow(1)).await.unwrap().unwrap()
     };
     commit(start(flow(1), Some("id")), vec![event("one")]).await;
@@ -107,10 +104,7 @@ async fn timeline_is_bounded_and_outlives_its_flow(#[values(Sqlite, Postgres)] e
     let long = event(&"é".repeat(200));
     commit(step(flow(1)), vec![long.clone(); 30]).await;
     let listed = commit(end(flow(1), "1"), vec![event("last")]).await;
-    assert_eq!(
-        listed.timeline,
-        [vec![long; 9], vec![event("last")]].concat()
-    );
+    assert_eq!(listed.timeline, [vec![long; 9], vec![event("last")]].concat());
     assert!(listed.timeline_truncated);
 }
 
@@ -133,8 +127,7 @@ async fn slow_scans_leave_a_read_connection_free() {
         _ = store.search_flows(&filter, Newest, None, 1, 1) => panic!("the search did not wait"),
         read = store.setting("absent") => read,
     };
-    db.run_sql(&format!("SELECT pg_terminate_backend(pid) FROM {sleeping}"))
-        .await;
+    db.run_sql(&format!("SELECT pg_terminate_backend(pid) FROM {sleeping}")).await;
     blocker.await.unwrap();
     assert_eq!(read.unwrap(), None);
 }

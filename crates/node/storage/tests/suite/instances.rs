@@ -76,11 +76,8 @@ async fn request_is_pending_until_answered_or_expired(#[values(Sqlite, Postgres)
         body: vec![0],
         timeout,
     };
-    let respond = |partitions, body| InstanceRequest::Respond {
-        id: [1; 16],
-        partitions,
-        body: vec![body],
-    };
+    let respond =
+        |partitions, body| InstanceRequest::Respond { id: [1; 16], partitions, body: vec![body] };
     let pending = async |partitions| node.store.pending_requests(partitions).await.unwrap();
     let high = PartitionSet::from_bits(u64::MAX << 32);
     let low = PartitionSet::ALL.difference(high);

@@ -85,10 +85,8 @@ async fn lease_is_held_until_expired_or_released(#[values(Sqlite, Postgres)] eng
     let fence = acquired(second.try_acquire().await);
     assert_eq!(fence.generation(), 2);
     let terms = lease::history(&store, "node", 10).await.unwrap();
-    let terms: Vec<_> = terms
-        .iter()
-        .map(|term| (term.generation, term.holder.machine.as_str()))
-        .collect();
+    let terms: Vec<_> =
+        terms.iter().map(|term| (term.generation, term.holder.machine.as_str())).collect();
     assert_eq!(terms, [(2, "b"), (1, "a")]);
 }
 
@@ -475,10 +473,7 @@ async fn a_killed_writer_leaves_whole_units(#[values(Sqlite, Postgres)] engine: 
         let flows = node.unfinished().await.len() as u64;
         let messages = node.queued_after(0).await as u64;
         assert_eq!(flows, messages + 1);
-        assert!(
-            messages >= confirmed - 9,
-            "{messages} messages, {confirmed} confirmed"
-        );
+        assert!(messages >= confirmed - 9, "{messages} messages, {confirmed} confirmed");
         node.start_flow(flow(5)).await;
     }
 }
@@ -524,9 +519,7 @@ async fn renewal_does_not_wait_for_whole_backlog() {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     // The next transaction is in progress, and all remaining units are queued.
-    lease::renew(&node.store, node.writer.fence())
-        .await
-        .unwrap();
+    lease::renew(&node.store, node.writer.fence()).await.unwrap();
     let before = written();
     assert!(before < UNITS, "the renewal waited for all units");
     for unit in units {
@@ -539,11 +532,7 @@ async fn renewal_does_not_wait_for_whole_backlog() {
 async fn process_reacquires_own_lease_immediately(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let take = async |machine: &str| {
-        candidate(&store, holder(machine), 60_000)
-            .try_acquire()
-            .await
-    };
+    let take = async |machine: &str| candidate(&store, holder(machine), 60_000).try_acquire().await;
     let first = acquired(take("a").await);
     // Another instance in this process cannot take the lease.
     assert!(matches!(take("b").await, Ok(AcquireOutcome::Held { .. })));

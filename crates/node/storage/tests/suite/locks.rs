@@ -19,10 +19,7 @@ fn amounts(states: &[StateAndRef]) -> Vec<i64> {
 #[track_caller]
 fn shortage(error: LockError) -> (i64, i64) {
     match error {
-        LockError::Insufficient {
-            available,
-            requested,
-        } => (available, requested),
+        LockError::Insufficient { available, requested } => (available, requested),
         other => panic!("{other}"),
     }
 }
@@ -44,23 +41,13 @@ async fn coins_are_locked_until_their_flow_ends(#[values(Sqlite, Postgres)] engi
     let error = node.lock_error(lock_request(2, 0, sum(6))).await;
     assert_eq!(shortage(error), (4, 6));
     let error = node.lock_error(lock_request(1, 1, sum(6))).await;
-    assert!(
-        matches!(error, LockError::Insufficient { available: 4, .. }),
-        "{error}"
-    );
+    assert!(matches!(error, LockError::Insufficient { available: 4, .. }), "{error}");
 
     node.commit(UnitOfWork::step(end(flow(1), "1"))).await;
-    assert_eq!(
-        amounts(&node.lock(lock_request(2, 0, sum(6))).await),
-        [5, 3]
-    );
+    assert_eq!(amounts(&node.lock(lock_request(2, 0, sum(6))).await), [5, 3]);
     let error = node.lock_error(lock_request(1, 2, sum(1))).await;
     assert!(matches!(error, LockError::FlowEnded(_)), "{error}");
-    node.commit(UnitOfWork {
-        unlocked: vec![flow(2)],
-        ..UnitOfWork::default()
-    })
-    .await;
+    node.commit(UnitOfWork { unlocked: vec![flow(2)], ..UnitOfWork::default() }).await;
     let all = node.lock(lock_request(3, 0, LockTarget::Count(3))).await;
     assert_eq!(amounts(&all), [5, 3, 4]);
     let locked = Criteria::SoftLocked(SoftLockFilter::LockedBy((*flow(3).as_bytes()).into()));
@@ -79,13 +66,8 @@ async fn specific_states_are_locked_atomically(#[values(Sqlite, Postgres)] engin
     };
     let locked = node.lock(lock_request(1, 0, references(&[2, 0]))).await;
     assert_eq!(amounts(&locked), [1, 3]);
-    assert_eq!(
-        node.lock(lock_request(1, 0, references(&[2, 0]))).await,
-        locked
-    );
-    let error = node
-        .lock_error(lock_request(2, 0, references(&[1, 2])))
-        .await;
+    assert_eq!(node.lock(lock_request(1, 0, references(&[2, 0]))).await, locked);
+    let error = node.lock_error(lock_request(2, 0, references(&[1, 2]))).await;
     assert_eq!(shortage(error), (1, 2));
     // A flow may lock states that it already holds. No flow can lock a consumed state.
     let locked = node.lock(lock_request(1, 1, references(&[0, 1]))).await;
@@ -103,22 +85,13 @@ async fn selection_falls_back_to_largest_coins(#[values(Sqlite, Postgres)] engin
     coins.extend([50, 2, 40]);
     node.issue("USD", &coins).await;
     node.start_flow(flow(1)).await;
-    let few = |at_least| LockRequest {
-        max_states: 3,
-        ..lock_request(1, 0, sum(at_least))
-    };
+    let few = |at_least| LockRequest { max_states: 3, ..lock_request(1, 0, sum(at_least)) };
     let error = node.lock_error(few(93)).await;
     assert_eq!(shortage(error), (152, 93));
     assert_eq!(amounts(&node.lock(few(92)).await), [50, 2, 40]);
-    let text = LockTarget::Sum {
-        schema: "coin".into(),
-        column: "currency".into(),
-        at_least: 1,
-    };
+    let text = LockTarget::Sum { schema: "coin".into(), column: "currency".into(), at_least: 1 };
     let error = node.lock_error(lock_request(1, 1, text)).await;
-    let LockError::Commit(CommitError::Rejected(rejection)) = error else {
-        panic!("{error}")
-    };
+    let LockError::Commit(CommitError::Rejected(rejection)) = error else { panic!("{error}") };
     assert!(matches!(*rejection, RejectionError::Query(_)));
 }
 
@@ -174,13 +147,8 @@ async fn locks_share_the_commit_of_a_step(#[values(Sqlite, Postgres)] engine: En
     let mut first = start(flow(1), Some("order"));
     first.recordings = recording(&issued, StatesToRecord::OnlyRelevant, Finality::Final).recordings;
     first.locked.insert(output(&issued, 0), 0);
-    let with_lock = |step, request| UnitOfWork {
-        lock: Some(request),
-        ..UnitOfWork::step(step)
-    };
-    let committed = node
-        .commit(with_lock(first, lock_request(1, 1, sum(3))))
-        .await;
+    let with_lock = |step, request| UnitOfWork { lock: Some(request), ..UnitOfWork::step(step) };
+    let committed = node.commit(with_lock(first, lock_request(1, 1, sum(3)))).await;
     let locked = committed.locked.unwrap();
     assert_eq!(amounts(&locked), [3]);
     assert_eq!(node.lock(lock_request(1, 1, sum(3))).await, locked);

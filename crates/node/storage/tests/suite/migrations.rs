@@ -64,10 +64,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
-    assert!(
-        done == [13] || done == [13, 0] || done == [0, 13],
-        "{done:?}"
-    );
+    assert!(done == [13] || done == [13, 0] || done == [0, 13], "{done:?}");
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");
@@ -84,9 +81,7 @@ async fn release_lock_terminates_hung_migration() {
     );
     let holder = loop {
         if let Err(error) = migrate::execute(&store).await {
-            let SchemaError::Locked { holder, .. } = schema_error(error) else {
-                panic!()
-            };
+            let SchemaError::Locked { holder, .. } = schema_error(error) else { panic!() };
             break holder;
         }
     };
@@ -151,23 +146,14 @@ async fn incompatible_migration_history_is_rejected(#[values(Sqlite, Postgres)] 
     db.run_sql(&row("app:gone", 1)).await;
     migrate::check_current(&store).await.unwrap();
     db.run_sql(&row("app:coin", 3)).await;
-    let newer = SchemaError::Newer {
-        component: "app:coin".into(),
-        found: 3,
-        known: 2,
-    };
+    let newer = SchemaError::Newer { component: "app:coin".into(), found: 3, known: 2 };
     assert_eq!(check_error(&store).await, newer);
     assert!(migrate::execute(&store).await.is_err());
-    db.run_sql("DELETE FROM quorate_migrations WHERE component = 'app:coin' AND version = 3")
-        .await;
+    db.run_sql("DELETE FROM quorate_migrations WHERE component = 'app:coin' AND version = 3").await;
     db.run_sql(&row("quorate", 999)).await;
     let error = check_error(&store).await;
-    assert!(
-        matches!(error, SchemaError::Newer { found: 999, .. }),
-        "{error}"
-    );
-    db.run_sql("DELETE FROM quorate_migrations WHERE version = 999")
-        .await;
+    assert!(matches!(error, SchemaError::Newer { found: 999, .. }), "{error}");
+    db.run_sql("DELETE FROM quorate_migrations WHERE version = 999").await;
     // Earlier builds recorded a checksum that also covered the SQL comments.
     db.run_sql(
         "UPDATE quorate_migrations
@@ -178,10 +164,7 @@ async fn incompatible_migration_history_is_rejected(#[values(Sqlite, Postgres)] 
     migrate::check_current(&store).await.unwrap();
     db.run_sql("UPDATE quorate_migrations SET checksum = 'other' WHERE component = 'quorate'")
         .await;
-    let changed = SchemaError::Changed {
-        component: "quorate".into(),
-        version: 1,
-    };
+    let changed = SchemaError::Changed { component: "quorate".into(), version: 1 };
     assert_eq!(check_error(&store).await, changed);
     assert!(migrate::execute(&store).await.is_err());
 }
@@ -210,11 +193,7 @@ fn next_release() -> Vec<MappedSchema> {
         let (amount, memo) = (amount(state), ColumnValue::Null);
         Some(vec![amount.into(), "USD".into(), memo, (2 * amount).into()])
     });
-    let late = MappedSchema {
-        name: "late",
-        table: "late",
-        ..coins()
-    };
+    let late = MappedSchema { name: "late", table: "late", ..coins() };
     vec![grown, late]
 }
 
@@ -280,8 +259,7 @@ async fn manual_migration_defers_backfill(
     // The instance that takes over crashes after the first batch.
     let next = start_writer(store.clone(), "b").await;
     let mut interrupted = Backfill::new(&store).await.unwrap();
-    next.commit(interrupted.next_unit().await.unwrap().unwrap())
-        .await;
+    next.commit(interrupted.next_unit().await.unwrap().unwrap()).await;
     assert!(migrate::check_backfilled(&store).await.is_err());
 
     if serves {
@@ -337,11 +315,7 @@ async fn table_is_refilled_after_running_without_its_application(
 #[tokio::test]
 async fn conflicting_schemas_are_rejected() {
     let options: quorate_storage::Options = "sqlite:/nonexistent/x.db".parse().unwrap();
-    let node_table = MappedSchema {
-        name: "vault",
-        table: "vault_locks",
-        ..coins()
-    };
+    let node_table = MappedSchema { name: "vault", table: "vault_locks", ..coins() };
     for schemas in [vec![coins(), coins()], vec![node_table]] {
         let error = Store::connect(options.clone(), schemas).await.unwrap_err();
         assert!(matches!(schema_error(error), SchemaError::Invalid { .. }));

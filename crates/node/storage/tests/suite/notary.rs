@@ -63,10 +63,7 @@ async fn states_are_spent_once_and_requests_are_idempotent(
     let results = decide(entry("a", &["1", "2"], &["r"])).await;
     assert_eq!(results, [NotaryResult::Committed]);
     // Entries in a batch apply in order. The inputs of a rejected entry stay unspent.
-    let late = NotaryEntry {
-        within_time_window: false,
-        ..entry("late", &["9"], &[])
-    };
+    let late = NotaryEntry { within_time_window: false, ..entry("late", &["9"], &[]) };
     let batch = vec![
         entry("b", &["3"], &[]),
         entry("c", &["3", "4"], &[]),
@@ -98,10 +95,7 @@ async fn states_are_spent_once_and_requests_are_idempotent(
     // A notarised transaction is confirmed again, even after its reference state is spent and its
     // time window has passed.
     decide(entry("g", &["r"], &[])).await;
-    let again = NotaryEntry {
-        within_time_window: false,
-        ..entry("a", &["1", "2"], &["r"])
-    };
+    let again = NotaryEntry { within_time_window: false, ..entry("a", &["1", "2"], &["r"]) };
     assert_eq!(decide(again).await, [NotaryResult::Committed]);
     let results = decide(entry("h", &[], &["r"])).await;
     assert_eq!(results, [conflict("r", "g", true)]);
@@ -129,16 +123,10 @@ async fn spent_states_can_be_listed(#[values(Sqlite, Postgres)] engine: Engine) 
     let entries = vec![entry("one", &["a", "b"], &["r"]), entry("two", &["c"], &[])];
     node.commit(request(entries)).await;
     let all = node.store.spent_states(None, 100).await.unwrap();
-    let mut expected = vec![
-        (state("a"), tx("one")),
-        (state("b"), tx("one")),
-        (state("c"), tx("two")),
-    ];
+    let mut expected =
+        vec![(state("a"), tx("one")), (state("b"), tx("one")), (state("c"), tx("two"))];
     expected.sort();
-    let found: Vec<_> = all
-        .iter()
-        .map(|spent| (spent.state, spent.consumed_by))
-        .collect();
+    let found: Vec<_> = all.iter().map(|spent| (spent.state, spent.consumed_by)).collect();
     assert_eq!(found, expected, "reference states must not be spent");
     for spent in &all {
         assert_eq!(spent.request.as_ref().unwrap().0, them().name);
@@ -172,10 +160,7 @@ async fn signed_transactions_override_later_decisions(#[values(Sqlite, Postgres)
             spends: [(tx(name), entry(name, inputs, &[]).inputs)].into(),
         })
     };
-    let later = vec![
-        entry("unsent", &["1", "2"], &[]),
-        entry("sent", &["3", "4"], &[]),
-    ];
+    let later = vec![entry("unsent", &["1", "2"], &[]), entry("sent", &["3", "4"], &[])];
     node.commit(request(later)).await;
     for _ in 0..2 {
         repair(signed("lost", &["1", "3"], true)).await;
@@ -186,10 +171,7 @@ async fn signed_transactions_override_later_decisions(#[values(Sqlite, Postgres)
     for input in ["1", "2", "3", "4"] {
         repair(NotaryRepair::ReleaseOverridden(tx(input).as_bytes()[0])).await;
     }
-    let double_spend = DoubleSpend {
-        state: state("3"),
-        transactions: [tx("lost"), tx("sent")],
-    };
+    let double_spend = DoubleSpend { state: state("3"), transactions: [tx("lost"), tx("sent")] };
     assert_eq!(node.store.double_spends(9).await.unwrap(), [double_spend]);
     assert_eq!(node.store.overridden_decisions().await.unwrap(), 1);
     let requests = vec![

@@ -43,10 +43,7 @@ async fn write_outage_is_reported_until_recovery() {
     let outage = until("the outage is reported", async || {
         let unit = UnitOfWork::setting("a", Some("2".into()));
         let rejected = node.commit_error(unit).await;
-        assert!(
-            matches!(rejected, CommitError::Transient(_)),
-            "{rejected:?}"
-        );
+        assert!(matches!(rejected, CommitError::Transient(_)), "{rejected:?}");
         node.writer.health().outage()
     })
     .await;
@@ -97,9 +94,7 @@ async fn reads_recover_from_unresponsive_connections() {
     tokio::spawn(async move {
         loop {
             let (mut near, _) = relay.accept().await.unwrap();
-            let mut far = TcpStream::connect((server.0.as_str(), server.1))
-                .await
-                .unwrap();
+            let mut far = TcpStream::connect((server.0.as_str(), server.1)).await.unwrap();
             let mut vanished = generations.subscribe();
             tokio::spawn(async move {
                 tokio::select! {

@@ -14,10 +14,7 @@ fn numbers(page: &[InboxMessage]) -> Vec<u64> {
 
 /// A unit that deletes the messages that the peer has accepted.
 fn settling(up_to: u64) -> UnitOfWork {
-    UnitOfWork {
-        settled: vec![(them().name, up_to)],
-        ..UnitOfWork::default()
-    }
+    UnitOfWork { settled: vec![(them().name, up_to)], ..UnitOfWork::default() }
 }
 
 /// A unit that sends `count` messages.
@@ -71,15 +68,10 @@ async fn a_message_is_received_once_and_consumed_once(#[values(Sqlite, Postgres)
     let mut again = UnitOfWork::step(start(flow(1), None));
     again.steps[0].consumed = vec![inbox(2)];
     let error = node.commit_error(again).await;
-    assert!(matches!(
-        *rejection(error),
-        RejectionError::AlreadyConsumed { count: 1 }
-    ));
+    assert!(matches!(*rejection(error), RejectionError::AlreadyConsumed { count: 1 }));
     assert!(node.unfinished().await.is_empty());
-    let results = tokio::join!(
-        node.writer.commit(consume(&[1, 3])),
-        node.writer.commit(consume(&[3]))
-    );
+    let results =
+        tokio::join!(node.writer.commit(consume(&[1, 3])), node.writer.commit(consume(&[3])));
     assert!(results.0.is_ok() != results.1.is_ok(), "{results:?}");
     // A consumed message that is delivered once more is still a duplicate.
     assert_eq!(node.receive(1, &[2]).await, [Duplicate]);
@@ -92,9 +84,7 @@ async fn sequence_gap_is_rejected(#[values(Sqlite, Postgres)] engine: Engine) {
     // A peer's queue may predate this database, so its first sequence number is arbitrary.
     node.receive(1, &[5]).await;
     let gap = rejection(node.commit_error(receiving(1, &[6, 8])).await);
-    let RejectionError::SequenceGap { last, found, .. } = *gap else {
-        panic!("{gap}")
-    };
+    let RejectionError::SequenceGap { last, found, .. } = *gap else { panic!("{gap}") };
     assert_eq!((last, found), (6, 8));
     // No part of the rejected unit was stored.
     assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 1);
@@ -111,10 +101,7 @@ async fn new_epoch_keeps_messages_of_old_epoch(#[values(Sqlite, Postgres)] engin
     assert_eq!(node.receive(1, &[3]).await, [Duplicate]);
     let messages = node.store.inbox(None, 10).await.unwrap();
     let bodies: Vec<_> = messages.iter().map(|message| &*message.envelope).collect();
-    assert_eq!(
-        bodies,
-        ["1/1", "1/2", "1/3", "2/1", "2/2"].map(str::as_bytes)
-    );
+    assert_eq!(bodies, ["1/1", "1/2", "1/3", "2/1", "2/2"].map(str::as_bytes));
 }
 
 #[rstest]
@@ -126,8 +113,7 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
     let units = (0..60).map(|number| {
         let mut unit = UnitOfWork::default();
         let recipients = [them(), notary(), them()];
-        unit.outgoing
-            .extend(recipients.map(|to| envelope(&to, number)));
+        unit.outgoing.extend(recipients.map(|to| envelope(&to, number)));
         // Every third unit is rejected and must not use up sequence numbers.
         if number % 3 == 0 {
             unit.steps.push(step(flow(9)));
@@ -137,9 +123,7 @@ async fn concurrent_sends_leave_no_sequence_gaps(#[values(Sqlite, Postgres)] eng
     let results = node.commit_concurrently(units.collect()).await;
     let mut seen = Vec::new();
     for mut committed in results.into_iter().flatten() {
-        committed
-            .outgoing
-            .retain(|queued| queued.peer == them().name);
+        committed.outgoing.retain(|queued| queued.peer == them().name);
         let numbers: Vec<u64> = committed.outgoing.iter().map(|q| q.sequence).collect();
         assert_eq!(numbers[1], numbers[0] + 1);
         seen.extend(numbers);
@@ -228,11 +212,7 @@ async fn replaced_message_keeps_its_position(#[values(Sqlite, Postgres)] engine:
     let node = new_node(engine).await;
     let queued = node.commit(sending(3)).await.outgoing;
     let other = envelope(&them(), 9);
-    node.commit(UnitOfWork {
-        replaced: vec![(2, other.clone())],
-        ..UnitOfWork::default()
-    })
-    .await;
+    node.commit(UnitOfWork { replaced: vec![(2, other.clone())], ..UnitOfWork::default() }).await;
     let page = node.store.outbox(&them().name, 0, 10).await.unwrap();
     let bodies: Vec<_> = page.messages.iter().map(|(_, body)| &**body).collect();
     let other = other.encode();
@@ -284,10 +264,7 @@ async fn queues_are_followed_by_turn_and_page(#[values(Sqlite, Postgres)] engine
     node.receive(1, &[301]).await;
     node.commit(sending(1)).await;
     assert_eq!(store.inbox_heads(inbound.turn + 1).await.unwrap().len(), 1);
-    assert_eq!(
-        store.outbox_heads(outbound.turn + 1).await.unwrap().len(),
-        1
-    );
+    assert_eq!(store.outbox_heads(outbound.turn + 1).await.unwrap().len(), 1);
     // The first page is limited by size, the second by count, and the last by the range.
     for (after, count, end) in [(0, 2, 2), (2, 256, 258), (258, 42, 300)] {
         let page = store.inbox_page(&peer, after, 300, PartitionSet::ALL).await;

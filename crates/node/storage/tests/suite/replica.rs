@@ -205,11 +205,7 @@ async fn sealed_database_decides_nothing_and_exports_everything(
     migrate::check_current(store).await.unwrap();
     // The seal holds without the quarantine too.
     assert!(force(store, UnitOfWork::lift_quarantine()).await.is_none());
-    for unit in [
-        deciding(3, 5_000..5_001),
-        repairing(),
-        replicating(0, vec![]),
-    ] {
+    for unit in [deciding(3, 5_000..5_001), repairing(), replicating(0, vec![])] {
         let rejected = force(store, unit).await.unwrap();
         assert!(matches!(*rejected, RejectionError::NotarySealed));
     }

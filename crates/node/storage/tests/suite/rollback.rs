@@ -18,14 +18,8 @@ use crate::support::*;
 use crate::turns::join;
 
 /// The tables that these tests write to.
-const TABLES: [&str; 6] = [
-    "leases",
-    "lease_history",
-    "write_turn",
-    "partitions",
-    "database_state",
-    "settings",
-];
+const TABLES: [&str; 6] =
+    ["leases", "lease_history", "write_turn", "partitions", "database_state", "settings"];
 
 async fn back_up(db: &Db) {
     let copy = |table| format!("CREATE TABLE old_{table} AS SELECT * FROM {table};");
@@ -71,9 +65,7 @@ fn quarantine_reason(result: Result<(), Error>) -> String {
 
 async fn assert_stopped_by_quarantine(node: &Node) {
     let error = node.commit_error(UnitOfWork::setting("late", None)).await;
-    let CommitError::Fenced(cause) = &error else {
-        panic!("{error:?}")
-    };
+    let CommitError::Fenced(cause) = &error else { panic!("{error:?}") };
     assert!(matches!(**cause, Error::Quarantined { .. }), "{cause}");
     assert!(node.store.quarantine_status().await.unwrap().is_some());
 }
@@ -123,10 +115,7 @@ async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: En
     for _ in 0..5 {
         fork.set("name", "forked").await;
     }
-    fork.store
-        .verify_position(&position(&fork), "a peer")
-        .await
-        .unwrap();
+    fork.store.verify_position(&position(&fork), "a peer").await.unwrap();
     for (node, loss) in [
         (&first, "1 ends at commit 2 but had reached commit 3"),
         (&second, "lost all commits of lease generation 2"),
@@ -212,8 +201,7 @@ async fn recovery_voids_evidence_from_the_future(#[values(Sqlite, Postgres)] eng
     let db = database(engine).await;
     let old = node(&db).await;
     back_up(&db).await;
-    db.run_sql("UPDATE lease_history SET started_at = started_at + 86400000000")
-        .await;
+    db.run_sql("UPDATE lease_history SET started_at = started_at + 86400000000").await;
     let lost = position(&start_writer(old.store.clone(), "b").await);
     restore(&db).await;
     let reason = quarantine_reason(old.store.verify_position(&lost, "a witness").await);
@@ -234,16 +222,11 @@ async fn emptied_or_swapped_database_is_refused(#[values(Sqlite, Postgres)] engi
     let other = database(engine).await;
     let tableless = other.empty_store().await;
     let tableless = tableless.protect(protection(marks.path(), "a")).await;
-    assert_contains(
-        &quarantine_reason(tableless.unwrap().verify().await),
-        "emptied",
-    );
+    assert_contains(&quarantine_reason(tableless.unwrap().verify().await), "emptied");
     let store = protected(&other, marks.path(), "a").await;
     assert_contains(&quarantine_reason(store.verify().await), "emptied");
     assert!(store.quarantine_status().await.unwrap().is_some());
-    other
-        .run_sql("UPDATE database_state SET quarantine = NULL")
-        .await;
+    other.run_sql("UPDATE database_state SET quarantine = NULL").await;
 
     // A database that another node uses is not written to, whether or not it names its owner.
     let theirs = start_writer(other.store().await, "x").await;
@@ -395,10 +378,7 @@ async fn notary_failover_needs_synchronous_replica(
     #[case] first_holder: &str,
     #[case] is_quarantined: bool,
 ) {
-    let options = PostgresOptions {
-        durable: false,
-        settings: Vec::new(),
-    };
+    let options = PostgresOptions { durable: false, settings: Vec::new() };
     let primary = postgres::Postgres::start(&options).unwrap();
     primary.create_database("node").unwrap();
     let replica = primary.start_replica(mode).unwrap();

@@ -14,9 +14,7 @@ const FLOW: &str = "coin.Expire";
 
 /// Restarts `node` with a new schema, in which each coin schedules `flow` at its amount.
 async fn install(db: &Db, node: Node, name: &'static str, flow: &'static str) -> Node {
-    lease::release(&node.store, node.writer.fence())
-        .await
-        .unwrap();
+    lease::release(&node.store, node.writer.fence()).await.unwrap();
     let columns = vec![
         Column::required(DUE_AT_COLUMN, ColumnKind::BigInt),
         Column::required(FLOW_COLUMN, ColumnKind::Text),
@@ -50,15 +48,12 @@ async fn unconsumed_state_starts_one_flow(#[values(Sqlite, Postgres)] engine: En
     let db = database(engine).await;
     let node = install(&db, node(&db).await, "coin_foreign", "coins.Expire").await;
     let old = transaction(&[], [coin(1, "USD", &them()), coin(2, "USD", &us())]);
-    node.commit(recording(&old, StatesToRecord::AllVisible, Finality::Final))
-        .await;
+    node.commit(recording(&old, StatesToRecord::AllVisible, Finality::Final)).await;
     assert_eq!(node.store.next_scheduled_flow("").await.unwrap(), None);
 
     let node = install(&db, node, "coin_due", FLOW).await;
     let backfilled = node.store.scheduled_states(FLOW, 10).await.unwrap();
-    let is_own = backfilled
-        .iter()
-        .map(|it| it.has_participant(&us().owning_key));
+    let is_own = backfilled.iter().map(|it| it.has_participant(&us().owning_key));
     assert_eq!(Vec::from_iter(is_own), [false, true]);
     let mut dismissal = UnitOfWork::new();
     dismissal.unscheduled.push(output(&old, 0));

@@ -23,13 +23,11 @@ const LONG: Duration = Duration::from_secs(86_400);
 /// The test schema with a selection index. Even amounts have a memo, which stands for an issuer.
 fn indexed_coins() -> MappedSchema {
     let mut schema = coins();
-    schema
-        .versions
-        .push(SchemaChange::SetSelectionIndex(SelectionIndex {
-            amount: "quantity",
-            pool: vec!["currency"],
-            subpool: Some("memo"),
-        }));
+    schema.versions.push(SchemaChange::SetSelectionIndex(SelectionIndex {
+        amount: "quantity",
+        pool: vec!["currency"],
+        subpool: Some("memo"),
+    }));
     schema
 }
 
@@ -63,11 +61,7 @@ async fn browsing_reads_totals_and_recent_transactions(#[values(Sqlite, Postgres
 
     let recent = node.store.recent_transactions(2).await.unwrap();
     assert_eq!(recent, [exit.id(), euros.id()]);
-    let found = node
-        .store
-        .transactions_within(&recent, &mut 1)
-        .await
-        .unwrap();
+    let found = node.store.transactions_within(&recent, &mut 1).await.unwrap();
     assert_eq!(found[&exit.id()].transaction, Some(exit));
     assert_eq!(found[&euros.id()].transaction, None);
 }
@@ -142,10 +136,7 @@ async fn money_is_found_behind_dust(
     issue_dust(&node, dust).await;
     node.issue("USD", &[1_000_000]).await;
     let too_much = shortage(spawn(&selector, flow(1), dollars(1_000_010))).await;
-    assert_eq!(
-        (too_much.available, too_much.selectable),
-        (1_000_000 + dust as i64, 1_000_009)
-    );
+    assert_eq!((too_much.available, too_much.selectable), (1_000_000 + dust as i64, 1_000_009));
 
     let selected = locked(spawn(&selector, flow(1), dollars(500))).await;
     let coins = selected.states.iter().map(|state| amount(&state.state));
@@ -166,9 +157,7 @@ async fn backfilled_indexes_skip_other_pools_and_consumed_states(
     issue_dust(&previous, 1_000).await;
     previous.issue("USD", &[9, 2]).await;
     previous.issue("EUR", &[3, 5, 1, 4]).await;
-    lease::release(&previous.store, previous.writer.fence())
-        .await
-        .unwrap();
+    lease::release(&previous.store, previous.writer.fence()).await.unwrap();
 
     let (node, _) = start_node(indexed_store(&db).await, LONG).await;
     let even = Criteria::column("coin", "memo", Cmp::Equal, vec![2_u8]);
@@ -178,15 +167,9 @@ async fn backfilled_indexes_skip_other_pools_and_consumed_states(
         (in_currency("EUR"), 2, vec![3]),
         (in_currency("EUR"), 8, vec![5, 4]),
     ]) {
-        let request = LockRequest {
-            criteria,
-            ..lock_request(1, seq, sum(at_least))
-        };
+        let request = LockRequest { criteria, ..lock_request(1, seq, sum(at_least)) };
         let states = node.lock(request).await;
-        assert_eq!(
-            Vec::from_iter(states.iter().map(|it| amount(&it.state))),
-            expected
-        );
+        assert_eq!(Vec::from_iter(states.iter().map(|it| amount(&it.state))), expected);
     }
 }
 
@@ -202,12 +185,7 @@ async fn dust_is_reported_up_to_a_tenth_of_the_amount(#[values(Sqlite, Postgres)
     selector.avoid(vec![output(&dust, 0)]);
     let selected = locked(spawn(&selector, flow(1), dollars(600))).await;
     assert_eq!(selected.dust.len(), 20);
-    assert!(
-        selected
-            .dust
-            .iter()
-            .all(|state| state.tx == dust.id() && state.index > 0)
-    );
+    assert!(selected.dust.iter().all(|state| state.tx == dust.id() && state.index > 0));
 }
 
 #[rstest]
@@ -235,19 +213,10 @@ async fn selection_waits_only_for_money_that_exists(#[values(Sqlite, Postgres)] 
         holder_count: 1,
         has_retired: false,
     };
-    assert_eq!(
-        shortage(spawn(&selector, flow(5), dollars(104))).await,
-        expected
-    );
-    let impatient = Selector::new(
-        node.store.clone(),
-        node.writer.clone(),
-        Duration::from_millis(1),
-    );
-    assert_eq!(
-        shortage(spawn(&Arc::new(impatient), flow(5), dollars(10))).await,
-        expected
-    );
+    assert_eq!(shortage(spawn(&selector, flow(5), dollars(104))).await, expected);
+    let impatient =
+        Selector::new(node.store.clone(), node.writer.clone(), Duration::from_millis(1));
+    assert_eq!(shortage(spawn(&Arc::new(impatient), flow(5), dollars(10))).await, expected);
     // A flow does not wait for its own lock, whether it repeats its request or makes another.
     assert_eq!(amounts(spawn(&selector, flow(1), dollars(10))).await, [100]);
     let again = selector.select(flow(1), 1, &dollars(10)).await.unwrap();
@@ -257,11 +226,7 @@ async fn selection_waits_only_for_money_that_exists(#[values(Sqlite, Postgres)] 
     assert_eq!(amounts(spawn(&selector, flow(6), either)).await, [50]);
 
     // The change goes to the first waiter, and its released lock to the second.
-    node.record(&transaction(
-        &[output(&issued, 0)],
-        [coin(90, "USD", &us())],
-    ))
-    .await;
+    node.record(&transaction(&[output(&issued, 0)], [coin(90, "USD", &us())])).await;
     assert_eq!(amounts(first).await, [90]);
     node.commit(UnitOfWork::step(end(flow(3), "1"))).await;
     assert_eq!(amounts(second).await, [90]);
@@ -274,10 +239,7 @@ async fn amounts_that_overflow_saturate(#[values(Sqlite, Postgres)] engine: Engi
     let (node, selector) = start_node(indexed_store(&db).await, Duration::ZERO).await;
     node.issue("USD", &[i64::MAX - 1, i64::MAX - 1]).await;
     locked(spawn(&selector, flow(1), dollars(i64::MAX))).await;
-    assert_eq!(
-        shortage(spawn(&selector, flow(2), dollars(1))).await.locked,
-        i64::MAX
-    );
+    assert_eq!(shortage(spawn(&selector, flow(2), dollars(1))).await.locked, i64::MAX);
 }
 
 #[rstest]
@@ -290,11 +252,7 @@ async fn release_on_another_instance_wakes_a_waiter(#[values(Sqlite, Postgres)] 
         update_interval: Duration::from_secs(200),
         wait_interval: Duration::from_secs(600),
     };
-    let fence = acquired(
-        Candidate::new(&store, "node", holder("a"), policy)
-            .try_acquire()
-            .await,
-    );
+    let fence = acquired(Candidate::new(&store, "node", holder("a"), policy).try_acquire().await);
     let (writer, service) = store.writer(fence, Relevance::default());
     tokio::spawn(service.follow_changes());
     tokio::spawn(service.run());
@@ -303,21 +261,12 @@ async fn release_on_another_instance_wakes_a_waiter(#[values(Sqlite, Postgres)] 
     for writer in [&other.writer, &writer] {
         let partition = partitions.next().unwrap();
         let id = flow(1).in_partition(partition);
-        writer
-            .commit(crate::shared_leases::claiming(partition.into()))
-            .await
-            .unwrap();
-        writer
-            .commit(UnitOfWork::step(start(id, None)))
-            .await
-            .unwrap();
+        writer.commit(crate::shared_leases::claiming(partition.into())).await.unwrap();
+        writer.commit(UnitOfWork::step(start(id, None))).await.unwrap();
         flows.push(id);
     }
     other.issue("USD", &[5]).await;
-    let request = LockRequest {
-        flow: flows[0],
-        ..lock_request(0, 0, sum(5))
-    };
+    let request = LockRequest { flow: flows[0], ..lock_request(0, 0, sum(5)) };
     other.lock(request).await;
     let selector = Arc::new(Selector::new(store, writer, LONG));
     let waiting = spawn(&selector, flows[1], dollars(5));
@@ -341,9 +290,7 @@ async fn many_waiters_are_served_from_one_coin(#[values(Sqlite, Postgres)] engin
     locked(spawn(&selector, flow(1), dollars(1))).await;
     let pay = async |number| {
         let selected = locked(spawn(&selector, flow(number), dollars(1))).await;
-        let [input] = &selected.states[..] else {
-            panic!("{selected:?}")
-        };
+        let [input] = &selected.states[..] else { panic!("{selected:?}") };
         let parts = i64::from(selected.extra_change) + 1;
         let change = (0..parts).map(|_| coin((amount(&input.state) - 1) / parts, "USD", &us()));
         node.record(&transaction(&[input.reference], change)).await;
@@ -353,10 +300,7 @@ async fn many_waiters_are_served_from_one_coin(#[values(Sqlite, Postgres)] engin
         until_waiting(&selector, flows as usize).await;
         node.commit(UnitOfWork::step(end(flow(1), "1"))).await;
     };
-    let (paid, ()) = tokio::join!(
-        futures::future::join_all((10..10 + flows).map(pay)),
-        release
-    );
+    let (paid, ()) = tokio::join!(futures::future::join_all((10..10 + flows).map(pay)), release);
     let inputs = BTreeSet::from_iter(paid.iter().map(|(input, _)| *input));
     assert_eq!(inputs.len() as u64, flows);
     let splits = paid.iter().map(|(_, extra_change)| *extra_change);
@@ -382,10 +326,7 @@ async fn measure_selection_among_dust(#[values(Sqlite, Postgres)] engine: Engine
             times.push(started.elapsed());
         }
         times.sort();
-        println!(
-            "{engine:?}, {label}: median {:?}, maximum {:?}",
-            times[10], times[20]
-        );
+        println!("{engine:?}, {label}: median {:?}, maximum {:?}", times[10], times[20]);
     };
     measure("empty vault", "EUR").await;
     issue_dust(&node, 100_000).await;

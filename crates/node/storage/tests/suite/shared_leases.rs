@@ -14,15 +14,11 @@ use crate::support::*;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
 
-pub(crate) const SHARED: Policy = Policy::Shared {
-    update_interval: Duration::from_secs(600),
-    wait_interval: HOUR,
-};
+pub(crate) const SHARED: Policy =
+    Policy::Shared { update_interval: Duration::from_secs(600), wait_interval: HOUR };
 
-pub(crate) const EXCLUSIVE: Policy = Policy::Exclusive {
-    update_interval: Duration::from_secs(600),
-    wait_interval: HOUR,
-};
+pub(crate) const EXCLUSIVE: Policy =
+    Policy::Exclusive { update_interval: Duration::from_secs(600), wait_interval: HOUR };
 
 pub(crate) fn candidate(store: &Store, machine: &str, policy: Policy) -> Candidate {
     Candidate::new(store, "node", holder(machine), policy)
@@ -35,17 +31,11 @@ pub(crate) async fn join(store: &Store, machine: &str) -> Node {
 }
 
 pub(crate) fn claiming(claimed: PartitionSet) -> UnitOfWork {
-    UnitOfWork {
-        claimed,
-        ..UnitOfWork::new()
-    }
+    UnitOfWork { claimed, ..UnitOfWork::new() }
 }
 
 pub(crate) fn releasing(released: PartitionSet) -> UnitOfWork {
-    UnitOfWork {
-        released,
-        ..UnitOfWork::new()
-    }
+    UnitOfWork { released, ..UnitOfWork::new() }
 }
 
 pub(crate) fn set(ids: impl IntoIterator<Item = u8>) -> PartitionSet {
@@ -105,14 +95,8 @@ async fn standby_is_visible_but_takes_no_generation(#[values(Sqlite, Postgres)] 
     lease::set_profile(&store, &fence, "serving").await.unwrap();
     let first = leases(&store).await;
     let summary = |lease: &Lease| (lease.profile.clone(), lease.released, lease.partitions);
-    assert_eq!(
-        summary(&first[0]),
-        ("serving".into(), false, PartitionSet::ALL)
-    );
-    assert_eq!(
-        summary(&first[1]),
-        ("waiting".into(), true, PartitionSet::EMPTY)
-    );
+    assert_eq!(summary(&first[0]), ("serving".into(), false, PartitionSet::ALL));
+    assert_eq!(summary(&first[1]), ("waiting".into(), true, PartitionSet::EMPTY));
 
     clock_tick(&store).await;
     send_heartbeat(&store, &mut standby).await;
@@ -243,10 +227,7 @@ async fn no_partition_has_two_writers(#[values(Sqlite, Postgres)] engine: Engine
         for round in 0..tier::scale(8, 100) {
             let work = async {
                 let granted = node.writer.commit(claiming(set(0..3))).await?.claimed;
-                for name in granted
-                    .iter()
-                    .map(|partition| partition.index().to_string())
-                {
+                for name in granted.iter().map(|partition| partition.index().to_string()) {
                     let mut value = store.setting(&name).await.unwrap();
                     for step in 0..2 {
                         let next = Some(format!("{machine} {round} {step}"));
@@ -256,9 +237,7 @@ async fn no_partition_has_two_writers(#[values(Sqlite, Postgres)] engine: Engine
                         (value, commits) = (next, commits + 1);
                     }
                 }
-                node.writer
-                    .commit(releasing(set([(round % 3) as u8])))
-                    .await
+                node.writer.commit(releasing(set([(round % 3) as u8]))).await
             };
             if let Err(error) = work.await {
                 assert!(is_fenced(&error), "{error:?}");
@@ -318,10 +297,7 @@ async fn outage_does_not_make_leases_lapse(#[values(Sqlite, Postgres)] engine: E
     }
 
     // The grace period is one update interval.
-    let brief = Policy::Shared {
-        update_interval: Duration::from_millis(200),
-        wait_interval: HOUR,
-    };
+    let brief = Policy::Shared { update_interval: Duration::from_millis(200), wait_interval: HOUR };
     age(&db, "machine = 'a'", HOUR * 3).await;
     let mut observer = candidate(&store, "a", brief);
     assert!(!member(&mut observer, "b").await.expires_in.is_zero());

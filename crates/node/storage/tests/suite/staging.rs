@@ -28,11 +28,7 @@ fn writes(number: u8, status: TransferStatus, count: u32, value: u8) -> StagedWr
 async fn stage(node: &Node, staged: StagedWrites) {
     let owner = flow(staged.transfer.0[0].into());
     let staged = Some(staged);
-    node.commit(UnitOfWork::step(StepCommit {
-        staged,
-        ..step(owner)
-    }))
-    .await;
+    node.commit(UnitOfWork::step(StepCommit { staged, ..step(owner) })).await;
 }
 
 /// Deletes the data of finished transfers, and returns the number of rows of each commit.
@@ -43,11 +39,7 @@ async fn sweep(node: &Node) -> Vec<u64> {
         if outdated.is_empty() {
             return removed;
         }
-        removed.push(
-            node.commit(UnitOfWork::cleanup(outdated))
-                .await
-                .removed_rows,
-        );
+        removed.push(node.commit(UnitOfWork::cleanup(outdated)).await.removed_rows);
     }
 }
 

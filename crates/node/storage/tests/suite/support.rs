@@ -55,12 +55,7 @@ pub(crate) async fn database(engine: Engine) -> Db {
     };
     let mut options = Options::new(url.parse::<DatabaseUrl>().unwrap());
     options.readers = 2;
-    Db {
-        options,
-        _directory: directory,
-        server,
-        name,
-    }
+    Db { options, _directory: directory, server, name }
 }
 
 impl Db {
@@ -157,12 +152,7 @@ pub(crate) async fn start_writer(store: Store, machine: &str) -> Node {
 
 pub(crate) fn with_fence(store: Store, fence: Fence) -> Node {
     let (writer, service) = store.writer(fence, Relevance::from_keys([us().owning_key]));
-    Node {
-        store,
-        writer,
-        service: tokio::spawn(service.run()),
-        _db: None,
-    }
+    Node { store, writer, service: tokio::spawn(service.run()), _db: None }
 }
 
 impl Node {
@@ -216,10 +206,7 @@ impl Node {
     }
 
     pub(crate) async fn unfinished(&self) -> Vec<Checkpoint> {
-        let page = self
-            .store
-            .unfinished_flows(PartitionSet::ALL, None, MAX_ROWS)
-            .await;
+        let page = self.store.unfinished_flows(PartitionSet::ALL, None, MAX_ROWS).await;
         page.unwrap().flows
     }
 
@@ -252,10 +239,7 @@ pub(crate) fn starting(numbers: Range<u64>) -> UnitOfWork {
 }
 
 pub(crate) fn steps(steps: Vec<StepCommit>) -> UnitOfWork {
-    UnitOfWork {
-        steps,
-        ..UnitOfWork::default()
-    }
+    UnitOfWork { steps, ..UnitOfWork::default() }
 }
 
 /// A unit that starts a flow and sends one message, both with this number.
@@ -273,13 +257,7 @@ pub(crate) fn notarising(
     entries: Vec<NotaryEntry>,
     build_responses: ResponseBuilder,
 ) -> UnitOfWork {
-    UnitOfWork {
-        notary: Some(NotaryCommit {
-            entries,
-            build_responses,
-        }),
-        ..UnitOfWork::default()
-    }
+    UnitOfWork { notary: Some(NotaryCommit { entries, build_responses }), ..UnitOfWork::default() }
 }
 
 pub(crate) fn recording(
@@ -287,23 +265,13 @@ pub(crate) fn recording(
     states: StatesToRecord,
     finality: Finality,
 ) -> UnitOfWork {
-    let recordings = vec![Recording {
-        transaction: transaction.clone(),
-        states,
-        finality,
-    }];
-    UnitOfWork {
-        recordings,
-        ..UnitOfWork::default()
-    }
+    let recordings = vec![Recording { transaction: transaction.clone(), states, finality }];
+    UnitOfWork { recordings, ..UnitOfWork::default() }
 }
 
 fn party(organisation: &'static str) -> Party {
     let name = X500Name::new(organisation, "Osaka", "JP").unwrap();
-    Party {
-        name,
-        owning_key: key(organisation).public().clone(),
-    }
+    Party { name, owning_key: key(organisation).public().clone() }
 }
 
 /// Returns the key for `name`, which is stable within a test run.
@@ -340,10 +308,7 @@ pub(crate) fn coins() -> MappedSchema {
                     Column::nullable("memo", ColumnKind::Bytes),
                 ],
             },
-            SchemaChange::AddIndex {
-                name: "by_currency",
-                columns: vec!["currency"],
-            },
+            SchemaChange::AddIndex { name: "by_currency", columns: vec!["currency"] },
         ],
         state_types: vec!["coin.Coin"],
         map: Mapper::new(|state| {
@@ -358,10 +323,7 @@ pub(crate) fn coins() -> MappedSchema {
 
 pub(crate) fn coin(amount: i64, currency: &str, owner: &Party) -> TransactionState {
     TransactionState {
-        contract: ContractRef {
-            name: "coin.Coins".into(),
-            code: SecureHash::sha256(b"coins"),
-        },
+        contract: ContractRef { name: "coin.Coins".into(), code: SecureHash::sha256(b"coins") },
         state_type: "coin.Coin".into(),
         data: format!("{amount} {currency}").into_bytes(),
         participants: vec![owner.owning_key.clone()],
@@ -398,11 +360,7 @@ pub(crate) fn output(transaction: &SignedTransaction, index: u32) -> StateRef {
 }
 
 pub(crate) fn sum(at_least: i64) -> LockTarget {
-    LockTarget::Sum {
-        schema: "coin".into(),
-        column: "quantity".into(),
-        at_least,
-    }
+    LockTarget::Sum { schema: "coin".into(), column: "quantity".into(), at_least }
 }
 
 /// A request of the flow with this number to lock up to ten dollar coins.
@@ -450,35 +408,20 @@ pub(crate) fn start(flow: FlowId, client_id: Option<&str>) -> StepCommit {
         class: "coin.Pay".into(),
         arguments: r#"{"amount":1}"#.into(),
         client_id: client_id.map(|id| ClientId::new(id).unwrap()),
-        origin: Origin::Rpc {
-            user: "user1".into(),
-        },
+        origin: Origin::Rpc { user: "user1".into() },
         started_at: Timestamp::from_micros(1_700_000_000_000_000),
     };
-    StepCommit {
-        start: Some(start),
-        entries: vec![(0, b"first".to_vec())],
-        ..step(flow)
-    }
+    StepCommit { start: Some(start), entries: vec![(0, b"first".to_vec())], ..step(flow) }
 }
 
 pub(crate) fn end(flow: FlowId, result: &str) -> StepCommit {
     let result = result.into();
-    StepCommit {
-        outcome: Some(FlowOutcome::Completed { result }),
-        ..step(flow)
-    }
+    StepCommit { outcome: Some(FlowOutcome::Completed { result }), ..step(flow) }
 }
 
 pub(crate) fn envelope(to: &Party, number: u64) -> Envelope {
-    let owner = Owner {
-        instance: "a:/opt/node".into(),
-        generation: 1,
-    };
-    let body = SessionMessage::Data {
-        payload: number.to_le_bytes().to_vec(),
-        last: false,
-    };
+    let owner = Owner { instance: "a:/opt/node".into(), generation: 1 };
+    let body = SessionMessage::Data { payload: number.to_le_bytes().to_vec(), last: false };
     let session = (SessionId::from_bytes([7; 16]), true);
     Envelope::new(us().name, to.name.clone(), session, number, owner, body)
 }
@@ -503,10 +446,7 @@ pub(crate) fn is_fenced(error: &CommitError) -> bool {
 }
 
 pub(crate) fn inbox(sequence: u64) -> InboxId {
-    InboxId {
-        peer: them().name,
-        sequence,
-    }
+    InboxId { peer: them().name, sequence }
 }
 
 pub(crate) fn rejection(error: CommitError) -> Arc<RejectionError> {

@@ -35,8 +35,7 @@ async fn exclusive_leases_record_reasons_and_gaps(#[values(Sqlite, Postgres)] en
     let store = db.store().await;
     assert_eq!(timeline(&store).await.periods, []);
     take_lease(&store, "a").await;
-    db.run_sql("UPDATE ownership_events SET occurred_at = 0")
-        .await;
+    db.run_sql("UPDATE ownership_events SET occurred_at = 0").await;
     age(&db, "machine = 'a'", HOUR).await;
     assert_eq!(transfers(&store).await[1], "a> 0-63 expired");
     assert!(timeline(&store).await.transfers[1].gap >= Some(HOUR));
@@ -57,9 +56,7 @@ async fn exclusive_leases_record_reasons_and_gaps(#[values(Sqlite, Postgres)] en
         "c> 0-63 handover",
     ];
     assert_eq!(transfers(&store).await, expected);
-    let Timeline {
-        transfers, periods, ..
-    } = timeline(&store).await;
+    let Timeline { transfers, periods, .. } = timeline(&store).await;
     assert!(transfers[1].gap >= Some(HOUR) && !transfers[1].planned);
     assert_eq!(periods[0].until, Some(transfers[1].lost_at));
     assert_eq!(transfers[2].error_code.as_deref(), Some("database"));
@@ -77,18 +74,11 @@ async fn shared_leases_record_partition_moves(#[values(Sqlite, Postgres)] engine
         a.commit(releasing(step)).await;
         b.commit(claiming(PartitionSet::ALL)).await;
     }
-    lease::set_drained(&store, "node", "b:/opt/node", true)
-        .await
-        .unwrap();
+    lease::set_drained(&store, "node", "b:/opt/node", true).await.unwrap();
     b.commit(releasing(set([0, 63]))).await;
     a.commit(claiming(set([63]))).await;
     let lapsed = lease::all(&store, "node").await.unwrap().remove(0);
-    assert!(
-        candidate(&store, "b", SHARED)
-            .revoke(&lapsed)
-            .await
-            .unwrap()
-    );
+    assert!(candidate(&store, "b", SHARED).revoke(&lapsed).await.unwrap());
     b.commit(claiming(set(0..50))).await;
     let expected = [
         ">a 0-63 started?",
@@ -100,16 +90,12 @@ async fn shared_leases_record_partition_moves(#[values(Sqlite, Postgres)] engine
     assert_eq!(transfers(&store).await, expected);
 
     // Only the events from the revocation onwards stay within the limit.
-    db.run_sql("UPDATE ownership_events SET number = number + 2000 WHERE number > 7")
-        .await;
+    db.run_sql("UPDATE ownership_events SET number = number + 2000 WHERE number > 7").await;
     b.commit(claiming(PartitionSet::ALL)).await;
     assert_eq!(transfers(&store).await, ["a>b 0-55,63 expired"]);
     let periods = timeline(&store).await.periods.into_iter();
     let of_b = periods.filter(|period| period.owner.generation == 2);
-    assert_eq!(
-        Vec::from_iter(of_b.map(|it| it.partitions.len())),
-        [7, 57, 64]
-    );
+    assert_eq!(Vec::from_iter(of_b.map(|it| it.partitions.len())), [7, 57, 64]);
 }
 
 #[rstest]
@@ -119,8 +105,7 @@ async fn changes_by_an_older_release_are_inferred(#[values(Sqlite, Postgres)] en
     let store = db.store().await;
     take_lease(&store, "a").await;
     take_lease(&store, "b").await;
-    db.run_sql("DELETE FROM ownership_events WHERE number > 1")
-        .await;
+    db.run_sql("DELETE FROM ownership_events WHERE number > 1").await;
     assert_eq!(transfers(&store).await[1..], ["a>b 0-63 unknown?"]);
     take_lease(&store, "c").await;
     db.run_sql("UPDATE leases SET released = 1").await;

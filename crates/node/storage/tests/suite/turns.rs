@@ -43,10 +43,7 @@ fn flow_in(index: u8, number: u64) -> FlowId {
 }
 
 fn claiming(index: u8) -> UnitOfWork {
-    UnitOfWork {
-        claimed: partition(index).into(),
-        ..UnitOfWork::default()
-    }
+    UnitOfWork { claimed: partition(index).into(), ..UnitOfWork::default() }
 }
 
 /// Opens a session that holds the turn and sends nothing more. Its application name decides whether
@@ -68,10 +65,7 @@ async fn until_writer_waits(db: &Db) {
                    WHERE datname = current_database() AND wait_event_type = 'Lock'
                        AND query_start < clock_timestamp() - INTERVAL '300 ms'";
     let server = db.server.as_ref().unwrap();
-    until("the writer waits", async || {
-        server.psql(&db.name, waiting).unwrap() == "1"
-    })
-    .await;
+    until("the writer waits", async || server.psql(&db.name, waiting).unwrap() == "1").await;
 }
 
 #[rstest]
@@ -150,9 +144,7 @@ async fn only_owner_writes_to_partition(#[values(Sqlite, Postgres)] engine: Engi
         request
     };
     let (foreign, own) = tokio::join!(b.lock_error(request(first)), b.lock(request(second)));
-    let LockError::Commit(foreign) = foreign else {
-        panic!("{foreign}")
-    };
+    let LockError::Commit(foreign) = foreign else { panic!("{foreign}") };
     assert_not_owner(foreign);
     assert_eq!(own.len(), 1);
 
@@ -249,9 +241,7 @@ async fn unit_joins_transaction_that_waits_for_turn() {
     let (before, holder) = (turn(), hold_turn(&db, "another program").await);
     let late = async {
         until_writer_waits(&db).await;
-        tokio::join!(node.set("late", "1"), holder.close())
-            .1
-            .unwrap();
+        tokio::join!(node.set("late", "1"), holder.close()).1.unwrap();
     };
     tokio::join!(node.set("early", "1"), late);
     assert_eq!(turn(), before + 1);

@@ -61,10 +61,7 @@ fn recording_all(transactions: &[&SignedTransaction], states: StatesToRecord) ->
 }
 
 fn coin_column(column: &str) -> SortKey {
-    SortKey::Column {
-        schema: "coin".into(),
-        column: column.into(),
-    }
+    SortKey::Column { schema: "coin".into(), column: column.into() }
 }
 
 fn references(states: &[StateAndRef]) -> Vec<StateRef> {
@@ -94,10 +91,7 @@ async fn state_is_consumed_by_unknown_transaction(#[values(Sqlite, Postgres)] en
     assert_eq!(updates.vault_updates[0].consumed, []);
     let left = [output(&issue, 1), output(&spend, 0)];
     assert_eq!(unconsumed(&node).await, left.into());
-    let all = node
-        .store
-        .vault_query(&VaultQuery::new(Criteria::All))
-        .await;
+    let all = node.store.vault_query(&VaultQuery::new(Criteria::All)).await;
     let states = all.unwrap().states.into_iter();
     assert!(states.filter_map(|row| row.consumed_by).eq([spend.id()]));
 }
@@ -143,9 +137,7 @@ async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine
     assert_eq!(resolved().await, BTreeMap::new());
 
     let updates = node.record(&theirs).await.vault_updates;
-    let [update] = &updates[..] else {
-        panic!("{updates:?}")
-    };
+    let [update] = &updates[..] else { panic!("{updates:?}") };
     assert_eq!(update.tx, spend.id());
     assert_eq!(references(&update.produced), [output(&spend, 1)]);
     assert_eq!(references(&update.consumed), [output(&issue, 0)]);
@@ -318,13 +310,7 @@ impl Model {
             "currency" => 1,
             _ => 2,
         };
-        Some(
-            coins()
-                .map
-                .apply(&state.state.state)
-                .unwrap()?
-                .swap_remove(index),
-        )
+        Some(coins().map.apply(&state.state.state).unwrap()?.swap_remove(index))
     }
 
     fn satisfies(state: &VaultState, criteria: &Criteria) -> bool {
@@ -349,9 +335,7 @@ impl Model {
                 SoftLockFilter::UnlockedOr(flow) => state.locked_by.is_none_or(|by| by == *flow),
             },
             Criteria::Participants(keys) => content.participants.iter().any(|k| keys.contains(k)),
-            Criteria::Column {
-                column, op, value, ..
-            } => {
+            Criteria::Column { column, op, value, .. } => {
                 let Some(found) = Self::value(state, column) else {
                     return false;
                 };
@@ -474,11 +458,7 @@ impl Model {
         };
         let groups = groups.into_iter().map(|(key, states)| Group {
             key,
-            values: query
-                .aggregates
-                .iter()
-                .map(|of| compute(of, &states))
-                .collect(),
+            values: query.aggregates.iter().map(|of| compute(of, &states)).collect(),
         });
         groups.collect()
     }
@@ -513,14 +493,8 @@ fn criteria(states: Vec<VaultState>) -> impl Strategy<Value = Criteria> {
     fn column(name: &'static str, op: Cmp, value: ColumnValue) -> Criteria {
         Criteria::column("coin", name, op, value)
     }
-    let statuses = vec![
-        StateStatus::Unconsumed,
-        StateStatus::Consumed,
-        StateStatus::All,
-    ];
-    let codes = [&b"coins"[..], b"x"]
-        .map(quorate_identity::SecureHash::sha256)
-        .to_vec();
+    let statuses = vec![StateStatus::Unconsumed, StateStatus::Consumed, StateStatus::All];
+    let codes = [&b"coins"[..], b"x"].map(quorate_identity::SecureHash::sha256).to_vec();
     let types = vec!["coin.Coin".to_owned(), "coin.Note".into(), "x".into()];
     let keys = vec![us().owning_key, them().owning_key, notary().owning_key];
     let currency = select(vec!["EUR", "USD", "US", "é", "'; DROP TABLE flows --"]);
@@ -603,11 +577,7 @@ fn aggregate_queries(states: Vec<VaultState>) -> impl Strategy<Value = Aggregate
         currency,
         memo,
     ];
-    let parts = (
-        criteria(states),
-        vec(select(fields), 0..3),
-        vec(select(aggregates), 1..4),
-    );
+    let parts = (criteria(states), vec(select(fields), 0..3), vec(select(aggregates), 1..4));
     parts.prop_map(|(criteria, group_by, aggregates)| AggregateQuery {
         criteria,
         group_by,
@@ -622,23 +592,16 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
     let mut created = Vec::new();
     for number in 0..12i64 {
         let currency = ["USD", "EUR", "é🪙"][number as usize % 3];
-        let note = TransactionState {
-            state_type: "coin.Note".into(),
-            ..coin(number, currency, &us())
-        };
-        let outputs = [
-            coin(number * 2, currency, &us()),
-            coin(number + 3, currency, &them()),
-            note,
-        ];
+        let note =
+            TransactionState { state_type: "coin.Note".into(), ..coin(number, currency, &us()) };
+        let outputs =
+            [coin(number * 2, currency, &us()), coin(number + 3, currency, &them()), note];
         let t = transaction(&[], outputs);
-        node.commit(recording(&t, StatesToRecord::AllVisible, Finality::Final))
-            .await;
+        node.commit(recording(&t, StatesToRecord::AllVisible, Finality::Final)).await;
         created.push(t);
     }
     for t in created.iter().step_by(3) {
-        node.record(&transaction(&[output(t, 0), output(t, 2)], []))
-            .await;
+        node.record(&transaction(&[output(t, 0), output(t, 2)], [])).await;
     }
     for number in [1, 2] {
         node.start_flow(flow(number)).await;
@@ -648,10 +611,8 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
         };
         node.lock(request).await;
     }
-    let everything = VaultQuery {
-        page: PageRequest::first(1_000),
-        ..VaultQuery::new(Criteria::All)
-    };
+    let everything =
+        VaultQuery { page: PageRequest::first(1_000), ..VaultQuery::new(Criteria::All) };
     let states = query(&node, &everything).await.states;
     let locked = states.iter().filter(|state| state.locked_by.is_some());
     let consumed = states.iter().filter(|s| s.status == StateStatus::Consumed);
@@ -673,10 +634,7 @@ async fn queries_match_reference_model(#[values(Sqlite, Postgres)] engine: Engin
             assert_eq!(page.states.len(), random.page.size as usize, "{random:?}");
             random.page.after = page.next;
             page = query(&node, &random).await;
-            assert!(
-                page.total.is_none() && !page.states.is_empty(),
-                "{random:?}"
-            );
+            assert!(page.total.is_none() && !page.states.is_empty(), "{random:?}");
             found.extend(vault_references(&page.states));
             assert!(found.len() <= expected.len(), "{random:?}");
         }
@@ -764,15 +722,8 @@ async fn invalid_queries_are_rejected(#[values(Sqlite, Postgres)] engine: Engine
         Criteria::Or(too_many.collect()),
     ];
     let mut unknown_sort_key = VaultQuery::default();
-    unknown_sort_key.sort.push(Sort {
-        by: coin_column("x"),
-        descending: false,
-    });
-    for query in bad
-        .into_iter()
-        .map(VaultQuery::new)
-        .chain([unknown_sort_key])
-    {
+    unknown_sort_key.sort.push(Sort { by: coin_column("x"), descending: false });
+    for query in bad.into_iter().map(VaultQuery::new).chain([unknown_sort_key]) {
         let error = store.vault_query(&query).await.unwrap_err();
         assert!(matches!(error, Error::Query(_)), "{error:?}");
     }

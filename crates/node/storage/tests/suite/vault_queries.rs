@@ -66,14 +66,8 @@ async fn consumed_states_need_an_explicit_status(#[values(Sqlite, Postgres)] eng
         (spent_usd.clone(), &[1]),
         (json!({ "and": [any, { "not": usd }] }), &[3, 4]),
         (json!({ "or": [spent_usd, eur] }), &[1, 4]),
-        (
-            json!({ "and": [{ "or": [spent_usd, eur] }, { "and": [] }] }),
-            &[1, 4],
-        ),
-        (
-            json!({ "and": [{ "or": [spent_usd, eur] }, any] }),
-            &[1, 3, 4],
-        ),
+        (json!({ "and": [{ "or": [spent_usd, eur] }, { "and": [] }] }), &[1, 4]),
+        (json!({ "and": [{ "or": [spent_usd, eur] }, any] }), &[1, 3, 4]),
     ];
     for (criteria, expected) in cases {
         let query = json!({ "criteria": criteria });
@@ -90,10 +84,7 @@ async fn consumed_states_need_an_explicit_status(#[values(Sqlite, Postgres)] eng
 async fn cursor_survives_vault_changes(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let issue = node.issue("USD", &[1, 2, 3, 4, 5]).await;
-    let mut query = VaultQuery {
-        page: PageRequest::first(2),
-        ..VaultQuery::default()
-    };
+    let mut query = VaultQuery { page: PageRequest::first(2), ..VaultQuery::default() };
     let mut pages = Vec::new();
     for round in 0..3 {
         let page = node.store.vault_query(&query).await.unwrap();
@@ -118,10 +109,7 @@ async fn cursor_survives_vault_changes(#[values(Sqlite, Postgres)] engine: Engin
     ] {
         query.page.after = Some(query.cursor_after(&position));
         let error = node.store.vault_query(&query).await.unwrap_err();
-        assert!(
-            matches!(error, Error::Query(QueryError::PageCursor)),
-            "{error:?}"
-        );
+        assert!(matches!(error, Error::Query(QueryError::PageCursor)), "{error:?}");
     }
 }
 
@@ -135,10 +123,7 @@ async fn sums_are_exact_beyond_64_bits(#[values(Sqlite, Postgres)] engine: Engin
         ..AggregateQuery::default()
     };
     let groups = node.store.vault_aggregate(&query).await.unwrap();
-    assert_eq!(
-        groups[0].values,
-        [AggregateValue::Null, AggregateValue::Null]
-    );
+    assert_eq!(groups[0].values, [AggregateValue::Null, AggregateValue::Null]);
 
     node.issue("MAX", &[i64::MAX, i64::MAX, i64::MAX - 1]).await;
     node.issue("MIN", &[i64::MIN, i64::MIN, -1, 3]).await;
@@ -149,10 +134,7 @@ async fn sums_are_exact_beyond_64_bits(#[values(Sqlite, Postgres)] engine: Engin
         (i128::from(i64::MIN) * 2 + 2, "-4611686018427387903.500000"),
     ];
     let expected = expected.map(|(sum, average)| {
-        [
-            AggregateValue::Integer(sum),
-            AggregateValue::Decimal(average.into()),
-        ]
+        [AggregateValue::Integer(sum), AggregateValue::Decimal(average.into())]
     });
     let found = Vec::from_iter(groups.into_iter().map(|group| group.values));
     assert_eq!(found, expected);
@@ -205,10 +187,7 @@ async fn measure_large_vault(#[values(Sqlite, Postgres)] engine: Engine) {
         // Autovacuum would do this within a minute.
         db.run_sql("VACUUM ANALYZE").await;
     }
-    let (sum, typed) = (
-        json!([{ "sum": "coin.quantity" }]),
-        Criteria::of_type("coin.Coin"),
-    );
+    let (sum, typed) = (json!([{ "sum": "coin.quantity" }]), Criteria::of_type("coin.Coin"));
     for query in [
         json!({}),
         json!({ "aggregates": sum, "groupBy": ["coin.currency"] }),
@@ -222,10 +201,7 @@ async fn measure_large_vault(#[values(Sqlite, Postgres)] engine: Engine) {
             durations.push(started.elapsed());
         }
         durations.sort();
-        println!(
-            "{engine:?} {query}: median {:.0?}, best {:.0?}",
-            durations[3], durations[0]
-        );
+        println!("{engine:?} {query}: median {:.0?}, best {:.0?}", durations[3], durations[0]);
     }
     for criteria in [Criteria::unconsumed(), typed] {
         let mut query = VaultQuery::new(criteria);
@@ -237,9 +213,6 @@ async fn measure_large_vault(#[values(Sqlite, Postgres)] engine: Engine) {
             durations.push(started.elapsed());
         }
         let (first, last) = (&durations[..3], &durations[497..]);
-        println!(
-            "{engine:?} {:?}: pages {first:.1?} to {last:.1?}",
-            query.criteria
-        );
+        println!("{engine:?} {:?}: pages {first:.1?} to {last:.1?}", query.criteria);
     }
 }

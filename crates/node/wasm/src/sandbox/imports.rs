@@ -100,9 +100,7 @@ fn parse_name(mut caller: Caller<'_>, text: u32, length: u32, values: u32) -> Re
 
 fn check_key(mut caller: Caller<'_>, scheme: u32, key: u32, length: u32) -> Result<u32, Error> {
     CHECK_KEY.charge(&mut caller, length)?;
-    Ok(parse_key(scheme, read(&caller, key, length)?)
-        .is_some()
-        .into())
+    Ok(parse_key(scheme, read(&caller, key, length)?).is_some().into())
 }
 
 fn verify_signature(

@@ -16,10 +16,7 @@ use crate::sandbox::{call, guest};
 
 fn party(name: &str) -> Party {
     let key = KeyPair::ed25519_from_seed(SecureHash::sha256(name.as_bytes()).as_bytes());
-    Party::new(
-        X500Name::new(name, "London", "GB").unwrap(),
-        key.public().clone(),
-    )
+    Party::new(X500Name::new(name, "London", "GB").unwrap(), key.public().clone())
 }
 
 fn token(issuer: &Party, reference: usize) -> Token {
@@ -95,48 +92,27 @@ fn faulty_contract_rejects_the_transaction_with_a_reason() {
     };
     contract(&after_accepting("")).verify(&tx).unwrap();
     let faults = [
-        (
-            "(loop (drop (i32.eqz (i32.eqz (i32.const 0)))) (br 0))",
-            "out of fuel",
-        ),
+        ("(loop (drop (i32.eqz (i32.eqz (i32.const 0)))) (br 0))", "out of fuel"),
         (&call("sha256", &[0, -1, 0]), "out of fuel"),
         ("unreachable", "unreachable"),
         ("(drop (i32.div_u (i32.const 1) (local.get $i)))", "by zero"),
         ("(drop (i32.load (i32.const -1)))", "out of bounds"),
         ("(call $f)", "overflowed its stack"),
-        (
-            "(drop (memory.grow (i32.const 4095)))",
-            "memory limit of 268435456 bytes",
-        ),
-        (
-            "(drop (table.grow (ref.null func) (i32.const 16385)))",
-            "table exceeds",
-        ),
+        ("(drop (memory.grow (i32.const 4095)))", "memory limit of 268435456 bytes"),
+        ("(drop (table.grow (ref.null func) (i32.const 16385)))", "table exceeds"),
         (&call("panic", &[1, 3]), "panicked: a b"),
         (&call("panic", &[0, 100_000]), "panicked"),
         (&call("panic", &[1, -1]), "out of bounds"),
         (&call("output", &[0, -1]), "output has 4294967295 bytes"),
     ];
-    let garbage = [
-        &[][..],
-        &[2],
-        &[1, 0],
-        &[0, 255, 255, 255, 255],
-        &[0, 1, 0, 0, 0, 255],
-    ];
+    let garbage = [&[][..], &[2], &[1, 0], &[0, 255, 255, 255, 255], &[0, 1, 0, 0, 0, 255]];
     let long_rule = canonical::encode(&Err::<(), _>("no\n".repeat(9_000)));
-    let mut cases = vec![
-        (guest("", ""), "no output"),
-        (returning(&long_rule), "no no"),
-    ];
+    let mut cases = vec![(guest("", ""), "no output"), (returning(&long_rule), "no no")];
     cases.extend(faults.map(|(body, reason)| (after_accepting(body), reason)));
     cases.extend(garbage.map(|output| (returning(output), "invalid output")));
     for (module, reason) in cases {
         let error = contract(&module).verify(&tx).expect_err(reason).to_string();
-        assert!(
-            error.contains(reason) && error.len() < 2_100,
-            "{reason}: {error}"
-        );
+        assert!(error.contains(reason) && error.len() < 2_100, "{reason}: {error}");
     }
 }
 
@@ -198,16 +174,8 @@ fn messages_of_abi_version_1_are_fixed() {
         let response = canonical::encode(&(1u8, fields, vec![&key; signers]));
         contract(&returning(&response)).upgrade(&state)
     };
-    assert_eq!(
-        upgrade(1),
-        Ok(UpgradedState::unchanged(&state).signed_by(key.clone()))
-    );
-    assert!(
-        upgrade(257)
-            .unwrap_err()
-            .to_string()
-            .contains("more signers")
-    );
+    assert_eq!(upgrade(1), Ok(UpgradedState::unchanged(&state).signed_by(key.clone())));
+    assert!(upgrade(257).unwrap_err().to_string().contains("more signers"));
 }
 
 fn cash_module() -> Vec<u8> {
@@ -243,9 +211,7 @@ fn cash_contract_gives_the_same_results_as_natively() {
 
     // The guest decodes names and keys with other code than the node does.
     let mut owner = party("Bob, Inc.");
-    owner.owning_key = KeyPair::generate(SignatureScheme::EcdsaP256)
-        .public()
-        .clone();
+    owner.owning_key = KeyPair::generate(SignatureScheme::EcdsaP256).public().clone();
     let value = token(&party("Bank"), 0).held_by(&owner, 10);
     let valid = TransactionState::new(&value, SecureHash::ZERO, party("Notary"));
     for index in 0..valid.data.len() {
@@ -269,10 +235,8 @@ fn largest_cash_transactions_fit_the_limits() {
     let wasm = contract(&cash_module());
     // The shortest names cost the most fuel per byte, and the longest cost the most in total.
     let wide = "銀".repeat(64);
-    let longest = format!(
-        "CN={wide}, OU={wide}, O={wide}{wide}, L={wide}, ST={}, C=JP",
-        "x".repeat(35)
-    );
+    let longest =
+        format!("CN={wide}, OU={wide}, O={wide}{wide}, L={wide}, ST={}, C=JP", "x".repeat(35));
     for (name, outputs) in [("O=Ab, L=C, C=GB", MAX_OUTPUTS), (&longest, 1_750)] {
         let [issuer, owner, notary] = [(); 3].map(|()| {
             let key = KeyPair::generate(SignatureScheme::EcdsaP256);
@@ -290,9 +254,6 @@ fn largest_cash_transactions_fit_the_limits() {
         let (fuel, memory) = cost(&tx);
         wasm.verify(&tx).unwrap();
         // The share of a contract halves in a swap with another application.
-        assert!(
-            fuel < 5_000_000_000 && memory < MAX_MEMORY_BYTES * 3 / 4,
-            "{fuel}, {memory}"
-        );
+        assert!(fuel < 5_000_000_000 && memory < MAX_MEMORY_BYTES * 3 / 4, "{fuel}, {memory}");
     }
 }

@@ -23,10 +23,7 @@ use serde_json::{Value, json};
 
 use scripted::{FLOW, Script};
 
-const FIRST: SessionHandle = SessionHandle {
-    index: 0,
-    timeout: None,
-};
+const FIRST: SessionHandle = SessionHandle { index: 0, timeout: None };
 const SLEEP: Call = Call::Sleep(Micros(1_000_000));
 const LOOP: &str = "(loop (br 0))";
 /// Uses fuel much faster than an ordinary loop.
@@ -34,20 +31,12 @@ const QUICK_LOOP: &str =
     "(loop (memory.copy (i32.const 0) (i32.const 0) (i32.const 131072)) (br 0))";
 
 fn script(calls: impl IntoIterator<Item = Call>) -> Script {
-    let step = |call| {
-        encode(&Step {
-            progress: Vec::new(),
-            call,
-        })
-    };
+    let step = |call| encode(&Step { progress: Vec::new(), call });
     Script::new(calls.into_iter().map(step).collect())
 }
 
 fn ending(calls: impl IntoIterator<Item = Call>, at_end: &'static str) -> Script {
-    Script {
-        at_end,
-        ..script(calls)
-    }
+    Script { at_end, ..script(calls) }
 }
 
 fn finish(json: &str) -> Call {
@@ -71,33 +60,21 @@ fn run(network: &mut MockNetwork) -> Result<Value, FlowError> {
 #[track_caller]
 fn assert_error<T>(result: Result<T, impl ToString>, expected: &str) {
     let error = result.err().expect(expected).to_string();
-    assert!(
-        error.contains(expected),
-        "expected {expected:?} in {error:?}"
-    );
+    assert!(error.contains(expected), "expected {expected:?} in {error:?}");
 }
 
 /// Returns an issue of Alice's cash that only `signer` has signed.
 fn issue(signer: &str) -> SignedTransaction {
     let amount = Amount::new(100, "GBP".parse().unwrap());
-    let token = Token {
-        currency: amount.currency,
-        issuer: party("Alice"),
-        reference: Default::default(),
-    };
+    let token =
+        Token { currency: amount.currency, issuer: party("Alice"), reference: Default::default() };
     let cash = token.held_by(&party("Alice"), amount.quantity);
     let mut command = quorate_cash::cash::issue_command(&token);
     command.signers = vec![party(signer).owning_key];
     let builder = TransactionBuilder::new(party("Notary"))
-        .add_output(TransactionState::new(
-            &cash,
-            CashContract.code(),
-            party("Notary"),
-        ))
+        .add_output(TransactionState::new(&cash, CashContract.code(), party("Notary")))
         .add_command(command);
-    SignedTransaction::unsigned(builder.build([1; 32]).unwrap())
-        .sign(&key(signer))
-        .unwrap()
+    SignedTransaction::unsigned(builder.build([1; 32]).unwrap()).sign(&key(signer)).unwrap()
 }
 
 #[test]
@@ -106,10 +83,7 @@ fn faults_fail_only_their_flow() {
     for (script, expected) in [
         (script([]), "trapped"),
         (ending([], QUICK_LOOP), "ran out of fuel"),
-        (
-            ending([], "(drop (memory.grow (i32.const 1024)))"),
-            "memory limit",
-        ),
+        (ending([], "(drop (memory.grow (i32.const 1024)))"), "memory limit"),
         (ending([], "return"), "there is no output"),
         (Script::new(vec![vec![255; 9]]), "invalid output"),
         (script([finish("{")]), "not JSON"),
@@ -134,10 +108,7 @@ fn loops_over_operations_fail() {
     for (script, expected) in [
         (ending([Call::Now], ""), "50000 operations"),
         (ending([Call::Now], busy), "units of fuel"),
-        (
-            ending([Call::StoreAttachment(vec![0; 100_000])], ""),
-            "bytes of data",
-        ),
+        (ending([Call::StoreAttachment(vec![0; 100_000])], ""), "bytes of data"),
     ] {
         assert_error(run(&mut network(&script)), expected);
     }
@@ -282,9 +253,7 @@ fn running_flow_stays_on_its_package() {
 #[test]
 fn preempted_replay_keeps_its_deadline_and_limits() {
     // Opening this many sessions takes several time slices.
-    let calls = vec![open(FLOW); 1_000]
-        .into_iter()
-        .chain([SLEEP, open(FLOW), finish("1")]);
+    let calls = vec![open(FLOW); 1_000].into_iter().chain([SLEEP, open(FLOW), finish("1")]);
     let mut network = network(&script(calls));
     let flow = network.start_by_name("Alice", FLOW, Value::Null);
     network.advance(Duration::from_millis(500));
@@ -306,10 +275,7 @@ fn flows_wait_when_their_package_uses_too_much_memory() {
     let start = |network: &mut MockNetwork| network.start_by_name("Alice", FLOW, Value::Null);
     let waiting_for = |network: &MockNetwork, event: &str| {
         let views = network.node("Alice").unfinished_flows().into_iter();
-        views
-            .filter_map(|it| it.waiting_for)
-            .filter(|it| it.contains(event))
-            .count()
+        views.filter_map(|it| it.waiting_for).filter(|it| it.contains(event)).count()
     };
     let mut flows = Vec::from_iter((0..10).map(|_| start(&mut network)));
     network.run_until_idle();
@@ -339,10 +305,7 @@ fn declared_names_are_confined() {
         script.load()
     };
     assert_error(load(&|it| it.name = "cash".into()), "another application");
-    assert_error(
-        load(&|it| it.flows[0].0 = "evil2.A".into()),
-        "flow 'evil2.A'",
-    );
+    assert_error(load(&|it| it.flows[0].0 = "evil2.A".into()), "flow 'evil2.A'");
     assert_error(load(&|it| it.flows[0].0 = "evil.\0".into()), "printable");
     assert_error(load(&|it| it.responders[0] = NOTARISE.into()), "responder");
     assert_error(load(&|it| it.side_effects.push(FLOW.into())), "needs I/O");

@@ -35,10 +35,7 @@ fn encoding_matches_golden_file() {
     let package = package("demo", contract_module("demo", &["demo.B", "demo.A"])).unwrap();
     assert_eq!(package.encode(), GOLDEN);
     assert_eq!(Package::decode(GOLDEN).unwrap(), package);
-    assert_eq!(
-        package.hash(),
-        SecureHash::sha256(&GOLDEN[MANIFEST..SIGNATURES])
-    );
+    assert_eq!(package.hash(), SecureHash::sha256(&GOLDEN[MANIFEST..SIGNATURES]));
 
     let for_peer = Package::decode(&package.encode_without_flows()).unwrap();
     assert_eq!(for_peer.flow_module(), None);
@@ -75,15 +72,7 @@ fn missing_and_repeated_signatures_are_rejected() {
     let (signature, modules) = GOLDEN[SIGNATURES + 4..].split_at(SIGNATURE_BYTES);
     let with_copies = |count: u32| {
         let copies = signature.repeat(count as usize);
-        Package::decode(
-            &[
-                &GOLDEN[..SIGNATURES],
-                &count.to_le_bytes(),
-                &copies,
-                modules,
-            ]
-            .concat(),
-        )
+        Package::decode(&[&GOLDEN[..SIGNATURES], &count.to_le_bytes(), &copies, modules].concat())
     };
     with_copies(1).unwrap();
     assert_contains(&with_copies(0).unwrap_err(), "needs 1 to 16 signatures");
@@ -98,13 +87,7 @@ fn signing_keeps_the_hash() {
         package.add_signature(&key(number)).unwrap();
     }
     assert_contains(&package.add_signature(&key(17)).unwrap_err(), "1 to 16");
-    assert_eq!(
-        Package::decode(&package.encode())
-            .unwrap()
-            .signers()
-            .count(),
-        16
-    );
+    assert_eq!(Package::decode(&package.encode()).unwrap().signers().count(), 16);
     package.replace_signatures(&key(17));
     let package = Package::decode(&package.encode()).unwrap();
     assert_eq!(Vec::from_iter(package.signers()), [key(17).public()]);
@@ -114,29 +97,11 @@ fn signing_keeps_the_hash() {
 #[test]
 fn names_are_confined_to_the_application() {
     package("a1", None).unwrap();
-    for name in [
-        "",
-        "quorate",
-        "A",
-        "1a",
-        "a.b",
-        "a_b",
-        "../a",
-        &"a".repeat(25),
-    ] {
-        assert_contains(
-            &package(name, None).unwrap_err(),
-            "not a valid application name",
-        );
+    for name in ["", "quorate", "A", "1a", "a.b", "a_b", "../a", &"a".repeat(25)] {
+        assert_contains(&package(name, None).unwrap_err(), "not a valid application name");
     }
     package("a", contract_module("a", &["a.X"])).unwrap();
-    for names in [
-        &["cash.Cash"][..],
-        &["ab.X"],
-        &["a."],
-        &["a.\n"],
-        &["a.X", "a.X"],
-    ] {
+    for names in [&["cash.Cash"][..], &["ab.X"], &["a."], &["a.\n"], &["a.X", "a.X"]] {
         let error = package("a", contract_module("a", names)).unwrap_err();
         assert_contains(&error, "invalid contract name");
     }

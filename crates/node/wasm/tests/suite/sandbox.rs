@@ -63,10 +63,7 @@ fn modules_outside_the_abi_are_rejected() {
         (bare("(memory i64 1)"), "memory64"),
         (bare("(memory 1 1 shared)"), "threads"),
         (bare(r#"(func (export "quorate_v1_call"))"#), "export_app!"),
-        (
-            bare(r#"(func (export "quorate_v1_call") (param i32))"#),
-            "export its memory",
-        ),
+        (bare(r#"(func (export "quorate_v1_call") (param i32))"#), "export its memory"),
     ] {
         let error = Module::compile(ModuleKind::Contract, &bytes).expect_err(reason);
         assert!(error.to_string().contains(reason), "{reason}: {error}");
@@ -108,10 +105,7 @@ fn imports_hash_and_parse_names() {
     let body = "(call $output (i32.const 0)
         (call $parse_name (i32.const 1024) (local.get $length) (i32.const 0)))";
     let parse = |text: &[u8]| instance("", body).call(text, FUEL).unwrap();
-    assert_eq!(
-        parse(br#"O="A, Inc.", L=C, C=GB"#),
-        b"\n\nA, Inc.\nC\n\nGB\n"
-    );
+    assert_eq!(parse(br#"O="A, Inc.", L=C, C=GB"#), b"\n\nA, Inc.\nC\n\nGB\n");
     for text in [&b"O=Ab,L=C,C=GB"[..], b"O=Ab, L=C, C=XX", b"\xff", b""] {
         assert_eq!(parse(text), b"");
     }
@@ -245,10 +239,7 @@ fn instance_keeps_its_memory_until_a_call_fails() {
     instance.call(&[0], FUEL).unwrap();
     instance.call(&[0], FUEL).unwrap();
     for input in [&[0][..], &[]] {
-        assert_eq!(
-            instance.call(input, FUEL),
-            Err(SandboxError::OutOfMemory { limit })
-        );
+        assert_eq!(instance.call(input, FUEL), Err(SandboxError::OutOfMemory { limit }));
     }
 }
 

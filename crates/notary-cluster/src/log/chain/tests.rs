@@ -45,14 +45,7 @@ fn next_block(chain: &Chain, envelopes: &[RawEnvelope], signer: &LocalMsp) -> Bl
     let data = envelopes.iter().map(|entry| entry.encoded().clone());
     let number = BlockNumber(chain.next());
     let mut block = block::new_block(number, &chain.position.hash, data.collect());
-    block::sign(
-        &mut block,
-        BlockNumber::ZERO,
-        &Default::default(),
-        b"nonce",
-        signer,
-    )
-    .unwrap();
+    block::sign(&mut block, BlockNumber::ZERO, &Default::default(), b"nonce", signer).unwrap();
     block
 }
 
@@ -60,14 +53,7 @@ fn next_block(chain: &Chain, envelopes: &[RawEnvelope], signer: &LocalMsp) -> Bl
 fn reconfigured(chain: &Chain, edit: impl FnOnce(&mut ConfigGroup)) -> RawEnvelope {
     let current = RawEnvelope::decode(chain.position.configuration.to_vec().into()).unwrap();
     let mut data = ConfigEnvelope::decode(EnvelopeParts::parse(&current).unwrap().data).unwrap();
-    edit(
-        data.config
-            .as_mut()
-            .unwrap()
-            .channel_group
-            .as_mut()
-            .unwrap(),
-    );
+    edit(data.config.as_mut().unwrap().channel_group.as_mut().unwrap());
     let header = ChannelHeader {
         r#type: HeaderType::Config.into(),
         channel_id: CHANNEL.to_owned(),
@@ -119,10 +105,7 @@ fn genesis_block_must_be_block_0_of_the_channel() {
 #[test]
 fn only_marked_envelopes_of_workers_are_records() {
     let (mut chain, worker, orderer) = (new_chain(), worker(), orderer());
-    let unmarked = ChannelHeader {
-        channel_id: CHANNEL.to_owned(),
-        ..ChannelHeader::default()
-    };
+    let unmarked = ChannelHeader { channel_id: CHANNEL.to_owned(), ..ChannelHeader::default() };
     let envelopes = [
         record("first", &worker),
         record("another organisation", &orderer),
@@ -227,10 +210,7 @@ fn mutated_configuration_does_not_panic() {
     let (genesis, first) = (new_chain().position, recorded(1));
     let samples = [genesis.configuration.to_vec()];
     fuzz("stored configuration", Protobuf, &samples, 1_000, |bytes| {
-        let position = LogPosition {
-            configuration: bytes.into(),
-            ..genesis.clone()
-        };
+        let position = LogPosition { configuration: bytes.into(), ..genesis.clone() };
         if let Ok(mut chain) = Chain::resume(position, CHANNEL, WORKER_MSP) {
             let _ = chain.append(&first);
         }
@@ -264,18 +244,14 @@ fn configuration_block_changes_who_signs_later_blocks() {
     })];
     let self_signed = next_block(&chain, &update, &worker);
     assert_invalid_copy(&mut chain, &self_signed, "do not satisfy");
-    chain
-        .append(&next_block(&chain, &update, &orderer))
-        .unwrap();
+    chain.append(&next_block(&chain, &update, &orderer)).unwrap();
 
     let resumed = Chain::resume(chain.position.clone(), CHANNEL, WORKER_MSP).unwrap();
     for mut chain in [chain, resumed] {
         let envelopes = [record("record", &worker)];
         let by_former_orderer = next_block(&chain, &envelopes, &orderer);
         assert_invalid_copy(&mut chain, &by_former_orderer, "do not satisfy");
-        chain
-            .append(&next_block(&chain, &envelopes, &worker))
-            .unwrap();
+        chain.append(&next_block(&chain, &envelopes, &worker)).unwrap();
     }
 }
 
@@ -300,12 +276,7 @@ fn signed_configuration_without_a_validation_policy_is_a_permanent_error() {
     let mut chain = new_chain();
     let update = reconfigured(&chain, |root| drop(root.groups.remove("Orderer")));
     let result = chain.append(&next_block(&chain, &[update], &orderer()));
-    let is_permanent = matches!(
-        result,
-        Err(Rejection::Permanent(LogError::InvalidBlock {
-            block: 1,
-            ..
-        }))
-    );
+    let is_permanent =
+        matches!(result, Err(Rejection::Permanent(LogError::InvalidBlock { block: 1, .. })));
     assert!(is_permanent, "{result:?}");
 }

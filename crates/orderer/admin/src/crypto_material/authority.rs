@@ -88,16 +88,12 @@ impl Ca {
             KeyUsagePurpose::KeyCertSign,
             KeyUsagePurpose::CrlSign,
         ];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ClientAuth,
-            ExtendedKeyUsagePurpose::ServerAuth,
-        ];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
         let key_id = digest(&SHA256, pair.der_bytes());
         params.key_identifier_method = KeyIdMethod::PreSpecified(key_id.as_ref().to_vec());
         let signer = LowSSigner::new(pair, name)?;
-        let certificate = params
-            .self_signed(&signer)
-            .map_err(certificate_error(name))?;
+        let certificate = params.self_signed(&signer).map_err(certificate_error(name))?;
         Ok(Self {
             name: name.to_owned(),
             subject,
@@ -155,14 +151,10 @@ impl Ca {
         algorithm: KeyAlgorithm,
     ) -> Result<IssuedCertificate> {
         let mut params = self.leaf_params(name, None);
-        params.key_usages = vec![
-            KeyUsagePurpose::DigitalSignature,
-            KeyUsagePurpose::KeyEncipherment,
-        ];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
+        params.key_usages =
+            vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
+        params.extended_key_usages =
+            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // Go writes DNS names before IP addresses.
         for san in sans.iter().filter(|san| san.parse::<IpAddr>().is_err()) {
             let dns = san.as_str().try_into().map_err(certificate_error(name))?;
@@ -229,9 +221,7 @@ impl Ca {
         algorithm: KeyAlgorithm,
     ) -> Result<IssuedCertificate> {
         let pair = generate_key(algorithm).map_err(certificate_error(name))?;
-        let certificate = params
-            .signed_by(&pair, &self.issuer)
-            .map_err(certificate_error(name))?;
+        let certificate = params.signed_by(&pair, &self.issuer).map_err(certificate_error(name))?;
         Ok(IssuedCertificate {
             key: Zeroizing::new(pair.serialize_pem()),
             certificate: pem(&certificate),
@@ -275,17 +265,12 @@ fn subject(spec: &Spec) -> (Vec<(DnType, String)>, Option<String>) {
 }
 
 fn certificate_error<E: ToString>(name: &str) -> impl FnOnce(E) -> CryptoError {
-    move |error| CryptoError::Certificate {
-        name: name.to_owned(),
-        reason: error.to_string(),
-    }
+    move |error| CryptoError::Certificate { name: name.to_owned(), reason: error.to_string() }
 }
 
 fn params(not_before: OffsetDateTime) -> CertificateParams {
     let mut serial = [0; SERIAL_BYTES];
-    SystemRandom::new()
-        .fill(&mut serial)
-        .expect("the aws-lc random generator does not fail");
+    SystemRandom::new().fill(&mut serial).expect("the aws-lc random generator does not fail");
     // Make the serial number positive and give it its full length.
     serial[0] = serial[0] & 0x7f | 0x40;
     let mut params = CertificateParams::default();

@@ -51,9 +51,7 @@ fn evaluate(
                 UnknownVariable(word.to_owned(), names.join(", ."))
             });
         }
-        let text = word
-            .strip_prefix(['"', '`'])
-            .and_then(|text| text.strip_suffix(['"', '`']));
+        let text = word.strip_prefix(['"', '`']).and_then(|text| text.strip_suffix(['"', '`']));
         text.map(str::to_owned).ok_or(Unsupported)
     };
     match command.split_whitespace().collect::<Vec<_>>().as_slice() {

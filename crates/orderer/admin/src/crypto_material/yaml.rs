@@ -107,11 +107,7 @@ pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<(NodeNames, KeyAl
         for number in 0..template.count {
             let index = (i64::from(template.start) + i64::from(number)).to_string();
             let pattern = template.hostname.as_deref();
-            let known = [
-                ("Prefix", role.unit()),
-                ("Index", &index),
-                ("Domain", &org.domain),
-            ];
+            let known = [("Prefix", role.unit()), ("Index", &index), ("Domain", &org.domain)];
             let hostname = expand_template(org, text_or(pattern, "{{.Prefix}}{{.Index}}"), &known)?;
             let sans = template.sans.as_deref().unwrap_or_default();
             let names = names(org, &hostname, None, sans)?;
@@ -135,10 +131,7 @@ fn names(
     for san in sans {
         all.push(expand_template(org, san, &known)?);
     }
-    Ok(NodeNames {
-        sans: all,
-        common_name,
-    })
+    Ok(NodeNames { sans: all, common_name })
 }
 
 fn unnamed() -> String {

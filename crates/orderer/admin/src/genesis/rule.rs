@@ -52,10 +52,7 @@ pub(super) fn implicit_meta(text: &str) -> Result<ImplicitMetaPolicy, RuleError>
         return Err(RuleError::WordCount(words.len()));
     };
     let rule = Rule::from_str_name(rule).ok_or_else(|| RuleError::UnknownType(rule.to_owned()))?;
-    Ok(ImplicitMetaPolicy {
-        sub_policy: sub_policy.to_owned(),
-        rule: rule as i32,
-    })
+    Ok(ImplicitMetaPolicy { sub_policy: sub_policy.to_owned(), rule: rule as i32 })
 }
 
 /// Parses a signature policy: a gate (`AND`, `OR` or `OutOf`) whose operands are principals or
@@ -71,17 +68,11 @@ pub(super) fn signature(text: &str) -> Result<SignaturePolicyEnvelope, RuleError
     };
     let mut identities = Vec::new();
     let rule = assemble(gate, &mut identities);
-    Ok(SignaturePolicyEnvelope {
-        version: 0,
-        rule: Some(rule),
-        identities,
-    })
+    Ok(SignaturePolicyEnvelope { version: 0, rule: Some(rule), identities })
 }
 
 pub(super) fn n_out_of(n: i32, rules: Vec<SignaturePolicy>) -> SignaturePolicy {
-    SignaturePolicy {
-        r#type: Some(Type::NOutOf(NOutOf { n, rules })),
-    }
+    SignaturePolicy { r#type: Some(Type::NOutOf(NOutOf { n, rules })) }
 }
 
 enum Term {
@@ -161,9 +152,7 @@ impl<'a> Parser<'a> {
                 (Token::Quoted(&inner[..end]), end + 2)
             }
             c if c.is_ascii_alphanumeric() => {
-                let end = self
-                    .rest
-                    .find(|c: char| !c.is_ascii_alphanumeric() && c != '.');
+                let end = self.rest.find(|c: char| !c.is_ascii_alphanumeric() && c != '.');
                 let end = end.unwrap_or(self.rest.len());
                 (Token::Word(&self.rest[..end]), end)
             }
@@ -208,11 +197,9 @@ impl<'a> Parser<'a> {
         let mut n = None;
         if out_of {
             let number = match self.expect_token()? {
-                Token::Word(text) | Token::Quoted(text) => text
-                    .parse::<f64>()
-                    .ok()
-                    .filter(|n| n.is_finite())
-                    .map(|n| n as i32),
+                Token::Word(text) | Token::Quoted(text) => {
+                    text.parse::<f64>().ok().filter(|n| n.is_finite()).map(|n| n as i32)
+                }
                 _ => None,
             };
             n = Some(number.ok_or(RuleError::NoThreshold)?);
@@ -257,11 +244,7 @@ fn principal(text: &str) -> Result<MspPrincipal, RuleError> {
     }
     Ok(MspPrincipal {
         principal_classification: Classification::Role as i32,
-        principal: MspRole {
-            msp_identifier: msp.to_owned(),
-            role: role as i32,
-        }
-        .encode_to_vec(),
+        principal: MspRole { msp_identifier: msp.to_owned(), role: role as i32 }.encode_to_vec(),
     })
 }
 
@@ -301,21 +284,13 @@ mod tests {
             assert_eq!(read(text).unwrap(), expected, "{text}");
         };
         assert_parses("OR('A.member')", "1(0)", "A.member");
-        assert_parses(
-            "And( 'A-1.x.admin' , \"B.peer\")",
-            "2(0 1)",
-            "A-1.x.admin B.peer",
-        );
+        assert_parses("And( 'A-1.x.admin' , \"B.peer\")", "2(0 1)", "A-1.x.admin B.peer");
         assert_parses(
             "outof(2, 'A.client', 'A.client', 'B.orderer')",
             "2(0 1 2)",
             "A.client A.client B.orderer",
         );
-        assert_parses(
-            "OutOf('1', 'A.client', 'B.client')",
-            "1(0 1)",
-            "A.client B.client",
-        );
+        assert_parses("OutOf('1', 'A.client', 'B.client')", "1(0 1)", "A.client B.client");
         assert_parses(
             "OR('A.admin', AND('B.peer', 'C.peer'), 'D.peer')",
             "1(2 2(0 1) 3)",

@@ -30,10 +30,7 @@ pub fn single_request_stream<T: Send + 'static>(
     let cancelled = stream::once(token.clone().cancelled_owned());
     let empty_tail = cancelled.filter_map(|()| ready(None));
     let _close_on_drop = token.drop_guard();
-    (
-        stream::iter([request]).chain(empty_tail),
-        RequestStreamGuard { _close_on_drop },
-    )
+    (stream::iter([request]).chain(empty_tail), RequestStreamGuard { _close_on_drop })
 }
 
 /// A client for an orderer's Broadcast and Deliver methods, over any gRPC transport. Cheap to clone
@@ -55,9 +52,7 @@ where
     /// Creates a client that accepts responses of up to `max_response_bytes`. The limit must cover
     /// a whole block plus a few bytes of framing.
     pub fn new(connection: T, max_response_bytes: usize) -> Self {
-        Self {
-            grpc: Grpc::new(connection).max_decoding_message_size(max_response_bytes),
-        }
+        Self { grpc: Grpc::new(connection).max_decoding_message_size(max_response_bytes) }
     }
 
     /// Submits envelopes for ordering. The server sends one response per envelope, in order, and
@@ -70,8 +65,7 @@ where
         &mut self,
         envelopes: impl Stream<Item = RawEnvelope> + Send + 'static,
     ) -> Result<Streaming<BroadcastResponse>, Status> {
-        self.call("/orderer.AtomicBroadcast/Broadcast", envelopes)
-            .await
+        self.call("/orderer.AtomicBroadcast/Broadcast", envelopes).await
     }
 
     /// Requests blocks. For each request (an envelope containing a `SeekInfo`), the server sends
@@ -84,8 +78,7 @@ where
         &mut self,
         requests: impl Stream<Item = RawEnvelope> + Send + 'static,
     ) -> Result<Streaming<DeliverResponse>, Status> {
-        self.call("/orderer.AtomicBroadcast/Deliver", requests)
-            .await
+        self.call("/orderer.AtomicBroadcast/Deliver", requests).await
     }
 
     async fn call<R: WireResponse + Sync>(

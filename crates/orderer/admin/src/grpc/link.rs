@@ -57,11 +57,7 @@ impl Destination {
     /// Parses `host:port`.
     pub fn parse(endpoint: &str) -> Option<Self> {
         let (host, port) = endpoint.rsplit_once(':')?;
-        Some(Self {
-            host: host.to_owned(),
-            port: port.parse().ok()?,
-            public_keys: Vec::new(),
-        })
+        Some(Self { host: host.to_owned(), port: port.parse().ok()?, public_keys: Vec::new() })
     }
 }
 
@@ -215,16 +211,9 @@ pub async fn dial(
     let (alive, driver_alive) = watch::channel(());
     let driver = Box::pin(async move {
         let _alive = alive;
-        connection
-            .await
-            .map_err(|error| to_error(error_text(&error)))
+        connection.await.map_err(|error| to_error(error_text(&error)))
     });
-    let link = Link {
-        requests,
-        server,
-        origin,
-        driver_alive,
-    };
+    let link = Link { requests, server, origin, driver_alive };
     Ok((link, driver))
 }
 

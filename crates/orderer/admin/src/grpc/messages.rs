@@ -171,7 +171,5 @@ impl<R: WireResponse> Decoder for ClientCodec<R> {
 
 /// Returns the status and message that Go's gRPC library uses for a message that cannot be decoded.
 pub fn decode_error_status(error: &dyn std::fmt::Display) -> tonic::Status {
-    tonic::Status::internal(format!(
-        "grpc: failed to unmarshal the received message: {error}"
-    ))
+    tonic::Status::internal(format!("grpc: failed to unmarshal the received message: {error}"))
 }

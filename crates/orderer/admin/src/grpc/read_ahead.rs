@@ -26,10 +26,7 @@ pub struct ReadAheadStream {
 impl ReadAheadStream {
     /// Wraps a connected TCP socket with an empty read-ahead buffer.
     pub fn new(tcp: TcpStream) -> Self {
-        Self {
-            tcp,
-            buffer: BytesMut::new(),
-        }
+        Self { tcp, buffer: BytesMut::new() }
     }
 }
 

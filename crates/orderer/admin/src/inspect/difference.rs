@@ -95,10 +95,7 @@ impl DiffWriter {
                 }
             }
             (Value::Array(before), Value::Array(after)) => self.list(depth, before, after),
-            _ => self.line(
-                depth,
-                &format!("{} -> {}", text::inline(before), text::inline(after)),
-            ),
+            _ => self.line(depth, &format!("{} -> {}", text::inline(before), text::inline(after))),
         }
     }
 

@@ -38,17 +38,12 @@ pub(super) enum Kind {
 
 /// Renders an encoded message. Returns base64 if it is malformed or has too many fields.
 pub(super) fn render(schema: Schema, encoded: &[u8]) -> Value {
-    Renderer {
-        remaining_fields: MAX_FIELDS,
-    }
-    .encoded(schema, encoded)
+    Renderer { remaining_fields: MAX_FIELDS }.encoded(schema, encoded)
 }
 
 /// Renders an encoded message. Returns `None` if it is malformed or reaches `max_fields` fields.
 pub(super) fn render_within(schema: Schema, encoded: &[u8], max_fields: usize) -> Option<Value> {
-    let mut renderer = Renderer {
-        remaining_fields: max_fields,
-    };
+    let mut renderer = Renderer { remaining_fields: max_fields };
     let value = renderer.message(schema, encoded)?;
     (renderer.remaining_fields > 0).then_some(value)
 }
@@ -62,8 +57,7 @@ impl Renderer {
         if encoded.is_empty() {
             return Value::Null;
         }
-        self.message(schema, encoded)
-            .unwrap_or_else(|| super::bytes(encoded))
+        self.message(schema, encoded).unwrap_or_else(|| super::bytes(encoded))
     }
 
     fn message(&mut self, schema: Schema, encoded: &[u8]) -> Option<Value> {
@@ -98,19 +92,18 @@ impl Renderer {
             Int32 => (varint as i32).into(),
             Uint32 => (varint as u32).into(),
             Uint64 => varint.to_string().into(),
-            Enum(names) => names
-                .get(varint as usize)
-                .map_or((varint as i32).into(), |name| (*name).into()),
+            Enum(names) => {
+                names.get(varint as usize).map_or((varint as i32).into(), |name| (*name).into())
+            }
             Text => str::from_utf8(last).ok()?.into(),
             Bytes | Message(_) if parts.is_empty() => Value::Null,
             Bytes => STANDARD.encode(last).into(),
             Message(schema) | OneOf(schema) => self.message(schema, &parts.concat())?,
             Encoded(schema) => self.encoded(schema, last),
             Custom(render) => render(last),
-            List(kind) => parts
-                .iter()
-                .map(|part| self.field(kind, 0, &[part]))
-                .collect::<Option<_>>()?,
+            List(kind) => {
+                parts.iter().map(|part| self.field(kind, 0, &[part])).collect::<Option<_>>()?
+            }
             BytesMap => {
                 let entries = parts.iter().map(|part| {
                     let mut entry = self.message(NAMED_BYTES, part)?;
@@ -129,18 +122,13 @@ pub(super) const HEADER_EXTENSION: Schema = &[(2, "chaincode_id", Message(CHAINC
 const CHAINCODE_ID: Schema = &[(1, "path", Text), (2, "name", Text), (3, "version", Text)];
 
 pub(super) const TRANSACTION: Schema = &[(1, "actions", List(&Message(ACTION)))];
-const ACTION: Schema = &[
-    (1, "header", Custom(super::signature_header)),
-    (2, "payload", Encoded(ACTION_PAYLOAD)),
-];
+const ACTION: Schema =
+    &[(1, "header", Custom(super::signature_header)), (2, "payload", Encoded(ACTION_PAYLOAD))];
 const ACTION_PAYLOAD: Schema = &[
     (1, "chaincode_proposal_payload", Encoded(PROPOSAL)),
     (2, "action", Message(ENDORSED_ACTION)),
 ];
-const PROPOSAL: Schema = &[
-    (1, "input", Encoded(INVOCATION)),
-    (2, "TransientMap", BytesMap),
-];
+const PROPOSAL: Schema = &[(1, "input", Encoded(INVOCATION)), (2, "TransientMap", BytesMap)];
 const INVOCATION: Schema = &[(1, "chaincode_spec", Message(CHAINCODE_SPEC))];
 const CHAINCODE_SPEC: Schema = &[
     (1, "type", Enum(LANGUAGES)),
@@ -148,20 +136,15 @@ const CHAINCODE_SPEC: Schema = &[
     (3, "input", Message(INPUT)),
     (4, "timeout", Int32),
 ];
-const INPUT: Schema = &[
-    (1, "args", List(&Bytes)),
-    (2, "decorations", BytesMap),
-    (3, "is_init", Bool),
-];
+const INPUT: Schema =
+    &[(1, "args", List(&Bytes)), (2, "decorations", BytesMap), (3, "is_init", Bool)];
 const ENDORSED_ACTION: Schema = &[
     (1, "proposal_response_payload", Encoded(RESPONSE_PAYLOAD)),
     (2, "endorsements", List(&Message(ENDORSEMENT))),
 ];
 const ENDORSEMENT: Schema = &[(1, "endorser", Bytes), (2, "signature", Bytes)];
-const RESPONSE_PAYLOAD: Schema = &[
-    (1, "proposal_hash", Bytes),
-    (2, "extension", Encoded(CHAINCODE_ACTION)),
-];
+const RESPONSE_PAYLOAD: Schema =
+    &[(1, "proposal_hash", Bytes), (2, "extension", Encoded(CHAINCODE_ACTION))];
 const CHAINCODE_ACTION: Schema = &[
     (1, "results", Encoded(RESULTS)),
     (2, "events", Encoded(EVENT)),
@@ -174,25 +157,16 @@ const EVENT: Schema = &[
     (3, "event_name", Text),
     (4, "payload", Bytes),
 ];
-const RESPONSE: Schema = &[
-    (1, "status", Int32),
-    (2, "message", Text),
-    (3, "payload", Bytes),
-];
-const RESULTS: Schema = &[
-    (1, "data_model", Enum(&["KV"])),
-    (2, "ns_rwset", List(&Message(NAMESPACE))),
-];
+const RESPONSE: Schema = &[(1, "status", Int32), (2, "message", Text), (3, "payload", Bytes)];
+const RESULTS: Schema =
+    &[(1, "data_model", Enum(&["KV"])), (2, "ns_rwset", List(&Message(NAMESPACE)))];
 const NAMESPACE: Schema = &[
     (1, "namespace", Text),
     (2, "rwset", Encoded(READ_WRITE_SET)),
     (3, "collection_hashed_rwset", List(&Message(COLLECTION))),
 ];
-const COLLECTION: Schema = &[
-    (1, "collection_name", Text),
-    (2, "hashed_rwset", Bytes),
-    (3, "pvt_rwset_hash", Bytes),
-];
+const COLLECTION: Schema =
+    &[(1, "collection_name", Text), (2, "hashed_rwset", Bytes), (3, "pvt_rwset_hash", Bytes)];
 const READ_WRITE_SET: Schema = &[
     (1, "reads", List(&Message(READ))),
     (2, "range_queries_info", List(&Message(RANGE_QUERY))),
@@ -209,20 +183,10 @@ const RANGE_QUERY: Schema = &[
     (5, "reads_merkle_hashes", OneOf(MERKLE_SUMMARY)),
 ];
 const RAW_READS: Schema = &[(1, "kv_reads", List(&Message(READ)))];
-const MERKLE_SUMMARY: Schema = &[
-    (1, "max_degree", Uint32),
-    (2, "max_level", Uint32),
-    (3, "max_level_hashes", List(&Bytes)),
-];
-const WRITE: Schema = &[
-    (1, "key", Text),
-    (2, "is_delete", Bool),
-    (3, "value", Bytes),
-];
-const METADATA_WRITE: Schema = &[
-    (1, "key", Text),
-    (2, "entries", List(&Message(NAMED_BYTES))),
-];
+const MERKLE_SUMMARY: Schema =
+    &[(1, "max_degree", Uint32), (2, "max_level", Uint32), (3, "max_level_hashes", List(&Bytes))];
+const WRITE: Schema = &[(1, "key", Text), (2, "is_delete", Bool), (3, "value", Bytes)];
+const METADATA_WRITE: Schema = &[(1, "key", Text), (2, "entries", List(&Message(NAMED_BYTES)))];
 const NAMED_BYTES: Schema = &[(1, "name", Text), (2, "value", Bytes)];
 
 pub(super) const ORDERERS: Schema = &[(1, "consenter_mapping", List(&Message(CONSENTER)))];

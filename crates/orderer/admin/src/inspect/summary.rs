@@ -57,10 +57,7 @@ impl<T> Excerpt<T> {
     /// Applies `convert` to the first items of `all`, and counts the rest.
     pub fn new<S>(all: impl IntoIterator<Item = S>, convert: impl FnMut(S) -> T) -> Self {
         let mut all = all.into_iter().fuse();
-        Self {
-            items: all.by_ref().take(MAX_ITEMS).map(convert).collect(),
-            omitted: all.count(),
-        }
+        Self { items: all.by_ref().take(MAX_ITEMS).map(convert).collect(), omitted: all.count() }
     }
 }
 
@@ -85,10 +82,8 @@ impl Envelope {
     /// Returns Fabric's name of the header type, such as `ENDORSER_TRANSACTION`.
     pub fn kind(&self) -> String {
         let number = self.0.channel_header.header_type;
-        HeaderType::try_from(number).map_or_else(
-            |_| format!("type {number}"),
-            |kind| kind.as_str_name().to_owned(),
-        )
+        HeaderType::try_from(number)
+            .map_or_else(|_| format!("type {number}"), |kind| kind.as_str_name().to_owned())
     }
 
     /// Returns the transaction ID that the client chose. It may be empty.
@@ -99,9 +94,7 @@ impl Envelope {
     /// Returns the creation time that the client claims, in seconds since the Unix epoch.
     pub fn created(&self) -> Option<i64> {
         let seconds = self.0.channel_header.timestamp?.seconds;
-        time::OffsetDateTime::from_unix_timestamp(seconds)
-            .is_ok()
-            .then_some(seconds)
+        time::OffsetDateTime::from_unix_timestamp(seconds).is_ok().then_some(seconds)
     }
 
     /// Describes the envelope's creator with [`identity`].
@@ -132,11 +125,7 @@ impl Envelope {
     /// Returns an error if the data is malformed or too complex. Like Fabric's peers, this function
     /// requires exactly one action.
     pub fn invocation(&self) -> Result<Option<Invocation>, SummaryError> {
-        if !self
-            .0
-            .channel_header
-            .has_type(HeaderType::EndorserTransaction)
-        {
+        if !self.0.channel_header.has_type(HeaderType::EndorserTransaction) {
             return Ok(None);
         }
         let transaction = schema::render_within(schema::TRANSACTION, &self.0.data, MAX_FIELDS);
@@ -144,9 +133,7 @@ impl Envelope {
         let [action] = elements(&transaction["actions"]) else {
             return Err(SummaryError::Data);
         };
-        Invocation::new(&action["payload"])
-            .map(Some)
-            .ok_or(SummaryError::Data)
+        Invocation::new(&action["payload"]).map(Some).ok_or(SummaryError::Data)
     }
 
     /// Decodes a configuration envelope. Returns `None` for other types.
@@ -221,10 +208,7 @@ impl Invocation {
         let (response, event) = (outcome.get("response")?, &outcome["events"]);
         let namespaces = elements(&outcome["results"]["ns_rwset"]);
         let sets = namespaces.iter().map(|namespace| &namespace["rwset"]);
-        if sets
-            .chain([&outcome["results"], event])
-            .any(Value::is_string)
-        {
+        if sets.chain([&outcome["results"], event]).any(Value::is_string) {
             return None;
         }
         // Writes come first, so that they are the last to be omitted.
@@ -262,11 +246,7 @@ impl KeyAccess {
         let keys = ["key", "collection_name", "start_key", "end_key"];
         let keys = keys.iter().filter_map(|key| entry.get(key).map(name));
         Self {
-            operation: if entry["is_delete"] == true {
-                "Delete"
-            } else {
-                operation
-            },
+            operation: if entry["is_delete"] == true { "Delete" } else { operation },
             namespace: name(&namespace["namespace"]),
             key: Vec::from_iter(keys).join(" to "),
             value: match entry.get("version") {
@@ -294,18 +274,12 @@ pub fn identity(encoded: &[u8]) -> String {
     };
     let msp = preview(identity.mspid.as_bytes(), MAX_NAME_BYTES);
     let certificate = Certificate::from_pem(&identity.id_bytes);
-    let name = certificate
-        .as_ref()
-        .map_or("no certificate", Certificate::common_name);
+    let name = certificate.as_ref().map_or("no certificate", Certificate::common_name);
     format!("{} ({msp})", preview(name.as_bytes(), MAX_NAME_BYTES))
 }
 
 fn signer(signature_header: &Bytes) -> String {
-    identity(
-        &SignatureHeader::decode(signature_header)
-            .unwrap_or_default()
-            .creator,
-    )
+    identity(&SignatureHeader::decode(signature_header).unwrap_or_default().creator)
 }
 
 /// Renders at most `max_bytes` of `bytes`: as text if they are UTF-8, and otherwise in hexadecimal.
@@ -342,9 +316,7 @@ fn value(base64: &Value) -> String {
 }
 
 fn binary(base64: &Value) -> Vec<u8> {
-    STANDARD
-        .decode(base64.as_str().unwrap_or_default())
-        .unwrap_or_default()
+    STANDARD.decode(base64.as_str().unwrap_or_default()).unwrap_or_default()
 }
 
 /// Returns whether decoding `message` and all messages in it could yield more than [`MAX_FIELDS`]

@@ -120,9 +120,7 @@ impl Reconfiguration<'_> {
             self.wait_for_catch_up(new, admin, Role::Follower).await?;
         }
         let current = CurrentConfig::fetch(self.session).await?;
-        let outcome = self
-            .change(&current, &self.addition(&current.config, new)?)
-            .await?;
+        let outcome = self.change(&current, &self.addition(&current.config, new)?).await?;
         if !may_join || matches!(outcome, Outcome::Prepared { .. }) {
             return Ok(JoinOutcome::Pending(outcome));
         }
@@ -136,9 +134,7 @@ impl Reconfiguration<'_> {
         let current = CurrentConfig::fetch(self.session).await?;
         let mut desired = DesiredConfig::default();
         new.add_endpoint(&current.config, &mut desired)?;
-        self.change(&current, &desired)
-            .await
-            .map(JoinOutcome::Active)
+        self.change(&current, &desired).await.map(JoinOutcome::Active)
     }
 
     /// Removes the consenter with the cluster address `address`, and its client endpoint. If
@@ -204,10 +200,7 @@ impl Reconfiguration<'_> {
 
     fn read_certificate(&self, file: &str) -> Result<Vec<u8>> {
         let pem = self.files.certificate(Path::new(file));
-        pem.map_err(|source| ReconfigureError::ReadCertificate {
-            file: file.to_owned(),
-            source,
-        })
+        pem.map_err(|source| ReconfigureError::ReadCertificate { file: file.to_owned(), source })
     }
 
     /// Reads a certificate for the consenter at `address`, and fails if another consenter uses it.
@@ -251,10 +244,7 @@ impl Reconfiguration<'_> {
         let review = &proposal.review;
         self.validate(&current, &review.next).await?;
         if !review.is_authorised() && matches!(self.mode, UpdateMode::Submit { .. }) {
-            self.emit(Event::Proposed {
-                current: &current.config,
-                review,
-            });
+            self.emit(Event::Proposed { current: &current.config, review });
             return Err(ReconfigureError::SignaturesMissingBeforeJoin);
         }
         Ok(true)
@@ -309,9 +299,7 @@ impl Reconfiguration<'_> {
 
     async fn probe(&self, endpoint: &str) -> Result<StoredBlock, DeliverError> {
         let request = BlockRequest::immediate(BlockSelector::Newest);
-        self.session
-            .fetch_block(endpoint, request, PROBE_TIMEOUT)
-            .await
+        self.session.fetch_block(endpoint, request, PROBE_TIMEOUT).await
     }
 
     async fn fetch_block(&self, which: BlockSelector) -> Result<StoredBlock> {
@@ -331,22 +319,16 @@ impl Reconfiguration<'_> {
             return Ok(false);
         }
         match admin.join(block.encoded()).await {
-            Ok(_) => self.emit(Event::Joined {
-                address,
-                block: block.number(),
-            }),
-            Err(AdminError::Rejected {
-                status: 405,
-                reason,
-            }) if reason.ends_with(CHANNEL_EXISTS)
-                || is_system && reason.ends_with(SYSTEM_CHANNEL_EXISTS) =>
+            Ok(_) => self.emit(Event::Joined { address, block: block.number() }),
+            Err(AdminError::Rejected { status: 405, reason })
+                if reason.ends_with(CHANNEL_EXISTS)
+                    || is_system && reason.ends_with(SYSTEM_CHANNEL_EXISTS) =>
             {
                 self.emit(Event::AlreadyJoined { address });
             }
-            Err(AdminError::Rejected {
-                status: 405,
-                reason,
-            }) if reason.ends_with(SYSTEM_CHANNEL_EXISTS) => {
+            Err(AdminError::Rejected { status: 405, reason })
+                if reason.ends_with(SYSTEM_CHANNEL_EXISTS) =>
+            {
                 if role == Role::Consenter {
                     self.emit(Event::JoinsThroughSystemChannel { address });
                 }
@@ -401,11 +383,7 @@ impl Reconfiguration<'_> {
             }
             if reported_height.replace(height) != Some(height) {
                 let info = &info;
-                self.emit(Event::CatchingUp {
-                    address,
-                    info,
-                    last,
-                });
+                self.emit(Event::CatchingUp { address, info, last });
             }
             if Instant::now() > deadline {
                 let address = address.to_owned();
@@ -486,9 +464,7 @@ fn consenter_change(address: &str, to: Option<&ConsenterCertificates>) -> Desire
 
 fn find_consenter<'a>(config: &'a ChannelConfig, address: &str) -> Result<&'a Consenter> {
     let consenters = &config.raft_metadata().consenters;
-    let found = consenters
-        .iter()
-        .find(|member| cluster_address(member) == address);
+    let found = consenters.iter().find(|member| cluster_address(member) == address);
     found.ok_or_else(|| ReconfigureError::NotAConsenter {
         address: address.to_owned(),
         channel: config.channel_id().to_owned(),
@@ -497,10 +473,7 @@ fn find_consenter<'a>(config: &'a ChannelConfig, address: &str) -> Result<&'a Co
 }
 
 fn change_org_endpoints(desired: &mut DesiredConfig, name: &str, change: Option<ListChange>) {
-    let org = DesiredOrganization {
-        orderer_endpoints: change,
-        ..DesiredOrganization::default()
-    };
+    let org = DesiredOrganization { orderer_endpoints: change, ..DesiredOrganization::default() };
     let organizations = &mut desired.orderer.organizations;
     organizations.insert(name.to_owned(), Some(org));
 }
@@ -537,17 +510,12 @@ mod tests {
 
     #[test]
     fn last_endpoint_is_kept_with_v3_0() {
-        let path = concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../../fixtures/fabric/formats/genesis.block"
-        );
+        let path =
+            concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric/formats/genesis.block");
         let block = quorate_fabric::block::parse(std::fs::read(path).unwrap().into()).unwrap();
         let config = ChannelConfig::from_block(&block).unwrap();
         let mut desired = DesiredConfig::default();
-        assert_eq!(
-            remove_endpoint(&config, "127.0.0.1:18970", &mut desired),
-            ["Mill"]
-        );
+        assert_eq!(remove_endpoint(&config, "127.0.0.1:18970", &mut desired), ["Mill"]);
         assert!(desired.orderer.organizations.is_empty());
     }
 }

@@ -16,10 +16,7 @@ use crate::desired::DesiredConfigError;
 
 /// The reason why a channel reconfiguration failed, or why its completion could not be confirmed.
 #[derive(Debug, thiserror::Error)]
-#[allow(
-    missing_docs,
-    reason = "the messages explain the variants and their fields"
-)]
+#[allow(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum ReconfigureError {
     // Reading the channel.
     #[error("cannot fetch the current configuration from any orderer:\n{}", lines(.0))]
@@ -27,10 +24,7 @@ pub enum ReconfigureError {
     #[error("cannot fetch a block from any orderer:\n{}", lines(.0))]
     BlockUnavailable(Vec<DeliverError>),
     #[error("block {number} does not contain a valid configuration")]
-    InvalidConfigBlock {
-        number: BlockNumber,
-        source: ConfigError,
-    },
+    InvalidConfigBlock { number: BlockNumber, source: ConfigError },
     #[error(transparent)]
     Block(#[from] BlockError),
 
@@ -57,11 +51,7 @@ pub enum ReconfigureError {
         "{address} is not a consenter of channel {channel}; its consenters are {}",
         .consenters.join(", ")
     )]
-    NotAConsenter {
-        address: String,
-        channel: String,
-        consenters: Vec<String>,
-    },
+    NotAConsenter { address: String, channel: String, consenters: Vec<String> },
     #[error("{address} is already a consenter with different certificates")]
     AlreadyAConsenter { address: String },
     /// The consenter uses different client and server TLS certificates, but the request to replace
@@ -97,15 +87,9 @@ pub enum ReconfigureError {
     )]
     CertificateMismatch { address: String, file: String },
     #[error("rejected: cannot reach the new orderer at its cluster address {address}")]
-    ClusterAddressUnreachable {
-        address: String,
-        source: DeliverError,
-    },
+    ClusterAddressUnreachable { address: String, source: DeliverError },
     #[error("rejected: the new orderer does not serve clients at {endpoint}")]
-    EndpointUnreachable {
-        endpoint: String,
-        source: DeliverError,
-    },
+    EndpointUnreachable { endpoint: String, source: DeliverError },
     #[error("signatures are missing")]
     SignaturesMissing,
     #[error("signatures are missing, so nothing was changed")]
@@ -130,11 +114,7 @@ pub enum ReconfigureError {
     #[error(
         "the update is in effect, but after {timeout:?} it has not reached {address}: {reason}"
     )]
-    NotPropagated {
-        timeout: Duration,
-        address: String,
-        reason: String,
-    },
+    NotPropagated { timeout: Duration, address: String, reason: String },
 
     // Joining a new consenter.
     #[error(transparent)]

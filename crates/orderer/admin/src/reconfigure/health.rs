@@ -114,9 +114,7 @@ pub(super) async fn client_endpoints(
     let probes = known
         .iter()
         .filter(|endpoint| {
-            ambiguous
-                .iter()
-                .any(|member| is_candidate_endpoint(endpoint, member, consenters))
+            ambiguous.iter().any(|member| is_candidate_endpoint(endpoint, member, consenters))
         })
         .map(async |endpoint| {
             let key = session.server_key(endpoint, PROBE_TIMEOUT).await;
@@ -177,11 +175,7 @@ fn match_endpoint<'a>(
         .iter()
         .copied()
         .filter(|endpoint| !consenters.iter().any(|member| presents(endpoint, member)));
-    match (
-        unmatched_consenters.nth(1),
-        unmatched_endpoints.next(),
-        unmatched_endpoints.next(),
-    ) {
+    match (unmatched_consenters.nth(1), unmatched_endpoints.next(), unmatched_endpoints.next()) {
         (None, Some(only), None) => Some(only),
         _ => None,
     }
@@ -192,9 +186,7 @@ fn match_endpoint<'a>(
 fn is_candidate_endpoint(endpoint: &str, consenter: &Consenter, consenters: &[Consenter]) -> bool {
     let host = endpoint.rsplit_once(':').map(|(host, _)| host);
     host == Some(consenter.host.as_str())
-        && !consenters
-            .iter()
-            .any(|member| cluster_address(member) == endpoint)
+        && !consenters.iter().any(|member| cluster_address(member) == endpoint)
 }
 
 /// Returns whether a PEM or DER certificate contains the public key `key`.
@@ -209,34 +201,26 @@ pub(super) async fn probe_consenters(
 ) -> Vec<ConsenterHealth> {
     let consenters = config.raft_metadata().consenters.iter();
     let endpoints = client_endpoints(session, config).await;
-    let probes = consenters
-        .zip(endpoints)
-        .map(async |(consenter, endpoint)| {
-            let newest = BlockRequest::immediate(BlockSelector::Newest);
-            let own_address = cluster_address(consenter);
-            let (block, presented) = tokio::join!(
-                session.fetch_block(&endpoint, newest, PROBE_TIMEOUT),
-                // The cluster address may be unreachable from here. In that case, rely on the
-                // Deliver response alone.
-                session.server_key(&own_address, PROBE_TIMEOUT),
-            );
-            let presented = presented.ok().flatten();
-            let state = match block {
-                _ if presented
-                    .is_some_and(|key| !has_public_key(&consenter.server_tls_cert, &key)) =>
-                {
-                    HealthState::CertificateMismatch
-                }
-                Ok(block) => HealthState::Healthy(block.number()),
-                Err(error) if error.is_leaderless() => HealthState::Leaderless,
-                Err(error) => HealthState::Unreachable(quorate_runtime::tasks::error_chain(&error)),
-            };
-            ConsenterHealth {
-                name: own_address,
-                endpoint,
-                state,
+    let probes = consenters.zip(endpoints).map(async |(consenter, endpoint)| {
+        let newest = BlockRequest::immediate(BlockSelector::Newest);
+        let own_address = cluster_address(consenter);
+        let (block, presented) = tokio::join!(
+            session.fetch_block(&endpoint, newest, PROBE_TIMEOUT),
+            // The cluster address may be unreachable from here. In that case, rely on the
+            // Deliver response alone.
+            session.server_key(&own_address, PROBE_TIMEOUT),
+        );
+        let presented = presented.ok().flatten();
+        let state = match block {
+            _ if presented.is_some_and(|key| !has_public_key(&consenter.server_tls_cert, &key)) => {
+                HealthState::CertificateMismatch
             }
-        });
+            Ok(block) => HealthState::Healthy(block.number()),
+            Err(error) if error.is_leaderless() => HealthState::Leaderless,
+            Err(error) => HealthState::Unreachable(quorate_runtime::tasks::error_chain(&error)),
+        };
+        ConsenterHealth { name: own_address, endpoint, state }
+    });
     let mut members = join_all(probes).await;
     let newest = members.iter().filter_map(|member| match member.state {
         HealthState::Healthy(number) => Some(number),
@@ -309,10 +293,8 @@ pub(super) fn check_change(
     }
     // The consenter being removed or rotated may be unhealthy, since that is often the reason for
     // the change.
-    let others: Vec<&ConsenterHealth> = unhealthy
-        .filter(|(_, id)| Some(**id) != leaving)
-        .map(|(member, _)| member)
-        .collect();
+    let others: Vec<&ConsenterHealth> =
+        unhealthy.filter(|(_, id)| Some(**id) != leaving).map(|(member, _)| member).collect();
     (!others.is_empty()).then(|| {
         UnsafeChange::UnhealthyConsenters(format!(
             "all consenters must be healthy before the set is changed, and these are not:\n{}",
@@ -359,11 +341,7 @@ mod tests {
 
     #[test]
     fn consenter_is_matched_only_to_its_own_endpoint() {
-        let consenter = |port| Consenter {
-            host: "here".to_owned(),
-            port,
-            ..Consenter::default()
-        };
+        let consenter = |port| Consenter { host: "here".to_owned(), port, ..Consenter::default() };
         // Each endpoint is paired with the cluster port of the consenter whose certificate it
         // presents.
         let check = |endpoints: &[(&str, u32)], ports: &[u32], expected: Option<&str>| {
@@ -372,11 +350,7 @@ mod tests {
             let known: Vec<String> = endpoints.iter().map(|entry| entry.0.to_owned()).collect();
             let consenters: Vec<Consenter> = ports.iter().copied().map(consenter).collect();
             let found = match_endpoint(&known, &consenters, presents, &consenters[0]);
-            assert_eq!(
-                found.map(String::as_str),
-                expected,
-                "{endpoints:?} {ports:?}"
-            );
+            assert_eq!(found.map(String::as_str), expected, "{endpoints:?} {ports:?}");
         };
         let (first, second) = ("here:7050", "here:8050");
         check(&[("here:1", 0), ("here:2", 0)], &[1, 2], Some("here:1"));

@@ -35,10 +35,8 @@ impl CurrentConfig {
     /// the TLS CAs of the channel's orderers.
     pub(super) async fn fetch(session: &ChannelSession) -> Result<Self> {
         let request = BlockRequest::immediate(BlockSelector::Config);
-        let (first, block) = session
-            .fetch_from_any(request)
-            .await
-            .map_err(ReconfigureError::ConfigUnavailable)?;
+        let (first, block) =
+            session.fetch_from_any(request).await.map_err(ReconfigureError::ConfigUnavailable)?;
         let mut orderers = vec![first];
         for other in &session.orderers {
             if !orderers.contains(other) {
@@ -64,11 +62,7 @@ impl CurrentConfig {
                 next_consenter_id: consenters + 1,
                 raft_index: 0,
             });
-        Ok(Self {
-            config,
-            raft,
-            orderers,
-        })
+        Ok(Self { config, raft, orderers })
     }
 
     /// Determines how `next` changes the consenter set.
@@ -85,10 +79,7 @@ impl CurrentConfig {
             .zip(self.raft.consenter_ids.iter().copied())
             .filter(|(before, _)| {
                 let same = |after: &&Consenter| after.client_tls_cert == before.client_tls_cert;
-                new.consenters
-                    .iter()
-                    .find(same)
-                    .is_some_and(|after| after != *before)
+                new.consenters.iter().find(same).is_some_and(|after| after != *before)
             })
             .collect();
         match (change.change, &moved[..]) {
@@ -96,12 +87,8 @@ impl CurrentConfig {
             (ConsenterChange::None, [(_, id)]) => change.change = ConsenterChange::Rotated(*id),
             _ if force => {}
             _ => {
-                let moved = moved
-                    .iter()
-                    .map(|(member, _)| health::cluster_address(member));
-                return Err(ReconfigureError::SeveralConsenters {
-                    moved: moved.collect(),
-                });
+                let moved = moved.iter().map(|(member, _)| health::cluster_address(member));
+                return Err(ReconfigureError::SeveralConsenters { moved: moved.collect() });
             }
         }
         Ok(change)
@@ -136,10 +123,8 @@ impl Reconfiguration<'_> {
             return Ok(None);
         }
         let update = compute_update(&self.session.channel, current.config.proto(), &next)?;
-        let unsigned = ConfigUpdateEnvelope {
-            config_update: update.encode_to_vec(),
-            signatures: Vec::new(),
-        };
+        let unsigned =
+            ConfigUpdateEnvelope { config_update: update.encode_to_vec(), signatures: Vec::new() };
         self.review_and_sign(current, unsigned).map(Some)
     }
 
@@ -235,10 +220,7 @@ pub fn add_signature(
         let signed_bytes = [&signature.signature_header[..], &signed.config_update].concat();
         SignatureHeader::decode(&signature.signature_header.clone().into())
             .is_ok_and(|header| header.creator == creator)
-            && signer
-                .identity()
-                .verify(&signed_bytes, &signature.signature)
-                .is_ok()
+            && signer.identity().verify(&signed_bytes, &signature.signature).is_ok()
     });
     if already_signed {
         return Ok(false);

@@ -50,9 +50,7 @@ fn recorded_files() -> BTreeMap<PathBuf, Vec<u8>> {
 
 fn generated_files(material: &CryptoMaterial) -> BTreeMap<PathBuf, Vec<u8>> {
     let files = material.files();
-    files
-        .map(|(path, text)| (path.to_owned(), text.to_vec()))
-        .collect()
+    files.map(|(path, text)| (path.to_owned(), text.to_vec())).collect()
 }
 
 /// Describes a certificate, omitting its key, serial number and signature.
@@ -189,18 +187,9 @@ fn output_loads_as_msp_directory() {
     let written = files(output.path());
     assert_eq!(written, generated_files(&material));
     for (node, msp_id) in [
-        (
-            "ordererOrganizations/orderer.test/orderers/orderer0.orderer.test",
-            "OrdererOrgMSP",
-        ),
-        (
-            "peerOrganizations/org1.test/users/Admin@org1.test",
-            "Org1MSP",
-        ),
-        (
-            "peerOrganizations/org2.test/peers/peer0.org2.test",
-            "Org2MSP",
-        ),
+        ("ordererOrganizations/orderer.test/orderers/orderer0.orderer.test", "OrdererOrgMSP"),
+        ("peerOrganizations/org1.test/users/Admin@org1.test", "Org1MSP"),
+        ("peerOrganizations/org2.test/peers/peer0.org2.test", "Org2MSP"),
     ] {
         let dir = output.path().join(node);
         LocalMsp::load(&dir.join("msp"), msp_id).unwrap();
@@ -241,10 +230,7 @@ fn output_can_bootstrap_a_channel() {
 
     let signer = "peerOrganizations/org1.test/users/User1@org1.test/msp";
     let signer = LocalMsp::load(&output.path().join("crypto").join(signer), "Org1MSP").unwrap();
-    let header = ChannelHeader {
-        channel_id: "made".to_owned(),
-        ..Default::default()
-    };
+    let header = ChannelHeader { channel_id: "made".to_owned(), ..Default::default() };
     let envelope = envelope::sign(&header, b"data".to_vec(), b"nonce", &signer).unwrap();
     let parts = EnvelopeParts::parse(&envelope).unwrap();
     let signed = [parts.signed_data(&envelope).unwrap()];
@@ -308,59 +294,26 @@ fn errors_name_the_organisation() {
     let error = |from: &str, to: &str| {
         let config = recorded_config();
         assert!(config.contains(from), "{from}");
-        generate(&config.replacen(from, to, 1), NOW)
-            .unwrap_err()
-            .to_string()
+        generate(&config.replacen(from, to, 1), NOW).unwrap_err().to_string()
     };
     for (from, to, expected) in [
-        (
-            "Domain: org1.test",
-            "Domain: ../org1.test",
-            "Org1: \"../org1.test\" is not a valid",
-        ),
+        ("Domain: org1.test", "Domain: ../org1.test", "Org1: \"../org1.test\" is not a valid"),
         (
             "Domain: orderer2.test",
             "Domain: orderer.test",
             "another organisation already has the domain orderer.test",
         ),
-        (
-            "Hostname: orderer1",
-            "CommonName: a/b",
-            "\"a/b\" is not a valid",
-        ),
-        (
-            "Hostname: orderer1",
-            "CommonName: \"{{.Port}}\"",
-            "unknown variable \".Port\"",
-        ),
-        (
-            "Hostname: orderer1",
-            "CommonName: \"{{.Hostname\"",
-            "'{{' has no matching",
-        ),
-        (
-            "Hostname: orderer1",
-            "PublicKeyAlgorithm: rsa",
-            "expected ecdsa or ed25519",
-        ),
-        (
-            "Count: 2",
-            "Count: 20000",
-            "Users.Count 20000 exceeds the limit of 10000",
-        ),
-        (
-            "Count: 1",
-            "Count: 20000",
-            "Template.Count 20000 exceeds the limit of 10000",
-        ),
+        ("Hostname: orderer1", "CommonName: a/b", "\"a/b\" is not a valid"),
+        ("Hostname: orderer1", "CommonName: \"{{.Port}}\"", "unknown variable \".Port\""),
+        ("Hostname: orderer1", "CommonName: \"{{.Hostname\"", "'{{' has no matching"),
+        ("Hostname: orderer1", "PublicKeyAlgorithm: rsa", "expected ecdsa or ed25519"),
+        ("Count: 2", "Count: 20000", "Users.Count 20000 exceeds the limit of 10000"),
+        ("Count: 1", "Count: 20000", "Template.Count 20000 exceeds the limit of 10000"),
     ] {
         assert_contains(&error(from, to), expected);
     }
     let error = generate("PeerOrgs: [", NOW).unwrap_err().to_string();
-    assert!(
-        error.starts_with("cannot read crypto-config.yaml: "),
-        "{error}"
-    );
+    assert!(error.starts_with("cannot read crypto-config.yaml: "), "{error}");
 }
 
 #[test]

@@ -97,11 +97,7 @@ fn configtx_with(from: &str, to: &str) -> String {
 fn defaults_match_configtxgen() {
     let text = configtx_with("  BatchTimeout: 200ms\n", "  BatchTimeout: 90s\n");
     let text = text.replacen("    MaxMessageCount: 10\n", "", 1);
-    let text = text.replacen(
-        "    AbsoluteMaxBytes: 64 KB\n",
-        "    AbsoluteMaxBytes: 70000\n",
-        1,
-    );
+    let text = text.replacen("    AbsoluteMaxBytes: 64 KB\n", "    AbsoluteMaxBytes: 70000\n", 1);
     let text = text.replacen("      ElectionTick: 10\n", "", 1);
     let text = text.replacen("      SnapshotIntervalSize: 16 MB\n", "", 1);
     let block = build_genesis("Fixture1", &text).unwrap();
@@ -132,36 +128,16 @@ fn errors_name_the_setting() {
             "OrdererType: solo",
             "Orderer.OrdererType: solo is not supported",
         ),
-        (
-            "OrdererType: etcdraft",
-            "OrdererType: BFT",
-            "does not support SmartBFT",
-        ),
+        ("OrdererType: etcdraft", "OrdererType: BFT", "does not support SmartBFT"),
         (
             "AbsoluteMaxBytes: 64 KB",
             "AbsoluteMaxBytes: 64 XB",
             "AbsoluteMaxBytes: expected a number, or a size such as 10 MB, found \"64 XB\"",
         ),
-        (
-            "AbsoluteMaxBytes: 64 KB",
-            "AbsoluteMaxBytes: 4 GB",
-            "does not fit",
-        ),
-        (
-            "BatchTimeout: 200ms",
-            "BatchTimeout: soon",
-            "BatchTimeout: time: invalid duration",
-        ),
-        (
-            "ElectionTick: 10",
-            "ElectionTick: 1",
-            "election tick must be greater",
-        ),
-        (
-            "BatchTimeout:",
-            "BatchTime:",
-            "Orderer.BatchTime: unknown key",
-        ),
+        ("AbsoluteMaxBytes: 64 KB", "AbsoluteMaxBytes: 4 GB", "does not fit"),
+        ("BatchTimeout: 200ms", "BatchTimeout: soon", "BatchTimeout: time: invalid duration"),
+        ("ElectionTick: 10", "ElectionTick: 1", "election tick must be greater"),
+        ("BatchTimeout:", "BatchTime:", "Orderer.BatchTime: unknown key"),
         (
             "    BlockValidation:\n      Type: ImplicitMeta\n      Rule: \"ANY Writers\"\n",
             "",
@@ -177,16 +153,8 @@ fn errors_name_the_setting() {
             "Rule: \"OR(Org1MSP.peer)\"",
             "Application organization Org1 policy Endorsement",
         ),
-        (
-            "- Host: 127.0.0.1\n        Port: 21050",
-            "- Port: 21050",
-            "did not specify host",
-        ),
-        (
-            "ServerTLSCert: crypto/",
-            "ServerTLSCert: nowhere/",
-            "127.0.0.1:21050 from nowhere/",
-        ),
+        ("- Host: 127.0.0.1\n        Port: 21050", "- Port: 21050", "did not specify host"),
+        ("ServerTLSCert: crypto/", "ServerTLSCert: nowhere/", "127.0.0.1:21050 from nowhere/"),
         (
             "MSPDir: crypto/ordererOrganizations/orderer.test/msp",
             "MSPDir: nowhere",

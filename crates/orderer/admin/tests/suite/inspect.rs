@@ -62,10 +62,7 @@ fn signed_updates_name_their_signers() {
 #[test]
 fn undecodable_bytes_are_shown_as_base64() {
     assert_eq!(inspect::envelope(&[0xff, 0xff]), "//8=");
-    let envelope = Envelope {
-        payload: vec![0xff, 0xff].into(),
-        ..Default::default()
-    };
+    let envelope = Envelope { payload: vec![0xff, 0xff].into(), ..Default::default() };
     let shown = inspect::envelope(&envelope.encode_to_vec());
     assert_eq!(shown["payload"], "//8=");
     assert_eq!(inspect::envelope(&[]), Json::Null);
@@ -90,10 +87,7 @@ fn envelope_nesting_is_limited() {
 
 /// Returns an encoded envelope of the given type.
 fn encode_envelope(header_type: HeaderType, data: Vec<u8>) -> Vec<u8> {
-    let channel_header = ChannelHeader {
-        r#type: header_type as i32,
-        ..Default::default()
-    };
+    let channel_header = ChannelHeader { r#type: header_type as i32, ..Default::default() };
     let payload = Payload {
         header: Some(Header {
             channel_header: channel_header.encode_to_vec(),
@@ -101,11 +95,7 @@ fn encode_envelope(header_type: HeaderType, data: Vec<u8>) -> Vec<u8> {
         }),
         data,
     };
-    Envelope {
-        payload: payload.encode_to_vec().into(),
-        ..Default::default()
-    }
-    .encode_to_vec()
+    Envelope { payload: payload.encode_to_vec().into(), ..Default::default() }.encode_to_vec()
 }
 
 #[test]
@@ -130,10 +120,7 @@ fn text_shows_policies_and_certificates() {
 
     let envelope = Envelope::decode(block.data.unwrap().data[0].clone()).unwrap();
     let payload = Payload::decode(envelope.payload).unwrap();
-    let config = ConfigEnvelope::decode(&payload.data[..])
-        .unwrap()
-        .config
-        .unwrap();
+    let config = ConfigEnvelope::decode(&payload.data[..]).unwrap().config.unwrap();
     assert!(inspect::config_text(&config).contains("tick_interval: 200ms"));
 }
 

@@ -48,10 +48,7 @@ fn unusual_configtx_matches_configtxgen() {
 #[test]
 fn doubtful_configtx_causes_a_warning() {
     for (orderer, expected) in [
-        (
-            "MaxChannels: 1, MaxChannels: 2",
-            "line 1: MaxChannels is already set in line 1",
-        ),
+        ("MaxChannels: 1, MaxChannels: 2", "line 1: MaxChannels is already set in line 1"),
         ("MaxChannels: 1, <<: {MaxChannels: 2}", "put << first"),
         ("MaxChannels: 010", "is read as 8"),
         ("MaxChannels: -1", "does not fit in 64 bits"),
@@ -59,10 +56,7 @@ fn doubtful_configtx_causes_a_warning() {
     ] {
         let text = format!("Profiles: {{P: {{Orderer: {{{orderer}}}}}}}");
         let profile = Profile::from_yaml(&text, "P").unwrap();
-        assert_contains(
-            &profile.warnings(&DiskFiles(fixture(""))).concat(),
-            expected,
-        );
+        assert_contains(&profile.warnings(&DiskFiles(fixture(""))).concat(), expected);
     }
 }
 
@@ -72,10 +66,7 @@ fn msp_configuration_may_be_utf16_with_duplicate_keys() {
     let text = "\u{feff}NodeOUs:\n  Enable: no\n  Enable: on\n  PeerOUIdentifier: {Certificate: }";
     let bytes: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     std::fs::write(dir.path().join("config.yaml"), bytes).unwrap();
-    assert_contains(
-        &msp_dir_warnings(dir.path()).concat(),
-        "line 3: Enable is already set",
-    );
+    assert_contains(&msp_dir_warnings(dir.path()).concat(), "line 3: Enable is already set");
 }
 
 #[test]
@@ -85,26 +76,14 @@ fn errors_give_the_line_and_the_expected_value() {
         format!("k: &a0 {}\n{}", "x".repeat(999), lines.collect::<String>())
     };
     for (text, expected) in [
-        (
-            "Orderer: 1",
-            "line 1: Orderer: expected a mapping, found \"1\"",
-        ),
-        (
-            "Orderer: {Addresses: a}",
-            "Orderer.Addresses: expected a list, or",
-        ),
-        (
-            "Orderer:\nOrderer:",
-            "line 2: Orderer is already set in line 1",
-        ),
+        ("Orderer: 1", "line 1: Orderer: expected a mapping, found \"1\""),
+        ("Orderer: {Addresses: a}", "Orderer.Addresses: expected a list, or"),
+        ("Orderer:\nOrderer:", "line 2: Orderer is already set in line 1"),
         ("a: &a [*a]", "an anchor contains itself"),
         ("a: [", "invalid YAML"),
         (&"- ".repeat(100), "nested more than 64"),
         (&aliases(100, |n| format!("[*a{n}]")), "nested more than 64"),
-        (
-            &aliases(40, |n| format!("[*a{n}, *a{n}]")),
-            "exceeds 64 MiB",
-        ),
+        (&aliases(40, |n| format!("[*a{n}, *a{n}]")), "exceeds 64 MiB"),
     ] {
         assert_contains(&DesiredConfig::from_yaml(text).unwrap_err(), expected);
     }

@@ -9,23 +9,13 @@ const CHANNEL: &str = "fixture1";
 
 fn entry(term: u64, index: u64) -> eraftpb::Entry {
     let data = vec![7; 600].into();
-    eraftpb::Entry {
-        term,
-        index,
-        data,
-        ..Default::default()
-    }
+    eraftpb::Entry { term, index, data, ..Default::default() }
 }
 
 /// A snapshot at index 5, a vote, one committed entry and one that is only acknowledged.
 fn sample() -> MemberState {
     MemberState {
-        hard_state: eraftpb::HardState {
-            term: 3,
-            vote: 2,
-            commit: 6,
-            ..Default::default()
-        },
+        hard_state: eraftpb::HardState { term: 3, vote: 2, commit: 6, ..Default::default() },
         snapshot: Some(Snapshot {
             index: LogIndex(5),
             term: Term(2),
@@ -47,17 +37,11 @@ impl Written {
     }
 
     fn files(&self) -> EtcdFiles<'_> {
-        EtcdFiles {
-            wal_dir: self.0.path(),
-            snap_dir: self.0.path(),
-        }
+        EtcdFiles { wal_dir: self.0.path(), snap_dir: self.0.path() }
     }
 
     fn path(&self, first: u64, second: u64, suffix: &str) -> PathBuf {
-        self.0
-            .path()
-            .join(CHANNEL)
-            .join(file_name(first, second, suffix))
+        self.0.path().join(CHANNEL).join(file_name(first, second, suffix))
     }
 
     fn read(&self) -> Result<MemberState, EtcdError> {
@@ -68,10 +52,7 @@ impl Written {
     fn extend(&self, entries: &[eraftpb::Entry]) -> PathBuf {
         let mut checksum = None;
         read_segment(&self.path(0, 0, ".wal"), true, &mut checksum, &mut sample()).unwrap();
-        let mut wal = SegmentWriter {
-            checksum: checksum.unwrap(),
-            bytes: Vec::new(),
-        };
+        let mut wal = SegmentWriter { checksum: checksum.unwrap(), bytes: Vec::new() };
         wal.put(CHECKSUM, Vec::new());
         for entry in entries {
             wal.put(ENTRY, raftpb::encode_entry(entry));
@@ -120,21 +101,9 @@ fn zeroed_region_before_more_data_is_not_the_end() {
 fn missing_entries_and_snapshots_are_detected() {
     let written = Written::new();
     written.extend(&[entry(3, 9)]);
-    assert!(
-        written
-            .read()
-            .unwrap_err()
-            .to_string()
-            .contains("before index 9")
-    );
+    assert!(written.read().unwrap_err().to_string().contains("before index 9"));
     fs::remove_file(written.path(2, 5, ".snap")).unwrap();
-    assert!(
-        written
-            .read()
-            .unwrap_err()
-            .to_string()
-            .contains("before index 6")
-    );
+    assert!(written.read().unwrap_err().to_string().contains("before index 6"));
 }
 
 #[test]
@@ -151,10 +120,7 @@ fn flipped_byte_never_changes_the_state() {
                 0,
             )
             .unwrap();
-            assert!(
-                written.read().ok().is_none_or(|state| state == sample()),
-                "byte {position}"
-            );
+            assert!(written.read().ok().is_none_or(|state| state == sample()), "byte {position}");
         }
         fs::write(&path, original).unwrap();
     }
@@ -171,8 +137,5 @@ fn set_aside_keeps_every_copy_and_leaves_other_files() {
     files.write(CHANNEL, &sample()).unwrap();
     files.set_aside(|_| true).unwrap();
     assert_eq!(list_names(&root.join(CHANNEL)).unwrap(), [other]);
-    assert_eq!(
-        list_names(&root.join("_fabric").join(CHANNEL)).unwrap(),
-        ["1", "2", "3", "4"]
-    );
+    assert_eq!(list_names(&root.join("_fabric").join(CHANNEL)).unwrap(), ["1", "2", "3", "4"]);
 }

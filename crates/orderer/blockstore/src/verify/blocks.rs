@@ -244,9 +244,6 @@ pub fn verify_config_block(
 
 /// Checks that the block's signatures satisfy the `BlockValidation` policy of `config`.
 pub fn verify_block_signatures(block: &Block, config: &ChannelConfig) -> Result<(), VerifyError> {
-    let policy = config
-        .policies()
-        .get(BLOCK_VALIDATION)
-        .ok_or(VerifyError::NoPolicy)?;
+    let policy = config.policies().get(BLOCK_VALIDATION).ok_or(VerifyError::NoPolicy)?;
     Ok(block::verify_signatures(block, &policy)?)
 }

@@ -149,11 +149,7 @@ impl FileVerifier {
                     end = Some((record.file, record.end));
                     self.report.newest = record.block.ok();
                 }
-                ScanItem::Truncated {
-                    file,
-                    offset,
-                    has_more_files,
-                } => {
+                ScanItem::Truncated { file, offset, has_more_files } => {
                     self.report_truncated_record(file, offset, has_more_files);
                     end = Some((file, offset));
                     break;
@@ -376,10 +372,7 @@ mod tests {
             let location = tempfile::tempdir().unwrap();
             let config = ChannelConfig::from_block(&blocks[0].block()).unwrap();
             let channel = config.channel_id().to_owned();
-            let store = Ledgers::open(location.path())
-                .unwrap()
-                .get_or_create(&channel)
-                .unwrap();
+            let store = Ledgers::open(location.path()).unwrap().get_or_create(&channel).unwrap();
             append_all(&store, blocks);
             store.sync().unwrap();
             Self { location, channel }
@@ -425,10 +418,7 @@ mod tests {
             assert!(!report.is_intact(), "byte {position}");
             let is_damage = |finding: &&Finding| finding.severity == Severity::Damage;
             let first = report.findings.iter().find(is_damage).unwrap();
-            assert!(
-                first.offset <= position as u64,
-                "byte {position}: {first:?}"
-            );
+            assert!(first.offset <= position as u64, "byte {position}: {first:?}");
             assert_eq!(first.path, stored.file());
         }
     }

@@ -31,12 +31,8 @@ impl Group {
         let mut sorted = members.to_vec();
         sorted.sort_unstable();
         sorted.dedup();
-        let invalid_members = |reason| {
-            Err(GroupError::InvalidMembers {
-                members: members.to_vec(),
-                reason,
-            })
-        };
+        let invalid_members =
+            |reason| Err(GroupError::InvalidMembers { members: members.to_vec(), reason });
         if sorted.len() != members.len() || sorted.first() == Some(&RaftId::NONE) {
             return invalid_members("member ids must be unique and non-zero");
         }
@@ -46,17 +42,9 @@ impl Group {
         let mut initial_entries = Vec::with_capacity(members.len());
         for (&member, index) in members.iter().zip(1..) {
             let entry = membership::to_entry(MembershipChange::Add(member), &[]);
-            initial_entries.push(Entry {
-                term: 1,
-                index,
-                ..entry
-            });
+            initial_entries.push(Entry { term: 1, index, ..entry });
         }
-        let hard_state = HardState {
-            term: 1,
-            commit: members.len() as u64,
-            ..Default::default()
-        };
+        let hard_state = HardState { term: 1, commit: members.len() as u64, ..Default::default() };
         let mut store = RaftStorage::empty(id, entry_reader);
         store.append(&initial_entries);
         store.set_hard_state(hard_state.clone());
@@ -102,11 +90,7 @@ impl Group {
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
         let (index, term) = (snapshot.index.0, snapshot.term.0);
-        let hard_state = HardState {
-            term,
-            commit: index,
-            ..Default::default()
-        };
+        let hard_state = HardState { term, commit: index, ..Default::default() };
         let mut members = snapshot.members.clone();
         members.sort_unstable();
         let initial_state = RecoveredGroup {
@@ -162,10 +146,8 @@ impl Group {
         entry_reader: Arc<dyn EntryReader>,
         recovery_state: RecoveryState,
     ) -> Result<Self, GroupError> {
-        let bootstrap_write = WalWrite {
-            recovery_state: Some(recovery_state),
-            ..Default::default()
-        };
+        let bootstrap_write =
+            WalWrite { recovery_state: Some(recovery_state), ..Default::default() };
         let store = RaftStorage::empty(id, entry_reader);
         let mut group = Self::start(id, options, store, recovery_state, LogIndex::ZERO)?;
         group.bootstrap_write = Some(bootstrap_write);
@@ -184,10 +166,7 @@ impl Group {
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
         if let Some(reason) = recovered.find_inconsistency() {
-            return Err(GroupError::InconsistentState {
-                group: recovered.group,
-                reason,
-            });
+            return Err(GroupError::InconsistentState { group: recovered.group, reason });
         }
         // Entries after the known commit index may differ from those that the application has
         // applied, which it may have obtained elsewhere. Only a leader can confirm them.
@@ -255,10 +234,7 @@ impl Group {
             last_applied: applied,
             pending_changes: VecDeque::new(),
             membership_history,
-            reported_role: Role {
-                leader: RaftId::NONE,
-                state: GroupState::Follower,
-            },
+            reported_role: Role { leader: RaftId::NONE, state: GroupState::Follower },
             seed: None,
             failure: None,
         })

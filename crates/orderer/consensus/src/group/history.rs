@@ -48,11 +48,7 @@ pub(super) struct HistoryCheck {
 /// Returns the bit for `id` in [`RecoveryState::AwaitingFounders`]. A member without a bit is never
 /// confirmed as a late starter.
 fn founder_bit(id: RaftId) -> u64 {
-    if id.0 < u64::BITS.into() {
-        1 << id.0
-    } else {
-        0
-    }
+    if id.0 < u64::BITS.into() { 1 << id.0 } else { 0 }
 }
 
 impl Group {
@@ -113,10 +109,10 @@ impl Group {
 
     fn send_probes(&mut self, members: Vec<RaftId>, context: &Bytes) {
         for to in members {
-            self.node.raft.msgs.push(Message {
-                context: context.clone(),
-                ..term_probe(self.options.id, to)
-            });
+            self.node
+                .raft
+                .msgs
+                .push(Message { context: context.clone(), ..term_probe(self.options.id, to) });
         }
     }
 
@@ -170,11 +166,7 @@ impl Group {
         if unconfirmed.is_empty() || (has_enough && self.has_waited()) {
             // A member that starts late cannot know whether the silent members have run.
             let absent = unconfirmed.into_iter().map(founder_bit).sum();
-            self.await_founders(if self.history_check.is_late {
-                0
-            } else {
-                absent
-            });
+            self.await_founders(if self.history_check.is_late { 0 } else { absent });
         }
     }
 

@@ -39,12 +39,7 @@ impl MemberState {
     pub fn members(&self) -> Vec<RaftId> {
         let snapshot = self.snapshot.as_ref();
         let mut members = snapshot.map_or_else(Vec::new, |snapshot| snapshot.members.clone());
-        for change in self
-            .entries
-            .iter()
-            .flat_map(membership::change_in)
-            .flatten()
-        {
+        for change in self.entries.iter().flat_map(membership::change_in).flatten() {
             membership::apply(&mut members, change);
         }
         members
@@ -102,19 +97,12 @@ impl Wal {
     pub fn import(&self, group: GroupId, state: MemberState) -> Result<(), WalError> {
         let persist = |write| {
             let (done, durable) = sync_channel(1);
-            self.append(
-                group,
-                write,
-                Box::new(move |result| drop(done.send(result))),
-            );
+            self.append(group, write, Box::new(move |result| drop(done.send(result))));
             durable.recv().unwrap_or(Err(WalError::Closed))
         };
         let mut write = WalWrite {
             recovery_state: Some(RecoveryState::Normal),
-            hard_state: Some(HardState {
-                commit: state.start().1.0,
-                ..state.hard_state.clone()
-            }),
+            hard_state: Some(HardState { commit: state.start().1.0, ..state.hard_state.clone() }),
             install: state.snapshot,
             ..Default::default()
         };

@@ -155,10 +155,7 @@ impl Group {
             self.node.raft.become_follower(message.term, 0);
             self.apply_seeded_timeout();
         }
-        let target = CatchUpTarget {
-            term: message.term,
-            index: message.commit,
-        };
+        let target = CatchUpTarget { term: message.term, index: message.commit };
         self.set_recovery_state(RecoveryState::Recovering(
             target.max(self.recovery_state.catch_up_target().unwrap_or_default()),
         ));
@@ -182,10 +179,7 @@ impl Group {
         if message.msg_type != MessageType::MsgAppend || message.term < raft.term {
             return;
         }
-        let mut target = CatchUpTarget {
-            term: message.term,
-            index: message.commit,
-        };
+        let mut target = CatchUpTarget { term: message.term, index: message.commit };
         if message.index > raft.raft_log.last_index() {
             // This member may have acknowledged the entries that the leader assumes it has, and the
             // leader may still commit them on that basis.

@@ -152,11 +152,8 @@ impl RaftStorage {
     /// `last_delivered` have a higher limit, because they are needed as soon as they commit.
     pub(super) fn trim(&mut self, last_delivered: u64) {
         while let Some(entry) = self.tail.pop_front_if(|entry| {
-            let budget = if entry.index <= last_delivered {
-                MAX_CACHED_BYTES
-            } else {
-                MAX_COMMITTED_BYTES
-            };
+            let budget =
+                if entry.index <= last_delivered { MAX_CACHED_BYTES } else { MAX_COMMITTED_BYTES };
             entry.index <= self.durable_index && self.tail_bytes > budget
         }) {
             self.tail_bytes -= cached_size(&entry);
@@ -179,9 +176,8 @@ impl RaftStorage {
     /// Stores a locally taken snapshot and discards the entries before `keep_from`.
     pub(super) fn compact(&mut self, snapshot: Snapshot, keep_from: u64) {
         let keep_from = keep_from.clamp(self.first_index, snapshot.index.0 + 1);
-        self.prev_term = self
-            .term_of(keep_from - 1)
-            .expect("the new first index is within the log");
+        self.prev_term =
+            self.term_of(keep_from - 1).expect("the new first index is within the log");
         self.first_index = keep_from;
         while let Some(entry) = self.tail.pop_front_if(|entry| entry.index < keep_from) {
             self.tail_bytes -= cached_size(&entry);
@@ -204,9 +200,7 @@ impl RaftStorage {
         let mut bytes = 0;
         let tail_first = self.last_index + 1 - self.tail.len() as u64;
         if low < tail_first {
-            result = self
-                .entries
-                .read_entries(self.group, low..high.min(tail_first), max_bytes)?;
+            result = self.entries.read_entries(self.group, low..high.min(tail_first), max_bytes)?;
             bytes = result.iter().map(cached_size).sum();
         }
         let next = low + result.len() as u64;
@@ -229,10 +223,7 @@ fn cached_size(entry: &Entry) -> u64 {
 }
 
 pub(super) fn conf_state(members: &[RaftId]) -> ConfState {
-    ConfState {
-        voters: members.iter().map(|id| id.0).collect(),
-        ..Default::default()
-    }
+    ConfState { voters: members.iter().map(|id| id.0).collect(), ..Default::default() }
 }
 
 impl raft::Storage for RaftStorage {
@@ -284,9 +275,7 @@ impl raft::Storage for RaftStorage {
 
     fn snapshot(&self, _request_index: u64, _to: u64) -> raft::Result<eraftpb::Snapshot> {
         let Some(snapshot) = &self.snapshot else {
-            return Err(raft::Error::Store(
-                StorageError::SnapshotTemporarilyUnavailable,
-            ));
+            return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
         let mut message = eraftpb::Snapshot::from(snapshot);
         let metadata = message.mut_metadata();

@@ -44,13 +44,8 @@ pub(super) fn validate_message(own_id: RaftId, message: &Message) -> Result<(), 
     if message.term == 0 {
         return Err(Invalid("the message has no term"));
     }
-    let numbers = [
-        message.term,
-        message.log_term,
-        message.index,
-        message.commit,
-        message.reject_hint,
-    ];
+    let numbers =
+        [message.term, message.log_term, message.index, message.commit, message.reject_hint];
     if numbers.iter().any(|&number| number >= MAX_INDEX_OR_TERM) {
         return Err(Invalid("an index or term is out of range"));
     }
@@ -114,14 +109,10 @@ fn validate_append(message: &Message) -> Result<(), MessageError> {
     // The `raft` crate treats the term of a missing entry as 0, so a log term of 0 would wrongly
     // match any index past the end of the log.
     if (message.index == 0) != (message.log_term == 0) {
-        return Err(Invalid(
-            "only one of the previous index and the previous term is 0",
-        ));
+        return Err(Invalid("only one of the previous index and the previous term is 0"));
     }
     if message.log_term > message.term {
-        return Err(Invalid(
-            "the previous entry's term is higher than the message's term",
-        ));
+        return Err(Invalid("the previous entry's term is higher than the message's term"));
     }
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in message.get_entries() {
@@ -166,9 +157,7 @@ fn validate_members(state: &ConfState) -> Result<(), MessageError> {
         || !state.learners_next.is_empty()
         || state.auto_leave
     {
-        return Err(Unsupported(
-            "the snapshot has learners or a joint configuration",
-        ));
+        return Err(Unsupported("the snapshot has learners or a joint configuration"));
     }
     if state.voters.is_empty() || state.voters.len() > MAX_MEMBERS {
         return Err(Invalid("the snapshot's member list is empty or too long"));

@@ -34,11 +34,7 @@ pub(super) struct Segment {
 
 impl Segment {
     pub(super) fn new(handle: Arc<dyn File>, path: String, salt: Salt, length: u64) -> Self {
-        Self {
-            file: Arc::new(SegmentFile { handle, path, salt }),
-            length,
-            live_bytes: 0,
-        }
+        Self { file: Arc::new(SegmentFile { handle, path, salt }), length, live_bytes: 0 }
     }
 }
 
@@ -94,11 +90,8 @@ impl GroupIndex {
     }
 
     pub(super) fn locations(&self) -> impl Iterator<Item = RecordLocation> + '_ {
-        let metadata = [
-            self.recovery_state_location,
-            self.hard_state_location,
-            self.snapshot_location,
-        ];
+        let metadata =
+            [self.recovery_state_location, self.hard_state_location, self.snapshot_location];
         let entries = self.entries.iter().map(|slot| slot.location);
         metadata.into_iter().flatten().chain(entries)
     }
@@ -155,9 +148,7 @@ impl WalIndex {
 
     pub(super) fn remove(&mut self, group: GroupId) {
         if let Some(index) = self.groups.remove(&group) {
-            index
-                .locations()
-                .for_each(|location| self.mark_dead(location));
+            index.locations().for_each(|location| self.mark_dead(location));
         }
     }
 
@@ -179,10 +170,7 @@ impl WalIndex {
                 released.extend(index.snapshot_location.replace(location));
                 (index.first_index, index.prev_term) = (last + 1, term);
             }
-            IndexChange::Compact {
-                keep_from,
-                prev_term,
-            } => {
+            IndexChange::Compact { keep_from, prev_term } => {
                 while index.first_index < keep_from {
                     released.extend(index.entries.pop_front().map(|slot| slot.location));
                     index.first_index += 1;
@@ -190,10 +178,7 @@ impl WalIndex {
                 index.prev_term = prev_term;
                 released.extend(index.snapshot_location.replace(location));
             }
-            IndexChange::Entry {
-                index: entry_index,
-                term,
-            } => {
+            IndexChange::Entry { index: entry_index, term } => {
                 let keep = entry_index.saturating_sub(index.first_index) as usize;
                 if keep < index.entries.len() {
                     released.extend(index.entries.drain(keep..).map(|slot| slot.location));
@@ -211,9 +196,7 @@ impl WalIndex {
         }
         self.groups.insert(group, index);
         self.mark_live(location);
-        released
-            .into_iter()
-            .for_each(|location| self.mark_dead(location));
+        released.into_iter().for_each(|location| self.mark_dead(location));
     }
 
     /// Returns a copy of a group's state that can be used after the index lock is released.
@@ -239,13 +222,9 @@ impl WalIndex {
         let mut bytes = 0;
         let index = self.groups.get(&group);
         for entry_index in range {
-            let missing = WalError::MissingEntry {
-                group,
-                index: entry_index,
-            };
-            let slot = index
-                .and_then(|index| index.slot(entry_index))
-                .ok_or_else(|| missing.clone())?;
+            let missing = WalError::MissingEntry { group, index: entry_index };
+            let slot =
+                index.and_then(|index| index.slot(entry_index)).ok_or_else(|| missing.clone())?;
             bytes += u64::from(slot.location.length);
             if bytes > max_bytes && !found.is_empty() {
                 break;
@@ -327,9 +306,7 @@ impl SegmentFile {
     fn read_record(&self, location: RecordLocation, group: GroupId) -> Result<Record, WalError> {
         let offset = u64::from(location.offset);
         let mut bytes = vec![0; location.length as usize];
-        self.handle
-            .read_at(offset, &mut bytes)
-            .map_err(self.io_error("read"))?;
+        self.handle.read_at(offset, &mut bytes).map_err(self.io_error("read"))?;
         let corruption = |reason| self.corruption(location, reason);
         let (header, body) = bytes
             .split_first_chunk::<HEADER_LENGTH>()

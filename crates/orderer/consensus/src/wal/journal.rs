@@ -46,9 +46,7 @@ pub(super) struct SharedState {
 
 impl SharedState {
     pub(super) fn lock_index(&self) -> MutexGuard<'_, WalIndex> {
-        self.wal_index
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        self.wal_index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -101,19 +99,9 @@ struct Batch {
 impl Batch {
     fn put(&mut self, group: GroupId, last: bool, record: &Record) {
         let offset = self.offset + self.bytes.len() as u64;
-        let length = record::put(
-            &mut self.bytes,
-            self.segment,
-            self.offset,
-            group,
-            last,
-            record,
-        );
-        let location = RecordLocation {
-            segment: self.segment,
-            offset: offset as u32,
-            length: length as u32,
-        };
+        let length = record::put(&mut self.bytes, self.segment, self.offset, group, last, record);
+        let location =
+            RecordLocation { segment: self.segment, offset: offset as u32, length: length as u32 };
         self.changes.push((group, location, index_change(record)));
     }
 
@@ -136,18 +124,14 @@ fn index_change(record: &Record) -> Option<IndexChange> {
     Some(match record {
         Record::RecoveryState(state) => IndexChange::RecoveryState(*state),
         Record::HardState(state) => IndexChange::HardState(state.clone()),
-        Record::Install(snapshot) => IndexChange::Install {
-            index: snapshot.index.0,
-            term: snapshot.term.0,
-        },
+        Record::Install(snapshot) => {
+            IndexChange::Install { index: snapshot.index.0, term: snapshot.term.0 }
+        }
         Record::Compact(compaction) => IndexChange::Compact {
             keep_from: compaction.keep_from,
             prev_term: compaction.prev_term,
         },
-        Record::Entry(entry) => IndexChange::Entry {
-            index: entry.index,
-            term: entry.term,
-        },
+        Record::Entry(entry) => IndexChange::Entry { index: entry.index, term: entry.term },
         Record::Copy(entry) => IndexChange::Copy { index: entry.index },
         Record::Remove => return None,
         Record::Start { .. } | Record::Batch => unreachable!("these records belong to no group"),
@@ -165,15 +149,10 @@ impl WalWriter {
         disk: Arc<dyn Disk>,
         options: WalOptions,
     ) -> Result<(Self, Vec<RecoveredGroup>), WalError> {
-        let options = WalOptions {
-            segment_bytes: segment_limit(options.segment_bytes),
-            ..options
-        };
+        let options = WalOptions { segment_bytes: segment_limit(options.segment_bytes), ..options };
         let (wal_index, recovered) = recover(&*disk)?;
-        let newest = wal_index
-            .segments
-            .last_key_value()
-            .map(|(&number, segment)| (number, segment.length));
+        let newest =
+            wal_index.segments.last_key_value().map(|(&number, segment)| (number, segment.length));
         let mut writer = Self {
             disk,
             options,
@@ -227,9 +206,7 @@ impl WalWriter {
         if queue.iter().all(|(_, write)| *write == empty) {
             return Ok(());
         }
-        let result = self
-            .write_batch(queue, queued)
-            .and_then(|()| self.reclaim_segments());
+        let result = self.write_batch(queue, queued).and_then(|()| self.reclaim_segments());
         if let Err(failure) = &result {
             tracing::error!(
                 error = failure as &dyn std::error::Error,
@@ -285,9 +262,7 @@ impl WalWriter {
             return Err(file.io_error("write")(error));
         }
         fail::fail_point!("wal::before_append");
-        file.handle
-            .write_at(batch.offset, &batch.bytes)
-            .map_err(file.io_error("write"))?;
+        file.handle.write_at(batch.offset, &batch.bytes).map_err(file.io_error("write"))?;
         fail::fail_point!("wal::after_append");
         // Never retry a failed sync, because the kernel may have discarded dirty pages.
         file.handle.sync().map_err(file.io_error("sync"))?;
@@ -388,11 +363,7 @@ impl WalWriter {
         }
         let mut items = Vec::new();
         for (&group, index) in &wal_index.groups {
-            let metadata = [
-                LiveRecord::RecoveryState,
-                LiveRecord::HardState,
-                LiveRecord::Snapshot,
-            ];
+            let metadata = [LiveRecord::RecoveryState, LiveRecord::HardState, LiveRecord::Snapshot];
             let entries = (index.first_index..).take(index.entries.len());
             for item in metadata.into_iter().chain(entries.map(LiveRecord::Entry)) {
                 if item.location_in(oldest, index).is_some() {

@@ -184,12 +184,9 @@ pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
 
 /// Decodes a snapshot file for the given index.
 pub(crate) fn decode_snapshot_file(bytes: &[u8], index: u64) -> Result<Snapshot, WalDefect> {
-    let rest = bytes
-        .strip_prefix(MAGIC)
-        .ok_or(Malformed("the magic number is missing"))?;
-    let (header, body) = rest
-        .split_first_chunk::<HEADER_LENGTH>()
-        .ok_or(Damaged("the file is truncated"))?;
+    let rest = bytes.strip_prefix(MAGIC).ok_or(Malformed("the magic number is missing"))?;
+    let (header, body) =
+        rest.split_first_chunk::<HEADER_LENGTH>().ok_or(Damaged("the file is truncated"))?;
     if body_length(*header) != body.len() as u64 {
         return Err(Damaged("the file is truncated"));
     }
@@ -288,9 +285,7 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
             if u32::from_le_bytes(take(&mut rest)?) != VERSION {
                 return Err(Malformed("unsupported format version"));
             }
-            Record::Start {
-                previous_length: take_u64(&mut rest)?,
-            }
+            Record::Start { previous_length: take_u64(&mut rest)? }
         }
         KIND_BATCH => Record::Batch,
         KIND_RECOVERY_STATE => Record::RecoveryState(match take_u8(&mut rest)? {
@@ -321,17 +316,12 @@ pub(super) fn decode(body: &[u8]) -> Result<FramedRecord, WalDefect> {
     if !rest.is_empty() {
         return Err(Malformed("the record has trailing bytes"));
     }
-    Ok(FramedRecord {
-        group,
-        last: flags & FLAG_LAST != 0,
-        record,
-    })
+    Ok(FramedRecord { group, last: flags & FLAG_LAST != 0, record })
 }
 
 fn take<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], WalDefect> {
-    let (bytes, tail) = rest
-        .split_first_chunk::<N>()
-        .ok_or(Malformed("the record is too short for its kind"))?;
+    let (bytes, tail) =
+        rest.split_first_chunk::<N>().ok_or(Malformed("the record is too short for its kind"))?;
     *rest = tail;
     Ok(*bytes)
 }
@@ -358,11 +348,8 @@ fn take_catch_up_target(rest: &mut &[u8]) -> Result<CatchUpTarget, WalDefect> {
 }
 
 fn take_entry(rest: &mut &[u8]) -> Result<Entry, WalDefect> {
-    let mut entry = Entry {
-        index: take_number(rest)?,
-        term: take_number(rest)?,
-        ..Default::default()
-    };
+    let mut entry =
+        Entry { index: take_number(rest)?, term: take_number(rest)?, ..Default::default() };
     if entry.index == 0 {
         return Err(Malformed("an entry has index 0"));
     }
@@ -379,13 +366,9 @@ fn take_entry(rest: &mut &[u8]) -> Result<Entry, WalDefect> {
 fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, WalDefect> {
     let (index, term, count) = (take_number(rest)?, take_number(rest)?, take_u64(rest)?);
     if count > (rest.len() / 8) as u64 {
-        return Err(Malformed(
-            "the snapshot's member count exceeds the record length",
-        ));
+        return Err(Malformed("the snapshot's member count exceeds the record length"));
     }
-    let members = (0..count)
-        .map(|_| take_u64(rest).map(RaftId))
-        .collect::<Result<_, _>>()?;
+    let members = (0..count).map(|_| take_u64(rest).map(RaftId)).collect::<Result<_, _>>()?;
     Ok(Snapshot {
         index: LogIndex(index),
         term: Term(term),
@@ -418,24 +401,15 @@ mod tests {
     }
 
     fn entries() -> impl Strategy<Value = Entry> {
-        (
-            1..=MAX_NUMBER,
-            1..=MAX_NUMBER,
-            any::<bool>(),
-            any::<Vec<u8>>(),
-        )
-            .prop_map(|(index, term, change, data)| {
-                let mut entry = Entry {
-                    index,
-                    term,
-                    data: data.into(),
-                    ..Default::default()
-                };
+        (1..=MAX_NUMBER, 1..=MAX_NUMBER, any::<bool>(), any::<Vec<u8>>()).prop_map(
+            |(index, term, change, data)| {
+                let mut entry = Entry { index, term, data: data.into(), ..Default::default() };
                 if change {
                     entry.set_entry_type(EntryType::EntryConfChange);
                 }
                 entry
-            })
+            },
+        )
     }
 
     fn catch_up_targets() -> impl Strategy<Value = CatchUpTarget> {
@@ -459,20 +433,11 @@ mod tests {
             entries().prop_map(Record::Entry),
             entries().prop_map(Record::Copy),
             (0..=MAX_NUMBER, any::<u64>(), 0..=MAX_NUMBER).prop_map(|(term, vote, commit)| {
-                Record::HardState(HardState {
-                    term,
-                    vote,
-                    commit,
-                    ..Default::default()
-                })
+                Record::HardState(HardState { term, vote, commit, ..Default::default() })
             }),
             (0..=MAX_NUMBER, 0..=MAX_NUMBER, snapshots()).prop_map(
                 |(keep_from, prev_term, snapshot)| {
-                    Record::Compact(Compaction {
-                        snapshot,
-                        keep_from,
-                        prev_term,
-                    })
+                    Record::Compact(Compaction { snapshot, keep_from, prev_term })
                 }
             ),
         ]

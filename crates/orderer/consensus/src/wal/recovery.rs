@@ -68,9 +68,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
             buffer: Vec::new(),
             buffer_offset: 0,
         };
-        let start = reader
-            .bytes(0, length.min(START_LENGTH as u64))
-            .map_err(io("read"))?;
+        let start = reader.bytes(0, length.min(START_LENGTH as u64)).map_err(io("read"))?;
         let salt = match record::peek_start(start) {
             Some((salt, record::VERSION)) => salt,
             // A newest segment with nothing after its start record holds no data, and its version
@@ -92,9 +90,7 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
                 // The start record is synced before anything is written after it.
                 length > START_LENGTH as u64
             } else {
-                reader
-                    .has_batch_after(number, scanned.valid_length, salt)
-                    .map_err(io("read"))?
+                reader.has_batch_after(number, scanned.valid_length, salt).map_err(io("read"))?
             };
             if was_durable {
                 return Err(WalError::corrupt(path, damage_offset, damage));
@@ -131,14 +127,11 @@ pub(super) fn recover(disk: &dyn Disk) -> Result<(WalIndex, Vec<RecoveredGroup>)
         wal_index.segments.insert(number, segment);
     }
     // The newest segment's directory entry may be visible but not yet durable.
-    disk.sync()
-        .map_err(|error| WalError::io("sync", disk.display_path(""), error))?;
+    disk.sync().map_err(|error| WalError::io("sync", disk.display_path(""), error))?;
     let mut recovered = Vec::with_capacity(builders.len());
     for (group, builder) in builders {
         let (index, found) = builder.finish(group, &wal_index)?;
-        index
-            .locations()
-            .for_each(|location| wal_index.mark_live(location));
+        index.locations().for_each(|location| wal_index.mark_live(location));
         wal_index.groups.insert(group, index);
         recovered.push(found);
     }
@@ -210,11 +203,8 @@ fn scan(
             }
             _ => {
                 let last = framed.last;
-                let location = RecordLocation {
-                    segment,
-                    offset: offset as u32,
-                    length: length as u32,
-                };
+                let location =
+                    RecordLocation { segment, offset: offset as u32, length: length as u32 };
                 pending.push((location, framed));
                 if !last {
                     offset += length;
@@ -332,11 +322,7 @@ impl GroupBuilder {
                 membership_changes.push((LogIndex(entry_index), change));
             }
         }
-        let found = RecoveredGroup {
-            snapshot,
-            membership_changes,
-            ..index.to_recovered(group)
-        };
+        let found = RecoveredGroup { snapshot, membership_changes, ..index.to_recovered(group) };
         if found.last_index < snapshot_index {
             return Err(inconsistent("the log ends before the snapshot's index"));
         }

@@ -38,9 +38,7 @@ impl Model {
     }
 
     fn term(&self) -> u64 {
-        self.entries
-            .last()
-            .map_or(self.prev_term, |entry| entry.term)
+        self.entries.last().map_or(self.prev_term, |entry| entry.term)
     }
 
     /// Generates a random valid write and applies it to the model.
@@ -73,9 +71,7 @@ impl Model {
             }
             1 | 2 if self.last() > snapshot_index => {
                 let index = snapshot_index + 1 + rng.random_range(0..self.last() - snapshot_index);
-                let keep_from = (index + 1)
-                    .saturating_sub(rng.random_range(0..3))
-                    .max(self.first);
+                let keep_from = (index + 1).saturating_sub(rng.random_range(0..3)).max(self.first);
                 let term_of = |index: u64| match index.checked_sub(self.first) {
                     Some(at) => self.entries[at as usize].term,
                     None => self.prev_term,
@@ -90,11 +86,7 @@ impl Model {
                 self.entries.drain(..(keep_from - self.first) as usize);
                 (self.first, self.prev_term, self.snapshot) =
                     (keep_from, prev_term, Some(snapshot.clone()));
-                write.compact = Some(Compaction {
-                    snapshot,
-                    keep_from,
-                    prev_term,
-                });
+                write.compact = Some(Compaction { snapshot, keep_from, prev_term });
             }
             3 => {
                 self.recovery_state = Some(RecoveryState::Normal);
@@ -122,34 +114,18 @@ impl Model {
 }
 
 fn new_entry(index: u64, term: u64, data: impl Into<Bytes>) -> Entry {
-    Entry {
-        index,
-        term,
-        data: data.into(),
-        ..Default::default()
-    }
+    Entry { index, term, data: data.into(), ..Default::default() }
 }
 
 fn initial_write() -> WalWrite {
-    WalWrite {
-        recovery_state: Some(RecoveryState::Normal),
-        ..WalWrite::default()
-    }
+    WalWrite { recovery_state: Some(RecoveryState::Normal), ..WalWrite::default() }
 }
 
 /// Returns a compaction that discards the entries up to and including `index`.
 fn compaction(index: u64, term: u64) -> Compaction {
-    let snapshot = Snapshot {
-        index: LogIndex(index),
-        term: Term(term),
-        members: vec![],
-        data: Bytes::new(),
-    };
-    Compaction {
-        snapshot,
-        keep_from: index + 1,
-        prev_term: term,
-    }
+    let snapshot =
+        Snapshot { index: LogIndex(index), term: Term(term), members: vec![], data: Bytes::new() };
+    Compaction { snapshot, keep_from: index + 1, prev_term: term }
 }
 
 fn send_result(sender: &Sender<Result<(), WalError>>) -> OnDurable {
@@ -216,11 +192,7 @@ fn run_crash_simulation(seed: u64) {
     let mut durable_models = Models::new();
     for _ in 0..4 {
         let (mut writer, recovered) = reopen();
-        assert_eq!(
-            recovered_models(&writer, recovered),
-            durable_models,
-            "seed {seed}"
-        );
+        assert_eq!(recovered_models(&writer, recovered), durable_models, "seed {seed}");
         let fault = [Fault::Stop, Fault::Stop, Fault::Broken, Fault::Full][rng.random_range(0..4)];
         disk.fail_after(rng.random_range(0..120), fault);
         // The valid recovery outcomes: the state after the last successful flush, or after any
@@ -242,10 +214,7 @@ fn run_crash_simulation(seed: u64) {
             }
             if writer.flush().is_err() {
                 writer.append(group_id(0), initial_write());
-                assert!(
-                    writer.flush().is_err(),
-                    "seed {seed}: a failure must be permanent"
-                );
+                assert!(writer.flush().is_err(), "seed {seed}: a failure must be permanent");
                 break;
             }
             valid_outcomes.drain(..valid_outcomes.len() - 1);
@@ -337,9 +306,7 @@ fn bit_flip_in_durable_data_is_reported_with_location() {
         let offset = rng.random_range(0..length);
         disk.flip_bit(name, offset as usize, rng.random());
         match open(&disk) {
-            Err(WalError::Corrupt {
-                file, offset: at, ..
-            }) => {
+            Err(WalError::Corrupt { file, offset: at, .. }) => {
                 assert!(file.ends_with(name) && at <= offset, "{file} {at} {offset}");
                 rejected += 1;
             }
@@ -353,10 +320,7 @@ fn bit_flip_in_durable_data_is_reported_with_location() {
             Err(error) => panic!("{error}"),
             // Damage in the last batch is indistinguishable from a torn write.
             Ok(_) => {
-                assert!(
-                    *name == newest && offset >= batch,
-                    "{name} {offset}: {newest} {batch}"
-                );
+                assert!(*name == newest && offset >= batch, "{name} {offset}: {newest} {batch}");
                 truncated += 1;
             }
         }
@@ -395,10 +359,7 @@ fn install(writer: &mut WalWriter, data: &[u8]) {
         members: vec![RaftId(1)],
         data: Bytes::copy_from_slice(data),
     };
-    let write = WalWrite {
-        install: Some(snapshot),
-        ..initial_write()
-    };
+    let write = WalWrite { install: Some(snapshot), ..initial_write() };
     writer.append(group_id(1), write);
     writer.flush().unwrap();
 }
@@ -488,10 +449,7 @@ fn deleted_segment_stays_readable_for_an_open_reader() {
     for _ in 0..3 {
         install(&mut writer, &SEGMENT_FILLER);
     }
-    assert_eq!(
-        reader.snapshot(group_id(1)).unwrap().unwrap().data,
-        SEGMENT_FILLER[..]
-    );
+    assert_eq!(reader.snapshot(group_id(1)).unwrap().unwrap().data, SEGMENT_FILLER[..]);
 }
 
 #[test]
@@ -504,10 +462,7 @@ fn idle_group_does_not_pin_segments() {
     writer.append(idle, idle_model.random_write(&mut rng));
     let entry = new_entry(1, 1, b"kept".to_vec());
     idle_model.entries.push(entry.clone());
-    let write = WalWrite {
-        entries: vec![entry],
-        ..WalWrite::default()
-    };
+    let write = WalWrite { entries: vec![entry], ..WalWrite::default() };
     writer.append(idle, write);
     writer.flush().unwrap();
     let mut busy = Model::default();
@@ -519,10 +474,7 @@ fn idle_group_does_not_pin_segments() {
             (busy.first, busy.prev_term) = (compact.keep_from, compact.prev_term);
             busy.entries.clear();
             busy.snapshot = Some(compact.snapshot.clone());
-            let write = WalWrite {
-                compact: Some(compact),
-                ..WalWrite::default()
-            };
+            let write = WalWrite { compact: Some(compact), ..WalWrite::default() };
             writer.append(group_id(1), write);
         }
     }
@@ -543,19 +495,11 @@ fn many_groups_are_recovered_from_real_directory() {
         let disk = Arc::new(DirectoryDisk::open(dir.path()).unwrap());
         let (wal, recovered) = Wal::open(disk, WalOptions::default()).unwrap();
         assert!(recovered.is_empty());
-        assert!(
-            DirectoryDisk::open(dir.path()).is_err(),
-            "the directory must be locked"
-        );
+        assert!(DirectoryDisk::open(dir.path()).is_err(), "the directory must be locked");
         let (done, durable) = channel();
         for &group in &groups {
-            let entries = (1..=3)
-                .map(|index| new_entry(index, 1, group.0.to_vec()))
-                .collect();
-            let write = WalWrite {
-                entries,
-                ..initial_write()
-            };
+            let entries = (1..=3).map(|index| new_entry(index, 1, group.0.to_vec())).collect();
+            let write = WalWrite { entries, ..initial_write() };
             wal.append(group, write, send_result(&done));
         }
         for _ in &groups {
@@ -601,13 +545,9 @@ fn full_disk_fails_all_writes_permanently() {
 #[test]
 #[ignore = "a measurement"]
 fn measure_throughput() {
-    for (groups, in_flight, size) in [
-        (1, 1, 1024),
-        (1, 5, 1024),
-        (100, 1, 1024),
-        (1000, 1, 1024),
-        (1, 5, 512 << 10),
-    ] {
+    for (groups, in_flight, size) in
+        [(1, 1, 1024), (1, 5, 1024), (100, 1, 1024), (1000, 1, 1024), (1, 5, 512 << 10)]
+    {
         let dir = tempfile::tempdir().unwrap();
         let disk = Arc::new(DirectoryDisk::open(dir.path()).unwrap());
         let (wal, _) = Wal::open(disk, WalOptions::default()).unwrap();

@@ -47,13 +47,7 @@ fn group_id(id: u64) -> GroupId {
 }
 
 pub(crate) fn message(msg_type: MessageType, from: u64, to: u64, term: u64) -> Message {
-    Message {
-        msg_type,
-        from,
-        to,
-        term,
-        ..Default::default()
-    }
+    Message { msg_type, from, to, term, ..Default::default() }
 }
 
 impl Cluster {
@@ -78,13 +72,7 @@ impl Cluster {
     }
 
     fn add(&mut self, id: u64, group: Group, log: Wal) {
-        let node = Node {
-            group,
-            log,
-            data: Vec::new(),
-            members: Vec::new(),
-            snapshot: None,
-        };
+        let node = Node { group, log, data: Vec::new(), members: Vec::new(), snapshot: None };
         self.nodes.insert(id, node);
     }
 
@@ -133,8 +121,7 @@ impl Cluster {
                     busy = true;
                     self.in_flight.extend(ready.send.drain(..));
                     if let Some(write) = ready.write.take() {
-                        node.log
-                            .append(node.group.id(), write, Box::new(|result| result.unwrap()));
+                        node.log.append(node.group.id(), write, Box::new(|result| result.unwrap()));
                         node.group.persisted(ready.number);
                     }
                     self.in_flight.extend(ready.send_after_write.drain(..));
@@ -214,9 +201,7 @@ impl Cluster {
     }
 
     fn propose(&mut self, id: u64, text: &str) {
-        self.group(id)
-            .propose(Bytes::copy_from_slice(text.as_bytes()))
-            .unwrap();
+        self.group(id).propose(Bytes::copy_from_slice(text.as_bytes())).unwrap();
         self.settle();
     }
 
@@ -233,10 +218,7 @@ impl Cluster {
 fn single_member_group_bootstraps_like_etcd() {
     let mut cluster = Cluster::new(&[1]);
     let status = cluster.group(1).status();
-    assert_eq!(
-        (status.term, status.commit, status.last),
-        (Term(1), LogIndex(1), LogIndex(1))
-    );
+    assert_eq!((status.term, status.commit, status.last), (Term(1), LogIndex(1), LogIndex(1)));
     cluster.elect(1);
     cluster.propose(1, "a");
     assert_eq!(cluster.texts(1), ["a"]);
@@ -255,13 +237,7 @@ fn only_leader_accepts_proposals() {
         assert_eq!(cluster.texts(id), ["a", "b"]);
     }
     let rejected = cluster.group(1).propose(Bytes::from_static(b"c"));
-    assert!(matches!(
-        rejected,
-        Err(GroupError::NotLeader {
-            id: RaftId(1),
-            leader: RaftId(2)
-        })
-    ));
+    assert!(matches!(rejected, Err(GroupError::NotLeader { id: RaftId(1), leader: RaftId(2) })));
     cluster.transfer_leadership(2, 3);
 }
 
@@ -274,9 +250,7 @@ fn proposals_are_batched_up_to_message_size() {
     let sent = cluster.group(1).ready().unwrap().unwrap().send;
     for to in [2, 3] {
         let appends = sent.iter().filter(|append| append.to == to);
-        let found: Vec<_> = appends
-            .map(|append| (append.index, append.entries.len()))
-            .collect();
+        let found: Vec<_> = appends.map(|append| (append.index, append.entries.len())).collect();
         assert_eq!(found, [(4, 3), (7, 2)]);
     }
 }
@@ -304,13 +278,9 @@ fn new_member_receives_snapshot_with_current_membership() {
         cluster.propose(1, text);
     }
     let applied = cluster.group(1).status().applied;
-    let write = cluster
-        .group(1)
-        .take_snapshot(applied, Bytes::from_static(b"state"))
-        .unwrap();
+    let write = cluster.group(1).take_snapshot(applied, Bytes::from_static(b"state")).unwrap();
     let node = cluster.nodes.get_mut(&1).unwrap();
-    node.log
-        .append(group_id(1), write, Box::new(|result| result.unwrap()));
+    node.log.append(group_id(1), write, Box::new(|result| result.unwrap()));
 
     cluster.change_members(1, Add(RaftId(2))).unwrap();
     let second = cluster.change_members(1, Add(RaftId(3)));
@@ -366,10 +336,7 @@ fn recovering_member_does_not_vote() {
     cluster.wipe(2);
     cluster.tick(1);
     let Term(term) = cluster.group(1).status().term;
-    let heartbeat = Message {
-        commit: 4,
-        ..message(MessageType::MsgHeartbeat, 1, 2, term)
-    };
+    let heartbeat = Message { commit: 4, ..message(MessageType::MsgHeartbeat, 1, 2, term) };
     assert!(matches!(
         cluster.group(2).step(heartbeat),
         Err(GroupError::WalLost {
@@ -391,10 +358,7 @@ fn recovering_member_does_not_vote() {
     // The other members elect a leader, which restores the member's log.
     cluster.cut = vec![];
     cluster.tick(60);
-    let leader = [1, 3]
-        .into_iter()
-        .find(|&id| cluster.is_leader(id))
-        .unwrap();
+    let leader = [1, 3].into_iter().find(|&id| cluster.is_leader(id)).unwrap();
     cluster.propose(leader, "b");
     assert_eq!(cluster.texts(2), ["a", "b"]);
     cluster.transfer_leadership(leader, 2);
@@ -608,13 +572,9 @@ fn recovering_member_does_not_commit_with_stale_leader() {
 
 #[test]
 fn recovery_needs_a_response_from_every_quorum() {
-    for (size, away, returns) in [
-        (2, 0, true),
-        (3, 1, false),
-        (4, 1, true),
-        (5, 1, true),
-        (5, 2, false),
-    ] {
+    for (size, away, returns) in
+        [(2, 0, true), (3, 1, false), (4, 1, true), (5, 1, true), (5, 2, false)]
+    {
         let mut cluster = Cluster::led_by_first(&Vec::from_iter(1..=size));
         cluster.cut = (3..3 + away).collect();
         cluster.wipe(2);
@@ -679,20 +639,12 @@ fn invalid_messages_are_rejected() {
     for to in 1..=2 {
         for kind in kinds {
             let result = cluster.group(to).step(message(kind, 3 - to, to, term + 1));
-            assert!(
-                matches!(result, Err(GroupError::InvalidMessage { .. })),
-                "{kind:?}"
-            );
+            assert!(matches!(result, Err(GroupError::InvalidMessage { .. })), "{kind:?}");
         }
     }
-    let confirmation = Message {
-        index: 1000,
-        ..message(MessageType::MsgAppendResponse, 2, 1, term)
-    };
-    assert!(matches!(
-        cluster.group(1).step(confirmation),
-        Err(GroupError::InvalidMessage { .. })
-    ));
+    let confirmation =
+        Message { index: 1000, ..message(MessageType::MsgAppendResponse, 2, 1, term) };
+    assert!(matches!(cluster.group(1).step(confirmation), Err(GroupError::InvalidMessage { .. })));
     cluster.settle();
     cluster.propose(1, "a");
     assert_eq!(cluster.texts(2), ["a"]);
@@ -753,11 +705,7 @@ fn forged(rng: &mut Xoshiro256PlusPlus, to: u64) -> Message {
                 } else {
                     number(rng)
                 },
-                term: if rng.random_bool(0.8) {
-                    message.log_term.max(1)
-                } else {
-                    number(rng)
-                },
+                term: if rng.random_bool(0.8) { message.log_term.max(1) } else { number(rng) },
                 ..Default::default()
             };
             entry.set_entry_type(
@@ -777,9 +725,8 @@ fn forged(rng: &mut Xoshiro256PlusPlus, to: u64) -> Message {
         let metadata = message.mut_snapshot().mut_metadata();
         metadata.index = number(rng);
         metadata.term = rng.random_range(0..8);
-        metadata.mut_conf_state().voters = (0..rng.random_range(0..4))
-            .map(|_| rng.random_range(0..5))
-            .collect();
+        metadata.mut_conf_state().voters =
+            (0..rng.random_range(0..4)).map(|_| rng.random_range(0..5)).collect();
         if rng.random_bool(0.1) {
             metadata.mut_conf_state().learners = vec![4];
         }
@@ -821,19 +768,14 @@ fn send_forged_messages(seed: u64) {
         cluster.create_or_rejoin(size);
     }
     for _ in 0..60 {
-        let to = if rng.random_bool(0.1) {
-            4
-        } else {
-            1 + rng.random_range(0..size)
-        };
+        let to = if rng.random_bool(0.1) { 4 } else { 1 + rng.random_range(0..size) };
         let Some(node) = cluster.nodes.get_mut(&to) else {
             continue;
         };
         match rng.random_range(0..10) {
             0 => {
                 node.group.tick();
-                node.group
-                    .probe_term(&Vec::from_iter((1..=size).map(RaftId)));
+                node.group.probe_term(&Vec::from_iter((1..=size).map(RaftId)));
             }
             1 => drop(node.group.propose(Bytes::from_static(b"b"))),
             2 => drop(cluster.change_members(to, Add(RaftId(1 + rng.random_range(0..4))))),

@@ -22,11 +22,7 @@ use crate::group::message;
 const GROUP: GroupId = GroupId([7; 16]);
 
 fn options() -> Options {
-    Options {
-        election_tick: 5,
-        max_inflight: 3,
-        ..crate::group::options(1)
-    }
+    Options { election_tick: 5, max_inflight: 3, ..crate::group::options(1) }
 }
 
 fn open(dir: &Path) -> Result<(Wal, Vec<RecoveredGroup>), Box<dyn Error>> {
@@ -75,16 +71,10 @@ fn sample() -> Vec<u8> {
             log.append(GROUP, write, Box::new(|result| result.unwrap()));
         }
     }
-    group
-        .propose_membership(MembershipChange::Add(RaftId(2)), Bytes::new())
-        .unwrap();
+    group.propose_membership(MembershipChange::Add(RaftId(2)), Bytes::new()).unwrap();
     settle(&mut group, &log);
     let removed = GroupId([9; 16]);
-    log.append(
-        removed,
-        Default::default(),
-        Box::new(|result| result.unwrap()),
-    );
+    log.append(removed, Default::default(), Box::new(|result| result.unwrap()));
     log.remove(removed, Box::new(|result| result.unwrap()));
     // Add the initial records of a joining member.
     let other = GroupId([8; 16]);
@@ -149,11 +139,9 @@ fn exercise_wal(dir: &Path, name: &str, bytes: &[u8]) {
             };
             settle(&mut group, &log);
             let term = group.status().term;
-            for kind in [
-                MessageType::MsgHeartbeat,
-                MessageType::MsgRequestVote,
-                MessageType::MsgAppend,
-            ] {
+            for kind in
+                [MessageType::MsgHeartbeat, MessageType::MsgRequestVote, MessageType::MsgAppend]
+            {
                 let _ = group.step(message(kind, 2, 1, term.0));
                 settle(&mut group, &log);
             }

@@ -28,18 +28,13 @@ fn drive(group: &mut Group, log: &Wal) {
 fn quorum_loss_is_logged_with_node_and_channel() {
     let capture = LogCapture::start(|metadata| metadata.target() == LOG_TARGET);
     let log = Wal::in_memory();
-    let options = Options {
-        max_size_per_message: 1024,
-        ..options(1)
-    };
+    let options = Options { max_size_per_message: 1024, ..options(1) };
     let entries = Arc::new(log.clone());
     let mut group = Group::create(GroupId([1; 16]), options, &[RaftId(1)], entries).unwrap();
     drive(&mut group, &log);
     group.campaign();
     drive(&mut group, &log);
-    group
-        .propose_membership(MembershipChange::Add(RaftId(2)), Default::default())
-        .unwrap();
+    group.propose_membership(MembershipChange::Add(RaftId(2)), Default::default()).unwrap();
     drive(&mut group, &log);
     for _ in 0..30 {
         group.tick();
@@ -50,13 +45,7 @@ fn quorum_loss_is_logged_with_node_and_channel() {
         "INFO 1 became leader at term 2 channel=\"testchannel\" node=1",
         "WARN 1 stepped down to follower since quorum is not active channel=\"testchannel\" node=1",
     ] {
-        assert!(
-            lines.iter().any(|line| line == expected),
-            "{expected} not found in {lines:#?}"
-        );
+        assert!(lines.iter().any(|line| line == expected), "{expected} not found in {lines:#?}");
     }
-    assert!(
-        !lines.iter().any(|line| line.starts_with("ERROR")),
-        "{lines:#?}"
-    );
+    assert!(!lines.iter().any(|line| line.starts_with("ERROR")), "{lines:#?}");
 }

@@ -62,15 +62,10 @@ struct GroupHistory {
 impl GroupHistory {
     /// Returns the members whose addition has been committed.
     fn added_members(&self) -> impl Iterator<Item = u64> {
-        self.committed
-            .values()
-            .filter_map(|entry| match entry.kind {
-                CommittedKind::MembershipChange {
-                    change: MembershipChange::Add(id),
-                    ..
-                } => Some(id.0),
-                _ => None,
-            })
+        self.committed.values().filter_map(|entry| match entry.kind {
+            CommittedKind::MembershipChange { change: MembershipChange::Add(id), .. } => Some(id.0),
+            _ => None,
+        })
     }
 }
 
@@ -164,10 +159,7 @@ impl Simulation {
             network: Vec::new(),
             cut: BTreeSet::new(),
             history: (0..GROUPS)
-                .map(|_| GroupHistory {
-                    max_id: size,
-                    ..GroupHistory::default()
-                })
+                .map(|_| GroupHistory { max_id: size, ..GroupHistory::default() })
                 .collect(),
             initial_members,
             proposals: 0,
@@ -199,10 +191,7 @@ impl Simulation {
     fn start(&mut self, id: u64) {
         let (seed, history, initial_members) = (self.seed, &self.history, &self.initial_members);
         let node = self.nodes.get_mut(&id).unwrap();
-        let wal_options = WalOptions {
-            segment_bytes: 4000,
-            ..WalOptions::default()
-        };
+        let wal_options = WalOptions { segment_bytes: 4000, ..WalOptions::default() };
         let (log, recovered) = match Wal::open_inline(Arc::new(node.disk.clone()), wal_options) {
             Ok(opened) => opened,
             // The disk failed while the WAL was being opened.
@@ -213,10 +202,8 @@ impl Simulation {
             let again = log.recover(found.group()).unwrap();
             assert_eq!(again.as_ref(), Some(found), "seed {seed}, node {id}");
         }
-        let mut recovered: BTreeMap<GroupId, _> = recovered
-            .into_iter()
-            .map(|found| (found.group(), found))
-            .collect();
+        let mut recovered: BTreeMap<GroupId, _> =
+            recovered.into_iter().map(|found| (found.group(), found)).collect();
         for group in 0..GROUPS {
             let (mut store, mut synced) = std::mem::take(&mut node.stores[group]);
             let entries = Arc::new(log.clone());
@@ -242,11 +229,8 @@ impl Simulation {
                 }
             };
             let group_seed = seed ^ self.round << 20 ^ (group as u64) << 40;
-            node.replicas[group] = Some(Replica {
-                group: created.unwrap().with_seed(group_seed),
-                store,
-                synced,
-            });
+            node.replicas[group] =
+                Some(Replica { group: created.unwrap().with_seed(group_seed), store, synced });
         }
         node.log = Some(log);
     }
@@ -287,8 +271,7 @@ impl Simulation {
             return;
         }
         self.stop(id, true);
-        self.network
-            .retain(|in_flight| in_flight.message.from != id && in_flight.message.to != id);
+        self.network.retain(|in_flight| in_flight.message.from != id && in_flight.message.to != id);
         let node = self.nodes.get_mut(&id).unwrap();
         node.disk = SimDisk::new(self.rng.random());
         node.wiped = true;
@@ -347,14 +330,8 @@ impl Simulation {
                             MembershipChange::Remove(_) => "member removed",
                         });
                     }
-                    let known = history
-                        .committed
-                        .entry(index)
-                        .or_insert_with(|| entry.clone());
-                    assert_eq!(
-                        *known, entry,
-                        "seed {seed}: conflicting commits at index {index}"
-                    );
+                    let known = history.committed.entry(index).or_insert_with(|| entry.clone());
+                    assert_eq!(*known, entry, "seed {seed}: conflicting commits at index {index}");
                     // An entry may be delivered again after a restart.
                     if index > last(&replica.store) {
                         let next = last(&replica.store) + 1;
@@ -446,17 +423,13 @@ impl Simulation {
     /// Delivers the messages that are due, in random order during faults.
     fn deliver(&mut self) {
         for _ in 0..400 {
-            let due: Vec<usize> = (0..self.network.len())
-                .filter(|&at| self.network[at].due <= self.round)
-                .collect();
+            let due: Vec<usize> =
+                (0..self.network.len()).filter(|&at| self.network[at].due <= self.round).collect();
             if due.is_empty() {
                 return;
             }
-            let at = if self.faults_stopped {
-                due[0]
-            } else {
-                due[self.rng.random_range(0..due.len())]
-            };
+            let at =
+                if self.faults_stopped { due[0] } else { due[self.rng.random_range(0..due.len())] };
             let in_flight = self.network.remove(at);
             let to = in_flight.message.to;
             let Some(replica) = self
@@ -651,11 +624,8 @@ impl Simulation {
                 self.work(id);
             }
             if self.is_up(id) {
-                let count = if self.faults_stopped {
-                    u64::MAX
-                } else {
-                    self.rng.random_range(0..4)
-                };
+                let count =
+                    if self.faults_stopped { u64::MAX } else { self.rng.random_range(0..4) };
                 self.flush(id, count);
             }
         }
@@ -703,9 +673,7 @@ impl Simulation {
         }
         self.faults_stopped = true;
         self.cut.clear();
-        self.network
-            .iter_mut()
-            .for_each(|in_flight| in_flight.due = 0);
+        self.network.iter_mut().for_each(|in_flight| in_flight.due = 0);
         for id in self.ids() {
             self.nodes[&id].disk.fail_after(u64::MAX, Fault::Stop);
             if !self.is_up(id) {
@@ -726,10 +694,7 @@ impl Simulation {
                 println!("{} {status:?} {applied}", node.id);
             }
         }
-        panic!(
-            "seed {}: no convergence after the faults stopped",
-            self.seed
-        );
+        panic!("seed {}: no convergence after the faults stopped", self.seed);
     }
 }
 
@@ -767,11 +732,7 @@ fn safe_under_faults_and_live_afterwards() {
 #[test]
 fn a_seed_is_repeatable() {
     for seed in tier::seeds(4, 20) {
-        assert_eq!(
-            Simulation::new(seed).run(),
-            Simulation::new(seed).run(),
-            "seed {seed}"
-        );
+        assert_eq!(Simulation::new(seed).run(), Simulation::new(seed).run(), "seed {seed}");
     }
 }
 

@@ -56,11 +56,7 @@ impl ChannelCapabilities {
 
     /// Returns the rules by which the channel's MSPs validate identities.
     pub fn msp_version(&self) -> MspVersion {
-        if self.has_v3_0() {
-            MspVersion::V3_0
-        } else {
-            MspVersion::V1_4_3
-        }
+        if self.has_v3_0() { MspVersion::V3_0 } else { MspVersion::V1_4_3 }
     }
 
     pub(super) fn check_supported(&self) -> Result<(), ConfigError> {

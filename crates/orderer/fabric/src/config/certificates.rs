@@ -63,9 +63,7 @@ fn read_certificate(bytes: &[u8]) -> Result<Certificate, ConfigError> {
         return reject(format!("no PEM data found in cert[{}]", quoted.join(" ")));
     };
     Certificate::from_der(&block.bytes).map_err(|error| {
-        ConfigError::new(format!(
-            "{error} TLS certificate has invalid ASN1 structure"
-        ))
+        ConfigError::new(format!("{error} TLS certificate has invalid ASN1 structure"))
     })
 }
 
@@ -84,10 +82,7 @@ impl TlsCaPools {
                 intermediates.extend_from_slice(msp.tls_intermediates());
             }
         }
-        Self {
-            roots: Pool::from_iter(roots),
-            intermediates: Pool::from_iter(intermediates),
-        }
+        Self { roots: Pool::from_iter(roots), intermediates: Pool::from_iter(intermediates) }
     }
 
     /// Checks that the certificate chains to a trusted root and may be used for TLS client or

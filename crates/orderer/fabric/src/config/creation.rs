@@ -102,9 +102,7 @@ impl ChannelConfig {
             .context("config does not validly parse")?
             .into_supported()
             .context("config update is not compatible")?;
-        template
-            .check_successor(&next)
-            .context("new bundle invalid")?;
+        template.check_successor(&next).context("new bundle invalid")?;
         Ok(applied.into_proposed(envelope, next))
     }
 
@@ -151,10 +149,7 @@ impl ChannelConfig {
                 update.channel_id
             ));
         }
-        let config = Config {
-            sequence: 0,
-            channel_group: Some(self.template_group(&update)?),
-        };
+        let config = Config { sequence: 0, channel_group: Some(self.template_group(&update)?) };
         Self::new(&name, config)
     }
 
@@ -189,10 +184,8 @@ impl ChannelConfig {
         let capabilities = &self.orderer().capabilities;
         let as_admins = capabilities.use_channel_creation_policy_as_admins();
         let policy_name = creation_policy_name(application, as_admins);
-        let mut template = ConfigGroup {
-            mod_policy: policy_name.to_owned(),
-            ..ConfigGroup::default()
-        };
+        let mut template =
+            ConfigGroup { mod_policy: policy_name.to_owned(), ..ConfigGroup::default() };
         let policy = ConfigPolicy {
             version: 0,
             policy: Some(consortium_config.channel_creation_policy.clone()),
@@ -230,9 +223,7 @@ impl ChannelConfig {
             ..ConfigGroup::default()
         };
         if let Some(orderer) = system.groups.get(ORDERER_GROUP) {
-            group
-                .groups
-                .insert(ORDERER_GROUP.to_owned(), orderer.clone());
+            group.groups.insert(ORDERER_GROUP.to_owned(), orderer.clone());
         }
         group.groups.insert(APPLICATION_GROUP.to_owned(), template);
         let value = ConfigValue {

@@ -148,10 +148,7 @@ trait Leaf: Clone + Default + PartialEq {
 
 impl Leaf for ConfigValue {
     fn with_version(&self, version: u64) -> Self {
-        Self {
-            version,
-            ..self.clone()
-        }
+        Self { version, ..self.clone() }
     }
 
     fn version(&self) -> u64 {
@@ -161,10 +158,7 @@ impl Leaf for ConfigValue {
 
 impl Leaf for ConfigPolicy {
     fn with_version(&self, version: u64) -> Self {
-        Self {
-            version,
-            ..self.clone()
-        }
+        Self { version, ..self.clone() }
     }
 
     fn version(&self) -> u64 {
@@ -209,18 +203,11 @@ mod tests {
     use crate::proto::common::Policy;
 
     fn mod_policy() -> impl Strategy<Value = String> {
-        prop_oneof![
-            Just("Admins".to_owned()),
-            Just("/Channel/Admins".to_owned())
-        ]
+        prop_oneof![Just("Admins".to_owned()), Just("/Channel/Admins".to_owned())]
     }
 
     fn leaf() -> impl Strategy<Value = (u64, Vec<u8>, String)> {
-        (
-            0_u64..4,
-            prop::collection::vec(any::<u8>(), 0..2),
-            mod_policy(),
-        )
+        (0_u64..4, prop::collection::vec(any::<u8>(), 0..2), mod_policy())
     }
 
     fn name() -> impl Strategy<Value = String> {
@@ -257,10 +244,7 @@ mod tests {
     }
 
     fn config(group: &ConfigGroup) -> Config {
-        Config {
-            sequence: 3,
-            channel_group: Some(group.clone()),
-        }
+        Config { sequence: 3, channel_group: Some(group.clone()) }
     }
 
     /// Applies an update and checks its versions as an orderer does, but ignores signatures.
@@ -269,23 +253,14 @@ mod tests {
         let read = elements(update.read_set.as_ref()).unwrap();
         let write = elements(update.write_set.as_ref()).unwrap();
         for (key, read) in &read {
-            assert_eq!(
-                current[key].element.version(),
-                read.element.version(),
-                "{key}"
-            );
+            assert_eq!(current[key].element.version(), read.element.version(), "{key}");
         }
         for (key, written_entry) in write {
             let version = written_entry.element.version();
-            if read
-                .get(&key)
-                .is_some_and(|read| read.element.version() == version)
-            {
+            if read.get(&key).is_some_and(|read| read.element.version() == version) {
                 continue;
             }
-            let expected = current
-                .get(&key)
-                .map_or(0, |existing| existing.element.version() + 1);
+            let expected = current.get(&key).map_or(0, |existing| existing.element.version() + 1);
             assert_eq!(version, expected, "{key}");
             current.insert(key, written_entry);
         }
@@ -327,9 +302,7 @@ mod tests {
         let complete = config(&ConfigGroup::default());
         let empty = Config::default();
         let error_message = |original, updated| {
-            compute_update("channel", original, updated)
-                .unwrap_err()
-                .to_string()
+            compute_update("channel", original, updated).unwrap_err().to_string()
         };
         assert_eq!(
             error_message(&empty, &complete),

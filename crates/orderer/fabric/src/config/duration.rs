@@ -197,16 +197,8 @@ mod tests {
             ("1m30.25s", 90_250_000_000, "1m30.25s"),
             ("1.5ms", 1_500_000, "1.5ms"),
             ("1500ns", 1_500, "1.5\u{b5}s"),
-            (
-                "9223372036854775807ns",
-                i64::MAX,
-                "2562047h47m16.854775807s",
-            ),
-            (
-                "-9223372036854775808ns",
-                i64::MIN,
-                "-2562047h47m16.854775808s",
-            ),
+            ("9223372036854775807ns", i64::MAX, "2562047h47m16.854775807s"),
+            ("-9223372036854775808ns", i64::MIN, "-2562047h47m16.854775808s"),
         ] {
             let duration: GoDuration = text.parse().unwrap();
             assert_eq!(duration.0, nanos, "{text}");
@@ -218,10 +210,7 @@ mod tests {
             (".s", "time: invalid duration \".s\""),
             ("5", "time: missing unit in duration \"5\""),
             ("5x", "time: unknown unit \"x\" in duration \"5x\""),
-            (
-                "9223372036854775808ns",
-                "time: invalid duration \"9223372036854775808ns\"",
-            ),
+            ("9223372036854775808ns", "time: invalid duration \"9223372036854775808ns\""),
             ("3000000h", "time: invalid duration \"3000000h\""),
         ] {
             let error = text.parse::<GoDuration>().unwrap_err();

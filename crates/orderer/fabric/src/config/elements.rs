@@ -143,11 +143,7 @@ impl<'a> Collector<'a> {
                  in total: use fewer or shorter names"
             ));
         }
-        let entry = Entry {
-            element,
-            path: path.to_vec(),
-            name,
-        };
+        let entry = Entry { element, path: path.to_vec(), name };
         self.elements.insert(key, entry);
         Ok(())
     }
@@ -158,9 +154,9 @@ pub(super) fn check_name(name: &str) -> Result<(), ConfigError> {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'.' || byte == b'-';
     match name {
         "" => reject("config ID illegal, cannot be empty"),
-        _ if name.len() > MAX_NAME_LENGTH => reject(format!(
-            "config ID illegal, cannot be longer than {MAX_NAME_LENGTH}"
-        )),
+        _ if name.len() > MAX_NAME_LENGTH => {
+            reject(format!("config ID illegal, cannot be longer than {MAX_NAME_LENGTH}"))
+        }
         "." | ".." => reject(format!("name '{name}' for config ID is not allowed")),
         _ if name.bytes().all(is_allowed) => Ok(()),
         _ => reject(format!("config ID '{name}' contains illegal characters")),
@@ -177,9 +173,8 @@ const ORDERER_CAPABILITIES: &str = "[Value]  /Channel/Orderer/Capabilities";
 /// Rebuilds a configuration tree from a flat map of its elements, starting at the channel group.
 /// Each group supplies the names of its members, and the map supplies their content.
 pub(super) fn assemble(elements: &Elements<'_>) -> Result<ConfigGroup, ConfigError> {
-    let default_mod_policy = elements
-        .contains_key(ORDERER_CAPABILITIES)
-        .then_some(DEFAULT_MOD_POLICY);
+    let default_mod_policy =
+        elements.contains_key(ORDERER_CAPABILITIES).then_some(DEFAULT_MOD_POLICY);
     assemble_group(elements, &format!("/{ROOT_GROUP}"), default_mod_policy)
 }
 
@@ -212,10 +207,7 @@ fn assemble_group(
         let Some(Element::Value(value)) = elements.get(&key).map(|entry| entry.element) else {
             return Err(missing("value", &key));
         };
-        let value = ConfigValue {
-            mod_policy: mod_policy(&value.mod_policy),
-            ..value.clone()
-        };
+        let value = ConfigValue { mod_policy: mod_policy(&value.mod_policy), ..value.clone() };
         assembled.values.insert(name.clone(), value);
     }
     for name in group.policies.keys() {
@@ -223,10 +215,7 @@ fn assemble_group(
         let Some(Element::Policy(policy)) = elements.get(&key).map(|entry| entry.element) else {
             return Err(missing("policy", &key));
         };
-        let policy = ConfigPolicy {
-            mod_policy: mod_policy(&policy.mod_policy),
-            ..policy.clone()
-        };
+        let policy = ConfigPolicy { mod_policy: mod_policy(&policy.mod_policy), ..policy.clone() };
         assembled.policies.insert(name.clone(), policy);
     }
     Ok(assembled)
@@ -247,10 +236,7 @@ mod tests {
             (".", "name '.' for config ID is not allowed"),
             ("..", "name '..' for config ID is not allowed"),
             ("Org_1", "config ID 'Org_1' contains illegal characters"),
-            (
-                "Org\u{e9}",
-                "config ID 'Org\u{e9}' contains illegal characters",
-            ),
+            ("Org\u{e9}", "config ID 'Org\u{e9}' contains illegal characters"),
         ] {
             assert_eq!(check_name(name).unwrap_err().to_string(), message);
         }
@@ -262,34 +248,23 @@ mod tests {
     }
 
     fn group(mod_policy: &str) -> ConfigGroup {
-        ConfigGroup {
-            mod_policy: mod_policy.to_owned(),
-            ..ConfigGroup::default()
-        }
+        ConfigGroup { mod_policy: mod_policy.to_owned(), ..ConfigGroup::default() }
     }
 
     #[test]
     fn empty_mod_policy_defaults_to_admins_with_capabilities() {
         let mut channel = group("");
         let mut orderer = group("Writers");
-        orderer
-            .values
-            .insert("BatchSize".to_owned(), ConfigValue::default());
-        channel
-            .policies
-            .insert("Readers".to_owned(), ConfigPolicy::default());
+        orderer.values.insert("BatchSize".to_owned(), ConfigValue::default());
+        channel.policies.insert("Readers".to_owned(), ConfigPolicy::default());
         channel.groups.insert("Orderer".to_owned(), orderer);
         let assembled = assemble(&elements(Some(&channel)).unwrap()).unwrap();
         assert_eq!(assembled, channel);
 
         let orderer = channel.groups.get_mut("Orderer").unwrap();
-        let capabilities = ConfigValue {
-            mod_policy: "Readers".to_owned(),
-            ..ConfigValue::default()
-        };
-        orderer
-            .values
-            .insert("Capabilities".to_owned(), capabilities);
+        let capabilities =
+            ConfigValue { mod_policy: "Readers".to_owned(), ..ConfigValue::default() };
+        orderer.values.insert("Capabilities".to_owned(), capabilities);
         let assembled = assemble(&elements(Some(&channel)).unwrap()).unwrap();
         assert_eq!(assembled.mod_policy, "Admins");
         assert_eq!(assembled.policies["Readers"].mod_policy, "Admins");
@@ -303,9 +278,7 @@ mod tests {
     fn unreferenced_members_are_dropped() {
         let mut before = group("Admins");
         for name in ["Kept", "Dropped"] {
-            before
-                .values
-                .insert(name.to_owned(), ConfigValue::default());
+            before.values.insert(name.to_owned(), ConfigValue::default());
         }
         let mut after = before.clone();
         after.version = 1;
@@ -313,11 +286,7 @@ mod tests {
         let mut all = elements(Some(&before)).unwrap();
         all.insert(
             "[Group]  /Channel".to_owned(),
-            Entry {
-                element: Element::Group(&after),
-                path: Vec::new(),
-                name: ROOT_GROUP,
-            },
+            Entry { element: Element::Group(&after), path: Vec::new(), name: ROOT_GROUP },
         );
         assert_eq!(assemble(&all).unwrap(), after);
         all.remove("[Value]  /Channel/Kept");
@@ -331,14 +300,11 @@ mod tests {
     fn oversized_paths_are_rejected() {
         let mut tree = group("Admins");
         for number in 0..4096 {
-            tree.values
-                .insert(format!("Value{number}"), ConfigValue::default());
+            tree.values.insert(format!("Value{number}"), ConfigValue::default());
         }
         for level in 0..20 {
             let mut outer = group("Admins");
-            outer
-                .groups
-                .insert(format!("{}{level}", "g".repeat(240)), tree);
+            outer.groups.insert(format!("{}{level}", "g".repeat(240)), tree);
             tree = outer;
         }
         let error = elements(Some(&tree)).unwrap_err().to_string();

@@ -19,18 +19,12 @@ impl ConfigError {
     /// Creates a configuration error with the given message.
     #[must_use]
     pub fn new(text: impl Into<String>) -> Self {
-        Self {
-            text: text.into(),
-            incompatible: false,
-        }
+        Self { text: text.into(), incompatible: false }
     }
 
     /// Creates an error for a configuration that is valid but that this orderer does not support.
     pub(super) fn incompatible(text: impl Into<String>) -> Self {
-        Self {
-            text: text.into(),
-            incompatible: true,
-        }
+        Self { text: text.into(), incompatible: true }
     }
 
     /// Returns whether the configuration is valid but requires something that this orderer does not
@@ -43,10 +37,7 @@ impl ConfigError {
     /// Prepends `context` to the error message, in the form `context: message`.
     #[must_use]
     pub fn with_context(self, context: impl fmt::Display) -> Self {
-        Self {
-            text: format!("{context}: {}", self.text),
-            ..self
-        }
+        Self { text: format!("{context}: {}", self.text), ..self }
     }
 }
 

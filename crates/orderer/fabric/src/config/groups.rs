@@ -133,18 +133,12 @@ const MSP_TYPE_IDEMIX: i32 = 1;
 
 impl MspCollection {
     pub(super) fn new(version: MspVersion) -> Self {
-        Self {
-            version,
-            by_id: BTreeMap::new(),
-        }
+        Self { version, by_id: BTreeMap::new() }
     }
 
     fn add(&mut self, config: MspConfig) -> Result<String, ConfigError> {
         if ![MSP_TYPE_FABRIC, MSP_TYPE_IDEMIX].contains(&config.r#type) {
-            return reject(format!(
-                "Setup error: unsupported msp type {}",
-                config.r#type
-            ));
+            return reject(format!("Setup error: unsupported msp type {}", config.r#type));
         }
         if config.r#type == MSP_TYPE_IDEMIX && self.version >= MspVersion::V3_0 {
             return reject(
@@ -157,9 +151,9 @@ impl MspCollection {
         })?;
         let id = msp.id().to_owned();
         match self.by_id.get(&id) {
-            Some((known, _)) if *known != config => reject(format!(
-                "Attempted to define two different versions of MSP: {id}"
-            )),
+            Some((known, _)) if *known != config => {
+                reject(format!("Attempted to define two different versions of MSP: {id}"))
+            }
             Some(_) => Ok(id),
             None => {
                 self.by_id.insert(id.clone(), (config, msp));
@@ -183,9 +177,7 @@ impl<'a> ValueReader<'a> {
     pub(super) fn new(group: &'a ConfigGroup) -> Self {
         let values = group.values.iter();
         let values = values.map(|(key, value)| (key.as_str(), value.value.as_slice()));
-        Self {
-            values: values.collect(),
-        }
+        Self { values: values.collect() }
     }
 
     /// Removes and decodes the value under `key`. Returns the default message if the key is absent.
@@ -202,9 +194,7 @@ impl<'a> ValueReader<'a> {
     pub(super) fn finish(self) -> Result<(), ConfigError> {
         match self.values.keys().next() {
             None => Ok(()),
-            Some(key) => reject(format!(
-                "failed to deserialize values: Unexpected key {key}"
-            )),
+            Some(key) => reject(format!("failed to deserialize values: Unexpected key {key}")),
         }
     }
 }
@@ -218,10 +208,7 @@ fn organisation(
     if msp_id.is_empty() {
         return reject(format!("MSP for org {name} has empty MSP ID"));
     }
-    Ok(OrganisationConfig {
-        name: name.to_owned(),
-        msp_id,
-    })
+    Ok(OrganisationConfig { name: name.to_owned(), msp_id })
 }
 
 fn batch_size(value: &values::BatchSize) -> Result<BatchSize, ConfigError> {
@@ -252,15 +239,13 @@ fn batch_size(value: &values::BatchSize) -> Result<BatchSize, ConfigError> {
 
 fn batch_timeout(value: &values::BatchTimeout) -> Result<Duration, ConfigError> {
     let timeout: GoDuration = value.timeout.parse().map_err(|error| {
-        ConfigError::new(format!(
-            "Attempted to set the batch timeout to a invalid value: {error}"
-        ))
+        ConfigError::new(format!("Attempted to set the batch timeout to a invalid value: {error}"))
     })?;
     match timeout.to_std() {
         Some(duration) if !duration.is_zero() => Ok(duration),
-        _ => reject(format!(
-            "Attempted to set the batch timeout to a non-positive value: {timeout}"
-        )),
+        _ => {
+            reject(format!("Attempted to set the batch timeout to a non-positive value: {timeout}"))
+        }
     }
 }
 
@@ -357,10 +342,7 @@ impl OrdererOrg {
         let endpoints: OrdererAddresses = values.take("Endpoints")?;
         let msp: MspConfig = values.take("MSP")?;
         values.finish()?;
-        Ok(Self {
-            organisation: organisation(name, msp, msps)?,
-            endpoints: endpoints.addresses,
-        })
+        Ok(Self { organisation: organisation(name, msp, msps)?, endpoints: endpoints.addresses })
     }
 }
 
@@ -381,10 +363,7 @@ impl ApplicationGroup {
         for (name, group) in &group.groups {
             organisations.insert(name.clone(), ApplicationOrg::parse(name, group, msps)?);
         }
-        Ok(Self {
-            capabilities,
-            organisations,
-        })
+        Ok(Self { capabilities, organisations })
     }
 }
 
@@ -401,9 +380,7 @@ impl ApplicationOrg {
         let _: AnchorPeers = values.take("AnchorPeers")?;
         let msp: MspConfig = values.take("MSP")?;
         values.finish()?;
-        Ok(Self {
-            organisation: organisation(name, msp, msps)?,
-        })
+        Ok(Self { organisation: organisation(name, msp, msps)? })
     }
 }
 
@@ -434,10 +411,7 @@ impl Consortium {
             values.finish()?;
             organisations.insert(name.clone(), organisation(name, msp, msps)?);
         }
-        Ok(Self {
-            organisations,
-            channel_creation_policy,
-        })
+        Ok(Self { organisations, channel_creation_policy })
     }
 }
 

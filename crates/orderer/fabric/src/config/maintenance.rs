@@ -57,9 +57,7 @@ fn check_transition(current: &ChannelConfig, proposed: &ProposedUpdate) -> Resul
             ));
         }
         if old.consensus_metadata != new.consensus_metadata {
-            return reject(format!(
-                "attempted to change ConsensusType.Metadata, {changing}"
-            ));
+            return reject(format!("attempted to change ConsensusType.Metadata, {changing}"));
         }
     }
 
@@ -87,9 +85,7 @@ fn check_consensus_type_only(update: &ConfigUpdate) -> Result<(), ConfigError> {
         return reject("config update contains no changes");
     };
     if !written.values.is_empty() {
-        return reject(format!(
-            "config update contains changes to values in group {ROOT_GROUP}"
-        ));
+        return reject(format!("config update contains changes to values in group {ROOT_GROUP}"));
     }
     if written.groups.len() > 1 {
         return reject("config update contains changes to more than one group");
@@ -103,9 +99,7 @@ fn check_consensus_type_only(update: &ConfigUpdate) -> Result<(), ConfigError> {
         ));
     }
     if !orderer.values.contains_key(CONSENSUS_TYPE) {
-        return reject(format!(
-            "config update does not contain the {CONSENSUS_TYPE} value"
-        ));
+        return reject(format!("config update does not contain the {CONSENSUS_TYPE} value"));
     }
     if orderer.values.len() > 1 {
         return reject(format!(

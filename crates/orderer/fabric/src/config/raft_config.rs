@@ -155,9 +155,7 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
     }
     let text = &options.tick_interval;
     let tick_interval: GoDuration = text.parse().map_err(|error| {
-        ConfigError::new(format!(
-            "failed to parse TickInterval ({text}) to time duration: {error}"
-        ))
+        ConfigError::new(format!("failed to parse TickInterval ({text}) to time duration: {error}"))
     })?;
     if tick_interval == GoDuration(0) {
         return reject("TickInterval cannot be zero");
@@ -303,13 +301,9 @@ pub fn membership_change(
         .zip(&metadata.consenter_ids)
         .map(|(consenter, id)| (&consenter.client_tls_cert[..], *id))
         .collect();
-    let kept: Vec<Option<u64>> = new
-        .iter()
-        .map(|consenter| unmatched.remove(&consenter.client_tls_cert[..]))
-        .collect();
-    let added: Vec<usize> = (0..new.len())
-        .filter(|&index| kept[index].is_none())
-        .collect();
+    let kept: Vec<Option<u64>> =
+        new.iter().map(|consenter| unmatched.remove(&consenter.client_tls_cert[..])).collect();
+    let added: Vec<usize> = (0..new.len()).filter(|&index| kept[index].is_none()).collect();
     let removed: Vec<u64> = unmatched.into_values().collect();
     let mut next_consenter_id = metadata.next_consenter_id;
     let change = match (&added[..], &removed[..]) {
@@ -335,10 +329,7 @@ pub fn membership_change(
     };
     Ok(MembershipChange {
         change,
-        consenter_ids: kept
-            .into_iter()
-            .map(|id| id.unwrap_or(new_consenter_id))
-            .collect(),
+        consenter_ids: kept.into_iter().map(|id| id.unwrap_or(new_consenter_id)).collect(),
         next_consenter_id,
         new_consenter_index: added.first().copied(),
     })
@@ -383,14 +374,8 @@ fn check_metadata(
 fn check_duplicates(consenters: &[Consenter]) -> Result<(), ConfigError> {
     let mut seen: BTreeSet<&[u8]> = BTreeSet::new();
     for consenter in consenters {
-        let certificates = [
-            &consenter.server_tls_cert[..],
-            &consenter.client_tls_cert[..],
-        ];
-        if certificates
-            .iter()
-            .any(|certificate| seen.contains(certificate))
-        {
+        let certificates = [&consenter.server_tls_cert[..], &consenter.client_tls_cert[..]];
+        if certificates.iter().any(|certificate| seen.contains(certificate)) {
             let [server, client] = certificates.map(|certificate| {
                 String::from_utf8_lossy(&certificate[..certificate.len().min(MAX_QUOTED_BYTES)])
             });
@@ -423,11 +408,8 @@ mod tests {
     }
 
     fn change(ids: &[u64], old: &str, new: &str) -> Result<MembershipChange, ConfigError> {
-        let metadata = BlockMetadata {
-            consenter_ids: ids.to_vec(),
-            next_consenter_id: 9,
-            raft_index: 5,
-        };
+        let metadata =
+            BlockMetadata { consenter_ids: ids.to_vec(), next_consenter_id: 9, raft_index: 5 };
         membership_change(&metadata, &consenters(old), &consenters(new))
     }
 

@@ -34,9 +34,7 @@ impl UpdateReview {
     /// Returns whether the update's signatures satisfy all required policies.
     #[must_use]
     pub fn is_authorised(&self) -> bool {
-        self.policy_checks
-            .iter()
-            .all(|check| check.requirement.satisfied)
+        self.policy_checks.iter().all(|check| check.requirement.satisfied)
     }
 }
 
@@ -88,11 +86,7 @@ impl ChannelConfig {
         let signers = signed_data(signed)?
             .map(|signature| self.describe_signer(&signature.identity, &verified))
             .collect();
-        Ok(UpdateReview {
-            next,
-            policy_checks,
-            signers,
-        })
+        Ok(UpdateReview { next, policy_checks, signers })
     }
 
     fn describe_signer(&self, creator: &Bytes, verified: &[Arc<Identity>]) -> UpdateSigner {
@@ -180,10 +174,7 @@ pub fn config_update_message(
 ) -> Result<RawEnvelope, SignError> {
     let header = ChannelHeader {
         r#type: HeaderType::ConfigUpdate as i32,
-        timestamp: Some(Timestamp {
-            seconds: timestamp,
-            nanos: 0,
-        }),
+        timestamp: Some(Timestamp { seconds: timestamp, nanos: 0 }),
         channel_id: channel_id.to_owned(),
         ..ChannelHeader::default()
     };

@@ -35,9 +35,7 @@ pub struct ProposedUpdate {
 /// large.
 impl fmt::Debug for ProposedUpdate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ProposedUpdate")
-            .field("next", &self.next)
-            .finish_non_exhaustive()
+        f.debug_struct("ProposedUpdate").field("next", &self.next).finish_non_exhaustive()
     }
 }
 
@@ -119,10 +117,7 @@ impl ChannelConfig {
         let context = "error authorizing update";
         let update: ConfigUpdate = decode(&signed.config_update).context(context)?;
         let proposed = self.authorise(&signed, &update).context(context)?;
-        Ok(AppliedUpdate {
-            config: self.next_config(&proposed)?,
-            update,
-        })
+        Ok(AppliedUpdate { config: self.next_config(&proposed)?, update })
     }
 
     /// Assembles `elements` into a configuration with the next sequence number.
@@ -132,10 +127,7 @@ impl ChannelConfig {
         let sequence = self.sequence().checked_add(1).ok_or_else(|| {
             ConfigError::new("the config sequence number has reached its maximum")
         })?;
-        Ok(Config {
-            sequence,
-            channel_group: Some(channel_group),
-        })
+        Ok(Config { sequence, channel_group: Some(channel_group) })
     }
 
     /// Checks a configuration update's versions and signatures, and returns all groups, values and
@@ -283,10 +275,7 @@ pub fn sign_update(
 ) -> Result<ConfigSignature, SignError> {
     let signature_header = signature_header(signer, nonce);
     let signature = signer.sign(&[&signature_header, config_update].concat())?;
-    Ok(ConfigSignature {
-        signature_header,
-        signature,
-    })
+    Ok(ConfigSignature { signature_header, signature })
 }
 
 /// Extracts the signed update from the envelope of a CONFIG_UPDATE message.
@@ -299,10 +288,8 @@ pub(super) fn parse_signed_update(
     })?;
     let found = parts.channel_header.header_type;
     if found != HeaderType::ConfigUpdate as i32 {
-        let found = HeaderType::try_from(found).map_or_else(
-            |_| found.to_string(),
-            |found| found.as_str_name().to_owned(),
-        );
+        let found = HeaderType::try_from(found)
+            .map_or_else(|_| found.to_string(), |found| found.as_str_name().to_owned());
         return reject(format!("invalid type {found}, expected CONFIG_UPDATE"));
     }
     decode(&parts.data).context("error unmarshalling message for type CONFIG_UPDATE")
@@ -315,9 +302,7 @@ fn written_elements<'s, 'a>(
     write_set: &'s Elements<'a>,
 ) -> impl Iterator<Item = (&'s String, &'s Entry<'a>)> {
     write_set.iter().filter(move |(key, proposed)| {
-        read_set
-            .get(*key)
-            .is_none_or(|read| read.element.version() != proposed.element.version())
+        read_set.get(*key).is_none_or(|read| read.element.version() != proposed.element.version())
     })
 }
 
@@ -377,9 +362,7 @@ pub(super) fn signed_data(
         .collect::<Result<Vec<SignatureHeader>, _>>()?;
     let signatures = signed.signatures.iter().zip(headers);
     Ok(signatures.map(|(signature, header)| SignedData {
-        data: [&signature.signature_header[..], &signed.config_update]
-            .concat()
-            .into(),
+        data: [&signature.signature_header[..], &signed.config_update].concat().into(),
         identity: header.creator.into(),
         signature: signature.signature.clone().into(),
     }))

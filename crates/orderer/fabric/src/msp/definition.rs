@@ -124,9 +124,7 @@ impl Msp {
         version: MspVersion,
     ) -> Result<Self, MspError> {
         let malformed = || {
-            invalid(format_args!(
-                "failed unmarshalling fabric msp config: {GO_PROTO_MALFORMED}"
-            ))
+            invalid(format_args!("failed unmarshalling fabric msp config: {GO_PROTO_MALFORMED}"))
         };
         match config.r#type {
             TYPE_FABRIC => {}
@@ -135,9 +133,7 @@ impl Msp {
                 return Ok(Self::empty(named.name, version, MspKind::Idemix));
             }
             other => {
-                return Err(invalid(format_args!(
-                    "Setup error: unsupported msp type {other}"
-                )));
+                return Err(invalid(format_args!("Setup error: unsupported msp type {other}")));
             }
         }
         let definition =
@@ -230,15 +226,11 @@ impl Msp {
             })
         })?;
         check_key_type(&certificate).map_err(|error| {
-            malformed(format!(
-                "failed to import certificate's public key: {error}"
-            ))
+            malformed(format!("failed to import certificate's public key: {error}"))
         })?;
         let no_chain = |error: ChainError| malformed(error.to_string());
         let certificate = self.sanitise(&certificate).map_err(no_chain)?;
-        let id = self
-            .hash_chain(std::slice::from_ref(&certificate))
-            .map_err(no_chain)?;
+        let id = self.hash_chain(std::slice::from_ref(&certificate)).map_err(no_chain)?;
         Ok(Identity::new(self.clone(), certificate, hex::encode(id)))
     }
 
@@ -355,13 +347,10 @@ impl Msp {
                 ca.serial_hex()
             )));
         }
-        self.check_ca_chain(ca, roots, intermediates)
-            .map_err(|error| {
-                let serial = ca.serial_decimal();
-                invalid(format_args!(
-                    "CA Certificate is not valid, (SN: {serial}): {error}"
-                ))
-            })
+        self.check_ca_chain(ca, roots, intermediates).map_err(|error| {
+            let serial = ca.serial_decimal();
+            invalid(format_args!("CA Certificate is not valid, (SN: {serial}): {error}"))
+        })
     }
 
     fn set_tls_cas(&mut self, definition: &FabricMspConfig) -> Result<(), MspError> {
@@ -378,13 +367,9 @@ impl Msp {
     fn set_units(&mut self, identifiers: &[FabricOuIdentifier]) -> Result<(), MspError> {
         for identifier in identifiers {
             let name = &identifier.organizational_unit_identifier;
-            let certifiers = self
-                .certifiers_of(&identifier.certificate)
-                .map_err(|error| {
-                    invalid(format!(
-                        "failed getting certificate for [{name:?}]: {error}"
-                    ))
-                })?;
+            let certifiers = self.certifiers_of(&identifier.certificate).map_err(|error| {
+                invalid(format!("failed getting certificate for [{name:?}]: {error}"))
+            })?;
             let known = self.units.entry(name.clone()).or_default();
             if !known.contains(&certifiers) {
                 known.push(certifiers);
@@ -397,10 +382,9 @@ impl Msp {
         let Some(config) = &definition.fabric_node_ous else {
             return Ok(());
         };
-        for (unit, name) in [
-            (&config.client_ou_identifier, "ClientOU"),
-            (&config.peer_ou_identifier, "PeerOU"),
-        ] {
+        for (unit, name) in
+            [(&config.client_ou_identifier, "ClientOU"), (&config.peer_ou_identifier, "PeerOU")]
+        {
             let unit = unit.as_ref();
             if unit.is_none_or(|unit| unit.organizational_unit_identifier.is_empty()) {
                 return Err(invalid(format_args!(
@@ -444,20 +428,14 @@ impl Msp {
         } else {
             self.certifiers_of(&config.certificate)?
         };
-        Ok(Some(NodeOu {
-            name: config.organizational_unit_identifier.clone(),
-            certifiers,
-        }))
+        Ok(Some(NodeOu { name: config.organizational_unit_identifier.clone(), certifiers }))
     }
 
     /// Returns the ID by which Fabric ties an organisational unit to a CA (`CertifiersIdentifier`):
     /// the hash of its certificate and the rest of its chain up to the root.
     fn certifiers_of(&self, pem: &[u8]) -> Result<Vec<u8>, MspError> {
         let certificate = read_certificate(pem).map_err(|error| {
-            invalid(format_args!(
-                "Failed getting certificate for [{}]: [{error}]",
-                go_bytes(pem)
-            ))
+            invalid(format_args!("Failed getting certificate for [{}]: [{error}]", go_bytes(pem)))
         })?;
         let certificate = self
             .sanitise(&certificate)
@@ -491,9 +469,7 @@ impl Msp {
             let invalid_admin =
                 |error: String| invalid(format_args!("admin {index} is invalid{error}"));
             if !self.node_units.enforced {
-                validation
-                    .result
-                    .map_err(|error| invalid_admin(format!(": {error}")))?;
+                validation.result.map_err(|error| invalid_admin(format!(": {error}")))?;
                 continue;
             }
             let client = self.check_role(admin, &validation, MspRoleType::Client);
@@ -535,9 +511,7 @@ fn read_certificate(pem: &[u8]) -> Result<Certificate, MspError> {
             "getCertFromPem error: could not decode pem bytes [{}]",
             go_bytes(pem)
         )),
-        error => invalid(format_args!(
-            "getCertFromPem error: failed to parse x509 cert: {error}"
-        )),
+        error => invalid(format_args!("getCertFromPem error: failed to parse x509 cert: {error}")),
     })
 }
 

@@ -226,16 +226,11 @@ impl LocalMsp {
         let msp = parse(MspVersion::V3_0)
             .or_else(|error| parse(MspVersion::V1_0).map_err(|_| error))
             .map(Arc::new)
-            .map_err(|source| MspDirError::Definition {
-                path: dir.to_owned(),
-                source,
-            })?;
-        let identity = msp
-            .identity(&signing_pems[0])
-            .map_err(|source| MspDirError::Identity {
-                msp_id: msp_id.to_owned(),
-                source: Box::new(source),
-            })?;
+            .map_err(|source| MspDirError::Definition { path: dir.to_owned(), source })?;
+        let identity = msp.identity(&signing_pems[0]).map_err(|source| MspDirError::Identity {
+            msp_id: msp_id.to_owned(),
+            source: Box::new(source),
+        })?;
         Ok((msp, identity))
     }
 
@@ -257,11 +252,7 @@ impl LocalMsp {
             });
         };
         let signer = SigningIdentity::new(msp_id, certificate, key)?;
-        Ok(Self {
-            msp,
-            identity,
-            signer,
-        })
+        Ok(Self { msp, identity, signer })
     }
 
     /// Returns the node's MSP definition.
@@ -341,10 +332,7 @@ pub fn msp_config_from_dir(dir: &Path, msp_id: &str) -> Result<MspConfig, MspDir
             .filter(|units| units.enable)
             .map(|units| units.definition(dir)),
     };
-    Ok(MspConfig {
-        r#type: 0,
-        config: definition.encode_to_vec(),
-    })
+    Ok(MspConfig { r#type: 0, config: definition.encode_to_vec() })
 }
 
 /// The schema of an MSP's `config.yaml`. Unknown keys are ignored, as in Fabric.
@@ -490,11 +478,7 @@ fn read_file(path: &Path, description: &'static str) -> Result<Vec<u8>, MspDirEr
 }
 
 fn read_error(path: &Path, description: &'static str, source: io::Error) -> MspDirError {
-    MspDirError::Read {
-        description,
-        path: path.to_owned(),
-        source,
-    }
+    MspDirError::Read { description, path: path.to_owned(), source }
 }
 
 fn not_found_error(path: &Path, description: &'static str) -> MspDirError {

@@ -34,12 +34,7 @@ pub struct Identity {
 
 impl Identity {
     pub(super) fn new(msp: Arc<Msp>, certificate: Certificate, id: String) -> Self {
-        Self {
-            msp,
-            certificate,
-            id,
-            validation: OnceLock::new(),
-        }
+        Self { msp, certificate, id, validation: OnceLock::new() }
     }
 
     /// Returns the ID of the identity's MSP.
@@ -92,8 +87,7 @@ impl Identity {
     }
 
     fn validation(&self) -> &CertValidation {
-        self.validation
-            .get_or_init(|| self.msp.validate_certificate(&self.certificate))
+        self.validation.get_or_init(|| self.msp.validate_certificate(&self.certificate))
     }
 
     /// Verifies a DER-encoded low-S signature over the hash of `message`. The hash is SHA-256
@@ -149,18 +143,12 @@ impl Identity {
                 self.check_msp(msp_id)?;
                 self.check_role(*role)
             }
-            Principal::Unit {
-                msp_id,
-                name,
-                certifiers,
-            } => {
+            Principal::Unit { msp_id, name, certifiers } => {
                 self.check_msp(msp_id)?;
                 let validation = self.require_valid()?;
                 let matches = validation.certifiers.as_deref() == Some(certifiers)
                     && self.certificate.units().contains(name);
-                matches
-                    .then_some(())
-                    .ok_or(PrincipalMismatch::OtherIdentity)
+                matches.then_some(()).ok_or(PrincipalMismatch::OtherIdentity)
             }
             Principal::Identity(serialized) => self.check_identity(serialized),
             Principal::Anonymity(_) if self.msp.version() < MspVersion::V1_3 => {
@@ -174,9 +162,9 @@ impl Identity {
                 Ok(MspIdentityAnonymityType::Anonymous) => Err(PrincipalMismatch::NotAnonymous),
                 Err(_) => Err(PrincipalMismatch::Anonymity(*expected)),
             },
-            Principal::Combined(principals) => principals
-                .iter()
-                .try_for_each(|principal| self.check_principal(principal)),
+            Principal::Combined(principals) => {
+                principals.iter().try_for_each(|principal| self.check_principal(principal))
+            }
             Principal::Unreadable(reason) => Err(PrincipalMismatch::Unreadable(reason)),
         }
     }
@@ -213,9 +201,7 @@ impl Identity {
     fn check_identity(&self, serialized: &[u8]) -> Result<(), PrincipalMismatch<'_>> {
         let unreadable = PrincipalMismatch::NotACertificate;
         let expected = SerializedIdentity::decode(serialized).map_err(|_| {
-            unreadable(format!(
-                "could not deserialize a SerializedIdentity: {GO_PROTO_MALFORMED}"
-            ))
+            unreadable(format!("could not deserialize a SerializedIdentity: {GO_PROTO_MALFORMED}"))
         })?;
         if expected.mspid != self.msp_id() {
             return Err(unreadable(format!(
@@ -302,15 +288,8 @@ fn missing_role_text(identity: &Identity, role: MspRoleType) -> String {
 /// A parsed policy principal. No identity satisfies a principal that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Principal {
-    Role {
-        msp_id: String,
-        role: i32,
-    },
-    Unit {
-        msp_id: String,
-        name: String,
-        certifiers: Vec<u8>,
-    },
+    Role { msp_id: String, role: i32 },
+    Unit { msp_id: String, name: String, certifiers: Vec<u8> },
     Identity(Vec<u8>),
     Anonymity(i32),
     Combined(Vec<Principal>),
@@ -371,10 +350,7 @@ impl Principal {
         Ok(match Classification::try_from(number) {
             Ok(Classification::Role) => {
                 let role = MspRole::decode(bytes).map_err(|_| malformed("MSPRole"))?;
-                Self::Role {
-                    msp_id: role.msp_identifier,
-                    role: role.role,
-                }
+                Self::Role { msp_id: role.msp_identifier, role: role.role }
             }
             Ok(Classification::OrganizationUnit) => {
                 let unit =

@@ -39,11 +39,7 @@ impl Membership {
     #[must_use]
     pub fn new(msps: impl IntoIterator<Item = Arc<Msp>>) -> Self {
         let by_id = msps.into_iter().map(|msp| (msp.id().to_owned(), msp));
-        Self {
-            msps: by_id.collect(),
-            consenters: BTreeMap::new(),
-            cache: RwLock::default(),
-        }
+        Self { msps: by_id.collect(), consenters: BTreeMap::new(), cache: RwLock::default() }
     }
 
     /// Adds the consenter mapping of the `Orderers` value. The first entry for an ID wins.
@@ -53,8 +49,7 @@ impl Membership {
                 mspid: consenter.msp_id.clone(),
                 id_bytes: consenter.identity.clone(),
             };
-            self.consenters
-                .insert(consenter.id, identity.encode_to_vec().into());
+            self.consenters.insert(consenter.id, identity.encode_to_vec().into());
         }
     }
 
@@ -113,9 +108,7 @@ impl Membership {
             ))
         })?;
         let Some(msp) = self.msps.get(&parts.mspid) else {
-            return Err(IdentityError::UnknownMsp {
-                msp_id: parts.mspid,
-            });
+            return Err(IdentityError::UnknownMsp { msp_id: parts.mspid });
         };
         msp.identity(&parts.id_bytes)
     }
@@ -123,9 +116,7 @@ impl Membership {
 
 impl fmt::Debug for Membership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Membership")
-            .field(&self.msps.keys())
-            .finish()
+        f.debug_tuple("Membership").field(&self.msps.keys()).finish()
     }
 }
 
@@ -171,10 +162,7 @@ impl IdentityCache {
         }
         let key: Arc<[u8]> = serialized.into();
         self.queue.push_back(key.clone());
-        let entry = CacheEntry {
-            identity,
-            referenced: AtomicBool::new(false),
-        };
+        let entry = CacheEntry { identity, referenced: AtomicBool::new(false) };
         self.entries.insert(key, entry);
     }
 }

@@ -71,11 +71,7 @@ pub(super) enum OuError {
         "the identity must be {roles} identity to be valid, not a combination of them. \
          OUs: {units}, MSP: [{msp_id}]"
     )]
-    NotExactlyOneRole {
-        roles: &'static str,
-        units: String,
-        msp_id: String,
-    },
+    NotExactlyOneRole { roles: &'static str, units: String, msp_id: String },
     #[error("the identity certificate does not contain an Organizational Unit (OU)")]
     Missing,
     #[error("none of the identity's organizational units {units} are in MSP {msp_id}")]
@@ -142,10 +138,9 @@ impl Msp {
             return CertValidation { result, certifiers };
         }
         let result = match self.check_revocation(certificate, &chain) {
-            Err(error) => Err(rejected(
-                "could not validate identity against certification chain",
-                &error,
-            )),
+            Err(error) => {
+                Err(rejected("could not validate identity against certification chain", &error))
+            }
             Ok(()) => self
                 .check_units(certificate, certifiers.as_deref())
                 .map_err(|error| rejected("could not validate identity's OUs", &error)),
@@ -293,10 +288,7 @@ impl Msp {
         Err(if names.is_empty() {
             OuError::Missing
         } else {
-            OuError::NotListed {
-                units: units_text(names, certifiers),
-                msp_id: self.id.clone(),
-            }
+            OuError::NotListed { units: units_text(names, certifiers), msp_id: self.id.clone() }
         })
     }
 
@@ -320,10 +312,7 @@ impl Msp {
         if validation.certifiers.is_some() && certificate.units().contains(&unit.name) {
             return Ok(());
         }
-        Err(OuError::NotInRole {
-            role: role.as_str_name(),
-            msp_id: self.id.clone(),
-        })
+        Err(OuError::NotInRole { role: role.as_str_name(), msp_id: self.id.clone() })
     }
 
     /// Like [`Msp::check_role`], but returns a boolean and does not build an error message.
@@ -361,9 +350,7 @@ impl NodeOus {
     pub(super) fn all(&self) -> impl Iterator<Item = &NodeOu> {
         // If two node OUs have the same name, Fabric uses the last of client, peer, admin and
         // orderer, hence the reverse order.
-        [&self.orderer, &self.admin, &self.peer, &self.client]
-            .into_iter()
-            .flatten()
+        [&self.orderer, &self.admin, &self.peer, &self.client].into_iter().flatten()
     }
 
     fn for_role(&self, role: MspRoleType) -> Option<&NodeOu> {
@@ -393,9 +380,9 @@ fn unique_chain(
     };
     let mut found = build_chains(certificate, &options).map_err(ChainError::Untrusted)?;
     match (found.pop(), found.len()) {
-        (Some(chain), 0) if has_name_constraints_without_san(&chain) => Err(ChainError::Untrusted(
-            X509Error::NameConstraintsWithoutNames,
-        )),
+        (Some(chain), 0) if has_name_constraints_without_san(&chain) => {
+            Err(ChainError::Untrusted(X509Error::NameConstraintsWithoutNames))
+        }
         (Some(chain), 0) => Ok(chain),
         (_, others) => Err(ChainError::SeveralChains(others + 1)),
     }

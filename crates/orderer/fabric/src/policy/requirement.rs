@@ -23,22 +23,12 @@ pub struct Requirement {
 
 impl Requirement {
     pub(super) fn signature_of(name: String, satisfied: bool) -> Self {
-        Self {
-            name,
-            required: 1,
-            parts: Vec::new(),
-            satisfied,
-        }
+        Self { name, required: 1, parts: Vec::new(), satisfied }
     }
 
     pub(super) fn out_of(name: String, required: usize, parts: Vec<Self>) -> Self {
         let satisfied = parts.iter().filter(|part| part.satisfied).count() >= required;
-        Self {
-            name,
-            required,
-            parts,
-            satisfied,
-        }
+        Self { name, required, parts, satisfied }
     }
 
     fn write(&self, f: &mut fmt::Formatter<'_>, depth: usize) -> fmt::Result {
@@ -58,13 +48,8 @@ impl Requirement {
         }
         let satisfied = self.parts.iter().filter(|part| part.satisfied).count();
         let (required, parts) = (self.required, self.parts.len());
-        writeln!(
-            f,
-            "{separator}{required} of {parts} required, {satisfied} satisfied"
-        )?;
-        self.parts
-            .iter()
-            .try_for_each(|part| part.write(f, depth + 1))
+        writeln!(f, "{separator}{required} of {parts} required, {satisfied} satisfied")?;
+        self.parts.iter().try_for_each(|part| part.write(f, depth + 1))
     }
 }
 

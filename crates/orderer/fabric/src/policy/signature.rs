@@ -60,10 +60,7 @@ impl SignaturePolicy {
     /// Describes which signatures the policy requires and which of them `signers` provide.
     pub(super) fn requirement(&self, name: String, signers: &[Arc<Identity>]) -> Requirement {
         let mut used = vec![false; signers.len()];
-        Requirement {
-            name,
-            ..self.rule_requirement(&self.rule, signers, &mut used)
-        }
+        Requirement { name, ..self.rule_requirement(&self.rule, signers, &mut used) }
     }
 
     fn rule_requirement(
@@ -136,10 +133,7 @@ impl Rule {
                 .ok()
                 .filter(|index| *index < principals)
                 .map(Self::SignedBy)
-                .ok_or(SignaturePolicyError::IndexOutOfRange {
-                    index: *index,
-                    count: principals,
-                }),
+                .ok_or(SignaturePolicyError::IndexOutOfRange { index: *index, count: principals }),
             Some(Type::NOutOf(out_of)) => {
                 let rules = out_of.rules.iter().map(|rule| Self::read(rule, principals));
                 Ok(Self::OutOf(out_of.n, rules.collect::<Result<_, _>>()?))

@@ -13,10 +13,7 @@ use super::*;
 use crate::proto::orderer::{StepRequest, step_request::Payload};
 
 fn fixture_dir() -> PathBuf {
-    PathBuf::from(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../fixtures/fabric/raftpb"
-    ))
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric/raftpb"))
 }
 
 fn load_cases(name: &str) -> Vec<Json> {
@@ -123,11 +120,7 @@ fn captured_messages_round_trip() {
             continue;
         };
         let message = decode_message(&request.payload).unwrap_or_else(|e| panic!("{file}: {e}"));
-        assert_eq!(
-            describe(&message),
-            expected_description(&case["fields"]),
-            "{file}"
-        );
+        assert_eq!(describe(&message), expected_description(&case["fields"]), "{file}");
         assert_eq!(encode_message(&message), request.payload, "{file}");
         let heartbeat_types = [MessageType::MsgHeartbeat, MessageType::MsgHeartbeatResponse];
         let expect_heartbeat = heartbeat_types.contains(&message.msg_type);
@@ -154,11 +147,7 @@ fn synthetic_messages_round_trip() {
             "raftpb.Message" => {
                 let message = read_message(&encoded).unwrap_or_else(|e| panic!("{name}: {e}"));
                 if !non_canonical.contains(&name) {
-                    assert_eq!(
-                        describe(&message),
-                        expected_description(&case["fields"]),
-                        "{name}"
-                    );
+                    assert_eq!(describe(&message), expected_description(&case["fields"]), "{name}");
                 }
                 encode_message(&message)
             }
@@ -184,10 +173,7 @@ fn synthetic_messages_round_trip() {
 #[test]
 fn empty_snapshot_from_older_orderer_is_ignored() {
     let older = decode_message(&synthetic_named("heartbeat-with-empty-snapshot")).unwrap();
-    assert_eq!(
-        older,
-        decode_message(&synthetic_named("heartbeat")).unwrap()
-    );
+    assert_eq!(older, decode_message(&synthetic_named("heartbeat")).unwrap());
 }
 
 #[test]
@@ -205,10 +191,7 @@ fn local_messages_are_rejected() {
     ];
     for name in local {
         let error = decode_message(&synthetic_named(name)).unwrap_err();
-        assert!(
-            matches!(error, RaftpbError::Unacceptable { .. }),
-            "{name}: {error}"
-        );
+        assert!(matches!(error, RaftpbError::Unacceptable { .. }), "{name}: {error}");
     }
     for case in load_cases("synthetic.json") {
         let name = case["name"].as_str().unwrap();

@@ -20,12 +20,7 @@ const MAX_INCLUDED_BYTES: u64 = 64 * 1024;
 const MAX_PATH_KEY_CHARS: usize = 256;
 
 pub(super) fn decode<T: DeserializeOwned>(node: Node, context: &Context<'_>) -> Result<T> {
-    let root = Decoder {
-        context,
-        node,
-        path: String::new(),
-        variable: None,
-    };
+    let root = Decoder { context, node, path: String::new(), variable: None };
     root.decode(PhantomData)
 }
 
@@ -47,11 +42,9 @@ impl Decoder<'_> {
     fn locate(&self, error: YamlError) -> YamlError {
         match &self.variable {
             Some(name) => error.at(format!("environment variable {name}")),
-            None => error.at(format!(
-                "line {}{}",
-                self.node.line,
-                self.path.replacen('.', ": ", 1)
-            )),
+            None => {
+                error.at(format!("line {}{}", self.node.line, self.path.replacen('.', ": ", 1)))
+            }
         }
     }
 
@@ -201,9 +194,7 @@ impl Decoder<'_> {
             Value::Map(entries) if entries.is_empty() => Vec::new(),
             Value::Text(text) if text.starts_with('[') && text.ends_with(']') => {
                 let items = text[1..text.len() - 1].split(',');
-                items
-                    .map(|item| self.here(Value::Text(item.trim().into())))
-                    .collect()
+                items.map(|item| self.here(Value::Text(item.trim().into()))).collect()
             }
             _ => vec![self.node.clone()],
         })
@@ -287,10 +278,7 @@ impl<'de> Deserializer<'de> for &Decoder<'_> {
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
-        visitor.visit_seq(ListReader {
-            list: self,
-            items: self.items()?.into_iter().enumerate(),
-        })
+        visitor.visit_seq(ListReader { list: self, items: self.items()?.into_iter().enumerate() })
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value> {
@@ -356,9 +344,7 @@ impl<'de> MapAccess<'de> for MapReader<'_> {
 
     fn next_key_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<Option<S::Value>> {
         for (key, node) in &mut self.entries {
-            let mut value = self
-                .map
-                .child(format_args!(".{key:.MAX_PATH_KEY_CHARS$}"), node);
+            let mut value = self.map.child(format_args!(".{key:.MAX_PATH_KEY_CHARS$}"), node);
             value.apply_environment();
             if !value.is_absent() {
                 let value = self.value.insert(value);

@@ -52,10 +52,7 @@ pub(super) fn read(text: &str, context: &Context<'_>) -> Result<Node, YamlError>
     {
         builder.tolerate(next.line, "a second document starts", "it is ignored")?;
     }
-    Ok(root.unwrap_or(Node {
-        line: 1,
-        value: Value::Null,
-    }))
+    Ok(root.unwrap_or(Node { line: 1, value: Value::Null }))
 }
 
 /// Adds white space that the YAML standard requires but Go's parsers do not. Line numbers and

@@ -29,9 +29,7 @@ fn params(name: &str, units: &[&str]) -> CertificateParams {
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
     for unit in units {
-        params
-            .distinguished_name
-            .push(DnType::OrganizationalUnitName, *unit);
+        params.distinguished_name.push(DnType::OrganizationalUnitName, *unit);
     }
     params.not_before = date_time_ymd(2024, 1, 1);
     params.not_after = date_time_ymd(2034, 1, 1);
@@ -94,19 +92,12 @@ fn read(definition: &FabricMspConfig) -> Result<Arc<Msp>, String> {
 }
 
 fn read_as(definition: &FabricMspConfig, version: MspVersion) -> Result<Arc<Msp>, String> {
-    let config = MspConfig {
-        r#type: 0,
-        config: definition.encode_to_vec(),
-    };
-    Msp::from_config_with_version(&config, version)
-        .map(Arc::new)
-        .map_err(|error| error.to_string())
+    let config = MspConfig { r#type: 0, config: definition.encode_to_vec() };
+    Msp::from_config_with_version(&config, version).map(Arc::new).map_err(|error| error.to_string())
 }
 
 fn validate(msp: &Arc<Msp>, pem: &str) -> Result<Identity, String> {
-    let identity = msp
-        .identity(pem.as_bytes())
-        .map_err(|error| format!("unreadable: {error}"))?;
+    let identity = msp.identity(pem.as_bytes()).map_err(|error| format!("unreadable: {error}"))?;
     identity.validate().map_err(|error| error.to_string())?;
     Ok(identity)
 }
@@ -126,10 +117,7 @@ fn only_leaf_cas_issue_identities() {
     assert!(has_role(&identity, MspRoleType::Client));
     for inner in [&top, &middle] {
         let error = validate(&msp, &member(inner, &client)).unwrap_err();
-        assert_contains(
-            &error,
-            "Parent certificate should be a leaf of the certification tree",
-        );
+        assert_contains(&error, "Parent certificate should be a leaf of the certification tree");
     }
     // If the definition omits the intermediate CAs, only identities issued by the root CA are
     // valid.
@@ -150,10 +138,7 @@ fn identity_with_two_chains_is_rejected() {
     let two = CertifiedIssuer::signed_by(params, shared(), &second).unwrap();
     let msp = read(&definition(&[&first, &second], &[&one, &two])).unwrap();
     let error = validate(&msp, &member(&one, &self::params("c", &["client"]))).unwrap_err();
-    assert_eq!(
-        error,
-        "unreadable: this MSP only supports a single validation chain, got 2"
-    );
+    assert_eq!(error, "unreadable: this MSP only supports a single validation chain, got 2");
 }
 
 #[test]
@@ -220,15 +205,8 @@ fn ca_constraints_are_enforced() {
     let error = validate(&msp, &with_name("peer0.other.test")).unwrap_err();
     assert_contains(&error, "not authorized to sign for this name");
     let error = validate(&msp, &member(&named, &client)).unwrap_err();
-    assert_contains(
-        &error,
-        "issuer has name constraints but leaf doesn't have a SAN extension",
-    );
-    validate(
-        &msp,
-        &member(&named, &params("User1@org.test", &["client"])),
-    )
-    .unwrap();
+    assert_contains(&error, "issuer has name constraints but leaf doesn't have a SAN extension");
+    validate(&msp, &member(&named, &params("User1@org.test", &["client"]))).unwrap();
 
     let mut critical = client.clone();
     let mut extension =
@@ -266,9 +244,7 @@ fn unusable_cas_are_rejected() {
     assert_eq!(read(&tls).unwrap().tls_roots().len(), 1);
     tls.tls_intermediate_certs = pems(&[&stray]);
     let error = read(&tls).unwrap_err();
-    let serial = Certificate::from_pem(stray.pem().as_bytes())
-        .unwrap()
-        .serial_decimal();
+    let serial = Certificate::from_pem(stray.pem().as_bytes()).unwrap().serial_decimal();
     assert_eq!(
         error,
         format!(
@@ -329,19 +305,13 @@ fn listed_ous_are_required_without_node_ous() {
     assert!(has_role(&identity, MspRoleType::Admin) && has_role(&identity, MspRoleType::Member));
     validate(&msp, &member(&top, &params("x", &["other", "sales"]))).unwrap();
     let error = validate(&msp, &member(&top, &params("x", &["other"]))).unwrap_err();
-    assert_contains(
-        &error,
-        "none of the identity's organizational units [other(",
-    );
+    assert_contains(&error, "none of the identity's organizational units [other(");
     let error = validate(&msp, &member(&top, &params("x", &[]))).unwrap_err();
     assert_contains(&error, "does not contain an Organizational Unit (OU)");
 
     listed.admins = vec![member(&top, &params("a", &["other"])).into_bytes()];
     let error = read(&listed).unwrap_err();
-    assert_starts_with(
-        error,
-        "admin 0 is invalid: could not validate identity's OUs: ",
-    );
+    assert_starts_with(error, "admin 0 is invalid: could not validate identity's OUs: ");
 }
 
 #[test]
@@ -380,10 +350,7 @@ fn admins_are_recognised_by_certificate_or_ou() {
 fn empty_node_ous_are_not_enforced() {
     let top = root("top");
     let mut none = definition(&[&top], &[]);
-    none.fabric_node_ous = Some(FabricNodeOUs {
-        enable: true,
-        ..FabricNodeOUs::default()
-    });
+    none.fabric_node_ous = Some(FabricNodeOUs { enable: true, ..FabricNodeOUs::default() });
     none.admins = vec![member(&top, &params("a", &[])).into_bytes()];
     let msp = read(&none).unwrap();
     validate(&msp, &member(&top, &params("x", &[]))).unwrap();
@@ -434,11 +401,7 @@ fn crl_applies_only_to_its_issuer() {
     // A CRL that names the CA but is signed by another key is ignored.
     let mut forged = ca_params("left");
     forged.key_identifier_method = KeyIdMethod::PreSpecified(
-        Certificate::from_pem(left.pem().as_bytes())
-            .unwrap()
-            .subject_key_id()
-            .unwrap()
-            .to_vec(),
+        Certificate::from_pem(left.pem().as_bytes()).unwrap().subject_key_id().unwrap().to_vec(),
     );
     let forger = CertifiedIssuer::self_signed(forged, key()).unwrap();
     revoking.revocation_list = vec![crl(&forger, &[7])];

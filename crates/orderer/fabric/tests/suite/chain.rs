@@ -81,10 +81,7 @@ fn last_config_and_raft_metadata_match_recording() {
     for (recorded, block) in &chain() {
         for (copy, block) in copies(recorded, block) {
             assert_eq!(copy["last_config"], block::last_config(&block).unwrap().0);
-            assert_eq!(
-                block::consenter_metadata(&block).unwrap(),
-                raft_metadata(copy)
-            );
+            assert_eq!(block::consenter_metadata(&block).unwrap(), raft_metadata(copy));
         }
     }
 }
@@ -118,10 +115,7 @@ fn built_blocks_match_fabric() {
             let envelopes = stored.data.clone().unwrap().data;
             let number = stored.header.as_ref().unwrap().number;
             let mut built = block::new_block(BlockNumber(number), &previous, envelopes);
-            assert_eq!(
-                built.metadata.as_ref().unwrap().metadata.len(),
-                block::METADATA_ENTRIES
-            );
+            assert_eq!(built.metadata.as_ref().unwrap().metadata.len(), block::METADATA_ENTRIES);
 
             let recorded = &copy["signatures"][0];
             let [given] = &block::signatures(&stored).unwrap().collect::<Vec<_>>()[..] else {
@@ -230,10 +224,7 @@ fn header_uses_minimal_der_encoding() {
         previous_hash: Bytes::from(vec![7; 300]),
         data_hash: Bytes::from(vec![7; 128]),
     });
-    assert_eq!(
-        long[..11],
-        [0x30, 0x82, 0x01, 0xb6, 2, 1, 1, 4, 0x82, 0x01, 0x2c]
-    );
+    assert_eq!(long[..11], [0x30, 0x82, 0x01, 0xb6, 2, 1, 1, 4, 0x82, 0x01, 0x2c]);
     assert_eq!(long[311..314], [4, 0x81, 0x80]);
 }
 
@@ -258,10 +249,7 @@ fn invalid_blocks_are_rejected() {
     let mut forged = first.clone();
     forged.data.as_mut().unwrap().data.push(Bytes::from("more"));
     let result = block::check_link(&header(genesis), &forged);
-    assert!(matches!(
-        result,
-        Err(BlockError::DataHash { number: 1, .. })
-    ));
+    assert!(matches!(result, Err(BlockError::DataHash { number: 1, .. })));
 
     let empty = Block::default();
     let result = block::check_data_hash(&empty);
@@ -278,13 +266,7 @@ fn invalid_blocks_are_rejected() {
     assert_eq!(error.to_string(), "no metadata at index [SIGNATURES]");
     let garbage = Bytes::from("garbage");
     block::set_metadata(&mut cut, BlockMetadataIndex::Signatures, garbage);
-    assert_eq!(
-        cut.metadata.as_ref().unwrap().metadata.len(),
-        block::METADATA_ENTRIES
-    );
+    assert_eq!(cut.metadata.as_ref().unwrap().metadata.len(), block::METADATA_ENTRIES);
     let result = block::last_config(&cut);
-    assert!(matches!(
-        result,
-        Err(BlockError::Undecodable { number: 1, .. })
-    ));
+    assert!(matches!(result, Err(BlockError::Undecodable { number: 1, .. })));
 }

@@ -132,11 +132,7 @@ fn creation_preconditions_are_enforced() {
 #[test]
 fn invalid_join_blocks_are_rejected_like_fabric() {
     for (name, incompatible, text) in [
-        (
-            "no-orderer-group",
-            true,
-            "config does not contain orderer config",
-        ),
+        ("no-orderer-group", true, "config does not contain orderer config"),
         (
             "unsupported-channel-capability",
             true,

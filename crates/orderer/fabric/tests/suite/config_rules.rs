@@ -37,10 +37,10 @@ fn group<'a>(config: &'a mut Config, name: &str) -> &'a mut ConfigGroup {
 }
 
 fn set(group: &mut ConfigGroup, key: &str, value: &impl prost::Message) {
-    let entry = group.values.entry(key.to_owned()).or_insert(ConfigValue {
-        mod_policy: "Admins".to_owned(),
-        ..ConfigValue::default()
-    });
+    let entry = group
+        .values
+        .entry(key.to_owned())
+        .or_insert(ConfigValue { mod_policy: "Admins".to_owned(), ..ConfigValue::default() });
     entry.value = value.encode_to_vec();
 }
 
@@ -51,9 +51,7 @@ fn set_consensus(config: &mut Config, value: &ConsensusType) {
 fn capabilities(names: &[&str]) -> Capabilities {
     let names = names.iter();
     Capabilities {
-        capabilities: names
-            .map(|name| ((*name).to_owned(), Default::default()))
-            .collect(),
+        capabilities: names.map(|name| ((*name).to_owned(), Default::default())).collect(),
     }
 }
 
@@ -79,19 +77,14 @@ fn update(config: &ChannelConfig, change: impl FnOnce(&mut Config)) -> RawEnvelo
         orderer_admin("OrdererOrg2MSP", "orderer2.test"),
         org1_admin(),
     ];
-    let signatures = admins
-        .iter()
-        .map(|admin| sign_update(&config_update, b"nonce", admin).unwrap())
-        .collect();
+    let signatures =
+        admins.iter().map(|admin| sign_update(&config_update, b"nonce", admin).unwrap()).collect();
     let header = ChannelHeader {
         r#type: HeaderType::ConfigUpdate as i32,
         channel_id: config.channel_id().to_owned(),
         ..ChannelHeader::default()
     };
-    let data = ConfigUpdateEnvelope {
-        config_update,
-        signatures,
-    };
+    let data = ConfigUpdateEnvelope { config_update, signatures };
     sign(&header, data.encode_to_vec(), b"nonce", &admins[0]).unwrap()
 }
 
@@ -120,9 +113,7 @@ fn build_config(
 fn computed_update_is_accepted() {
     let base = base();
     let proposed = propose(&base, |config| {
-        let addresses = OrdererAddresses {
-            addresses: vec!["127.0.0.1:1".to_owned()],
-        };
+        let addresses = OrdererAddresses { addresses: vec!["127.0.0.1:1".to_owned()] };
         set(channel(config), "OrdererAddresses", &addresses);
     })
     .unwrap();
@@ -130,9 +121,7 @@ fn computed_update_is_accepted() {
     assert_eq!(proposed.next.orderer_addresses(), ["127.0.0.1:1"]);
     base.validate(&proposed.envelope).unwrap();
     // The same update cannot be applied twice.
-    let again = update(&base, |config| {
-        channel(config).mod_policy = "Writers".to_owned()
-    });
+    let again = update(&base, |config| channel(config).mod_policy = "Writers".to_owned());
     let next = base.propose_update(&again).unwrap().next;
     next.propose_update(&again).unwrap_err();
 }
@@ -228,22 +217,13 @@ fn v1_3_channel_requires_addresses_and_fixed_consensus_type() {
         let none = OrdererAddresses::default();
         set(channel(config), "OrdererAddresses", &none);
     });
-    assert_error(
-        rejection,
-        "initializing channelconfig failed: Must set some OrdererAddresses",
-    );
+    assert_error(rejection, "initializing channelconfig failed: Must set some OrdererAddresses");
     // The consensus type cannot change either.
     let rejection = update_error(&older, |config| {
-        let solo = ConsensusType {
-            r#type: "solo".to_owned(),
-            ..ConsensusType::default()
-        };
+        let solo = ConsensusType { r#type: "solo".to_owned(), ..ConsensusType::default() };
         set_consensus(config, &solo);
     });
-    assert_eq!(
-        rejection,
-        "attempted to change consensus type from etcdraft to solo"
-    );
+    assert_eq!(rejection, "attempted to change consensus type from etcdraft to solo");
 }
 
 #[test]
@@ -254,11 +234,7 @@ fn maintenance_mode_requires_capability() {
     })
     .unwrap();
     let maintain = |config: &ChannelConfig, state: i32, name: &str| {
-        let value = ConsensusType {
-            state,
-            r#type: name.to_owned(),
-            ..consensus(config, |_| ())
-        };
+        let value = ConsensusType { state, r#type: name.to_owned(), ..consensus(config, |_| ()) };
         let proposed = propose(config, |next| set_consensus(next, &value));
         let result = config.check_maintenance(&proposed.unwrap());
         result.err().map(|error| error.to_string())
@@ -286,25 +262,13 @@ fn maintenance_mode_requires_capability() {
 #[test]
 fn kafka_brokers_are_validated() {
     let with = |broker: &str| {
-        let brokers = KafkaBrokers {
-            brokers: vec![broker.to_owned()],
-        };
-        build_config(&base(), |config| {
-            set(group(config, "Orderer"), "KafkaBrokers", &brokers)
-        })
+        let brokers = KafkaBrokers { brokers: vec![broker.to_owned()] };
+        build_config(&base(), |config| set(group(config, "Orderer"), "KafkaBrokers", &brokers))
     };
     for good in ["kafka0.example.com:9092", "10.0.0.1:1", "k:0"] {
         with(good).unwrap();
     }
-    for bad in [
-        "kafka0",
-        "kafka0:port",
-        "kafka0:65536",
-        "a:1:2",
-        "-a:1",
-        "a_b:1",
-        "a.:1",
-    ] {
+    for bad in ["kafka0", "kafka0:port", "kafka0:65536", "a:1:2", "-a:1", "a_b:1", "a.:1"] {
         assert_eq!(
             with(bad).unwrap_err().to_string(),
             format!(
@@ -376,10 +340,7 @@ fn expired_consenter_certificate_may_remain_but_not_be_added() {
 #[test]
 fn consensus_metadata_cannot_be_emptied() {
     let base = base();
-    let value = ConsensusType {
-        metadata: Vec::new(),
-        ..consensus(&base, |_| ())
-    };
+    let value = ConsensusType { metadata: Vec::new(), ..consensus(&base, |_| ()) };
     let proposed = propose(&base, |next| set_consensus(next, &value)).unwrap();
     let error = check_change(&base, &proposed.next, &[1, 2, 3], &[1, 2, 3], NOW).unwrap_err();
     assert_eq!(
@@ -397,10 +358,7 @@ fn consensus_metadata_cannot_be_emptied() {
 fn mismatched_block_metadata_is_rejected() {
     let base = base();
     let consenters = &base.raft_metadata().consenters;
-    let metadata = BlockMetadata {
-        consenter_ids: vec![1, 2],
-        ..BlockMetadata::default()
-    };
+    let metadata = BlockMetadata { consenter_ids: vec![1, 2], ..BlockMetadata::default() };
     membership_change(&metadata, consenters, consenters).unwrap_err();
 }
 
@@ -414,11 +372,7 @@ fn v3_0_requires_only_organisation_endpoints() {
     let v3 = propose(&base(), enable_v3_0).unwrap().next;
     let error = update_error(&v3, |config| {
         let addresses = vec!["a:1".to_owned()];
-        set(
-            channel(config),
-            "OrdererAddresses",
-            &OrdererAddresses { addresses },
-        );
+        set(channel(config), "OrdererAddresses", &OrdererAddresses { addresses });
     });
     assert_contains(&error, "global OrdererAddresses are not allowed with V3_0");
     let error = update_error(&v3, |config| {
@@ -431,10 +385,7 @@ fn v3_0_requires_only_organisation_endpoints() {
 #[test]
 fn v3_0_excludes_idemix() {
     let add_idemix = |config: &mut Config| {
-        let msp = MspConfig {
-            r#type: 1,
-            config: "IdemixMSP".to_owned().encode_to_vec(),
-        };
+        let msp = MspConfig { r#type: 1, config: "IdemixMSP".to_owned().encode_to_vec() };
         let org = group(config, "Application").groups.get_mut("Org1");
         set(org.unwrap(), "MSP", &msp);
     };
@@ -504,10 +455,7 @@ fn identifier_header_requires_v3_0_and_a_mapped_consenter() {
 
 #[test]
 fn migration_to_smartbft_is_rejected_by_name() {
-    let mut value = ConsensusType {
-        state: 1,
-        ..consensus(&base(), |_| {})
-    };
+    let mut value = ConsensusType { state: 1, ..consensus(&base(), |_| {}) };
     let v3 = build_config(&base(), |config| {
         enable_v3_0(config);
         set_consensus(config, &value);

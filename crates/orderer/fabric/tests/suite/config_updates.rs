@@ -56,9 +56,7 @@ fn check_sender(config: &ChannelConfig, envelope: &RawEnvelope) -> Result<(), St
         ConsensusState::Maintenance => "/Channel/Orderer/Writers",
     };
     let policy = config.policies().get(policy).unwrap();
-    policy
-        .evaluate(&[signed])
-        .map_err(|error| format!("{error}: permission denied"))
+    policy.evaluate(&[signed]).map_err(|error| format!("{error}: permission denied"))
 }
 
 /// Runs an orderer's checks on an update, in the same order as the orderer.
@@ -73,14 +71,12 @@ fn validate_update(
         format!("config update for existing channel did not pass initial checks: {error}")
     })?;
     let applying = format!("error applying config update to existing channel '{channel}'");
-    let proposed = config
-        .propose_update(envelope)
-        .map_err(context(&applying))?;
+    let proposed = config.propose_update(envelope).map_err(context(&applying))?;
     check_change(config, &proposed.next, &ids.consenter_ids, active, NOW)
         .map_err(context(&applying))?;
-    config.check_maintenance(&proposed).map_err(context(
-        "config update for existing channel did not pass maintenance checks",
-    ))?;
+    config
+        .check_maintenance(&proposed)
+        .map_err(context("config update for existing channel did not pass maintenance checks"))?;
     Ok(proposed.envelope)
 }
 
@@ -171,11 +167,7 @@ fn accepted() -> Vec<(String, Config, Config, ConfigUpdate)> {
     let cases = updates.as_array().unwrap().iter();
     let accepted = cases.filter(|case| case["accepted"] == true).map(|case| {
         let name = case["name"].as_str().unwrap();
-        let config = |key| {
-            config_of(&read_block(&case_file(case, key)))
-                .config
-                .unwrap()
-        };
+        let config = |key| config_of(&read_block(&case_file(case, key))).config.unwrap();
         let envelope = read_envelope(&case_file(case, "file"));
         let signed = ConfigUpdateEnvelope::decode(payload_data(&envelope)).unwrap();
         let update = ConfigUpdate::decode(&signed.config_update[..]).unwrap();
@@ -191,10 +183,7 @@ fn accepted_case(number: &str) -> (Config, Config, ConfigUpdate) {
 }
 
 fn unsigned(update: &ConfigUpdate) -> ConfigUpdateEnvelope {
-    ConfigUpdateEnvelope {
-        config_update: update.encode_to_vec(),
-        signatures: Vec::new(),
-    }
+    ConfigUpdateEnvelope { config_update: update.encode_to_vec(), signatures: Vec::new() }
 }
 
 #[test]
@@ -318,10 +307,7 @@ fn invalid_yaml_error_names_the_setting() {
     let files = DiskFiles(fixtures());
     for (desired, reason) in [
         ("Orderer: {BatchSizes: {}}", "BatchSizes"),
-        (
-            "Orderer: {BatchSize: {MaxMessageCount: many}}",
-            "Orderer.BatchSize.MaxMessageCount",
-        ),
+        ("Orderer: {BatchSize: {MaxMessageCount: many}}", "Orderer.BatchSize.MaxMessageCount"),
         ("Orderer: {BatchTimeout: 5}", "Orderer.BatchTimeout"),
         ("Orderer: {State: broken}", "broken"),
         (
@@ -333,10 +319,7 @@ fn invalid_yaml_error_names_the_setting() {
              none}}}}",
             "consenter a:1 from none",
         ),
-        (
-            "Orderer: {Addresses: ['a:0']}",
-            "\"a:0\" is not of the form host:port",
-        ),
+        ("Orderer: {Addresses: ['a:0']}", "\"a:0\" is not of the form host:port"),
         ("Orderer: {Organizations: {New: {}}}", "set ID and MSPDir"),
         (
             "Orderer: {Organizations: {OrdererOrg: {AnchorPeers: []}}}",
@@ -346,14 +329,8 @@ fn invalid_yaml_error_names_the_setting() {
             "Application: {Organizations: {Org1: {OrdererEndpoints: []}}}",
             "OrdererEndpoints can only be set",
         ),
-        (
-            "Application: {Organizations: {Org1: {MSPDir: nothing}}}",
-            "org Org1 from nothing",
-        ),
-        (
-            "Policies: {Admins: {Type: ImplicitMeta, Rule: SOME Admins}}",
-            "unknown rule type 'SOME'",
-        ),
+        ("Application: {Organizations: {Org1: {MSPDir: nothing}}}", "org Org1 from nothing"),
+        ("Policies: {Admins: {Type: ImplicitMeta, Rule: SOME Admins}}", "unknown rule type 'SOME'"),
     ] {
         let rejection = match DesiredConfig::from_yaml(desired) {
             Err(error) => error.to_string(),
@@ -388,11 +365,7 @@ fn private_key_in_certificate_file_is_rejected() {
     };
     let organization = "Application: {Organizations: {Org9: {ID: Org9MSP, MSPDir: msp}}}";
     let files = DiskFiles(here.to_owned());
-    let apply = |desired: &str| {
-        DesiredConfig::from_yaml(desired)
-            .unwrap()
-            .apply(&current, &files)
-    };
+    let apply = |desired: &str| DesiredConfig::from_yaml(desired).unwrap().apply(&current, &files);
     apply(&consenter("server.crt", "server.crt")).unwrap();
     for desired in [
         consenter("server.pem", "server.crt"),
@@ -464,18 +437,13 @@ fn review_lists_required_signers_and_changes() {
     let (_, all) =
         parse_config_update(&read_envelope("config-updates/21-channel-capability.pb")).unwrap();
     let with = |signatures: &[usize]| ConfigUpdateEnvelope {
-        signatures: signatures
-            .iter()
-            .map(|at| all.signatures[*at].clone())
-            .collect(),
+        signatures: signatures.iter().map(|at| all.signatures[*at].clone()).collect(),
         ..all.clone()
     };
     let shown = |signed: &ConfigUpdateEnvelope| {
         let review = config.review(signed).unwrap();
         let policy_results = review.policy_checks.iter();
-        policy_results
-            .map(|checked| checked.requirement.to_string())
-            .collect::<String>()
+        policy_results.map(|checked| checked.requirement.to_string()).collect::<String>()
     };
     let requirement = "- /Channel/Admins: 2 of 2 required, 0 satisfied\n  - /Channel/Application/Admins: 2 \
          of 2 required, 0 satisfied\n    - /Channel/Application/Org1/Admins: a signature of \
@@ -502,20 +470,10 @@ fn review_lists_required_signers_and_changes() {
         .iter()
         .map(|signer| (&signer.msp_id[..], &signer.rejection_reason))
         .collect();
-    assert_eq!(
-        signers,
-        [
-            ("OrdererOrgMSP", &None),
-            ("Org1MSP", &None),
-            ("Org2MSP", &None)
-        ]
-    );
+    assert_eq!(signers, [("OrdererOrgMSP", &None), ("Org1MSP", &None), ("Org2MSP", &None)]);
     let other = ConfigUpdateEnvelope::default();
     assert!(merge_signatures([merged, other]).is_err());
-    assert_eq!(
-        config_difference(&before, &after),
-        "Capabilities\n  capabilities\n    + V1_4_3\n"
-    );
+    assert_eq!(config_difference(&before, &after), "Capabilities\n  capabilities\n    + V1_4_3\n");
 }
 
 #[test]
@@ -524,10 +482,7 @@ fn config_diff_is_readable() {
         let (before, after, _) = accepted_case(number);
         config_difference(&before, &after)
     };
-    assert_eq!(
-        diff("01"),
-        "Orderer\n  BatchSize\n    max_message_count: 10 -> 12\n"
-    );
+    assert_eq!(diff("01"), "Orderer\n  BatchSize\n    max_message_count: 10 -> 12\n");
     let added = diff("04");
     assert!(
         added.starts_with(
@@ -561,14 +516,11 @@ fn org_endpoints_fall_back_to_channel_addresses() {
     let endpoints = |config: &ChannelConfig| -> Vec<(String, usize)> {
         let endpoints = config.orderer_endpoints();
         let described = endpoints.into_iter();
-        described
-            .map(|endpoint| (endpoint.address, endpoint.tls_cas.len()))
-            .collect()
+        described.map(|endpoint| (endpoint.address, endpoint.tls_cas.len())).collect()
     };
     let config = read_config("config-updates/25-add-orderer-org2.block");
-    let own: Vec<(String, usize)> = [21050, 21060, 21070, 21080]
-        .map(|port| (format!("127.0.0.1:{port}"), 1))
-        .to_vec();
+    let own: Vec<(String, usize)> =
+        [21050, 21060, 21070, 21080].map(|port| (format!("127.0.0.1:{port}"), 1)).to_vec();
     let found = endpoints(&config);
     assert_eq!(found[..4], own);
 
@@ -579,11 +531,8 @@ fn org_endpoints_fall_back_to_channel_addresses() {
         org.values.remove("Endpoints");
     }
     let without = ChannelConfig::new("fixture", without).unwrap();
-    let all: Vec<(String, usize)> = config
-        .orderer_addresses()
-        .iter()
-        .map(|address| (address.clone(), 2))
-        .collect();
+    let all: Vec<(String, usize)> =
+        config.orderer_addresses().iter().map(|address| (address.clone(), 2)).collect();
     assert!(!all.is_empty());
     assert_eq!(endpoints(&without), all);
 }
@@ -644,10 +593,7 @@ fn config_must_match_its_last_update() {
         }),
         "ConfigEnvelope LastUpdate did not produce the supplied config result"
     );
-    assert_eq!(
-        rejection(&|envelope| envelope.config = None),
-        "config envelope has nil config"
-    );
+    assert_eq!(rejection(&|envelope| envelope.config = None), "config envelope has nil config");
     assert_eq!(
         rejection(&|envelope| envelope.last_update = None),
         "config envelope has no last update to validate against"
@@ -663,10 +609,7 @@ fn broadcast_update_errors_match_fabric() {
     for case in statuses["broadcast"].as_array().unwrap() {
         let name = case["name"].as_str().unwrap();
         // The orderer, not this crate, checks the message size and that the channel exists.
-        let elsewhere = [
-            "config-update-grows-too-large",
-            "config-update-unknown-channel",
-        ];
+        let elsewhere = ["config-update-grows-too-large", "config-update-unknown-channel"];
         if !name.starts_with("config-update-") || elsewhere.contains(&name) {
             continue;
         }

@@ -47,10 +47,7 @@ fn stored_bytes_match_fabric() {
             }
             let generated = common::Envelope::decode(received).unwrap();
             assert_eq!(envelope.to_proto(), generated, "{name}");
-            assert_eq!(
-                envelope.size(),
-                generated.payload.len() + generated.signature.len()
-            );
+            assert_eq!(envelope.size(), generated.payload.len() + generated.signature.len());
             checked += 1;
         }
     }
@@ -148,10 +145,7 @@ fn non_canonical_envelopes_are_normalised() {
     // Unknown fields move to the end unchanged, including known field numbers with an unexpected
     // wire type.
     assert_eq!(stored(&[0x78, 1, 0x0a, 1, 7]), "0a01077801");
-    assert_eq!(
-        stored(&[0x0a, 1, 7, 0x78, 1, 0x12, 1, 8]),
-        "0a01071201087801"
-    );
+    assert_eq!(stored(&[0x0a, 1, 7, 0x78, 1, 0x12, 1, 8]), "0a01071201087801");
     assert_eq!(stored(&[0x08, 5, 0x0a, 1, 7]), "0a01070805");
     assert_eq!(stored(&[0xf8, 0x80, 0, 1, 0x0a, 1, 7]), "0a0107f8800001");
 }
@@ -159,17 +153,12 @@ fn non_canonical_envelopes_are_normalised() {
 #[test]
 fn repeated_headers_are_merged() {
     let encode = |channel_header, signature_header| {
-        let header = Some(common::Header {
-            channel_header,
-            signature_header,
-        });
+        let header = Some(common::Header { channel_header, signature_header });
         let data = Vec::new();
         common::Payload { header, data }.encode_to_vec()
     };
-    let channel_header = common::ChannelHeader {
-        channel_id: "fixture".to_owned(),
-        ..Default::default()
-    };
+    let channel_header =
+        common::ChannelHeader { channel_id: "fixture".to_owned(), ..Default::default() };
     let first = encode(channel_header.encode_to_vec(), Vec::new());
     let second = encode(Vec::new(), b"\x0a\x01c".to_vec());
     let payload = [first, second].concat();
@@ -185,10 +174,7 @@ fn channel_name_errors_match_fabric() {
     }
     let error = |name: &str| ChannelId::new(name).unwrap_err().to_string();
     assert_eq!(error(""), "channel ID illegal, cannot be empty");
-    assert_eq!(
-        error(&"a".repeat(250)),
-        "channel ID illegal, cannot be longer than 249"
-    );
+    assert_eq!(error(&"a".repeat(250)), "channel ID illegal, cannot be longer than 249");
     for bad in ["Illegal_Name", "1a", ".", "-a", "a_b", "a/b", "é", "a\n"] {
         assert_eq!(error(bad), format!("'{bad}' contains illegal characters"));
     }

@@ -164,19 +164,14 @@ static SIGNED: LazyLock<[SignedData; 4]> =
 
 /// Returns a group whose only policy is named `P`.
 fn group_with_policy(r#type: i32, value: Vec<u8>) -> ConfigGroup {
-    let policy = ConfigPolicy {
-        policy: Some(Policy { r#type, value }),
-        ..ConfigPolicy::default()
-    };
+    let policy = ConfigPolicy { policy: Some(Policy { r#type, value }), ..ConfigPolicy::default() };
     let mut group = ConfigGroup::default();
     group.policies.insert("P".to_owned(), policy);
     group
 }
 
 fn rule() -> impl Strategy<Value = SignaturePolicy> {
-    let leaf = (0..4_i32).prop_map(|at| SignaturePolicy {
-        r#type: Some(Type::SignedBy(at)),
-    });
+    let leaf = (0..4_i32).prop_map(|at| SignaturePolicy { r#type: Some(Type::SignedBy(at)) });
     leaf.prop_recursive(3, 16, 4, |inner| {
         (0..4_i32, prop::collection::vec(inner, 0..4)).prop_map(|(n, rules)| SignaturePolicy {
             r#type: Some(Type::NOutOf(NOutOf { n, rules })),

@@ -183,10 +183,7 @@ fn channel_policies() {
             return;
         };
         let mut group = ConfigGroup::default();
-        let policy = ConfigPolicy {
-            policy: Some(policy),
-            ..ConfigPolicy::default()
-        };
+        let policy = ConfigPolicy { policy: Some(policy), ..ConfigPolicy::default() };
         group.policies.insert("P".to_owned(), policy.clone());
         let mut parent = ConfigGroup::default();
         parent.policies.insert("P".to_owned(), policy);
@@ -198,11 +195,8 @@ fn channel_policies() {
     });
     let principals: Vec<Vec<u8>> = (0..5)
         .map(|kind| {
-            MspPrincipal {
-                principal_classification: kind,
-                principal: user.creator().to_vec(),
-            }
-            .encode_to_vec()
+            MspPrincipal { principal_classification: kind, principal: user.creator().to_vec() }
+                .encode_to_vec()
         })
         .collect();
     fuzz("principal", Protobuf, &principals, 6_000, |bytes| {
@@ -327,10 +321,7 @@ fn many_signatures_use_limited_memory() {
     prost::encoding::encode_varint(2 << 20, &mut update.config_update);
     update.config_update.extend(vec![7; 2 << 20]);
     let user = org1_user();
-    let header = SignatureHeader {
-        creator: user.creator().to_vec(),
-        nonce: vec![],
-    };
+    let header = SignatureHeader { creator: user.creator().to_vec(), nonce: vec![] };
     update.signatures = vec![
         ConfigSignature {
             signature_header: header.encode_to_vec(),
@@ -367,10 +358,7 @@ fn deep_config_trees_use_limited_memory() {
     let before = peak_resident_kib();
     let policies = Policies::new("Channel", &group, membership(&genesis("fixture"))).unwrap();
     assert!(policies.get("p1").is_none());
-    let config = Config {
-        sequence: 0,
-        channel_group: Some(group),
-    };
+    let config = Config { sequence: 0, channel_group: Some(group) };
     assert!(ChannelConfig::new("fixture", config).is_err());
     let grown = peak_resident_kib() - before;
     assert!(grown < 300 * 1024, "{grown} KiB");
@@ -381,10 +369,7 @@ fn deep_config_trees_use_limited_memory() {
 fn nesting_depth_is_limited() {
     // Nested principals, where each level is decoded separately from bytes.
     let user = org1_user();
-    let mut principal = MspPrincipal {
-        principal_classification: 4,
-        principal: vec![],
-    };
+    let mut principal = MspPrincipal { principal_classification: 4, principal: vec![] };
     for _ in 0..20_000 {
         let mut combined = Vec::new();
         prost::encoding::message::encode(1, &principal, &mut combined);
@@ -409,13 +394,8 @@ fn nesting_depth_is_limited() {
         };
         let mut envelope = Vec::new();
         prost::encoding::bytes::encode(2, &data, &mut envelope);
-        let payload = Payload {
-            header: Some(header),
-            data: envelope,
-        };
-        data = RawEnvelope::new(&payload.encode_to_vec(), &[])
-            .encoded()
-            .to_vec();
+        let payload = Payload { header: Some(header), data: envelope };
+        data = RawEnvelope::new(&payload.encode_to_vec(), &[]).encoded().to_vec();
     }
     let _ = inspect::envelope(&data);
 
@@ -435,14 +415,8 @@ fn signer_counts_once_despite_invalid_signatures() {
     let membership = membership(&genesis("fixture"));
     let user = org1_user();
     let good = signed(&user, b"message");
-    let wrong = SignedData {
-        signature: user.sign(b"another").unwrap().into(),
-        ..good.clone()
-    };
+    let wrong = SignedData { signature: user.sign(b"another").unwrap().into(), ..good.clone() };
     let count_verified = |signatures: Vec<_>| verified_identities(&membership, signatures).len();
-    assert_eq!(
-        count_verified(vec![wrong.clone(), good.clone(), good.clone()]),
-        1
-    );
+    assert_eq!(count_verified(vec![wrong.clone(), good.clone(), good.clone()]), 1);
     assert_eq!(count_verified(vec![wrong; 100_000]), 0);
 }

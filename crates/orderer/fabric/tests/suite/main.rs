@@ -1,11 +1,7 @@
 //! Checks Fabric's formats and validation rules against output recorded from Fabric's own tools and
 //! orderer.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "tests and their helpers may panic"
-)]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests and their helpers may panic")]
 
 mod authorities;
 mod chain;

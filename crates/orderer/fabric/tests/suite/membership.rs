@@ -57,12 +57,8 @@ fn admins_are_listed_without_node_ous() {
     let definition = msp_config_from_dir(&path, "Org2MSP").unwrap();
     let org2 = Arc::new(Msp::from_config(&definition).unwrap());
     let membership = Membership::new([org2]);
-    let admin = membership
-        .identity(&peer_user(2, "Admin").creator())
-        .unwrap();
-    let user = membership
-        .identity(&peer_user(2, "User1").creator())
-        .unwrap();
+    let admin = membership.identity(&peer_user(2, "Admin").creator()).unwrap();
+    let user = membership.identity(&peer_user(2, "User1").creator()).unwrap();
     let org2_role = |kind| role("Org2MSP", kind);
     for identity in [&admin, &user] {
         identity.satisfies(&org2_role(Member)).unwrap();
@@ -71,16 +67,10 @@ fn admins_are_listed_without_node_ous() {
             "The identity is not a [CLIENT] under this MSP [Org2MSP]: NodeOUs not activated. \
              Cannot tell apart identities.",
         );
-        assert_error(
-            identity.satisfies(&org2_role(Orderer)),
-            "invalid MSP role type 4",
-        );
+        assert_error(identity.satisfies(&org2_role(Orderer)), "invalid MSP role type 4");
     }
     admin.satisfies(&org2_role(Admin)).unwrap();
-    assert_error(
-        user.satisfies(&org2_role(Admin)),
-        "This identity is not an admin",
-    );
+    assert_error(user.satisfies(&org2_role(Admin)), "This identity is not an admin");
 }
 
 /// Evaluates `/Channel/Writers` for every Broadcast request recorded from the single-orderer setup.
@@ -93,9 +83,8 @@ fn writers_policy_matches_fabric() {
     let statuses = json("statuses/statuses.json");
     let mut checked = 0;
     for case in statuses["broadcast"].as_array().unwrap() {
-        let Some((_, policies)) = channels
-            .iter()
-            .find(|(name, _)| case["channel"] == *name && case["setup"] == "single")
+        let Some((_, policies)) =
+            channels.iter().find(|(name, _)| case["channel"] == *name && case["setup"] == "single")
         else {
             continue;
         };
@@ -207,9 +196,7 @@ fn unusual_identities_match_fabric() {
 fn expiry_is_reported_but_not_enforced() {
     let membership = membership(&genesis("fixture1"));
     let (msp_id, certificate, _) = special("org1-expired");
-    let identity = membership
-        .identity(&serialized(&msp_id, &certificate))
-        .unwrap();
+    let identity = membership.identity(&serialized(&msp_id, &certificate)).unwrap();
     // 2026-11-20T13:09:00Z
     assert_eq!(identity.expires_at(), UnixTime(1_795_180_140));
     identity.validate().unwrap();
@@ -219,10 +206,7 @@ fn expiry_is_reported_but_not_enforced() {
         let expires_at = membership.expires_at(&serialized(msp_id, &certificate));
         assert_eq!(expires_at, Some(UnixTime(1_795_180_140)));
     }
-    assert_eq!(
-        membership.expires_at(&serialized("Org1MSP", b"nothing")),
-        None
-    );
+    assert_eq!(membership.expires_at(&serialized("Org1MSP", b"nothing")), None);
     assert_eq!(membership.expires_at(&[0xff]), None);
 }
 
@@ -234,11 +218,7 @@ fn revocation_applies_only_in_channel_with_crl() {
             let identity = membership.identity(&special_creator(name)).unwrap();
             let result = identity.validate().map_err(|error| error.to_string());
             let expected = "could not validate identity against certification chain: The certificate has been revoked";
-            assert_eq!(
-                result.err().as_deref(),
-                revoked.then_some(expected),
-                "{channel} {name}"
-            );
+            assert_eq!(result.err().as_deref(), revoked.then_some(expected), "{channel} {name}");
         }
         let user = membership.identity(&org1_user().creator()).unwrap();
         user.validate().unwrap();
@@ -248,10 +228,7 @@ fn revocation_applies_only_in_channel_with_crl() {
 #[test]
 fn roles_follow_node_ous() {
     let membership = membership(&genesis("fixture1"));
-    let peer = local(
-        "Org1MSP",
-        "peerOrganizations/org1.test/peers/peer0.org1.test",
-    );
+    let peer = local("Org1MSP", "peerOrganizations/org1.test/peers/peer0.org1.test");
     for (msp_id, signer, own) in [
         ("Org1MSP", org1_admin(), Admin),
         ("Org1MSP", org1_user(), Client),
@@ -311,10 +288,7 @@ fn principals_of_all_kinds() {
         "invalid identity principal, not a certificate: expected MSP ID Org1MSP, received \
          OrdererOrgMSP"
     );
-    assert_starts_with(
-        rejection(one(&[0xff])),
-        "invalid identity principal, not a certificate: ",
-    );
+    assert_starts_with(rejection(one(&[0xff])), "invalid identity principal, not a certificate: ");
 
     let anonymity = |anonymity_type| {
         let bytes = MspIdentityAnonymity { anonymity_type }.encode_to_vec();
@@ -325,10 +299,7 @@ fn principals_of_all_kinds() {
         rejection(anonymity(1)),
         "Principal is anonymous, but X.509 MSP does not support anonymous identities"
     );
-    assert_eq!(
-        rejection(anonymity(7)),
-        "Unknown principal anonymity type: 7"
-    );
+    assert_eq!(rejection(anonymity(7)), "Unknown principal anonymity type: 7");
 
     let combined = |principals: Vec<MspPrincipal>| {
         let bytes = CombinedPrincipal { principals }.encode_to_vec();
@@ -338,47 +309,28 @@ fn principals_of_all_kinds() {
     let client = role("Org1MSP", Client);
     let peer = role("Org1MSP", Peer);
     accepts(combined(vec![member.clone(), client.clone()]));
-    accepts(combined(vec![
-        member.clone(),
-        combined(vec![client.clone(), anonymity(0)]),
-    ]));
+    accepts(combined(vec![member.clone(), combined(vec![client.clone(), anonymity(0)])]));
     rejection(combined(vec![member.clone(), peer]));
-    assert_eq!(
-        rejection(combined(vec![])),
-        "No principals in CombinedPrincipal"
-    );
+    assert_eq!(rejection(combined(vec![])), "No principals in CombinedPrincipal");
     let deep = (0..100).fold(client, |inner, _| combined(vec![inner]));
     assert_contains(&rejection(deep), "nested");
 
-    let unknown = MspPrincipal {
-        principal_classification: 9,
-        principal: Vec::new(),
-    };
+    let unknown = MspPrincipal { principal_classification: 9, principal: Vec::new() };
     assert_eq!(rejection(unknown), "invalid principal type 9");
     let garbage = principal(Classification::Role, vec![0xff]);
-    assert_starts_with(
-        rejection(garbage),
-        "could not unmarshal MSPRole from principal: ",
-    );
+    assert_starts_with(rejection(garbage), "could not unmarshal MSPRole from principal: ");
 
     // Older MSP versions support fewer principal types.
-    let (_, definition) = definitions(&group)
-        .into_iter()
-        .find(|(name, _)| name == "Org1")
-        .unwrap();
+    let (_, definition) = definitions(&group).into_iter().find(|(name, _)| name == "Org1").unwrap();
     let old = |version| {
         let msp = Arc::new(Msp::from_config_with_version(&definition, version).unwrap());
-        msp.identity(org1_user().identity().certificate().to_pem().as_bytes())
-            .unwrap()
+        msp.identity(org1_user().identity().certificate().to_pem().as_bytes()).unwrap()
     };
     assert_error(
         old(MspVersion::V1_1).satisfies(&combined(vec![member])),
         "invalid principal type 4",
     );
-    assert_error(
-        old(MspVersion::V1_0).satisfies(&anonymity(0)),
-        "invalid principal type 3",
-    );
+    assert_error(old(MspVersion::V1_0).satisfies(&anonymity(0)), "invalid principal type 3");
     assert_error(
         old(MspVersion::V1_3).satisfies(&role("Org1MSP", Admin)),
         "This identity is not an admin",
@@ -535,9 +487,7 @@ fn local_msp_signature_verifies() {
     let node = orderer0();
     let membership = membership(&genesis("fixture1"));
     let identity = membership.identity(&node.creator()).unwrap();
-    identity
-        .verify(b"block", &node.sign(b"block").unwrap())
-        .unwrap();
+    identity.verify(b"block", &node.sign(b"block").unwrap()).unwrap();
     assert_eq!(identity.serialized(), node.creator());
     assert_eq!(node.msp().id(), "OrdererOrgMSP");
     assert_eq!(node.expires_at(), identity.expires_at());
@@ -565,10 +515,7 @@ fn incomplete_msp_directory_names_missing_part() {
     assert_starts_with(error, "could not read key store at ");
     std::fs::create_dir(dir.join("keystore")).unwrap();
     let error = load().unwrap_err();
-    assert_contains(
-        &error,
-        "contains the private key of the certificate CN=orderer0.orderer.test",
-    );
+    assert_contains(&error, "contains the private key of the certificate CN=orderer0.orderer.test");
     copy("keystore");
     load().unwrap();
     std::fs::write(dir.join("config.yaml"), "NodeOUs: [").unwrap();
@@ -623,16 +570,13 @@ fn majority_requires_more_than_half() {
     assert!(admins.evaluate(&[org1.clone(), org1.clone()]).is_err());
     admins.evaluate(&[org1.clone(), orderer.clone()]).unwrap();
     // An additional invalid signature is ignored.
-    let broken = SignedData {
-        signature: Bytes::from_static(b"broken"),
-        ..signed(&org1_user(), b"update")
-    };
+    let broken =
+        SignedData { signature: Bytes::from_static(b"broken"), ..signed(&org1_user(), b"update") };
     admins.evaluate(&[broken, org1.clone(), orderer]).unwrap();
     let own = policies.get("/Channel/Application/Org1/Admins").unwrap();
     own.evaluate(&[org1]).unwrap();
     assert_eq!(
-        own.evaluate(&[signed(&org1_user(), b"update")])
-            .unwrap_err(),
+        own.evaluate(&[signed(&org1_user(), b"update")]).unwrap_err(),
         PolicyError::Unsatisfied
     );
 }
@@ -654,10 +598,7 @@ fn identity_cache_keeps_active_entries() {
     assert!(Arc::ptr_eq(&again, &membership.identity(&first).unwrap()));
     // Identities without a valid chain are not cached.
     let ca = special_creator("org1-ca");
-    assert!(!Arc::ptr_eq(
-        &membership.identity(&ca).unwrap(),
-        &membership.identity(&ca).unwrap()
-    ));
+    assert!(!Arc::ptr_eq(&membership.identity(&ca).unwrap(), &membership.identity(&ca).unwrap()));
 }
 
 #[test]
@@ -672,10 +613,7 @@ fn policies_evaluate_concurrently() {
                 for number in 0..100 {
                     let one = &good[(turn + number) % good.len()];
                     policy.evaluate(std::slice::from_ref(one)).unwrap();
-                    let other = SignedData {
-                        data: Bytes::from_static(b"xt"),
-                        ..one.clone()
-                    };
+                    let other = SignedData { data: Bytes::from_static(b"xt"), ..one.clone() };
                     policy.evaluate(&[other]).unwrap_err();
                 }
             });
@@ -696,26 +634,13 @@ fn idemix_msp_loads_but_rejects_identities() {
     }
     let config = MspConfig {
         r#type: 1,
-        config: Idemix {
-            name: "IdemixMSP".to_owned(),
-            ipk: vec![1],
-            epoch: 3,
-        }
-        .encode_to_vec(),
+        config: Idemix { name: "IdemixMSP".to_owned(), ipk: vec![1], epoch: 3 }.encode_to_vec(),
     };
     let membership = Membership::new([Arc::new(Msp::from_config(&config).unwrap())]);
-    let error = membership
-        .identity(&serialized("IdemixMSP", b"x"))
-        .unwrap_err();
+    let error = membership.identity(&serialized("IdemixMSP", b"x")).unwrap_err();
     assert_contains(&error, "idemix");
-    let config = MspConfig {
-        r#type: 7,
-        ..config
-    };
-    assert_error(
-        Msp::from_config(&config),
-        "Setup error: unsupported msp type 7",
-    );
+    let config = MspConfig { r#type: 7, ..config };
+    assert_error(Msp::from_config(&config), "Setup error: unsupported msp type 7");
 }
 
 #[test]
@@ -727,10 +652,7 @@ fn identical_msps_are_shared() {
     assert!(Arc::ptr_eq(&org2, &shared(MspVersion::V1_4_3)));
     assert_eq!(shared(MspVersion::V3_0).version(), MspVersion::V3_0);
     let other = msp_config_from_dir(&path, "OtherMSP").unwrap();
-    assert_eq!(
-        Msp::shared(&other, org2.version()).unwrap().id(),
-        "OtherMSP"
-    );
+    assert_eq!(Msp::shared(&other, org2.version()).unwrap().id(), "OtherMSP");
 }
 
 #[test]

@@ -77,9 +77,11 @@ pub(crate) fn definitions(group: &ConfigGroup) -> Vec<(String, MspConfig)> {
 }
 
 pub(crate) fn membership(group: &ConfigGroup) -> Arc<Membership> {
-    Arc::new(Membership::new(definitions(group).iter().map(
-        |(_, definition)| Arc::new(Msp::from_config(definition).unwrap()),
-    )))
+    Arc::new(Membership::new(
+        definitions(group)
+            .iter()
+            .map(|(_, definition)| Arc::new(Msp::from_config(definition).unwrap())),
+    ))
 }
 
 pub(crate) fn policies(group: &ConfigGroup) -> Policies {
@@ -87,22 +89,13 @@ pub(crate) fn policies(group: &ConfigGroup) -> Policies {
 }
 
 pub(crate) fn serialized(msp_id: &str, id_bytes: &[u8]) -> Vec<u8> {
-    SerializedIdentity {
-        mspid: msp_id.to_owned(),
-        id_bytes: id_bytes.to_vec(),
-    }
-    .encode_to_vec()
+    SerializedIdentity { mspid: msp_id.to_owned(), id_bytes: id_bytes.to_vec() }.encode_to_vec()
 }
 
 /// Returns the MSP ID, certificate and key of an identity in `crypto/special`.
 pub(crate) fn special(name: &str) -> (String, Vec<u8>, Vec<u8>) {
     let index = json("crypto/special/index.json");
-    let entry = index
-        .as_array()
-        .unwrap()
-        .iter()
-        .find(|entry| entry["name"] == name)
-        .unwrap();
+    let entry = index.as_array().unwrap().iter().find(|entry| entry["name"] == name).unwrap();
     (
         entry["msp_id"].as_str().unwrap().to_owned(),
         read(format!("crypto/special/{name}/cert.pem")),
@@ -144,10 +137,7 @@ pub(crate) fn orderer_admin(msp_id: &str, domain: &str) -> LocalMsp {
 }
 
 pub(crate) fn orderer0() -> LocalMsp {
-    local(
-        "OrdererOrgMSP",
-        "ordererOrganizations/orderer.test/orderers/orderer0.orderer.test",
-    )
+    local("OrdererOrgMSP", "ordererOrganizations/orderer.test/orderers/orderer0.orderer.test")
 }
 
 /// Normalises the no-break spaces that some Go builds print in error texts.
@@ -174,17 +164,11 @@ pub(crate) fn writers() -> [Box<dyn Signer>; 4] {
 }
 
 pub(crate) fn principal(kind: Classification, bytes: Vec<u8>) -> MspPrincipal {
-    MspPrincipal {
-        principal_classification: kind as i32,
-        principal: bytes,
-    }
+    MspPrincipal { principal_classification: kind as i32, principal: bytes }
 }
 
 pub(crate) fn role(msp_id: &str, role: MspRoleType) -> MspPrincipal {
-    let role = MspRole {
-        msp_identifier: msp_id.to_owned(),
-        role: role as i32,
-    };
+    let role = MspRole { msp_identifier: msp_id.to_owned(), role: role as i32 };
     principal(Classification::Role, role.encode_to_vec())
 }
 

@@ -124,14 +124,7 @@ impl MessageValidator {
         clock: Clock,
     ) -> Self {
         let count = threads.max(1);
-        Self {
-            threads: Arc::new(Semaphore::new(count)),
-            count,
-            rules,
-            signer,
-            entropy,
-            clock,
-        }
+        Self { threads: Arc::new(Semaphore::new(count)), count, rules, signer, entropy, clock }
     }
 
     /// Runs the validation job `work` on a blocking thread, once the thread limit allows it.
@@ -318,10 +311,7 @@ impl MessageValidator {
         });
         let validator = self.clone();
         let validate = move |(forwarded, permit)| {
-            (
-                validator.validate_forwarded(forwarded, is_acknowledged),
-                permit,
-            )
+            (validator.validate_forwarded(forwarded, is_acknowledged), permit)
         };
         type Checked = Result<(ChannelHandle, Submission), SubmitError>;
         let queue = |(checked, permit): (Checked, OwnedSemaphorePermit)| async move {
@@ -396,11 +386,7 @@ impl MessageValidator {
 
 /// A transaction forwarded by another orderer: the channel or the lookup error, the Raft term to
 /// which the transaction is restricted (if any), and the envelope.
-pub type ForwardedEnvelope = (
-    Result<ChannelHandle, SubmitError>,
-    Option<Term>,
-    RawEnvelope,
-);
+pub type ForwardedEnvelope = (Result<ChannelHandle, SubmitError>, Option<Term>, RawEnvelope);
 
 /// Waits until the Broadcast stream's limit on the bytes of unanswered envelopes admits this one.
 async fn reserve(
@@ -485,12 +471,7 @@ impl Broadcast {
         ack: Ack,
         metrics: &BroadcastMetrics,
     ) -> Self {
-        Self {
-            channels,
-            validator,
-            ack,
-            metrics: metrics.clone(),
-        }
+        Self { channels, validator, ack, metrics: metrics.clone() }
     }
 
     /// Returns the responses to a stream of envelopes. `peer` identifies the client in log
@@ -539,13 +520,7 @@ impl Broadcast {
         let permit = reserve(budget, &envelope).await?;
         let started = self.validator.clock.monotonic();
         let (labels, route) = self.find(peer, &envelope);
-        Ok(Received {
-            envelope,
-            labels,
-            route,
-            started,
-            permit,
-        })
+        Ok(Received { envelope, labels, route, started, permit })
     }
 
     /// Determines the envelope's metric labels and its route.
@@ -562,21 +537,14 @@ impl Broadcast {
             Err(rejection) => {
                 let (channel, kind) = (UNKNOWN.to_owned(), UNKNOWN.to_owned());
                 let is_served = false;
-                let labels = Labels {
-                    channel,
-                    is_served,
-                    kind,
-                };
+                let labels = Labels { channel, is_served, kind };
                 (labels, Err(rejection))
             }
         };
         if let (labels, Err(rejection)) = &found {
             // Fabric v3 and v2.5 log different texts, and scripts match either, so include both.
-            let missing = if rejection.info == NO_SYSTEM_CHANNEL {
-                "channel does not exist: "
-            } else {
-                ""
-            };
+            let missing =
+                if rejection.info == NO_SYSTEM_CHANNEL { "channel does not exist: " } else { "" };
             warn!(target: LOG,
                 "[channel: {}] Could not get message processor for serving {peer}: \
                  {missing}{rejection}",
@@ -621,25 +589,14 @@ impl Broadcast {
     }
 
     fn validate_received(&self, received: Received) -> Validated {
-        let Received {
-            envelope,
-            labels,
-            route,
-            started,
-            permit,
-        } = received;
+        let Received { envelope, labels, route, started, permit } = received;
         let outcome = route.and_then(|route| self.validate_routed(route, envelope));
-        let status = outcome
-            .as_ref()
-            .map_or_else(|rejection| rejection.status, |_| Status::Success);
+        let status =
+            outcome.as_ref().map_or_else(|rejection| rejection.status, |_| Status::Success);
         let elapsed = self.validator.clock.monotonic().saturating_sub(started);
         let duration = self.metrics.validate_duration.with(labels.with(status));
         duration.observe(elapsed);
-        Validated {
-            labels,
-            outcome,
-            permit,
-        }
+        Validated { labels, outcome, permit }
     }
 
     fn validate_routed(
@@ -699,13 +656,7 @@ impl Broadcast {
             Ok((channel, submission)) => channel.enqueue(submission).await.map_err(to_rejection),
             Err(rejection) => Err(rejection),
         };
-        Queued {
-            labels: validated.labels,
-            since,
-            outcome,
-            enqueued,
-            permit: validated.permit,
-        }
+        Queued { labels: validated.labels, since, outcome, enqueued, permit: validated.permit }
     }
 
     async fn respond(&self, peer: &str, queued: Queued) -> BroadcastResponse {
@@ -718,11 +669,8 @@ impl Broadcast {
             Err(rejection) => (rejection.status, rejection.info),
         };
         let Labels { channel, kind, .. } = &queued.labels;
-        let message_class = if kind == HeaderType::ConfigUpdate.as_str_name() {
-            "config"
-        } else {
-            "normal"
-        };
+        let message_class =
+            if kind == HeaderType::ConfigUpdate.as_str_name() { "config" } else { "normal" };
         match status {
             Status::Success => debug!(target: LOG,
                 "[channel: {channel}] Broadcast has successfully enqueued message of type {kind} \
@@ -742,20 +690,13 @@ impl Broadcast {
         }
         self.metrics.processed_count.with(labels).inc();
         drop(queued.permit);
-        BroadcastResponse {
-            status: status.into(),
-            info,
-        }
+        BroadcastResponse { status: status.into(), info }
     }
 }
 
 impl Labels {
     fn with(&self, status: Status) -> [&str; 3] {
-        let channel = if self.is_served {
-            &self.channel
-        } else {
-            UNKNOWN
-        };
+        let channel = if self.is_served { &self.channel } else { UNKNOWN };
         [channel, &self.kind, status.as_str_name()]
     }
 }
@@ -773,11 +714,7 @@ fn labels(header: &ChannelHeader, is_served: bool) -> Labels {
     } else {
         name.escape_debug().take(ChannelId::MAX_LENGTH).collect()
     };
-    Labels {
-        channel,
-        is_served,
-        kind,
-    }
+    Labels { channel, is_served, kind }
 }
 
 fn to_rejection(error: SubmitError) -> Rejection {

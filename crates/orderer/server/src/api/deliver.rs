@@ -113,12 +113,7 @@ impl DeliverService {
         metrics: &DeliverMetrics,
     ) -> Self {
         let metrics = metrics.clone();
-        let inner = Arc::new(Inner {
-            channels,
-            options,
-            clock,
-            metrics,
-        });
+        let inner = Arc::new(Inner { channels, options, clock, metrics });
         Self { inner }
     }
 }
@@ -244,9 +239,7 @@ impl Inner {
     ) -> bool {
         let config = channel.config();
         let mut session = self.session(channel, request, &config);
-        request
-            .seek_info()
-            .is_ok_and(|seek| seek::is_best_effort(&seek))
+        request.seek_info().is_ok_and(|seek| seek::is_best_effort(&seek))
             && session.evaluate(&config, now).is_ok()
     }
 
@@ -376,14 +369,14 @@ impl ActiveRequest {
         if self.outage.has_changed().is_err() {
             return Err(log_abort(id, from));
         }
-        self.session
-            .evaluate(&self.channel.config(), service.clock.now_micros())
-            .map_err(|error| {
+        self.session.evaluate(&self.channel.config(), service.clock.now_micros()).map_err(
+            |error| {
                 tracing::warn!(target: LOG_TARGET,
                     "[channel: {id}] Client authorization revoked for deliver request from {from}: \
                      {error}");
                 Status::Forbidden
-            })?;
+            },
+        )?;
         self.next = number.checked_next().filter(|_| number != self.last);
         self.request_metrics.sent.inc();
         tracing::debug!(target: LOG_TARGET,

@@ -354,9 +354,7 @@ impl ParticipationApi {
         let path = request.uri().path().to_owned();
         if let Some(rest) = path.strip_prefix(QUORATE_CHANNELS_PATH) {
             let (head, _) = request.into_parts();
-            return self
-                .handle_prune(&head.method, head.uri.query(), rest)
-                .await;
+            return self.handle_prune(&head.method, head.uri.query(), rest).await;
         }
         let Some(rest) = path.strip_prefix(BASE_PATH) else {
             return if path == BASE_PATH.trim_end_matches('/') {
@@ -381,8 +379,7 @@ impl ParticipationApi {
                 Some(name) if !name.is_empty() && !name.contains('/') => {
                     let (head, _) = request.into_parts();
                     let detailed = head.uri.query() == Some(DETAILED_QUERY);
-                    self.handle_channel(&head.method, &head.headers, name, detailed)
-                        .await
+                    self.handle_channel(&head.method, &head.headers, name, detailed).await
                 }
                 Some(rest) => {
                     let (head, _) = request.into_parts();
@@ -449,9 +446,7 @@ impl ParticipationApi {
             return invalid_method(method, "GET");
         }
         // Fabric accepts only JSON here, although it responds with a block.
-        if headers
-            .get(header::ACCEPT)
-            .is_none_or(|accepted| accepted != BLOCK_MEDIA_TYPE)
+        if headers.get(header::ACCEPT).is_none_or(|accepted| accepted != BLOCK_MEDIA_TYPE)
             && let Some(rejection) = reject_unless_json_accepted(headers)
         {
             return rejection;
@@ -499,11 +494,7 @@ impl ParticipationApi {
         let Some(info) = self.participation.info(name) else {
             return error_response(StatusCode::NOT_FOUND, "channel does not exist");
         };
-        let progress = if detailed {
-            self.participation.progress(name).await
-        } else {
-            None
-        };
+        let progress = if detailed { self.participation.progress(name).await } else { None };
         with_no_store(info_response(StatusCode::OK, &info, progress))
     }
 
@@ -526,11 +517,7 @@ impl ParticipationApi {
             return rejection;
         }
         let is_join = request.method() == Method::POST;
-        let part = if is_join {
-            form::BLOCK_PART
-        } else {
-            form::UPDATE_PART
-        };
+        let part = if is_join { form::BLOCK_PART } else { form::UPDATE_PART };
         let file = match form::read_file(request, part, self.max_body_bytes).await {
             Ok(file) => file,
             Err(rejection) => {

@@ -69,9 +69,8 @@ impl Broadcast for Throttled {
         let clock = self.clock.clone();
         let throttled = requests.then(move |request| {
             let now = clock.monotonic();
-            let allowed_at = clients
-                .reserve(&client, now)
-                .max(organisations.reserve(&organisation, now));
+            let allowed_at =
+                clients.reserve(&client, now).max(organisations.reserve(&organisation, now));
             let clock = clock.clone();
             async move {
                 if allowed_at > now {
@@ -126,11 +125,7 @@ impl SharedRateLimiter {
         }
         let is_tracked =
             clients.active.contains_key(client_key) || clients.active.len() < MAX_TRACKED_CLIENTS;
-        let client_key = if is_tracked {
-            client_key.clone()
-        } else {
-            Arc::default()
-        };
+        let client_key = if is_tracked { client_key.clone() } else { Arc::default() };
         let known = clients.active.get(&client_key);
         let next_allowed = known.map_or(now, |client| client.next_allowed);
         let allowed_at = next_allowed.max(now.saturating_sub(BURST_ALLOWANCE));
@@ -154,10 +149,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn limiter(rate: u32) -> SharedRateLimiter {
-        SharedRateLimiter::new(&Throttling {
-            rate,
-            inactivity_timeout: 5 * SECOND,
-        })
+        SharedRateLimiter::new(&Throttling { rate, inactivity_timeout: 5 * SECOND })
     }
 
     /// Returns how many messages of a client that sends continuously are allowed between `from` and
@@ -185,10 +177,7 @@ mod tests {
     #[test]
     fn rate_is_divided_among_active_clients() {
         let limiter = limiter(500);
-        assert_eq!(
-            count_allowed(&limiter, &client_key(1), SECOND, 11 * SECOND),
-            5000
-        );
+        assert_eq!(count_allowed(&limiter, &client_key(1), SECOND, 11 * SECOND), 5000);
         // A second client starts, and each gets half of the rate.
         let (mut first, mut second) = (0, 0);
         for step in 110..210 {
@@ -218,9 +207,6 @@ mod tests {
         for number in 0..2 * u32::try_from(MAX_TRACKED_CLIENTS).unwrap() {
             limiter.reserve(&client_key(number), SECOND);
         }
-        assert_eq!(
-            limiter.clients.lock().unwrap().active.len(),
-            MAX_TRACKED_CLIENTS + 1
-        );
+        assert_eq!(limiter.clients.lock().unwrap().active.len(), MAX_TRACKED_CLIENTS + 1);
     }
 }

@@ -71,15 +71,13 @@ struct Traced<S: ?Sized> {
 
 impl Broadcast for Traced<dyn Broadcast> {
     fn broadcast(&self, caller: Caller, requests: Requests) -> Responses<BroadcastResponse> {
-        self.service
-            .broadcast(caller, self.tracer.trace_requests(requests))
+        self.service.broadcast(caller, self.tracer.trace_requests(requests))
     }
 }
 
 impl Deliver for Traced<dyn Deliver> {
     fn deliver(&self, caller: Caller, requests: Requests) -> Responses<DeliverResponse> {
-        self.service
-            .deliver(caller, self.tracer.trace_requests(requests))
+        self.service.deliver(caller, self.tracer.trace_requests(requests))
     }
 }
 
@@ -210,10 +208,7 @@ mod tests {
     }
 
     fn caller() -> Caller {
-        Caller {
-            address: "127.0.0.1:1".parse().unwrap(),
-            certificate: None,
-        }
+        Caller { address: "127.0.0.1:1".parse().unwrap(), certificate: None }
     }
 
     #[tokio::test]
@@ -227,10 +222,8 @@ mod tests {
         let requests = stream::iter(envelopes.clone().map(Ok)).boxed();
         assert_eq!(service.broadcast(caller(), requests).count().await, 0);
         let traced = || {
-            let mut files: Vec<_> = std::fs::read_dir(dir.path())
-                .unwrap()
-                .map(|file| file.unwrap().path())
-                .collect();
+            let mut files: Vec<_> =
+                std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path()).collect();
             files.sort();
             files
                 .iter()
@@ -261,9 +254,8 @@ mod tests {
         let handler = Arc::new(DiscardingBroadcast);
         let service = broadcast(handler, Some(&missing), &Clock::system(), &tasks);
         let request = RawEnvelope::new(b"payload", b"signature");
-        let requests = stream::repeat_with(move || Ok(request.clone()))
-            .take(10 * MAX_QUEUED)
-            .boxed();
+        let requests =
+            stream::repeat_with(move || Ok(request.clone())).take(10 * MAX_QUEUED).boxed();
         assert_eq!(service.broadcast(caller(), requests).count().await, 0);
         assert!(!missing.exists());
     }

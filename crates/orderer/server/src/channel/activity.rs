@@ -138,10 +138,7 @@ mod tests {
     fn status(state: GroupState, leader: u64, active_ids: &[u64]) -> Status {
         Status {
             id: RaftId(2),
-            role: Role {
-                leader: RaftId(leader),
-                state,
-            },
+            role: Role { leader: RaftId(leader), state },
             term: Term(1),
             commit: LogIndex(1),
             applied: LogIndex(1),

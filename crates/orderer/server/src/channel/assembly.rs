@@ -27,10 +27,7 @@ pub struct Tip {
 impl Tip {
     /// Returns the tip of a chain that ends with `block`.
     pub fn from_block(block: &StoredBlock) -> Self {
-        Self {
-            number: block.number(),
-            hash: *block.header_hash(),
-        }
+        Self { number: block.number(), hash: *block.header_hash() }
     }
 
     /// Builds the next unsigned block from `envelopes`, and advances the tip to that block.

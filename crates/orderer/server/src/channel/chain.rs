@@ -46,18 +46,12 @@ pub(super) enum ApplyError {
         "the committed block {number} does not follow block {tip}, the last block in the local \
          ledger"
     )]
-    CommittedGap {
-        number: BlockNumber,
-        tip: BlockNumber,
-    },
+    CommittedGap { number: BlockNumber, tip: BlockNumber },
     #[error(
         "the fetched block {number} does not follow block {tip}, the last block in the local \
          ledger"
     )]
-    FetchedGap {
-        number: BlockNumber,
-        tip: BlockNumber,
-    },
+    FetchedGap { number: BlockNumber, tip: BlockNumber },
     #[error(
         "block {number} has hash {} in the local ledger, but the channel's orderers \
          committed hash {}: these are two forks. Back up this ledger and find out which \
@@ -67,11 +61,7 @@ pub(super) enum ApplyError {
         hex::encode(.stored),
         hex::encode(.committed)
     )]
-    Fork {
-        number: BlockNumber,
-        stored: [u8; 32],
-        committed: Vec<u8>,
-    },
+    Fork { number: BlockNumber, stored: [u8; 32], committed: Vec<u8> },
     #[error("cannot apply the configuration block {0}")]
     CommittedConfig(BlockNumber, #[source] ConfigBlockError),
     #[error("cannot apply the fetched configuration block {0}")]
@@ -266,9 +256,8 @@ impl Chain {
             });
         }
         let envelopes = block.data.clone().unwrap_or_default().data;
-        let content = self
-            .classify(&block)
-            .map_err(|error| ApplyError::CommittedConfig(number, error))?;
+        let content =
+            self.classify(&block).map_err(|error| ApplyError::CommittedConfig(number, error))?;
         let (last_config, change) = match &content {
             BlockContent::Config(next) => (number, next.change.as_ref()),
             _ => (self.last_config, None),
@@ -281,11 +270,7 @@ impl Chain {
         let metadata = consenters.metadata(self.raft_index);
         let (signer, nonce) = (self.signer.as_ref(), self.entropy.bytes());
         let stored = assembly::finalise_block(block, last_config, &metadata, signer, nonce)?;
-        log!(
-            info,
-            self.label,
-            "Writing block [{number}] (Raft index: {index}) to ledger"
-        );
+        log!(info, self.label, "Writing block [{number}] (Raft index: {index}) to ledger");
         self.last_committed_block = number;
         let appended = self.append(stored, envelopes, content, active, outbox);
         Ok(Some(appended))
@@ -305,9 +290,8 @@ impl Chain {
         let block = stored.block();
         let metadata = block::consenter_metadata(&block)
             .map_err(|error| ApplyError::FetchedMetadata(number, error))?;
-        let mut content = self
-            .classify(&block)
-            .map_err(|error| ApplyError::FetchedConfig(number, error))?;
+        let mut content =
+            self.classify(&block).map_err(|error| ApplyError::FetchedConfig(number, error))?;
         if let BlockContent::Config(next) = &mut content
             && let Some(change) = &mut next.change
         {
@@ -401,12 +385,8 @@ impl Chain {
         outbox: &mut Outbox,
     ) -> AppendedBlock {
         self.tip = Tip::from_block(&stored);
-        let mut appended = AppendedBlock {
-            envelopes,
-            update: None,
-            members: None,
-            membership: None,
-        };
+        let mut appended =
+            AppendedBlock { envelopes, update: None, members: None, membership: None };
         match content {
             BlockContent::Messages => {}
             BlockContent::Creation(created) => {

@@ -45,10 +45,7 @@ pub struct Rejection {
 impl Rejection {
     /// Creates the rejection of a Broadcast message, with a status code and an explanation.
     pub fn new(status: Status, info: impl Into<String>) -> Self {
-        Self {
-            status,
-            info: info.into(),
-        }
+        Self { status, info: info.into() }
     }
 
     fn bad_request(info: impl Display) -> Self {
@@ -113,9 +110,7 @@ pub fn classify(header: &ChannelHeader) -> Result<RequestClass, Rejection> {
         Ok(RequestClass::ConfigUpdate)
     } else if header.has_type(HeaderType::Config) || header.has_type(HeaderType::OrdererTransaction)
     {
-        Err(Rejection::bad_request(
-            "message is of type that cannot be processed directly",
-        ))
+        Err(Rejection::bad_request("message is of type that cannot be processed directly"))
     } else {
         Ok(RequestClass::Normal)
     }
@@ -176,11 +171,7 @@ fn validate_envelope(
     now: UnixTime,
 ) -> Result<(), Rejection> {
     let creator = validate_size_and_expiry(config, envelope, rules, now)?;
-    let path = if in_maintenance(config) {
-        ORDERER_WRITERS
-    } else {
-        WRITERS
-    };
+    let path = if in_maintenance(config) { ORDERER_WRITERS } else { WRITERS };
     let missing = || Rejection::bad_request(format!("could not find policy {path}"));
     let policy = config.policies().get(path).ok_or_else(missing)?;
     let signed = SignedData {
@@ -291,26 +282,19 @@ pub fn validate_creation(
     now: UnixTime,
 ) -> Result<RawEnvelope, Rejection> {
     let system = context.config;
-    let proposed = system
-        .propose_channel(envelope)
-        .map_err(Rejection::bad_request)?;
+    let proposed = system.propose_channel(envelope).map_err(Rejection::bad_request)?;
     let channel = proposed.next.channel_id();
     let data = proposed.envelope.encode_to_vec();
     let config = signed_envelope(context, now, HeaderType::Config, channel, data)?;
     let (channel, data) = (system.channel_id(), config.encoded().to_vec());
     let message = signed_envelope(context, now, HeaderType::OrdererTransaction, channel, data)?;
     validate_envelope(system, &message, rules, now)?;
-    system
-        .check_creation(&proposed, channels, now)
-        .map_err(|error| {
-            // The request may succeed once maintenance mode ends.
-            let status = if in_maintenance(system) {
-                Status::ServiceUnavailable
-            } else {
-                Status::BadRequest
-            };
-            Rejection::new(status, error.to_string())
-        })?;
+    system.check_creation(&proposed, channels, now).map_err(|error| {
+        // The request may succeed once maintenance mode ends.
+        let status =
+            if in_maintenance(system) { Status::ServiceUnavailable } else { Status::BadRequest };
+        Rejection::new(status, error.to_string())
+    })?;
     Ok(message)
 }
 
@@ -425,10 +409,7 @@ fn signed_envelope(
     let nonce: [u8; NONCE_BYTES] = context.entropy.bytes();
     let header = ChannelHeaderMessage {
         r#type: header_type as i32,
-        timestamp: Some(prost_types::Timestamp {
-            seconds: now.0,
-            nanos: 0,
-        }),
+        timestamp: Some(prost_types::Timestamp { seconds: now.0, nanos: 0 }),
         channel_id: channel.to_owned(),
         ..ChannelHeaderMessage::default()
     };

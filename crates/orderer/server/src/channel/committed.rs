@@ -28,12 +28,7 @@ pub(super) struct CommittedEntries {
 
 impl CommittedEntries {
     pub(super) fn new(applied: LogIndex) -> Self {
-        Self {
-            applied,
-            deferred: Vec::new(),
-            catch_up_target: None,
-            buffered: VecDeque::new(),
-        }
+        Self { applied, deferred: Vec::new(), catch_up_target: None, buffered: VecDeque::new() }
     }
 
     /// Returns the Raft log index up to which all entries are applied to the ledger.

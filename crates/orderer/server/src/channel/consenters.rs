@@ -82,21 +82,14 @@ impl Consenters {
             }
         };
         if ids.len() != count {
-            return Err(ConsentersError::Count {
-                ids: ids.len(),
-                consenters: count,
-            });
+            return Err(ConsentersError::Count { ids: ids.len(), consenters: count });
         }
         Ok(Self::with_ids(ids, next_id, config))
     }
 
     fn with_ids(ids: Vec<RaftId>, next_id: RaftId, config: &ConfigMetadata) -> Self {
         let consenters = config.consenters.iter().cloned();
-        Self {
-            by_id: ids.iter().copied().zip(consenters).collect(),
-            ids,
-            next_id,
-        }
+        Self { by_id: ids.iter().copied().zip(consenters).collect(), ids, next_id }
     }
 
     /// Returns the consenters' Raft IDs, in the order of the channel configuration.
@@ -258,10 +251,7 @@ mod tests {
                 server_tls_cert: certificate.as_bytes().to_vec(),
             }
         });
-        ConfigMetadata {
-            consenters: consenters.collect(),
-            options: None,
-        }
+        ConfigMetadata { consenters: consenters.collect(), options: None }
     }
 
     #[test]

@@ -39,12 +39,7 @@ enum ShutdownPhase {
 
 impl Departure {
     pub(super) fn new(label: Label, timing: Timing) -> Self {
-        Self {
-            label,
-            timing,
-            shutdown: None,
-            step_down_ticks: None,
-        }
+        Self { label, timing, shutdown: None, step_down_ticks: None }
     }
 
     /// Returns when the next consenter is to be asked to take over leadership, if a transfer runs.

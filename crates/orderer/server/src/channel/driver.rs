@@ -48,8 +48,5 @@ async fn await_optional<F: Future>(future: Option<F>) -> F::Output {
 }
 
 fn now(clock: &Clock) -> Now {
-    Now {
-        monotonic: clock.monotonic(),
-        wall: UnixTime(clock.now_seconds()),
-    }
+    Now { monotonic: clock.monotonic(), wall: UnixTime(clock.now_seconds()) }
 }

@@ -63,11 +63,7 @@ impl EvictionSuspicion {
         self.leaderless_since = Some(now);
         self.next_check = now + self.timeout;
         if cluster_size <= 2 {
-            log!(
-                warn,
-                self.label,
-                "No leader is present, cluster size is {cluster_size}"
-            );
+            log!(warn, self.label, "No leader is present, cluster size is {cluster_size}");
         }
     }
 
@@ -93,9 +89,8 @@ impl EvictionSuspicion {
             self.next_check = self.next_check.min(now + SUSPICION_INTERVAL);
             SUSPICION_INTERVAL
         };
-        let is_overdue = self
-            .leaderless_since
-            .is_some_and(|since| now.saturating_sub(since) >= timeout);
+        let is_overdue =
+            self.leaderless_since.is_some_and(|since| now.saturating_sub(since) >= timeout);
         if !is_overdue || now < self.next_admission_report {
             return;
         }

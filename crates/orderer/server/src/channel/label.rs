@@ -16,10 +16,7 @@ pub(super) struct Label {
 
 impl Label {
     pub(super) fn new(channel: &str, raft_id: RaftId) -> Self {
-        Self {
-            channel: channel.into(),
-            raft_id,
-        }
+        Self { channel: channel.into(), raft_id }
     }
 
     pub(super) fn channel(&self) -> &str {

@@ -40,9 +40,7 @@ impl LeaderHistory {
     pub(super) fn record(&mut self, end: i64, next: Option<LeaderPeriod>) {
         let periods = Arc::make_mut(&mut self.0);
         let last = periods.back_mut();
-        let end = last.map_or(i64::MIN, |last| {
-            *last.end.get_or_insert(end.max(last.start))
-        });
+        let end = last.map_or(i64::MIN, |last| *last.end.get_or_insert(end.max(last.start)));
         if let Some(mut next) = next {
             if periods.len() == MAX_LEADER_PERIODS {
                 periods.pop_front();
@@ -72,14 +70,8 @@ mod tests {
         history.record(30, Some(period(30)));
         // The clock is set back.
         history.record(5, Some(period(5)));
-        let times = history
-            .periods()
-            .iter()
-            .map(|period| (period.start, period.end));
-        assert_eq!(
-            Vec::from_iter(times),
-            [(10, Some(20)), (30, Some(30)), (30, None)]
-        );
+        let times = history.periods().iter().map(|period| (period.start, period.end));
+        assert_eq!(Vec::from_iter(times), [(10, Some(20)), (30, Some(30)), (30, None)]);
 
         for time in 100..200 {
             history.record(time, Some(period(time)));

@@ -28,11 +28,7 @@ pub(super) struct RaftMessages {
 
 impl RaftMessages {
     pub(super) fn new(label: Label) -> Self {
-        Self {
-            label,
-            held: VecDeque::new(),
-            next_loss_report: Duration::ZERO,
-        }
+        Self { label, held: VecDeque::new(), next_loss_report: Duration::ZERO }
     }
 
     /// Decodes a message that consenter `from` sent. Logs the reason and returns `None` if the
@@ -47,11 +43,9 @@ impl RaftMessages {
                  node {from}",
                 message.from
             ),
-            Err(error) => log!(
-                warn,
-                self.label,
-                "Rejected a consensus message from node {from}: {error}"
-            ),
+            Err(error) => {
+                log!(warn, self.label, "Rejected a consensus message from node {from}: {error}")
+            }
         }
         None
     }
@@ -72,11 +66,9 @@ impl RaftMessages {
                     );
                 }
             }
-            Err(error) => log!(
-                debug,
-                self.label,
-                "Dropped a consensus message from node {from}: {error}"
-            ),
+            Err(error) => {
+                log!(debug, self.label, "Dropped a consensus message from node {from}: {error}")
+            }
         }
     }
 

@@ -134,11 +134,7 @@ impl AcceptedMessage {
             None => {}
         }
         if let Err(rejection) = cx.chain.validate_normal(&self.envelope, cx.now.wall) {
-            log!(
-                warn,
-                cx.label,
-                "Failed to order message: bad normal message: {rejection}"
-            );
+            log!(warn, cx.label, "Failed to order message: bad normal message: {rejection}");
             cx.counters.proposal_failures += 1;
             cx.outbox.reply(self.ticket.take(), Err(rejection.into()));
             return false;

@@ -39,8 +39,7 @@ impl Outbox {
     /// preceding request. Because of the hash chain, comparing the newest block also covers all
     /// earlier blocks.
     pub(super) fn compare(&mut self, number: BlockNumber, hash: [u8; 32]) {
-        self.actions
-            .pop_if(|action| matches!(action, Action::Compare { .. }));
+        self.actions.pop_if(|action| matches!(action, Action::Compare { .. }));
         self.push(Action::Compare { number, hash });
     }
 

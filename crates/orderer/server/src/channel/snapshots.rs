@@ -20,11 +20,7 @@ pub(super) struct Snapshotter {
 
 impl Snapshotter {
     pub(super) fn new(label: Label, bytes_since_snapshot: u64, newest_block: BlockNumber) -> Self {
-        Self {
-            label,
-            bytes_since_snapshot,
-            newest_block,
-        }
+        Self { label, bytes_since_snapshot, newest_block }
     }
 
     /// Returns the block number of the newest snapshot, or 0 if there is none.
@@ -79,21 +75,16 @@ impl Snapshotter {
             Ok(write) => {
                 // Blocks must be durable in the ledger before the WAL discards their entries.
                 outbox.push(Action::SyncBlocks);
-                outbox.push(Action::Persist {
-                    number: None,
-                    write,
-                });
+                outbox.push(Action::Persist { number: None, write });
                 if let Some(snapshot) = group.snapshot() {
                     outbox.push(Action::SaveSnapshot(snapshot.clone()));
                 }
                 self.bytes_since_snapshot = 0;
                 self.newest_block = number;
             }
-            Err(error) => log!(
-                warn,
-                self.label,
-                "Failed to take a snapshot at block [{number}]: {error}"
-            ),
+            Err(error) => {
+                log!(warn, self.label, "Failed to take a snapshot at block [{number}]: {error}")
+            }
         }
     }
 }

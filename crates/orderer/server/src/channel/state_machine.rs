@@ -94,10 +94,7 @@ impl Channel {
         let mut channel = Self {
             now,
             group,
-            role: Role {
-                leader: RaftId::NONE,
-                state: GroupState::Follower,
-            },
+            role: Role { leader: RaftId::NONE, state: GroupState::Follower },
             halted: false,
             counters: Gauges::default(),
             outbox: Outbox::default(),
@@ -222,11 +219,8 @@ impl Channel {
 
     /// Returns the monotonic time by which [`Channel::handle_time`] must be called.
     pub fn deadline(&self) -> Duration {
-        let others = [
-            self.pipeline.batch_deadline(),
-            self.departure.deadline(),
-            self.failover.deadline(),
-        ];
+        let others =
+            [self.pipeline.batch_deadline(), self.departure.deadline(), self.failover.deadline()];
         let running = others.into_iter().flatten();
         running.fold(self.ticker.deadline(), Ord::min)
     }
@@ -234,10 +228,7 @@ impl Channel {
     /// Passes an input to the channel's state machine. [`Channel::actions`] returns the resulting
     /// I/O. If the event was queued, `now` may be its arrival time.
     pub fn handle(&mut self, now: Now, event: Event) {
-        self.now = Now {
-            monotonic: now.monotonic.max(self.now.monotonic),
-            ..now
-        };
+        self.now = Now { monotonic: now.monotonic.max(self.now.monotonic), ..now };
         if self.halted {
             return;
         }
@@ -247,11 +238,9 @@ impl Channel {
                     pipeline.submit(ticket, submission, cx);
                 }
             }),
-            Event::Message {
-                from,
-                payload,
-                metadata,
-            } => self.on_message(from, &payload, &metadata),
+            Event::Message { from, payload, metadata } => {
+                self.on_message(from, &payload, &metadata)
+            }
             Event::Written(number) => {
                 self.group.persisted(number);
                 while let Some(messages) = self.messages.release(number) {
@@ -281,15 +270,13 @@ impl Channel {
                 self.with_pipeline(|pipeline, cx| pipeline.on_unreachable(consenter, cx));
             }
             Event::StaleCertificates(ids) => self.activity.set_excluded(ids),
-            Event::Forked {
-                number,
-                stored,
-                committed,
-            } => self.fail(error_chain(&ApplyError::Fork {
-                number,
-                stored,
-                committed: committed.to_vec(),
-            })),
+            Event::Forked { number, stored, committed } => {
+                self.fail(error_chain(&ApplyError::Fork {
+                    number,
+                    stored,
+                    committed: committed.to_vec(),
+                }))
+            }
             Event::PrepareShutdown => self.prepare_shutdown(),
         }
     }
@@ -306,10 +293,8 @@ impl Channel {
             self.with_pipeline(Pipeline::on_batch_timeout);
         }
         let group = &mut self.group;
-        self.departure
-            .run_timers(now, self.role, &self.activity, group);
-        self.failover
-            .run_timers(now, self.chain.consenters().ids(), group);
+        self.departure.run_timers(now, self.role, &self.activity, group);
+        self.failover.run_timers(now, self.chain.consenters().ids(), group);
         if let Some(status) = self.ticker.tick_if_due(now, group) {
             self.on_tick(&status);
         }
@@ -346,12 +331,7 @@ impl Channel {
         }
         let previous = self.activity.active().to_vec();
         if let Some(active) = self.activity.observe(status) {
-            log!(
-                debug,
-                self.label,
-                "Current active nodes in cluster are: {}",
-                format_ids(active)
-            );
+            log!(debug, self.label, "Current active nodes in cluster are: {}", format_ids(active));
         }
         if previous != self.activity.active() {
             self.publish_view();
@@ -378,8 +358,7 @@ impl Channel {
             return self.halt(Halt::WrongId(RaftId(message.to)));
         }
         let now = self.now.monotonic;
-        self.failover
-            .observe(now, &message, &self.group, &mut self.outbox);
+        self.failover.observe(now, &message, &self.group, &mut self.outbox);
         self.messages.step(now, message, &mut self.group);
         if !metadata.is_empty() && from == self.role.leader {
             let previous = self.activity.active().to_vec();
@@ -390,11 +369,9 @@ impl Channel {
                     log!(info, self.label, "Store ActiveNodes {}", format_ids(active));
                     self.publish_view();
                 }
-                Err(error) => log!(
-                    warn,
-                    self.label,
-                    "Cannot decode the leader's cluster metadata: {error}"
-                ),
+                Err(error) => {
+                    log!(warn, self.label, "Cannot decode the leader's cluster metadata: {error}")
+                }
             }
         }
     }
@@ -405,11 +382,7 @@ impl Channel {
         }
         // The ledger has the block that removes this orderer, and the rejection shows that the
         // membership change is committed.
-        log!(
-            info,
-            self.label,
-            "This node is being removed from replica set"
-        );
+        log!(info, self.label, "This node is being removed from replica set");
         self.halt(Halt::Removed);
     }
 
@@ -454,8 +427,7 @@ impl Channel {
             // Cut the pending batch now. If the in-flight limit is reached, the batch goes to the
             // next leader.
             self.with_pipeline(Pipeline::on_batch_timeout);
-            self.departure
-                .transfer_leadership(self.now.monotonic, &self.activity, &mut self.group);
+            self.departure.transfer_leadership(self.now.monotonic, &self.activity, &mut self.group);
         }
     }
 
@@ -503,10 +475,7 @@ impl Channel {
             self.outbox.push(Action::SaveSnapshot(snapshot.clone()));
         }
         if let Some(write) = ready.write {
-            self.outbox.push(Action::Persist {
-                number: Some(ready.number),
-                write,
-            });
+            self.outbox.push(Action::Persist { number: Some(ready.number), write });
             self.messages.hold(ready.number, ready.send_after_write);
         } else {
             self.send(ready.send_after_write);
@@ -521,22 +490,14 @@ impl Channel {
         let now = self.now.monotonic;
         let previous = std::mem::replace(&mut self.role, role);
         if previous.leader != role.leader {
-            log!(
-                info,
-                self.label,
-                "Raft leader changed: {} -> {}",
-                previous.leader,
-                role.leader
-            );
+            log!(info, self.label, "Raft leader changed: {} -> {}", previous.leader, role.leader);
             self.counters.leader_changes += 1;
             self.outbox.push(Action::PublishLeader(role.leader));
-            self.failover
-                .on_leader_changed(now, role.leader, &mut self.outbox);
+            self.failover.on_leader_changed(now, role.leader, &mut self.outbox);
             self.pipeline.on_leader_changed(now, role.leader);
         }
         if role.leader == RaftId::NONE {
-            self.eviction
-                .on_no_leader(now, self.chain.consenters().count());
+            self.eviction.on_no_leader(now, self.chain.consenters().count());
         } else {
             self.eviction.on_leader_known();
             self.ticker.on_leader_known();
@@ -622,8 +583,7 @@ impl Channel {
     }
 
     fn on_block_appended(&mut self, block: AppendedBlock) {
-        self.pipeline
-            .on_block_committed(self.chain.tip(), &block.envelopes, &mut self.outbox);
+        self.pipeline.on_block_committed(self.chain.tip(), &block.envelopes, &mut self.outbox);
         if let Some(members) = block.members {
             self.outbox.push(Action::SetMembers(members));
             self.failover.watch_leader(&mut self.outbox);
@@ -653,11 +613,7 @@ impl Channel {
         }
         self.pipeline.on_membership_applied(change);
         if change == MembershipChange::Remove(self.label.raft_id()) {
-            log!(
-                info,
-                self.label,
-                "This node is being removed from replica set"
-            );
+            log!(info, self.label, "This node is being removed from replica set");
             if self.role.state == GroupState::Leader {
                 self.departure.step_down(&self.activity, &mut self.group);
             } else {
@@ -751,10 +707,7 @@ impl Channel {
         } else {
             usize::try_from(self.chain.options().max_inflight_blocks).unwrap_or(usize::MAX)
         };
-        ProposalLimit {
-            max_uncommitted,
-            committed: self.committed.deferred_block_count(),
-        }
+        ProposalLimit { max_uncommitted, committed: self.committed.deferred_block_count() }
     }
 
     fn is_consenter(&self) -> bool {
@@ -785,8 +738,7 @@ impl Channel {
     }
 
     fn publish_view(&mut self) {
-        self.chain
-            .publish_view(self.activity.active(), &mut self.outbox);
+        self.chain.publish_view(self.activity.active(), &mut self.outbox);
     }
 
     /// Halts the channel after the removal of this orderer from the Raft group was committed.

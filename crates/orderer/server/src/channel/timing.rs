@@ -30,10 +30,7 @@ impl Timing {
         tick_override: Option<Duration>,
     ) -> Self {
         let tick = tick_override.unwrap_or(configured.tick_interval);
-        let options = RaftOptions {
-            tick_interval: tick.min(MAX_TICK_INTERVAL),
-            ..*configured
-        };
+        let options = RaftOptions { tick_interval: tick.min(MAX_TICK_INTERVAL), ..*configured };
         if tick_override.is_some() {
             log!(
                 info,
@@ -61,8 +58,7 @@ impl Timing {
     }
 
     pub(super) fn heartbeat_interval(&self) -> Duration {
-        self.tick()
-            .saturating_mul(self.options.heartbeat_tick.max(1))
+        self.tick().saturating_mul(self.options.heartbeat_tick.max(1))
     }
 
     pub(super) fn election_ticks(&self) -> u32 {
@@ -77,11 +73,7 @@ impl Timing {
     /// Raft tick settings in `next`.
     pub(super) fn warn_about_restart(&self, label: &Label, next: &RaftOptions) {
         if let Some(mismatch) = timing_mismatch(&self.options, next) {
-            log!(
-                warn,
-                label,
-                "If the other orderers restart before this one, {mismatch}"
-            );
+            log!(warn, label, "If the other orderers restart before this one, {mismatch}");
         }
         for danger in next.warnings() {
             log!(
@@ -218,10 +210,7 @@ mod tests {
             (1_000, None),
             (5_000, Some("every 5s as leader")),
         ] {
-            let ours = RaftOptions {
-                tick_interval: Duration::from_millis(millis),
-                ..options
-            };
+            let ours = RaftOptions { tick_interval: Duration::from_millis(millis), ..options };
             let found = timing_mismatch(&ours, &options);
             match (found, mismatch) {
                 (None, None) => {}

@@ -97,10 +97,9 @@ impl Connection {
     /// Returns the last error while the connection is backing off, and `None` otherwise.
     pub(crate) fn backoff_error(&self) -> Option<ConnectError> {
         match &*lock(&self.shared.state) {
-            State::Down {
-                retry_at: Some(at),
-                reason,
-            } if *at > Instant::now() => Some(ConnectError(reason.clone())),
+            State::Down { retry_at: Some(at), reason } if *at > Instant::now() => {
+                Some(ConnectError(reason.clone()))
+            }
             _ => None,
         }
     }

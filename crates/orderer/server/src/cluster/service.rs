@@ -308,9 +308,7 @@ impl StepReader {
 }
 
 fn decode_status(reason: impl std::fmt::Display) -> Status {
-    Status::internal(format!(
-        "grpc: failed to unmarshal the received message: {reason}"
-    ))
+    Status::internal(format!("grpc: failed to unmarshal the received message: {reason}"))
 }
 
 fn rejection_status(rejection: StepError) -> Status {

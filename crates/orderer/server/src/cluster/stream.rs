@@ -253,11 +253,7 @@ struct QueuedRequest {
 
 impl QueuedRequest {
     fn new(request: Vec<Bytes>, waiter: Option<ResponseWaiter>) -> Self {
-        Self {
-            request,
-            queued: Instant::now(),
-            waiter,
-        }
+        Self { request, queued: Instant::now(), waiter }
     }
 }
 
@@ -275,12 +271,7 @@ impl SendQueue {
             endpoint: connection.destination().to_string(),
             kind,
         };
-        Self {
-            context,
-            label: Arc::new(label),
-            connection,
-            slot: Arc::default(),
-        }
+        Self { context, label: Arc::new(label), connection, slot: Arc::default() }
     }
 
     /// Queues a message without waiting, or drops it.
@@ -401,9 +392,7 @@ impl SendQueue {
             _ => self.context.options.send_buffer_size.max(1),
         };
         let (queue, receiver) = mpsc::channel(capacity);
-        let capacity_gauge = metrics
-            .egress_queue_capacity
-            .with([endpoint, kind, channel]);
+        let capacity_gauge = metrics.egress_queue_capacity.with([endpoint, kind, channel]);
         capacity_gauge.set(i64::try_from(capacity).unwrap_or(i64::MAX));
         let state = Arc::new(StreamState {
             context: self.context.clone(),
@@ -423,10 +412,7 @@ impl SendQueue {
         };
         let name = format!("{kind} stream to {endpoint} for {channel}");
         self.context.dialler.tasks.spawn(name, worker.run(receiver));
-        OpenStream {
-            _abort_guard: Arc::new(state.aborted.clone().drop_guard()),
-            state,
-        }
+        OpenStream { _abort_guard: Arc::new(state.aborted.clone().drop_guard()), state }
     }
 }
 

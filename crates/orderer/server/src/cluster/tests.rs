@@ -51,10 +51,7 @@ pub(super) fn captured_requests() -> Vec<Vec<u8>> {
     let entries = std::fs::read_dir(format!("{FIXTURES}/raftpb/captured")).unwrap();
     let mut paths: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
     paths.sort();
-    paths
-        .iter()
-        .map(|path| std::fs::read(path).unwrap())
-        .collect()
+    paths.iter().map(|path| std::fs::read(path).unwrap()).collect()
 }
 
 pub(crate) fn load_credentials(name: &str, base: &str) -> Credentials {
@@ -113,11 +110,7 @@ pub(crate) fn server_tls(credentials: Credentials) -> ServerTls {
 }
 
 fn transaction(validated_at: Option<u64>, envelope: &Bytes) -> Transaction {
-    Transaction {
-        validated_at,
-        term: None,
-        envelope: envelope.clone(),
-    }
+    Transaction { validated_at, term: None, envelope: envelope.clone() }
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -228,10 +221,7 @@ impl NodeSetup {
     }
 
     fn fabric_like(index: u64) -> Self {
-        Self {
-            fabric_like: true,
-            ..Self::new(index)
-        }
+        Self { fabric_like: true, ..Self::new(index) }
     }
 
     async fn start(self) -> Node {
@@ -246,14 +236,8 @@ impl NodeSetup {
             &tasks,
         );
         let (sender, received) = mpsc::unbounded_channel();
-        let service = transport.service(Arc::new(Recorder {
-            received: sender,
-            stuck: self.stuck,
-        }));
-        let options = ListenerOptions {
-            tls: Some(self.server),
-            ..ListenerOptions::default()
-        };
+        let service = transport.service(Arc::new(Recorder { received: sender, stuck: self.stuck }));
+        let options = ListenerOptions { tls: Some(self.server), ..ListenerOptions::default() };
         let listener = Listener::bind(&self.address, options).await.unwrap();
         let address = listener.address();
         let routes = match self.fabric_like {
@@ -261,13 +245,7 @@ impl NodeSetup {
             false => Routes::new(service),
         };
         listener.serve(routes, &orderer_metrics.grpc, &tasks);
-        Node {
-            transport,
-            address,
-            received,
-            metrics,
-            tasks,
-        }
+        Node { transport, address, received, metrics, tasks }
     }
 }
 
@@ -285,8 +263,7 @@ impl Node {
 
     fn send(&self, channel: &str, to: u64, text: &str) -> SendOutcome {
         let payloads = [raft_payload(text)];
-        self.transport
-            .send(channel, RaftId(to), &payloads, &Bytes::new())
+        self.transport.send(channel, RaftId(to), &payloads, &Bytes::new())
     }
 
     /// Makes this node orderer0 of the `fixture` channel, with orderer1 at address `other`.
@@ -318,9 +295,7 @@ impl Node {
         envelope: &Bytes,
     ) -> Result<(), ForwardError> {
         let transaction = transaction(validated_at, envelope);
-        self.transport
-            .submit("fixture", RaftId(to), &transaction)
-            .await
+        self.transport.submit("fixture", RaftId(to), &transaction).await
     }
 
     /// Forwards an empty transaction, which must fail, and returns the error text.
@@ -363,10 +338,7 @@ fn member(index: u64, address: SocketAddr) -> Member {
 
 /// Returns orderer0 to orderer2 as members with the given addresses.
 fn members(addresses: [SocketAddr; 3]) -> Vec<Member> {
-    (0..)
-        .zip(addresses)
-        .map(|(index, at)| member(index, at))
-        .collect()
+    (0..).zip(addresses).map(|(index, at)| member(index, at)).collect()
 }
 
 /// Returns an address on which nothing listens.
@@ -548,8 +520,7 @@ async fn idle_channels_spawn_no_tasks() {
     let before = left.tasks.running();
     let members = members([left.address, right.address, unreachable_address()]);
     for index in 0..1000 {
-        left.transport
-            .configure(&format!("channel{index}"), &members);
+        left.transport.configure(&format!("channel{index}"), &members);
     }
     assert_eq!(left.tasks.running(), before);
     assert_eq!(left.transport.core.routes.lock().unwrap().len(), 3);
@@ -613,9 +584,7 @@ async fn step(
     let mut grpc = tonic::client::Grpc::new(link.clone());
     grpc.ready().await.unwrap();
     let path = PathAndQuery::from_static("/orderer.Cluster/Step");
-    let responses = grpc
-        .streaming(tonic::Request::new(open), path, RawCodec)
-        .await?;
+    let responses = grpc.streaming(tonic::Request::new(open), path, RawCodec).await?;
     responses.into_inner().message().await
 }
 
@@ -649,10 +618,7 @@ async fn invalid_callers_and_requests_get_fabric_errors() {
         }
         let request = match case["request"].as_str() {
             Some(text) => hex::decode(text).unwrap(),
-            None => read_fixture(&format!(
-                "raftpb/{}",
-                case["request_file"].as_str().unwrap()
-            )),
+            None => read_fixture(&format!("raftpb/{}", case["request_file"].as_str().unwrap())),
         };
         let caller = match name {
             "no-client-cert" => None,
@@ -682,8 +648,7 @@ async fn invalid_callers_and_requests_get_fabric_errors() {
 #[tokio::test]
 async fn non_member_message_size_is_limited() {
     let node = start(0).await;
-    node.transport
-        .configure("fixture", &members([unreachable_address(); 3]));
+    node.transport.configure("fixture", &members([unreachable_address(); 3]));
     let long = consensus_request("fixture", &"\x07".repeat(100_000));
     let call = step(node.address, Some(orderer(4)), long);
     let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
@@ -891,10 +856,8 @@ async fn new_root_ca_is_trusted_without_restart() {
     known.replace([org1.as_slice()]).unwrap();
     let (left, mut right) = pair(left, right).await;
     // In TLS 1.3 the rejection may arrive after the first message was sent.
-    until("the client is rejected", async || {
-        left.submit(2, Some(0), &Bytes::new()).await.is_err()
-    })
-    .await;
+    until("the client is rejected", async || left.submit(2, Some(0), &Bytes::new()).await.is_err())
+        .await;
     let orderers = orderer_ca();
     known.replace([org1.as_slice(), &orderers]).unwrap();
     until("the transport connects", async || {
@@ -1011,10 +974,7 @@ async fn previous_key_is_dropped_when_another_consenter_uses_it() {
     };
     assert_eq!(accepted(), 2);
     // The previous certificate is added again as a separate consenter at the same address.
-    members.push(Member {
-        id: RaftId(4),
-        ..member(2, right)
-    });
+    members.push(Member { id: RaftId(4), ..member(2, right) });
     node.configure("fixture", &members);
     assert_eq!(accepted(), 1);
 }
@@ -1029,10 +989,7 @@ async fn previous_key_expires_after_rotation_overlap() {
         let members = rotation_members(unreachable_address(), unreachable_address(), rotated);
         node.configure_at("fixture", &members, start + after);
     };
-    let caller = |key: &[u8], after| {
-        node.core
-            .authenticate_at("fixture", Some(key), start + after)
-    };
+    let caller = |key: &[u8], after| node.core.authenticate_at("fixture", Some(key), start + after);
     configure(false, Duration::ZERO);
     // Repeating the same configuration does not extend the overlap.
     for after in [Duration::ZERO, ROTATION_OVERLAP * 2 / 3] {

@@ -109,10 +109,8 @@ pub enum BootstrapMethod {
 
 /// Reads the bootstrap method and file, from the current keys or from their Fabric v1 equivalents.
 fn read_bootstrap(section: &Section<'_>) -> (BootstrapMethod, PathBuf) {
-    const METHODS: [(&str, BootstrapMethod); 2] = [
-        ("file", BootstrapMethod::File),
-        ("none", BootstrapMethod::None),
-    ];
+    const METHODS: [(&str, BootstrapMethod); 2] =
+        [("file", BootstrapMethod::File), ("none", BootstrapMethod::None)];
     let old_method = section.text("GenesisMethod");
     let method = if !section.text("BootstrapMethod").is_empty() {
         Some(section.choice("BootstrapMethod", &METHODS))
@@ -179,10 +177,8 @@ impl Tls {
             handshake_time_shift: section.seconds_or("TLSHandshakeTimeShift", 0),
         };
         if tls.enabled {
-            for (key, file) in [
-                ("Certificate", &tls.certificate),
-                ("PrivateKey", &tls.private_key),
-            ] {
+            for (key, file) in [("Certificate", &tls.certificate), ("PrivateKey", &tls.private_key)]
+            {
                 if file.is_none() {
                     section.reject(
                         key,
@@ -400,10 +396,7 @@ impl Authentication {
             section.log_default("TimeWindow", "15m0s");
             Duration::from_secs(15 * 60)
         });
-        Self {
-            time_window,
-            no_expiration_checks: section.boolean("NoExpirationChecks"),
-        }
+        Self { time_window, no_expiration_checks: section.boolean("NoExpirationChecks") }
     }
 }
 

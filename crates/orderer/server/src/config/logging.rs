@@ -49,12 +49,8 @@ pub fn logging_options(
     metrics: &Metrics,
     colours: bool,
 ) -> Result<telemetry::Options, OptionsError> {
-    let variable = |name: &str| {
-        environment
-            .get(name)
-            .map(String::as_str)
-            .filter(|value| !value.is_empty())
-    };
+    let variable =
+        |name: &str| environment.get(name).map(String::as_str).filter(|value| !value.is_empty());
     let invalid_variable = |name: &str, error: &dyn std::fmt::Display| OptionsError::Conflict {
         problem: format!("{}; correct or unset {name}", excerpt(&error.to_string())),
     };
@@ -106,10 +102,7 @@ mod tests {
         );
         let spec = "orderer.consensus.etcdraft=debug:info";
         let from_variables = configure(
-            &[
-                (LOGGING_SPEC_VARIABLE, spec),
-                (LOGGING_FORMAT_VARIABLE, "json"),
-            ],
+            &[(LOGGING_SPEC_VARIABLE, spec), (LOGGING_FORMAT_VARIABLE, "json")],
             &options,
             true,
         )

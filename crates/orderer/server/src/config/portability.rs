@@ -11,10 +11,7 @@ use super::Consensus;
 impl Consensus {
     /// Returns the files that Fabric's orderer keeps in the configured directories.
     pub(crate) fn fabric_files(&self) -> EtcdFiles<'_> {
-        EtcdFiles {
-            wal_dir: &self.wal_dir,
-            snap_dir: &self.snap_dir,
-        }
+        EtcdFiles { wal_dir: &self.wal_dir, snap_dir: &self.snap_dir }
     }
 }
 
@@ -28,10 +25,7 @@ pub(super) fn fabric_conflicts(
     if child(tree, "Quorate").is_some() {
         conflicts.push("remove the Quorate section, which Fabric's orderer rejects".to_owned());
     }
-    for (key, dir) in [
-        ("WALDir", &consensus.wal_dir),
-        ("SnapDir", &consensus.snap_dir),
-    ] {
+    for (key, dir) in [("WALDir", &consensus.wal_dir), ("SnapDir", &consensus.snap_dir)] {
         let variable = environment.get(&format!("ORDERER_CONSENSUS_{}", key.to_uppercase()));
         let variable = variable.filter(|text| !text.is_empty());
         // In this section, Fabric applies a variable only if the file has the key.

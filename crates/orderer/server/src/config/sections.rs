@@ -20,9 +20,7 @@ pub struct FileLedger {
 impl FileLedger {
     pub(super) fn read(section: Section<'_>) -> Self {
         let location = section.path("Location").unwrap_or_else(|| {
-            section
-                .log_default("Location", "/var/hyperledger/production/orderer")
-                .into()
+            section.log_default("Location", "/var/hyperledger/production/orderer").into()
         });
         if !section.text("Prefix").is_empty() {
             section.warn(
@@ -77,10 +75,7 @@ pub struct ChannelOptions {
 
 impl Default for ChannelOptions {
     fn default() -> Self {
-        Self {
-            eviction_suspicion: Duration::from_secs(10 * 60),
-            tick_interval_override: None,
-        }
+        Self { eviction_suspicion: Duration::from_secs(10 * 60), tick_interval_override: None }
     }
 }
 
@@ -88,11 +83,8 @@ impl Consensus {
     pub(super) fn read(section: Section<'_>, ledger: &FileLedger) -> Self {
         // Fabric passes this section to consensus plugins, which ignore unknown keys.
         let section = section.tolerating_unknown_keys();
-        let dir_or = |key, default| {
-            section
-                .path(key)
-                .unwrap_or_else(|| ledger.location.join(default))
-        };
+        let dir_or =
+            |key, default| section.path(key).unwrap_or_else(|| ledger.location.join(default));
         Self {
             wal_dir: dir_or("WALDir", "etcdraft/wal"),
             snap_dir: dir_or("SnapDir", "etcdraft/snapshot"),
@@ -119,10 +111,7 @@ pub struct Operations {
 
 impl Operations {
     pub(super) fn read(section: Section<'_>) -> Self {
-        Self {
-            listen_address: listen_address(&section),
-            tls: Tls::read(section.section("TLS")),
-        }
+        Self { listen_address: listen_address(&section), tls: Tls::read(section.section("TLS")) }
     }
 }
 
@@ -155,10 +144,7 @@ impl Metrics {
         // As in Fabric, an unknown provider disables metrics.
         let provider = section.used_if(false).choice("Provider", &providers);
         let statsd = statsd.used_if(provider == MetricsProvider::Statsd);
-        Self {
-            provider,
-            statsd: Statsd::read(statsd),
-        }
+        Self { provider, statsd: Statsd::read(statsd) }
     }
 }
 

@@ -11,10 +11,7 @@ use super::*;
 const CONFIG_DIR: &str = "/etc/orderer";
 
 fn environment(variables: &[(&str, &str)]) -> BTreeMap<String, String> {
-    variables
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()))
-        .collect()
+    variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
 }
 
 fn parse_with(text: &str, variables: &[(&str, &str)]) -> Result<LoadedConfig, OptionsError> {
@@ -192,22 +189,14 @@ fn every_key_sets_its_option() {
             bootstrap_file: path("/etc/orderer/some.block"),
             local_msp_dir: path("/etc/orderer/my/msp"),
             local_msp_id: "OrdererMSP".to_owned(),
-            bccsp: Bccsp {
-                key_store: Some(path("/etc/orderer/keys")),
-                pkcs11: None,
-            },
+            bccsp: Bccsp { key_store: Some(path("/etc/orderer/keys")), pkcs11: None },
             authentication: Authentication {
                 time_window: Duration::from_secs(960),
                 no_expiration_checks: true,
             },
-            throttling: Throttling {
-                rate: 500,
-                inactivity_timeout: Duration::from_secs(6),
-            },
+            throttling: Throttling { rate: 500, inactivity_timeout: Duration::from_secs(6) },
         },
-        file_ledger: FileLedger {
-            location: path("/etc/orderer/ledger"),
-        },
+        file_ledger: FileLedger { location: path("/etc/orderer/ledger") },
         debug: Debug {
             broadcast_trace_dir: Some(path("/etc/orderer/traces/broadcast")),
             deliver_trace_dir: None,
@@ -220,10 +209,7 @@ fn every_key_sets_its_option() {
                 tick_interval_override: Some(Duration::from_millis(642)),
             },
         },
-        operations: Operations {
-            listen_address: "127.0.0.1:8444".to_owned(),
-            tls,
-        },
+        operations: Operations { listen_address: "127.0.0.1:8444".to_owned(), tls },
         metrics: Metrics {
             provider: MetricsProvider::Statsd,
             statsd: Statsd {
@@ -237,10 +223,7 @@ fn every_key_sets_its_option() {
             enabled: true,
             max_request_body_size: 2 << 20,
         },
-        admin: Admin {
-            listen_address: "127.0.0.1:9444".to_owned(),
-            tls: Tls::default(),
-        },
+        admin: Admin { listen_address: "127.0.0.1:9444".to_owned(), tls: Tls::default() },
         quorate: Quorate {
             ack: Ack::Committed,
             log_format: LogFormat::Json,
@@ -255,12 +238,7 @@ fn every_key_sets_its_option() {
 
 #[test]
 fn empty_config_yields_defaults_and_fabric_notices() {
-    for text in [
-        "",
-        "---\n",
-        "General:\n",
-        "General: {}\nConsensus:\nAdmin:\n",
-    ] {
+    for text in ["", "---\n", "General:\n", "General: {}\nConsensus:\nAdmin:\n"] {
         let loaded = parse_with(text, &[]).unwrap();
         let mut expected = Options::default();
         expected.general.bootstrap_file = path("/etc/orderer/genesisblock");
@@ -321,14 +299,8 @@ Metrics: {Provider: prometheus, Statsd: {Address: "127.0.0.1:0", Network: udp, P
 Operations: {ListenAddress: "127.0.0.1:20002", TLS: {Certificate: /t/server.crt, ClientAuthRequired: false, ClientRootCAs: [/t/ca.crt], Enabled: true, PrivateKey: /t/server.key}}
 "#,
     );
-    assert_eq!(
-        options.general.keepalive.server_interval,
-        Duration::from_secs(7200)
-    );
-    assert_eq!(
-        options.general.tls.handshake_time_shift,
-        Duration::from_secs(300)
-    );
+    assert_eq!(options.general.keepalive.server_interval, Duration::from_secs(7200));
+    assert_eq!(options.general.tls.handshake_time_shift, Duration::from_secs(300));
     assert_eq!(options.consensus.channel.tick_interval_override, None);
     assert_eq!(options.channel_participation.max_request_body_size, 1 << 20);
     // The cluster service shares the general listener and its certificates.
@@ -380,10 +352,7 @@ fn environment_overrides_file() {
     assert_eq!(tls.client_root_cas, [path("/x/ca3")]);
     assert_eq!(options.general.cluster.send_buffer_size, 7);
     assert!(options.general.authentication.no_expiration_checks);
-    assert_eq!(
-        options.general.authentication.time_window,
-        Duration::from_secs(200_000 * 3600)
-    );
+    assert_eq!(options.general.authentication.time_window, Duration::from_secs(200_000 * 3600));
     assert_eq!(options.consensus.wal_dir, path("/x/wal"));
     assert_eq!(options.channel_participation.max_request_body_size, 3 << 20);
     assert_eq!(options.metrics.statsd.network, StatsdNetwork::Tcp);
@@ -494,10 +463,7 @@ Kafka: {Version: 0.10.2.0, Whatever: {x: 1}}
 Consensus: {WALDirr: /x}
 ";
     let loaded = parse_with(text, &[]).unwrap();
-    assert_eq!(
-        loaded.options.general.bootstrap_file,
-        path("/etc/orderer/old.block")
-    );
+    assert_eq!(loaded.options.general.bootstrap_file, path("/etc/orderer/old.block"));
     let warnings = warnings(&loaded.notices);
     for expected in [
         "General.GenesisMethod should be replaced by General.BootstrapMethod",
@@ -518,10 +484,8 @@ Consensus: {WALDirr: /x}
 #[test]
 fn cluster_listener_requires_all_settings_or_none() {
     let listener_for = |cluster: &str, tls: &str| {
-        options(&format!(
-            "General:\n  TLS: {{{tls}}}\n  Cluster: {{{cluster}}}\n"
-        ))
-        .cluster_listener()
+        options(&format!("General:\n  TLS: {{{tls}}}\n  Cluster: {{{cluster}}}\n"))
+            .cluster_listener()
     };
     let tls = "Enabled: true, Certificate: c, PrivateKey: k";
     assert_eq!(listener_for("", tls).unwrap(), None);
@@ -540,9 +504,7 @@ fn cluster_listener_requires_all_settings_or_none() {
     for omitted in 0..4 {
         let mut parts: Vec<&str> = complete.split(", ").collect();
         parts.remove(omitted);
-        let error = listener_for(&parts.join(", "), tls)
-            .unwrap_err()
-            .to_string();
+        let error = listener_for(&parts.join(", "), tls).unwrap_err().to_string();
         assert!(error.ends_with("should be defined altogether."), "{error}");
     }
 }
@@ -551,28 +513,19 @@ fn cluster_listener_requires_all_settings_or_none() {
 fn config_is_loaded_from_fabric_cfg_path() {
     let dir = tempfile::tempdir().unwrap();
     let variables = environment(&[(CONFIG_PATH_VARIABLE, dir.path().to_str().unwrap())]);
-    assert!(matches!(
-        load(&variables),
-        Err(OptionsError::NotFound { .. })
-    ));
+    assert!(matches!(load(&variables), Err(OptionsError::NotFound { .. })));
     let file = dir.path().join(CONFIG_FILE);
     std::fs::write(&file, "General: {LocalMSPDir: here}\n").unwrap();
     let loaded = load(&variables).unwrap();
     assert_eq!(loaded.file, file);
-    assert_eq!(
-        loaded.options.general.local_msp_dir,
-        dir.path().join("here")
-    );
+    assert_eq!(loaded.options.general.local_msp_dir, dir.path().join("here"));
     std::fs::write(&file, "General: [\n  secret: hunter2\n").unwrap();
     let error = load(&variables).unwrap_err();
     assert!(matches!(error, OptionsError::Yaml { .. }), "{error}");
     assert!(!error.to_string().contains("hunter2"), "{error}");
     std::fs::remove_file(&file).unwrap();
     std::fs::create_dir(&file).unwrap();
-    assert!(matches!(
-        load(&variables),
-        Err(OptionsError::Unreadable { .. })
-    ));
+    assert!(matches!(load(&variables), Err(OptionsError::Unreadable { .. })));
 }
 
 #[test]
@@ -604,13 +557,8 @@ fn fuzzed_config_does_not_panic() {
 fn admin_tls_without_client_auth_is_rejected() {
     let tls = "Enabled: true, Certificate: tls.crt, PrivateKey: tls.key, ClientRootCAs: [ca.crt]";
     let error = error_message(&format!("Admin: {{TLS: {{{tls}}}}}"));
-    assert!(
-        error.contains("'Admin.TLS.ClientAuthRequired' must be true"),
-        "{error}"
-    );
-    options(&format!(
-        "Admin: {{TLS: {{{tls}, ClientAuthRequired: true}}}}"
-    ));
+    assert!(error.contains("'Admin.TLS.ClientAuthRequired' must be true"), "{error}");
+    options(&format!("Admin: {{TLS: {{{tls}, ClientAuthRequired: true}}}}"));
 }
 
 #[test]
@@ -623,9 +571,7 @@ fn inline_private_key_is_rejected_without_being_shown() {
         "ORDERER_GENERAL_LISTENPORT",
     ] {
         for value in [pem, &pem.replace('\n', " "), "LS0tLS1CRUdJTiBhunter2"] {
-            let error = parse_with("", &[(variable, value)])
-                .unwrap_err()
-                .to_string();
+            let error = parse_with("", &[(variable, value)]).unwrap_err().to_string();
             assert!(error.contains("contains PEM data"), "{error}");
             assert!(!error.contains("hunter2"), "{error}");
         }
@@ -660,16 +606,10 @@ fn bootstrap_file_selects_the_defaults_of_fabric_v2() {
     let dir = tempfile::tempdir().unwrap();
     let read = |text| {
         let options = parse(text, dir.path(), &BTreeMap::new()).unwrap().options;
-        (
-            options.general.bootstrap_method,
-            options.channel_participation.enabled,
-        )
+        (options.general.bootstrap_method, options.channel_participation.enabled)
     };
     assert_eq!(read(""), (BootstrapMethod::None, true));
-    assert_eq!(
-        read("ChannelParticipation: {Enabled: false}"),
-        (BootstrapMethod::None, false)
-    );
+    assert_eq!(read("ChannelParticipation: {Enabled: false}"), (BootstrapMethod::None, false));
     std::fs::write(dir.path().join("genesisblock"), "").unwrap();
     assert_eq!(read(""), (BootstrapMethod::File, false));
 }
@@ -692,10 +632,7 @@ fn files_are_found_as_in_fabric() {
         let options = load(&variables).unwrap().options;
         assert_eq!(options.general.local_msp_id, "MillMSP");
         assert_eq!(options.metrics.statsd.prefix, "MillMSP");
-        assert_eq!(
-            options.consensus.wal_dir,
-            std::path::absolute("src").unwrap()
-        );
+        assert_eq!(options.consensus.wal_dir, std::path::absolute("src").unwrap());
     }
 }
 
@@ -708,10 +645,7 @@ fn doubtful_values_cause_warnings() {
         ("Metrics: {Provider: none}", "Provider is ignored"),
     ] {
         let notices = parse_with(text, &[]).unwrap().notices;
-        assert!(
-            warnings(&notices).concat().contains(expected),
-            "{notices:?}"
-        );
+        assert!(warnings(&notices).concat().contains(expected), "{notices:?}");
     }
 }
 

@@ -96,9 +96,7 @@ pub(super) fn parse_duration(text: &str) -> Result<(Duration, bool), ValueError>
 /// Parses a non-negative number and drops its fraction, as Fabric does for an integer setting.
 fn parse_float(text: &str) -> Option<u64> {
     let float = text.parse::<f64>().ok()?;
-    (0.0..u64::MAX as f64)
-        .contains(&float)
-        .then_some(float as u64)
+    (0.0..u64::MAX as f64).contains(&float).then_some(float as u64)
 }
 
 /// Parses an integer of at most `max`, like Go's `strconv.ParseInt` with base 0. An empty string
@@ -132,9 +130,7 @@ pub(super) fn parse_number(text: &str, max: u64) -> Result<u64, ValueError> {
 /// `k`, `m` and `g` (powers of 1024), each optionally followed by `b`.
 pub(super) fn parse_size(text: &str, max: u64) -> Result<u64, ValueError> {
     let trimmed = text.trim();
-    let digits = trimmed
-        .find(|c: char| !c.is_ascii_digit())
-        .unwrap_or(trimmed.len());
+    let digits = trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(trimmed.len());
     let (count, unit) = trimmed.split_at(digits);
     let shift = match unit.trim_start().to_ascii_lowercase().as_str() {
         "k" | "kb" => 10,
@@ -160,10 +156,7 @@ pub(super) fn parse_bool(text: &str) -> Result<bool, ValueError> {
     match text.trim().to_ascii_lowercase().as_str() {
         "1" | "t" | "true" | "y" | "yes" | "on" => Ok(true),
         "0" | "f" | "false" | "n" | "no" | "off" | "" => Ok(false),
-        other => other
-            .parse::<f64>()
-            .map(|number| number != 0.0)
-            .map_err(|_| ValueError::Boolean),
+        other => other.parse::<f64>().map(|number| number != 0.0).map_err(|_| ValueError::Boolean),
     }
 }
 
@@ -204,16 +197,11 @@ mod tests {
             ("200000h", 720_000_000_000_000_000),
             ("0", 0),
         ] {
-            assert_eq!(
-                parse_duration(text),
-                Ok((Duration::from_nanos(nanos), false)),
-                "{text}"
-            );
+            assert_eq!(parse_duration(text), Ok((Duration::from_nanos(nanos), false)), "{text}");
         }
         assert_eq!(parse_duration("15"), Ok((Duration::from_nanos(15), true)));
-        for invalid_text in [
-            "", "s", "1d", "5 s", "1m 0s", "-5s", ".s", "1.2.3s", "9999999h", "٣s",
-        ] {
+        for invalid_text in ["", "s", "1d", "5 s", "1m 0s", "-5s", ".s", "1.2.3s", "9999999h", "٣s"]
+        {
             assert!(parse_duration(invalid_text).is_err(), "{invalid_text}");
         }
     }
@@ -231,14 +219,7 @@ mod tests {
         ] {
             assert_eq!(parse_size(text, max), Ok(bytes), "{text}");
         }
-        for invalid_text in [
-            "4g",
-            "1 TB",
-            "MB",
-            "1.5 MB",
-            "-1",
-            "99999999999999999999 MB",
-        ] {
+        for invalid_text in ["4g", "1 TB", "MB", "1.5 MB", "-1", "99999999999999999999 MB"] {
             assert!(parse_size(invalid_text, max).is_err(), "{invalid_text}");
         }
     }

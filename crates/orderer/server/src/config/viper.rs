@@ -41,14 +41,8 @@ const SECTIONS: [&str; 10] = [
 ];
 
 /// The prefixes of the keys whose relative paths Fabric resolves against the working directory.
-const WORKING_DIRECTORY_KEYS: [&str; 6] = [
-    "General.Cluster.Server",
-    "General.BCCSP.",
-    "Debug.",
-    "Consensus.",
-    "Operations.",
-    "Admin.",
-];
+const WORKING_DIRECTORY_KEYS: [&str; 6] =
+    ["General.Cluster.Server", "General.BCCSP.", "Debug.", "Consensus.", "Operations.", "Admin."];
 
 /// Parses `text`, which is the content of the YAML file `file`. Also returns warnings. As in
 /// Fabric, keys without a value are dropped.
@@ -56,18 +50,13 @@ pub(super) fn parse_yaml(
     text: &str,
     file: &Path,
 ) -> Result<(Value, Vec<ConfigNotice>), OptionsError> {
-    let (document, warnings) =
-        yaml::parse(text, Dialect::Lenient).map_err(|error| OptionsError::Yaml {
-            path: file.to_owned(),
-            reason: excerpt(&error.to_string()),
-        })?;
+    let (document, warnings) = yaml::parse(text, Dialect::Lenient).map_err(|error| {
+        OptionsError::Yaml { path: file.to_owned(), reason: excerpt(&error.to_string()) }
+    })?;
     let origin = Origin::file(file.to_string_lossy().into());
     let notice =
         |text: String| ConfigNotice::Warning(format!("{}, {}", file.display(), excerpt(&text)));
-    Ok((
-        to_value(document, &origin),
-        warnings.into_iter().map(notice).collect(),
-    ))
+    Ok((to_value(document, &origin), warnings.into_iter().map(notice).collect()))
 }
 
 /// Converts parsed YAML so that every scalar is a string, because Viper, Fabric's configuration
@@ -124,9 +113,7 @@ pub(super) fn decode<T>(
     let summary = context.report.finish().map_err(|error| {
         let problems = error.0.into_iter();
         let problems = problems.map(|problem| format!("'{}' {}", problem.key, problem.reason));
-        OptionsError::Invalid {
-            problems: problems.collect(),
-        }
+        OptionsError::Invalid { problems: problems.collect() }
     })?;
     let (notes, warnings) = (summary.notes.into_iter(), summary.warnings.into_iter());
     let notices = notes
@@ -272,11 +259,7 @@ impl<'a> Section<'a> {
     /// error, if the value is not safe to log.
     pub(super) fn text(&self, key: &str) -> String {
         let text = self.unchecked_text(key);
-        if self.check_loggable(key, &text) {
-            text
-        } else {
-            String::new()
-        }
+        if self.check_loggable(key, &text) { text } else { String::new() }
     }
 
     /// Returns whether `text`, a value of `key`, is safe to log. If not, records an error that does
@@ -320,13 +303,11 @@ impl<'a> Section<'a> {
     }
 
     pub(super) fn text_or(&self, key: &str, default: &str) -> String {
-        self.nonempty_text(key)
-            .unwrap_or_else(|| default.to_owned())
+        self.nonempty_text(key).unwrap_or_else(|| default.to_owned())
     }
 
     pub(super) fn text_or_log_default(&self, key: &str, default: &str) -> String {
-        self.nonempty_text(key)
-            .unwrap_or_else(|| self.log_default(key, default).to_owned())
+        self.nonempty_text(key).unwrap_or_else(|| self.log_default(key, default).to_owned())
     }
 
     /// Resolves `path` against the directory of the configuration file.
@@ -356,9 +337,7 @@ impl<'a> Section<'a> {
             let reason = format!("could mean {ours} or {fabrics}; specify an absolute path");
             self.reject(key, &reason);
         }
-        if WORKING_DIRECTORY_KEYS
-            .iter()
-            .any(|prefix| full_key.starts_with(prefix))
+        if WORKING_DIRECTORY_KEYS.iter().any(|prefix| full_key.starts_with(prefix))
             && !path.exists()
             && let Ok(existing) = std::path::absolute(name)
             && existing.exists()
@@ -398,10 +377,7 @@ impl<'a> Section<'a> {
             (None, Some(_)) => self.reject(key, "must be a list of file names, but is a section"),
             (None, None) => {}
         }
-        names
-            .iter()
-            .map(|name| self.checked_path(key, name))
-            .collect()
+        names.iter().map(|name| self.checked_path(key, name)).collect()
     }
 
     /// Returns the boolean value of `key`, or `false` if the key is unset.
@@ -455,9 +431,7 @@ impl<'a> Section<'a> {
     /// the first entry if the key is unset.
     pub(super) fn choice<T: Copy>(&self, key: &str, choices: &[(&str, T)]) -> T {
         let text = self.text(key);
-        let found = choices
-            .iter()
-            .find(|(label, _)| label.eq_ignore_ascii_case(&text));
+        let found = choices.iter().find(|(label, _)| label.eq_ignore_ascii_case(&text));
         if let Some((_, value)) = found {
             return *value;
         }
@@ -530,9 +504,8 @@ impl Drop for Section<'_> {
         let (mut names, mut hints) = (Vec::new(), String::new());
         for (name, _) in self.walker.unknown_members() {
             let similar = self.walker.similar_key(name);
-            let is_duplicate = similar
-                .as_ref()
-                .is_some_and(|known| known.eq_ignore_ascii_case(name));
+            let is_duplicate =
+                similar.as_ref().is_some_and(|known| known.eq_ignore_ascii_case(name));
             // Fabric prefers its own spelling of a key. Between two other spellings it chooses at
             // random, and they could name different WAL or key directories.
             let preferred = similar.as_ref().and_then(|known| self.members?.get(known));
@@ -548,9 +521,7 @@ impl Drop for Section<'_> {
             let is_tolerated = self.tolerates_unknown_keys && !is_ambiguous;
             if is_tolerated && is_duplicate {
                 let name = self.walker.full_key(&name);
-                self.warn(format!(
-                    "{name} is specified twice; the other spelling is ignored"
-                ));
+                self.warn(format!("{name} is specified twice; the other spelling is ignored"));
             } else if is_tolerated {
                 let name = self.walker.full_key(&name);
                 self.warn(format!("{name} is not a known key and is ignored{hint}"));
@@ -561,9 +532,7 @@ impl Drop for Section<'_> {
         }
         if !names.is_empty() {
             let reason = format!("has invalid keys: {}{hints}", names.join(", "));
-            self.context
-                .report
-                .add_problem(None, self.walker.path(), reason);
+            self.context.report.add_problem(None, self.walker.path(), reason);
         }
     }
 }
@@ -576,7 +545,5 @@ fn read_value(file: &str) -> std::io::Result<String> {
 
 /// Converts a number that was already checked against a maximum of type `T`.
 fn narrow<T: TryFrom<u64>>(number: u64) -> T {
-    T::try_from(number)
-        .ok()
-        .expect("the number was range-checked when it was parsed")
+    T::try_from(number).ok().expect("the number was range-checked when it was parsed")
 }

@@ -61,17 +61,9 @@ pub(crate) fn serve(
     console: Router,
 ) {
     let admin = admin.filter(|admin| admin.client_auth == ClientAuth::Required);
-    let monitor = Client::Monitor {
-        operations_tls: tls.is_some(),
-        admin_tls: admin.is_some(),
-    };
+    let monitor = Client::Monitor { operations_tls: tls.is_some(), admin_tls: admin.is_some() };
     let Some(tls) = tls else {
-        return https::serve(
-            listener,
-            tasks,
-            None,
-            dispatch(operations, console, monitor),
-        );
+        return https::serve(listener, tasks, None, dispatch(operations, console, monitor));
     };
     let handshake = handshake_settings(&tls, admin.as_ref());
     https::serve_tls(listener, tasks, handshake, move |chain| {
@@ -87,9 +79,7 @@ pub(crate) fn serve(
         } else {
             operations.clone()
         };
-        let security = ConnectionSecurity::Tls {
-            has_client_certificate: is_monitor,
-        };
+        let security = ConnectionSecurity::Tls { has_client_certificate: is_monitor };
         dispatch(operations, console.clone(), client).layer(Extension(security))
     });
 }

@@ -90,8 +90,7 @@ impl File for InstrumentedFile {
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let metrics = &self.timer.metrics;
-        self.timer
-            .time(&metrics.wal_write, || self.file.write_at(offset, bytes))?;
+        self.timer.time(&metrics.wal_write, || self.file.write_at(offset, bytes))?;
         let written = i64::try_from(bytes.len()).unwrap_or(i64::MAX);
         metrics.wal_write_bytes.add(written);
         Ok(())
@@ -102,8 +101,7 @@ impl File for InstrumentedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.timer
-            .time(&self.timer.metrics.wal_fsync, || self.file.sync())
+        self.timer.time(&self.timer.metrics.wal_fsync, || self.file.sync())
     }
 }
 
@@ -126,10 +124,8 @@ mod tests {
             Clock::system(),
         );
         let (log, _) = Wal::open(Arc::new(disk), WalOptions::default()).unwrap();
-        let before = (
-            metrics.etcd.wal_fsync.get_sample_count(),
-            metrics.etcd.wal_write_bytes.get(),
-        );
+        let before =
+            (metrics.etcd.wal_fsync.get_sample_count(), metrics.etcd.wal_write_bytes.get());
         let (sender, durable) = std::sync::mpsc::channel();
         let id = GroupId([1; 16]);
         let options = Options {

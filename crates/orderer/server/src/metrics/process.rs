@@ -297,15 +297,9 @@ mod tests {
     fn current_process_stats_are_plausible() {
         let process = ProcessStats::sample();
         assert!(process.resident_bytes > 1e6, "{process:?}");
-        assert!(
-            process.virtual_bytes >= process.resident_bytes,
-            "{process:?}"
-        );
+        assert!(process.virtual_bytes >= process.resident_bytes, "{process:?}");
         assert!(process.threads >= 1.0, "{process:?}");
-        assert!(
-            process.open_fds >= 3.0 && process.max_fds >= process.open_fds,
-            "{process:?}"
-        );
+        assert!(process.open_fds >= 3.0 && process.max_fds >= process.open_fds, "{process:?}");
         // The start time is after 1 January 2020.
         assert!(process.start_seconds > 1.577e9, "{process:?}");
     }
@@ -317,10 +311,7 @@ mod tests {
             network_bytes("TcpExt: A\nTcpExt: 1\nIpExt: X InOctets OutOctets\nIpExt: 9 5 7\n"),
             (5.0, 7.0)
         );
-        assert_eq!(
-            soft_limit("Max open files   unlimited  x", "Max open files"),
-            u64::MAX as f64
-        );
+        assert_eq!(soft_limit("Max open files   unlimited  x", "Max open files"), u64::MAX as f64);
         assert_eq!(number_after("VmRSS:", "VmRSS:"), 0.0);
     }
 }

@@ -86,10 +86,7 @@ impl RateEstimator {
             // Replication is complete, so the next one starts with fresh state.
             *self = Self::default();
         }
-        Some(ProgressSample {
-            progress,
-            should_log,
-        })
+        Some(ProgressSample { progress, should_log })
     }
 }
 
@@ -107,9 +104,7 @@ mod tests {
         assert_eq!(first.progress.seconds_left, None);
         assert!(estimator.sample(second(100), 1, 10_000).is_none());
         for elapsed in 1..=30 {
-            let sample = estimator
-                .sample(second(100 + elapsed), elapsed * 100, 10_000)
-                .unwrap();
+            let sample = estimator.sample(second(100 + elapsed), elapsed * 100, 10_000).unwrap();
             assert_eq!(sample.progress.blocks_per_second, 100);
             assert_eq!(sample.progress.seconds_left, Some(100 - elapsed));
             assert_eq!(sample.should_log, elapsed % 10 == 0, "{elapsed}");
@@ -118,19 +113,13 @@ mod tests {
         for elapsed in 31..=60 {
             estimator.sample(second(100 + elapsed), 3000, 10_000);
         }
-        let stuck = estimator
-            .sample(second(161), 3000, 10_000)
-            .unwrap()
-            .progress;
+        let stuck = estimator.sample(second(161), 3000, 10_000).unwrap().progress;
         assert_eq!((stuck.blocks_per_second, stuck.seconds_left), (0, None));
         assert_eq!(
             stuck.to_string(),
             "3000 of 10000 blocks, 0 blocks/s, no blocks received recently"
         );
-        let finished = estimator
-            .sample(second(161), 10_000, 10_000)
-            .unwrap()
-            .progress;
+        let finished = estimator.sample(second(161), 10_000, 10_000).unwrap().progress;
         assert_eq!(finished.seconds_left, Some(0));
     }
 
@@ -151,22 +140,13 @@ mod tests {
             |at, height, target| estimator.sample(Duration::from_secs(at), height, target);
         sample(0, 100, 100).unwrap();
         let behind = sample(3600, 101, 1101).unwrap();
-        assert_eq!(
-            (behind.progress.seconds_left, behind.should_log),
-            (None, false)
-        );
+        assert_eq!((behind.progress.seconds_left, behind.should_log), (None, false));
         let flowing = sample(3601, 201, 1101).unwrap().progress;
-        assert_eq!(
-            (flowing.blocks_per_second, flowing.seconds_left),
-            (100, Some(9))
-        );
+        assert_eq!((flowing.blocks_per_second, flowing.seconds_left), (100, Some(9)));
         for at in 3602..=5400 {
             sample(at, 201, 1101);
         }
         let resumed = sample(5401, 301, 1101).unwrap().progress;
-        assert_eq!(
-            (resumed.blocks_per_second, resumed.seconds_left),
-            (3, Some(240))
-        );
+        assert_eq!((resumed.blocks_per_second, resumed.seconds_left), (3, Some(240)));
     }
 }

@@ -15,10 +15,7 @@ const RECORDED: &str = include_str!(concat!(
     "/../../../fixtures/fabric/participation/metrics.json"
 ));
 
-const RECORDED_CHAIN: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../../fixtures/fabric/chain"
-);
+const RECORDED_CHAIN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric/chain");
 
 /// Returns metrics with one recorded series per family, using `x` for every label value.
 fn populated_metrics() -> OrdererMetrics {
@@ -103,15 +100,11 @@ fn type_name(family: &MetricFamily) -> &'static str {
 fn metrics_match_fabric_recording() {
     let recorded: Vec<Value> = serde_json::from_str(RECORDED).unwrap();
     let gathered = populated_metrics().gather();
-    let ours: BTreeMap<&str, &MetricFamily> = gathered
-        .iter()
-        .map(|family| (family.name(), family))
-        .collect();
+    let ours: BTreeMap<&str, &MetricFamily> =
+        gathered.iter().map(|family| (family.name(), family)).collect();
     for metric in &recorded {
         let name = metric["name"].as_str().unwrap();
-        let family = ours
-            .get(name)
-            .unwrap_or_else(|| panic!("{name} is missing"));
+        let family = ours.get(name).unwrap_or_else(|| panic!("{name} is missing"));
         assert_eq!(type_name(family), metric["type"], "{name}");
         let sample = &family.get_metric()[0];
         let labels: BTreeSet<&str> = sample.get_label().iter().map(|pair| pair.name()).collect();
@@ -135,14 +128,7 @@ fn metrics_match_fabric_recording() {
                 .as_array()
                 .unwrap()
                 .iter()
-                .map(|bound| {
-                    bound
-                        .as_str()
-                        .unwrap()
-                        .replace("+Inf", "inf")
-                        .parse()
-                        .unwrap()
-                })
+                .map(|bound| bound.as_str().unwrap().replace("+Inf", "inf").parse().unwrap())
                 .filter(|bound: &f64| bound.is_finite())
                 .collect();
             assert_eq!(ours, expected, "{name}");
@@ -150,18 +136,12 @@ fn metrics_match_fabric_recording() {
     }
     // The only metrics absent from the recording are one that Fabric has but did not emit, and
     // those of the WAL shared by all channels.
-    let known: BTreeSet<&str> = recorded
-        .iter()
-        .map(|metric| metric["name"].as_str().unwrap())
-        .collect();
+    let known: BTreeSet<&str> =
+        recorded.iter().map(|metric| metric["name"].as_str().unwrap()).collect();
     let extra: Vec<&&str> = ours.keys().filter(|name| !known.contains(*name)).collect();
     assert_eq!(
         extra,
-        [
-            &"cluster_comm_msg_dropped_count",
-            &"quorate_wal_bytes",
-            &"quorate_wal_needed_bytes",
-        ]
+        [&"cluster_comm_msg_dropped_count", &"quorate_wal_bytes", &"quorate_wal_needed_bytes",]
     );
 }
 
@@ -206,10 +186,7 @@ fn height_and_commit_metrics_are_recorded() {
         StoredBlock::decode(bytes.into()).unwrap()
     });
     let dir = tempfile::tempdir().unwrap();
-    let store = Ledgers::open(dir.path())
-        .unwrap()
-        .get_or_create("fixture")
-        .unwrap();
+    let store = Ledgers::open(dir.path()).unwrap().get_or_create("fixture").unwrap();
     store.append(&blocks[0]).unwrap();
     store.sync().unwrap();
     drop(store);

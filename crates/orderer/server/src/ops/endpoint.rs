@@ -66,9 +66,7 @@ impl OperationsApi {
     async fn handle(&self, security: ConnectionSecurity, request: Request<Body>) -> Response {
         let path = request.uri().path();
         let requires_certificate = matches!(path, "/logspec" | "/metrics" | "/healthz/detailed");
-        let anonymous_tls = ConnectionSecurity::Tls {
-            has_client_certificate: false,
-        };
+        let anonymous_tls = ConnectionSecurity::Tls { has_client_certificate: false };
         if requires_certificate && security == anonymous_tls {
             return StatusCode::UNAUTHORIZED.into_response();
         }

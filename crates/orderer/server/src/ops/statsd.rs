@@ -184,11 +184,8 @@ fn encode_durations(
         return;
     };
     let mut write = |value: f64, sample_rate: f64| {
-        let sample_rate = if sample_rate < 1.0 {
-            format!("|@{sample_rate:.6}")
-        } else {
-            String::new()
-        };
+        let sample_rate =
+            if sample_rate < 1.0 { format!("|@{sample_rate:.6}") } else { String::new() };
         lines.push(format!("{name}:{value:.6}|ms{sample_rate}\n"));
     };
     if let Some(samples) = samples {
@@ -239,11 +236,7 @@ struct StatsdSender {
 
 impl StatsdSender {
     fn new(network: StatsdNetwork, address: String) -> Self {
-        Self {
-            network,
-            address,
-            stream: None,
-        }
+        Self { network, address, stream: None }
     }
 
     async fn send(&mut self, lines: &[String]) -> io::Result<()> {
@@ -265,11 +258,7 @@ impl StatsdSender {
         // Resolve the address every time, because its DNS record may change.
         let mut resolved = tokio::net::lookup_host(&self.address).await?;
         let server = resolved.next().ok_or(io::ErrorKind::NotFound)?;
-        let local = if server.is_ipv4() {
-            "0.0.0.0:0"
-        } else {
-            "[::]:0"
-        };
+        let local = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(local).await?;
         socket.connect(server).await?;
         let mut packet = String::new();
@@ -315,16 +304,9 @@ mod tests {
     fn names_and_values_match_fabric() {
         let metrics = OrdererMetrics::new(&Metrics::new(), true);
         let mut lines = LineEncoder::new("ordererorg_orderer", metrics.clone());
-        let processed = metrics
-            .broadcast
-            .processed_count
-            .with(["c1", "MESSAGE", "SUCCESS"]);
+        let processed = metrics.broadcast.processed_count.with(["c1", "MESSAGE", "SUCCESS"]);
         processed.inc_by(3);
-        metrics
-            .cluster
-            .egress_queue_length
-            .with(["127.0.0.1:21050", "consensus", "c1"])
-            .set(2);
+        metrics.cluster.egress_queue_length.with(["127.0.0.1:21050", "consensus", "c1"]).set(2);
         metrics
             .grpc
             .stream_request_duration
@@ -384,10 +366,7 @@ mod tests {
         let mut lines = LineEncoder::new("", metrics);
         let name = "ledger.blockstorage_commit_time.c";
         histogram.observe(0.0031);
-        assert_eq!(
-            lines_containing(&mut lines, "commit_time"),
-            [format!("{name}:0.003100|ms\n")]
-        );
+        assert_eq!(lines_containing(&mut lines, "commit_time"), [format!("{name}:0.003100|ms\n")]);
         assert_eq!(lines_containing(&mut lines, "commit_time").len(), 0);
         for seconds in [0.012, 0.014, 0.011, 0.013, 0.03, 99.0] {
             histogram.observe(seconds);
@@ -407,9 +386,7 @@ mod tests {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = server.local_addr().unwrap().to_string();
         let mut sender = StatsdSender::new(StatsdNetwork::Udp, address);
-        let lines: Vec<String> = (0..500)
-            .map(|n| format!("counter.{n}:1.000000|c\n"))
-            .collect();
+        let lines: Vec<String> = (0..500).map(|n| format!("counter.{n}:1.000000|c\n")).collect();
         sender.send(&lines).await.unwrap();
         let mut received = String::new();
         while received.len() < lines.concat().len() {

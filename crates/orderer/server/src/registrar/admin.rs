@@ -77,13 +77,10 @@ impl Registrar {
             ChannelRole::Consenter(consenter) => Ok(consenter.handle.clone()),
             ChannelRole::Follower(_) | ChannelRole::Inactive(_) => Err(AccessError::Follower),
             ChannelRole::Removing(_) => Err(AccessError::PendingRemoval),
-            ChannelRole::Failed {
-                during_removal: true,
-                ..
-            } => Err(AccessError::RemovalFailed),
-            ChannelRole::Failed { reason, .. } => Err(AccessError::Failed(format!(
-                "channel {name} has failed: {reason}"
-            ))),
+            ChannelRole::Failed { during_removal: true, .. } => Err(AccessError::RemovalFailed),
+            ChannelRole::Failed { reason, .. } => {
+                Err(AccessError::Failed(format!("channel {name} has failed: {reason}")))
+            }
         }
     }
 }
@@ -107,12 +104,8 @@ fn updated_channel(envelope: &RawEnvelope) -> Result<String, UpdateError> {
     }
     let malformed = WireError::Malformed;
     let signed = ConfigUpdateEnvelope::decode(&payload.data[..]).map_err(|_| {
-        invalid(&format!(
-            "error unmarshalling message for type CONFIG_UPDATE: {malformed}"
-        ))
+        invalid(&format!("error unmarshalling message for type CONFIG_UPDATE: {malformed}"))
     })?;
     let update = ConfigUpdate::decode(&signed.config_update[..]);
-    Ok(update
-        .map_err(|_| invalid(&malformed.to_string()))?
-        .channel_id)
+    Ok(update.map_err(|_| invalid(&malformed.to_string()))?.channel_id)
 }

@@ -121,19 +121,12 @@ impl StoredChain {
         let block = store.read(last_config)?.ok_or_else(missing)?;
         let config =
             ChannelConfig::from_block(&block.block()).map_err(config_error(last_config))?;
-        Ok(Some(Self {
-            store,
-            config: Arc::new(config),
-            newest,
-            last_config,
-        }))
+        Ok(Some(Self { store, config: Arc::new(config), newest, last_config }))
     }
 
     fn metadata(&self) -> Result<Option<BlockMetadata>, StartError> {
-        block::consenter_metadata(&self.newest.block()).map_err(|source| StartError::Block {
-            number: self.newest.number(),
-            source,
-        })
+        block::consenter_metadata(&self.newest.block())
+            .map_err(|source| StartError::Block { number: self.newest.number(), source })
     }
 
     /// Returns this orderer's Raft ID if it is a consenter of the channel. The orderer is
@@ -257,9 +250,8 @@ impl StoredChain {
         let creator = self.config.consortiums().map(|_| creator);
         let name = self.config.channel_id().to_owned();
         let metadata = self.metadata()?;
-        let raft_index = metadata
-            .as_ref()
-            .map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index));
+        let raft_index =
+            metadata.as_ref().map_or(LogIndex::ZERO, |metadata| LogIndex(metadata.raft_index));
         let options = raft_config::options(self.config.raft_metadata())
             .map_err(config_error(self.last_config))?;
         let options = GroupOptions {
@@ -280,9 +272,7 @@ impl StoredChain {
         let (incarnation, group, is_new_group) =
             self.open_group(&name, options, members.ids(), raft_index, context)?;
         let id = incarnation.group();
-        let covered = group
-            .snapshot()
-            .map_or(LogIndex::ZERO, |snapshot| snapshot.index);
+        let covered = group.snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let snapshots = SnapshotFiles::open(context.consensus.snap_dir.join(&name))
             .map_err(StartError::Snapshots)?;
         let snapshot_block = group.snapshot().and_then(|snapshot| {
@@ -478,9 +468,7 @@ mod tests {
         let metadata = chain.metadata().unwrap();
         let members = Consenters::new(metadata.as_ref(), chain.config.raft_metadata()).unwrap();
         let timestamp = created_at(&chain.store.read(BlockNumber(15)).unwrap().unwrap()).unwrap();
-        let rotated = chain
-            .members_before_recent_rotation(&members, UnixTime(timestamp))
-            .unwrap();
+        let rotated = chain.members_before_recent_rotation(&members, UnixTime(timestamp)).unwrap();
         assert_eq!(rotated, None);
     }
 }

@@ -160,12 +160,7 @@ pub(crate) fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
     let (metrics, name) = (start.metrics.clone(), start.name.clone());
     tasks.spawn(format!("follower of channel {}", start.name), async move {
         let state_tx = state.clone();
-        let task = FollowerTask {
-            start,
-            state,
-            config,
-            _outage: outage_tx,
-        };
+        let task = FollowerTask { start, state, config, _outage: outage_tx };
         let outcome = tokio::select! {
             () = shutdown.requested() => Ok(()),
             outcome = task.run() => {
@@ -176,13 +171,7 @@ pub(crate) fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
         metrics.set_progress(&name, None);
         outcome
     });
-    Follower {
-        store,
-        state: state_rx,
-        config: config_rx,
-        outage,
-        rotated_address: None,
-    }
+    Follower { store, state: state_rx, config: config_rx, outage, rotated_address: None }
 }
 
 struct FollowerTask {
@@ -244,10 +233,8 @@ impl FollowerTask {
                 // orderer is unverified, so fall back to the blocks that exist.
                 Err(failure) => {
                     source_has_more = false;
-                    if matches!(
-                        self.start.target,
-                        FollowTarget::Eviction(_) | FollowTarget::Newest
-                    ) {
+                    if matches!(self.start.target, FollowTarget::Eviction(_) | FollowTarget::Newest)
+                    {
                         target_block = None;
                     }
                     if matches!(failure, PullError::Behind { .. }) {
@@ -316,9 +303,7 @@ impl FollowerTask {
         let height = start.store.height();
         let target_block =
             target_block.map_or(BlockNumber::ZERO, |number| number.saturating_add(1));
-        let target = target_block
-            .max(source_height.unwrap_or_default())
-            .max(height);
+        let target = target_block.max(source_height.unwrap_or_default()).max(height);
         let Some(sample) = estimator.sample(start.puller.clock.monotonic(), height.0, target.0)
         else {
             return;
@@ -405,10 +390,7 @@ impl FollowerTask {
                 "Pulled all blocks up to eviction block.");
         }
         let (ledgers, name) = (self.start.ledgers.clone(), self.start.name.clone());
-        try_blocking("remove join block", move || {
-            ledgers.remove_join_block(&name)
-        })
-        .await?;
+        try_blocking("remove join block", move || ledgers.remove_join_block(&name)).await?;
         self.state.send_modify(|state| state.onboarding = false);
         Ok(())
     }

@@ -109,10 +109,7 @@ fn is_degraded(role: &ChannelRole) -> bool {
 fn unserved(channel: &str, role: &ChannelRole) -> Unserved {
     match role {
         ChannelRole::Inactive(inactive) => inactive.unserved(),
-        _ => Unserved {
-            config: None,
-            reason: format!("channel {channel} is not serviced by me"),
-        },
+        _ => Unserved { config: None, reason: format!("channel {channel} is not serviced by me") },
     }
 }
 
@@ -124,9 +121,7 @@ impl Dispatch for Registrar {
         payload: Bytes,
         metadata: Bytes,
     ) -> Result<(), StepError> {
-        let handle = self
-            .consenter(channel)
-            .ok_or_else(|| unknown_channel(channel))?;
+        let handle = self.consenter(channel).ok_or_else(|| unknown_channel(channel))?;
         // Check the encoding here, where the error can still be returned to the sender.
         let malformed = "failed to unmarshal StepRequest payload to Raft Message: unexpected EOF";
         raftpb::check_well_formed(&payload).map_err(|_| StepError(malformed.to_owned()))?;
@@ -159,10 +154,7 @@ impl Participation for Registrar {
         let names = table.roles.keys();
         ChannelList {
             system_channel: table.system.clone(),
-            channels: names
-                .filter(|name| table.system.as_ref() != Some(*name))
-                .cloned()
-                .collect(),
+            channels: names.filter(|name| table.system.as_ref() != Some(*name)).cloned().collect(),
         }
     }
 

@@ -119,10 +119,7 @@ impl deliver::Channel for Inactive {
                 "The configuration of channel {} is invalid: {reason}", self.store.channel());
             cached.config.clone()
         });
-        self.cached.store(Arc::new(CachedConfig {
-            block,
-            config: config.clone(),
-        }));
+        self.cached.store(Arc::new(CachedConfig { block, config: config.clone() }));
         config
     }
 

@@ -81,10 +81,8 @@ impl Incarnations {
         let Some(text) = self.files.read(channel)? else {
             return Ok(None);
         };
-        let corrupt = |reason: String| IncarnationError::Corrupt {
-            path: self.files.path(channel),
-            reason,
-        };
+        let corrupt =
+            |reason: String| IncarnationError::Corrupt { path: self.files.path(channel), reason };
         if text.len() > MAX_FILE_BYTES {
             let reason = format!("the file is too large ({} bytes)", text.len());
             return Err(corrupt(reason));
@@ -267,9 +265,7 @@ mod tests {
         assert!(read.group() == generated.group() && read.has_started());
         assert!(!incarnations.mark_lost("one", &entropy).unwrap());
         // A group that restarts on all consenters has no Raft state to lose.
-        incarnations
-            .mark_continued("two", BlockNumber(7), &entropy)
-            .unwrap();
+        incarnations.mark_continued("two", BlockNumber(7), &entropy).unwrap();
         assert!(!incarnations.mark_lost("two", &entropy).unwrap());
         let read = incarnations.read("two").unwrap().unwrap();
         assert!(read.continues_after(BlockNumber(7)));

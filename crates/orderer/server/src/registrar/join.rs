@@ -51,11 +51,7 @@ impl JoinBlock {
         if block.header.is_none() {
             return Err(invalid("block has no header"));
         }
-        if block
-            .metadata
-            .as_ref()
-            .is_none_or(|all| all.metadata.is_empty())
-        {
+        if block.metadata.as_ref().is_none_or(|all| all.metadata.is_empty()) {
             return Err(invalid("invalid block: does not have metadata"));
         }
         if block::check_data_hash(&block).is_err() {
@@ -101,12 +97,7 @@ impl JoinBlock {
         let channel = config.channel_id().to_owned();
         let block = StoredBlock::new(&block).map_err(|error| invalid(&error.to_string()))?;
         let is_member = is_member(&config);
-        Ok(Self {
-            channel,
-            block,
-            config: Arc::new(config),
-            is_member,
-        })
+        Ok(Self { channel, block, config: Arc::new(config), is_member })
     }
 
     /// Returns the number of the join block, which the ledger must reach before onboarding is

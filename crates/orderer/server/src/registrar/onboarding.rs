@@ -99,13 +99,9 @@ pub(super) async fn onboard(
         .newer_config(join.config.clone());
     let settings = context.puller.clone();
     let mut puller = Puller::new(settings, &name, sources.clone(), Some(verifier));
-    copy_blocks(&name, &store, &mut puller, number + 1)
-        .await?
-        .map_err(|(number, source)| OnboardingError::Pull {
-            channel: name.clone(),
-            number,
-            source,
-        })?;
+    copy_blocks(&name, &store, &mut puller, number + 1).await?.map_err(|(number, source)| {
+        OnboardingError::Pull { channel: name.clone(), number, source }
+    })?;
     // The chain is authenticated only now that it has reached the join block's hash.
     let channels = created(context, &name, &store, number).await?;
     info!(target: LOG, "Discovered {} channels: {}", channels.len(), format_names(&channels));
@@ -126,9 +122,8 @@ pub(super) async fn probe(
     sources: Vec<OrdererEndpoint>,
 ) -> bool {
     info!(target: LOG, "Probing whether I should pull channel {channel}");
-    let config_block = Puller::new(context.puller.clone(), channel, sources, None)
-        .last_config_block(None)
-        .await;
+    let config_block =
+        Puller::new(context.puller.clone(), channel, sources, None).last_config_block(None).await;
     should_pull(channel, config_block, |config| context.is_member(config))
 }
 
@@ -243,10 +238,8 @@ async fn open_ledger(
 async fn verifier(channel: &str, store: &BlockStore) -> Result<ChainVerifier, OnboardingError> {
     let store = store.clone();
     let read = blocking("read ledger", move || StoredChain::read(store)).await?;
-    let found = read.map_err(|source| OnboardingError::Ledger {
-        channel: channel.to_owned(),
-        source,
-    })?;
+    let found =
+        read.map_err(|source| OnboardingError::Ledger { channel: channel.to_owned(), source })?;
     Ok(match found {
         None => ChainVerifier::new(channel, None, None),
         Some(chain) => {
@@ -279,9 +272,7 @@ async fn created(
             if let Some(created) = created {
                 info!(target: LOG, "Block {number} contains channel {}", created.channel_id);
                 // Only the first creation request for a channel takes effect.
-                channels
-                    .entry(created.channel_id.clone())
-                    .or_insert(created);
+                channels.entry(created.channel_id.clone()).or_insert(created);
             }
         }
         for (channel, created) in &channels {

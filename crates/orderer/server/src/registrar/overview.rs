@@ -48,10 +48,7 @@ impl Registrar {
         }
         let mut presented = BTreeMap::new();
         let overviews = roles.iter().zip(statuses).map(|(&(name, role), status)| {
-            (
-                name.clone(),
-                self.describe(name, role, status, &mut presented),
-            )
+            (name.clone(), self.describe(name, role, status, &mut presented))
         });
         overviews.collect()
     }

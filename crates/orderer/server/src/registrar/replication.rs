@@ -445,11 +445,7 @@ impl Puller {
         let is_lagging = last < number && number <= self.target.max(self.newest_reported);
         let filling = self.fill_buffer(&mut session, number);
         let keep_session = if is_lagging {
-            let behind = PullError::Behind {
-                requested: number,
-                endpoint,
-                last,
-            };
+            let behind = PullError::Behind { requested: number, endpoint, last };
             let filled = tokio::time::timeout(LAGGING_SOURCE_TIMEOUT, filling).await;
             filled.unwrap_or(Err(behind))?
         } else {
@@ -467,10 +463,7 @@ impl Puller {
     /// from it.
     async fn connect(&mut self, number: BlockNumber) -> Result<PullSession, PullError> {
         let found = self.probe(number).await?;
-        self.newest_reported = found
-            .iter()
-            .map(|probed| probed.last)
-            .fold(number, Ord::max);
+        self.newest_reported = found.iter().map(|probed| probed.last).fold(number, Ord::max);
         let is_tried = |candidate: &ProbedOrderer| self.tried.contains(&candidate.endpoint);
         if found.iter().all(is_tried) {
             self.tried.clear();
@@ -492,9 +485,8 @@ impl Puller {
             (!self.tried.contains(&candidate.endpoint)).then_some(rate.unwrap_or(u64::MAX))
         };
         let highest = found.iter().map(rate).max();
-        let (mut best, mut others): (Vec<_>, Vec<_>) = found
-            .into_iter()
-            .partition(|candidate| Some(rate(candidate)) == highest);
+        let (mut best, mut others): (Vec<_>, Vec<_>) =
+            found.into_iter().partition(|candidate| Some(rate(candidate)) == highest);
         let choice = self.context.entropy.below(best.len() as u64);
         let chosen = best.swap_remove(usize::try_from(choice).unwrap_or(0));
         others.append(&mut best);

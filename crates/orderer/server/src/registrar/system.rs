@@ -80,10 +80,7 @@ impl BootstrapBlock {
         raft_config::options(config.raft_metadata()).map_err(|error| unusable(&error))?;
         block::check_data_hash(&block).map_err(|error| unusable(&error))?;
         let stored = StoredBlock::new(&block).map_err(|error| unusable(&error))?;
-        Ok(Self {
-            channel: config.channel_id().to_owned(),
-            number: stored.number(),
-        })
+        Ok(Self { channel: config.channel_id().to_owned(), number: stored.number() })
     }
 }
 
@@ -117,9 +114,8 @@ impl ChannelCreator for RegistrarChannelCreator {
         let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
         Box::pin(async move {
             let name = channel.channel_id.clone();
-            let written = blocking("write genesis block", move || {
-                write_genesis_block(&ledgers, &channel)
-            });
+            let written =
+                blocking("write genesis block", move || write_genesis_block(&ledgers, &channel));
             written.await??;
             let (reply, started) = oneshot::channel();
             let sent = requests.send(RegistrarRequest::Created(name, reply)).await;
@@ -195,10 +191,7 @@ impl RegistrarTask {
         } else {
             onboarding::onboard(&self.context, join).await?;
         }
-        blocking("remove join block", move || {
-            ledgers.remove_join_block(&name)
-        })
-        .await??;
+        blocking("remove join block", move || ledgers.remove_join_block(&name)).await??;
         Ok(())
     }
 

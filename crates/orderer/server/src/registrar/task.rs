@@ -78,12 +78,7 @@ pub(super) enum RegistrarRequest {
     MaybeMember(String),
     /// The removal of a channel has succeeded or failed. Dropping the sender wakes the waiting
     /// caller.
-    RemovalFinished(
-        String,
-        RoleEpoch,
-        Result<(), ChannelError>,
-        oneshot::Sender<Infallible>,
-    ),
+    RemovalFinished(String, RoleEpoch, Result<(), ChannelError>, oneshot::Sender<Infallible>),
 }
 
 /// Resolves when the removal of a channel has succeeded or failed.
@@ -126,11 +121,7 @@ impl WrongIdCounter {
     /// blocks.
     fn record(&mut self, channel: &str, now: Duration) -> bool {
         let (count, last) = self.0.remove(channel).unwrap_or_default();
-        let count = if now.saturating_sub(last) > WRONG_ID_WINDOW {
-            1
-        } else {
-            count + 1
-        };
+        let count = if now.saturating_sub(last) > WRONG_ID_WINDOW { 1 } else { count + 1 };
         let limit_reached = count >= MAX_WRONG_ID_HALTS;
         if !limit_reached {
             self.0.insert(channel.to_owned(), (count, now));
@@ -217,8 +208,7 @@ impl RegistrarTask {
             }
             Err(error) => failed_to_start(name, &error),
         };
-        self.entries
-            .insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
+        self.entries.insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
         self.log_if_follower(name);
     }
 
@@ -286,13 +276,11 @@ impl RegistrarTask {
                 return self.join_ledger(join, store, epoch, tasks).await.map(Some);
             }
             let (ledgers, channel) = (self.context.ledgers.clone(), name.to_owned());
-            let removed = try_blocking("remove join block", move || {
-                ledgers.remove_join_block(&channel)
-            });
+            let removed =
+                try_blocking("remove join block", move || ledgers.remove_join_block(&channel));
             removed.await?;
         }
-        self.start_role(name, store, FollowTarget::CurrentHeight, epoch, tasks)
-            .await
+        self.start_role(name, store, FollowTarget::CurrentHeight, epoch, tasks).await
     }
 
     /// Starts this orderer in the role, such as consenter or follower, that the channel's newest
@@ -559,10 +547,9 @@ impl RegistrarTask {
         let name = join.channel.clone();
         match self.entries.get(&name).map(|entry| &entry.role) {
             Some(ChannelRole::Removing(_)) => return Err(JoinError::PendingRemoval),
-            Some(ChannelRole::Failed {
-                during_removal: true,
-                ..
-            }) => return Err(JoinError::RemovalFailed),
+            Some(ChannelRole::Failed { during_removal: true, .. }) => {
+                return Err(JoinError::RemovalFailed);
+            }
             _ if self.system.is_some() => return Err(JoinError::SystemChannelExists),
             Some(_) => return Err(JoinError::ChannelExists),
             None => {}
@@ -588,8 +575,7 @@ impl RegistrarTask {
                 let info = channel_info(&name, &role);
                 info!(target: LOG, channel = %name,
                     "Joining channel {name}: {}, {}", info.consensus_relation, info.status);
-                self.entries
-                    .insert(name.clone(), ChannelEntry { role, epoch, tasks });
+                self.entries.insert(name.clone(), ChannelEntry { role, epoch, tasks });
                 // Publish the channel before responding and before logging the follower, so that a
                 // subsequent query finds it.
                 self.publish();
@@ -628,9 +614,8 @@ impl RegistrarTask {
                 Ok::<_, StoreError>(store)
             });
             let store = appended.await?;
-            let role = self
-                .start_role(&name, store, FollowTarget::CurrentHeight, epoch, tasks)
-                .await?;
+            let role =
+                self.start_role(&name, store, FollowTarget::CurrentHeight, epoch, tasks).await?;
             return role.ok_or(ChannelError::GenesisNotWritten);
         }
         let ledger = store.clone();
@@ -670,27 +655,25 @@ impl RegistrarTask {
         let name = name.to_owned();
         let (completion, waiter) = oneshot::channel();
         info!(target: LOG, channel = %name, "Removing channel {name}");
-        self.tasks
-            .spawn(format!("remove channel {name}"), async move {
-                context.transport.remove(&name);
-                context.trust.remove_channel(&name);
-                // Write the removal marker first. The caller may get its response before the
-                // channel's tasks have stopped, and the channel must not reappear after a crash.
-                let (ledgers, channel) = (context.ledgers.clone(), name.clone());
-                let marked = try_blocking("write removal marker", move || {
-                    ledgers.mark_for_removal(&channel)
-                });
-                let marked = marked.await;
-                tasks.stop(STOP_TIMEOUT).await;
-                let channel = name.clone();
-                let erased = try_blocking("erase channel", move || {
-                    marked.and_then(|()| erase_channel(&context, &channel))
-                });
-                let erased = erased.await;
-                let finished = RegistrarRequest::RemovalFinished(name, epoch, erased, completion);
-                // The receiver is gone if the process is shutting down.
-                let _ = requests.send(finished).await;
+        self.tasks.spawn(format!("remove channel {name}"), async move {
+            context.transport.remove(&name);
+            context.trust.remove_channel(&name);
+            // Write the removal marker first. The caller may get its response before the
+            // channel's tasks have stopped, and the channel must not reappear after a crash.
+            let (ledgers, channel) = (context.ledgers.clone(), name.clone());
+            let marked =
+                try_blocking("write removal marker", move || ledgers.mark_for_removal(&channel));
+            let marked = marked.await;
+            tasks.stop(STOP_TIMEOUT).await;
+            let channel = name.clone();
+            let erased = try_blocking("erase channel", move || {
+                marked.and_then(|()| erase_channel(&context, &channel))
             });
+            let erased = erased.await;
+            let finished = RegistrarRequest::RemovalFinished(name, epoch, erased, completion);
+            // The receiver is gone if the process is shutting down.
+            let _ = requests.send(finished).await;
+        });
         Ok(waiter)
     }
 
@@ -717,16 +700,13 @@ impl RegistrarTask {
     /// Marks a channel as failed because its removal did not succeed.
     pub(super) fn removal_failed(&mut self, name: &str, entry: ChannelEntry, reason: String) {
         let role = mark_failed(name, &entry.role, true, reason);
-        self.entries
-            .insert(name.to_owned(), ChannelEntry { role, ..entry });
+        self.entries.insert(name.to_owned(), ChannelEntry { role, ..entry });
     }
 
     async fn on_halted(&mut self, name: &str, epoch: RoleEpoch, halt: Halt) {
         let stopped = match self.entries.get(name) {
             Some(ChannelEntry {
-                role: ChannelRole::Consenter(consenter),
-                epoch: current,
-                ..
+                role: ChannelRole::Consenter(consenter), epoch: current, ..
             }) if *current == epoch => consenter.handle.clone(),
             _ => return,
         };
@@ -850,8 +830,7 @@ impl RegistrarTask {
             }
             Err(error) => failed_to_start(name, &error),
         };
-        self.entries
-            .insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
+        self.entries.insert(name.to_owned(), ChannelEntry { role, epoch, tasks });
         self.publish();
     }
 
@@ -866,9 +845,7 @@ impl RegistrarTask {
     }
 
     fn is_current(&self, name: &str, epoch: RoleEpoch) -> bool {
-        self.entries
-            .get(name)
-            .is_some_and(|entry| entry.epoch == epoch)
+        self.entries.get(name).is_some_and(|entry| entry.epoch == epoch)
     }
 
     fn next_epoch(&mut self) -> RoleEpoch {
@@ -881,10 +858,7 @@ impl RegistrarTask {
     pub(super) fn publish(&self) {
         let entries = self.entries.iter();
         let roles = entries.map(|(name, entry)| (name.clone(), entry.role.clone()));
-        let table = ChannelTable {
-            system: self.system.clone(),
-            roles: roles.collect(),
-        };
+        let table = ChannelTable { system: self.system.clone(), roles: roles.collect() };
         let metrics = &self.context.metrics.participation;
         for removed in self.table.load().roles.keys() {
             if !table.roles.contains_key(removed) {
@@ -925,11 +899,7 @@ fn mark_failed(
 ) -> ChannelRole {
     let mut info = channel_info(name, role);
     info.status = ChannelStatus::Failed;
-    ChannelRole::Failed {
-        info,
-        during_removal,
-        reason,
-    }
+    ChannelRole::Failed { info, during_removal, reason }
 }
 
 fn failed_role(name: &str, reason: String) -> ChannelRole {

@@ -66,9 +66,7 @@ async fn follower_is_published_before_stop_is_logged() {
     const CHANNEL: &str = "fixture1";
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new("test");
-    let registrar = Registrar::start(registrar_context(dir.path(), &tasks), &tasks)
-        .await
-        .unwrap();
+    let registrar = Registrar::start(registrar_context(dir.path(), &tasks), &tasks).await.unwrap();
     let genesis = read_fixture("genesis/fixture1.block").into();
     registrar.join(genesis).await.unwrap();
 
@@ -94,10 +92,7 @@ async fn follower_is_published_before_stop_is_logged() {
         let observed = timeout(TIMEOUT, observations.recv()).await.unwrap();
         let (line, is_followed) = observed.unwrap();
         assert!(line.starts_with(awaited), "{line}");
-        assert!(
-            is_followed,
-            "the channel was not yet followed when this was logged: {line}"
-        );
+        assert!(is_followed, "the channel was not yet followed when this was logged: {line}");
     }
     tasks.stop(TIMEOUT).await;
 }

@@ -81,9 +81,7 @@ impl Registrar {
 /// Returns the interval between checks whether this orderer was added to a channel, after the set
 /// of channels to check has been unchanged for `unchanged_for`.
 fn poll_interval(unchanged_for: Duration, max_interval: Duration) -> Duration {
-    (unchanged_for / POLL_INTERVAL_DIVISOR)
-        .max(MIN_POLL_INTERVAL)
-        .min(max_interval)
+    (unchanged_for / POLL_INTERVAL_DIVISOR).max(MIN_POLL_INTERVAL).min(max_interval)
 }
 
 #[cfg(test)]

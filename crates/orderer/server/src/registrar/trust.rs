@@ -70,16 +70,12 @@ impl TrustStore {
                 return Vec::new();
             };
             let cas = msp.tls_roots().iter().chain(msp.tls_intermediates());
-            cas.map(|certificate| Bytes::from(certificate.to_pem()))
-                .collect()
+            cas.map(|certificate| Bytes::from(certificate.to_pem())).collect()
         };
         let orderers = config.orderer().organisations.values();
         let orderers = orderers.flat_map(|orderer| pems(&orderer.organisation.msp_id));
         let all = config.membership().msps().flat_map(|msp| pems(msp.id()));
-        let found = ChannelCas {
-            orderers: orderers.collect(),
-            all: all.collect(),
-        };
+        let found = ChannelCas { orderers: orderers.collect(), all: all.collect() };
         let mut channels = lock(&self.channels);
         if channels.get(channel) != Some(&found) {
             channels.insert(channel.to_owned(), found);

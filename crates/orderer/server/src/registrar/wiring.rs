@@ -180,9 +180,7 @@ mod tests {
         let ours = ChannelConfig::from_block(&fixture_block("chain/00").block()).unwrap();
         let another = ChannelConfig::new("another", ours.proto().clone()).unwrap();
         let status = |own_config_block, own: &ChannelConfig| {
-            membership_status(&newest, own_config_block, own, |config| {
-                config.sequence() == 0
-            })
+            membership_status(&newest, own_config_block, own, |config| config.sequence() == 0)
         };
         let evicted = MembershipStatus::Evicted(BlockNumber(28));
         assert_eq!(status(BlockNumber::ZERO, &ours), Some(evicted));

@@ -167,11 +167,8 @@ fn exportable_state(
             && let Ok(Some(metadata)) = block::consenter_metadata(&newest.block())
             && metadata.raft_index > 0
         {
-            state.hard_state = HardState {
-                term: 1,
-                commit: metadata.raft_index,
-                ..Default::default()
-            };
+            state.hard_state =
+                HardState { term: 1, commit: metadata.raft_index, ..Default::default() };
             state.snapshot = Some(Snapshot {
                 index: LogIndex(metadata.raft_index),
                 term: Term(1),

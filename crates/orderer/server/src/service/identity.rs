@@ -78,11 +78,7 @@ impl LocalIdentity {
         let key_store = general.bccsp.key_store.clone();
         let key_store = key_store.unwrap_or_else(|| dir.join("keystore"));
         let local = LocalMsp::load_with_key_store(dir, msp_id, &key_store)?;
-        Ok(Self {
-            expires_at: local.expires_at(),
-            hsm: None,
-            signer: Arc::new(local),
-        })
+        Ok(Self { expires_at: local.expires_at(), hsm: None, signer: Arc::new(local) })
     }
 
     /// Starts to monitor the HSM, if the key is in one. The health check returns the last probe's
@@ -92,20 +88,12 @@ impl LocalIdentity {
             return;
         };
         let checked = signer.clone();
-        health.register("HSM", move || {
-            std::future::ready(checked.check().map_err(Into::into))
-        });
+        health.register("HSM", move || std::future::ready(checked.check().map_err(Into::into)));
         let (clock, shutdown) = (clock.clone(), tasks.shutdown().clone());
         tasks.spawn("monitor the HSM", async move {
-            while shutdown
-                .run(clock.sleep(SIGNER_PROBE_INTERVAL))
-                .await
-                .is_some()
-            {
+            while shutdown.run(clock.sleep(SIGNER_PROBE_INTERVAL)).await.is_some() {
                 let signer = signer.clone();
-                shutdown
-                    .run(blocking("probe the HSM", move || signer.probe()))
-                    .await;
+                shutdown.run(blocking("probe the HSM", move || signer.probe())).await;
             }
         });
     }
@@ -127,9 +115,7 @@ impl HsmSigner {
             .filter(|public| public.scheme() == SignatureScheme::EcdsaP256)
             .ok_or(HsmKeyError::UnsupportedKey)?;
         // Fabric derives the SKI from the key, and ignores the certificate's extension.
-        let point = spki
-            .last_chunk::<POINT_BYTES>()
-            .ok_or(HsmKeyError::UnsupportedKey)?;
+        let point = spki.last_chunk::<POINT_BYTES>().ok_or(HsmKeyError::UnsupportedKey)?;
         let hash = SecureHash::sha256(point);
         let ski = hex::encode(hash.as_bytes());
         let id = options.key_ids.get(&ski).or(options.alt_id.as_ref());

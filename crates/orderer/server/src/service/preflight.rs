@@ -50,9 +50,7 @@ pub fn preflight(
     checker.tls = checker.check(TlsConfigs::load(options, clock));
     let location = &options.file_ledger.location;
     let ledgers = checker.check(list_channels(location)).unwrap_or_default();
-    let pending = checker
-        .check(Ledgers::pending(location))
-        .unwrap_or_default();
+    let pending = checker.check(Ledgers::pending(location)).unwrap_or_default();
     let channels = BTreeSet::from_iter(ledgers.iter().chain(pending.joins.keys()));
     if channels.is_empty() && options.general.bootstrap_method == BootstrapMethod::File {
         checker.check(read_bootstrap_block(&options.general));
@@ -95,15 +93,11 @@ impl Checker<'_> {
     }
 
     fn problem(&mut self, text: &str) {
-        self.report
-            .problems
-            .push(format!("{}: {text}", self.subject));
+        self.report.problems.push(format!("{}: {text}", self.subject));
     }
 
     fn check<T>(&mut self, result: Result<T, impl Error + 'static>) -> Option<T> {
-        result
-            .map_err(|error| self.problem(&error_chain(&error)))
-            .ok()
+        result.map_err(|error| self.problem(&error_chain(&error))).ok()
     }
 
     /// Returns `None` as soon as the remaining checks are impossible.
@@ -114,11 +108,7 @@ impl Checker<'_> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Option<()> {
         let location = &self.options.file_ledger.location;
-        let chain = self.check(verify_chain(
-            &chain_dir(location, channel),
-            channel,
-            progress,
-        ))?;
+        let chain = self.check(verify_chain(&chain_dir(location, channel), channel, progress))?;
         let mut config = None;
         if let Some(block) = &chain.config_block {
             // This comes first, because the blocks of an unsupported channel look damaged.
@@ -130,9 +120,7 @@ impl Checker<'_> {
         let mut findings = chain.findings.iter();
         if let Some(damage) = findings.find(|finding| finding.severity == Severity::Damage) {
             let (number, message) = (damage.block, &damage.message);
-            self.problem(&format!(
-                "block {number}: {message}; see `quorate orderer verify`"
-            ));
+            self.problem(&format!("block {number}: {message}; see `quorate orderer verify`"));
         }
         let (config, newest) = (config?, chain.newest?);
         let metadata = self.check(block::consenter_metadata(&newest))?;
@@ -143,11 +131,7 @@ impl Checker<'_> {
             Some(false) => ", not including this orderer",
             None => "",
         };
-        self.note(&format!(
-            "{} block(s), {} consenter(s){role}",
-            chain.height,
-            consenters.count()
-        ));
+        self.note(&format!("{} block(s), {} consenter(s){role}", chain.height, consenters.count()));
         if !Incarnations::exists(location, channel) {
             self.check_wal(channel, &newest, is_consenter == Some(true) && !is_joining);
         }

@@ -125,12 +125,7 @@ pub(super) fn open_storage(
     };
     takeover.run()?;
     let recovered = groups.into_iter().map(|group| (group.group(), group));
-    Ok(Storage {
-        ledgers,
-        incarnations,
-        log,
-        recovered: recovered.collect(),
-    })
+    Ok(Storage { ledgers, incarnations, log, recovered: recovered.collect() })
 }
 
 fn dir_error(key: &'static str, path: &Path) -> impl FnOnce(io::Error) -> OrdererError {

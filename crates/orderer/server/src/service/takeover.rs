@@ -133,11 +133,7 @@ impl Takeover<'_> {
             Err(error) => return self.mark_lost(channel, &error.to_string()),
         };
         if let Some(own) = own {
-            if self
-                .log
-                .export(&own)?
-                .is_some_and(|own| own.supersedes(&state))
-            {
+            if self.log.export(&own)?.is_some_and(|own| own.supersedes(&state)) {
                 return Ok(());
             }
             let reason = "Fabric's orderer ran without an export, so neither WAL is complete";
@@ -149,9 +145,7 @@ impl Takeover<'_> {
         }
         // The registrar reports a damaged ledger, which must not stop the other channels.
         if let Ok(Some(store)) = self.ledgers.get(channel)
-            && store
-                .newest()
-                .is_some_and(|newest| is_outdated(&state, &newest.block()))
+            && store.newest().is_some_and(|newest| is_outdated(&state, &newest.block()))
         {
             // Fabric keeps the WAL of a removed consenter. The remaining member is another orderer,
             // which needs this one's vote if it is added again.
@@ -180,8 +174,6 @@ impl Takeover<'_> {
     fn mark_lost(&self, channel: &str, reason: &str) -> Result<(), TakeoverError> {
         error!(target: LOG_TARGET, channel,
             "Cannot import Fabric's Raft state of channel {channel}: {reason}");
-        Ok(self
-            .incarnations
-            .adopt(channel, GroupId(self.entropy.bytes()))?)
+        Ok(self.incarnations.adopt(channel, GroupId(self.entropy.bytes()))?)
     }
 }

@@ -22,17 +22,12 @@ const FIRST: &str = "storage/v2.5.16";
 const SECOND: &str = "storage/v3.1.5";
 
 fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../../fixtures/fabric")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../fixtures/fabric").join(name)
 }
 
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
-    for path in fs::read_dir(dir)
-        .unwrap()
-        .map(|entry| entry.unwrap().path())
-    {
+    for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         match fs::read(&path) {
             Ok(bytes) => files.extend([(path, bytes)]),
             Err(_) => files.extend(contents(&path)),
@@ -60,9 +55,7 @@ General:
   TLS: {Enabled: true, Certificate: keys/tls/server.crt, PrivateKey: keys/tls/server.key}
 FileLedger: {Location: ledger}
 Consensus: {WALDir: wal, SnapDir: snap}";
-        let options = config::parse(text, dir.path(), &BTreeMap::new())
-            .unwrap()
-            .options;
+        let options = config::parse(text, dir.path(), &BTreeMap::new()).unwrap().options;
         let installation = Self { dir, options };
         installation.run_fabric(FIRST);
         installation
@@ -106,18 +99,11 @@ Consensus: {WALDir: wal, SnapDir: snap}";
     }
 
     fn export(&self) -> Result<Option<Vec<ExportedChannel>>, ExportError> {
-        export(
-            &self.options,
-            &Clock::system(),
-            &Entropy::system(),
-            &mut |_, _| {},
-        )
+        export(&self.options, &Clock::system(), &Entropy::system(), &mut |_, _| {})
     }
 
     fn problems(&self) -> String {
-        preflight(&self.options, &Clock::system(), &mut |_, _, _| {})
-            .problems
-            .join("\n")
+        preflight(&self.options, &Clock::system(), &mut |_, _, _| {}).problems.join("\n")
     }
 }
 
@@ -196,13 +182,8 @@ fn outdated_wal_is_neither_imported_nor_exported() {
     assert!(matches!(site.export(), Err(ExportError::StateLost(_))));
 
     let store = site.open().unwrap().ledgers.get(CHANNEL).unwrap().unwrap();
-    restore::reset_raft_group(
-        &site.path("ledger"),
-        CHANNEL,
-        store.height(),
-        &Entropy::system(),
-    )
-    .unwrap();
+    restore::reset_raft_group(&site.path("ledger"), CHANNEL, store.height(), &Entropy::system())
+        .unwrap();
     site.export().unwrap();
     let snapshot = site.fabric_state().unwrap().snapshot.unwrap();
     assert_eq!(snapshot.data, store.newest().unwrap().encoded());
@@ -224,14 +205,7 @@ fn old_wal_of_a_removed_consenter_is_not_lost_state() {
 fn restore_keeps_the_state_in_fabrics_wal() {
     let site = Installation::of_orderer(0);
     let (state, backup) = (site.fabric_state(), fixture(FIRST).join("ledger"));
-    restore::restore(
-        &backup,
-        &site.options,
-        CHANNEL,
-        &Entropy::system(),
-        &mut |_, _| {},
-    )
-    .unwrap();
+    restore::restore(&backup, &site.options, CHANNEL, &Entropy::system(), &mut |_, _| {}).unwrap();
     assert_eq!(site.own_state(), state);
 }
 
@@ -242,11 +216,8 @@ fn follower_and_pending_operations_are_exported() {
     assert_eq!(site.own_state(), None);
     site.write("ledger/pendingops/join/joined.join", b"block");
     site.write("ledger/pendingops/remove/removed.remove", b"");
-    directory::copy(
-        &site.path("ledger/chains/fixture1"),
-        &site.path("ledger/chains/removed"),
-    )
-    .unwrap();
+    directory::copy(&site.path("ledger/chains/fixture1"), &site.path("ledger/chains/removed"))
+        .unwrap();
     for name in ["joined", "empty"] {
         site.write(format!("ledger/chains/{name}/blockfile_000000"), b"");
     }
@@ -263,9 +234,7 @@ fn pruned_ledger_prevents_the_export() {
     let ledgers = Ledgers::open_with_file_size(&site.path("ledger"), 1).unwrap();
     let [source, store] = [CHANNEL, "pruned"].map(|name| ledgers.get_or_create(name).unwrap());
     for number in (0..3).map(BlockNumber) {
-        store
-            .append(&source.read(number).unwrap().unwrap())
-            .unwrap();
+        store.append(&source.read(number).unwrap().unwrap()).unwrap();
     }
     store.prune(store.sync().unwrap()).unwrap();
     drop(ledgers);
@@ -279,10 +248,7 @@ fn running_orderers_exclude_each_other() {
     let lock = File::open(site.path("ledger/index/LOCK")).unwrap();
     lock.try_lock().unwrap();
     let before = contents(site.dir.path());
-    assert_contains(
-        &error_chain(&site.open().err().unwrap()),
-        "Fabric's orderer",
-    );
+    assert_contains(&error_chain(&site.open().err().unwrap()), "Fabric's orderer");
     assert_contains(&error_chain(&site.export().unwrap_err()), "in use");
     assert_eq!(site.problems(), "");
     assert!(contents(site.dir.path()) == before);
@@ -299,12 +265,7 @@ fn preflight_lists_all_problems() {
     site.write("ledger/pendingops/join/joined.join", b"");
     site.write("ledger/chains/damaged/blockfile_000000", b"\x02ab");
     let problems = site.problems();
-    for expected in [
-        "LocalMSPDir",
-        "has no WAL",
-        "channel joined",
-        "channel damaged: block 0",
-    ] {
+    for expected in ["LocalMSPDir", "has no WAL", "channel joined", "channel damaged: block 0"] {
         assert_contains(&problems, expected);
     }
 }

@@ -141,10 +141,7 @@ impl TlsConfigs {
         let presented = [
             ("server TLS", general),
             ("server TLS", cluster),
-            (
-                "client TLS",
-                client.and_then(|tls| tls.credentials.as_ref()),
-            ),
+            ("client TLS", client.and_then(|tls| tls.credentials.as_ref())),
         ];
         presented.into_iter().filter_map(|(role, credentials)| {
             let certificate = Certificate::from_der(credentials?.certificate()).ok()?;
@@ -155,9 +152,7 @@ impl TlsConfigs {
     /// Returns the role and expiry time of each of this orderer's TLS certificates.
     pub(super) fn certificate_expiries(&self) -> Vec<(&'static str, UnixTime)> {
         let certificates = self.own_certificates();
-        certificates
-            .map(|(role, certificate)| (role, certificate.not_after()))
-            .collect()
+        certificates.map(|(role, certificate)| (role, certificate.not_after())).collect()
     }
 
     /// Returns the earliest expiry time among the CAs that issued this orderer's TLS certificates,
@@ -274,9 +269,5 @@ fn read_cas(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, Ordere
 }
 
 fn read_file(key: &'static str, path: &Path) -> Result<Vec<u8>, OrdererError> {
-    fs::read(path).map_err(|source| OrdererError::ReadFile {
-        key,
-        path: path.to_owned(),
-        source,
-    })
+    fs::read(path).map_err(|source| OrdererError::ReadFile { key, path: path.to_owned(), source })
 }

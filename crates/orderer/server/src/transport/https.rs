@@ -55,9 +55,9 @@ pub(crate) fn serve(listener: Listener, tasks: &Tasks, tls: Option<ServerTls>, r
         return http::serve(listener, tasks, router);
     };
     serve_tls(listener, tasks, tls, move |chain| {
-        router.clone().layer(Extension(ConnectionSecurity::Tls {
-            has_client_certificate: !chain.is_empty(),
-        }))
+        router
+            .clone()
+            .layer(Extension(ConnectionSecurity::Tls { has_client_certificate: !chain.is_empty() }))
     });
 }
 
@@ -169,9 +169,7 @@ pub(crate) async fn read_body(
         }
         Ok(buffer.into())
     };
-    let result = timeout(BODY_TIMEOUT, reading)
-        .await
-        .unwrap_or(Err(BodyError::Incomplete));
+    let result = timeout(BODY_TIMEOUT, reading).await.unwrap_or(Err(BodyError::Incomplete));
     if result == Err(BodyError::TooLarge) {
         // A client that is still sending would get a connection reset instead of the response.
         let draining = async {

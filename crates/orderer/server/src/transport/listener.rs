@@ -142,10 +142,7 @@ impl Listener {
     pub async fn bind(address: &str, options: ListenerOptions) -> Result<Self, ListenError> {
         match listener::Listener::bind("gRPC server", address).await {
             Ok(socket) => Ok(Self { socket, options }),
-            Err(error) => Err(ListenError {
-                address: error.address,
-                source: error.source,
-            }),
+            Err(error) => Err(ListenError { address: error.address, source: error.source }),
         }
     }
 
@@ -268,9 +265,7 @@ impl Acceptor {
         match handshake.into_fallible().await {
             Ok(stream) => {
                 let presented = stream.get_ref().1.peer_certificates().unwrap_or_default();
-                let certificate = presented
-                    .first()
-                    .and_then(|der| PeerCertificate::parse(der));
+                let certificate = presented.first().and_then(|der| PeerCertificate::parse(der));
                 tracing::debug!(target: LOG_TARGET,
                     server = %self.options.server, remoteaddress = %address,
                     "Server TLS handshake completed in {}", GoDuration::from(started.elapsed()));
@@ -299,10 +294,8 @@ impl Acceptor {
         address: SocketAddr,
         certificate: Option<Arc<PeerCertificate>>,
     ) -> Option<Connection> {
-        let permit = ConnectionPermit {
-            connections: self.connections.clone(),
-            closed: self.closed.clone(),
-        };
+        let permit =
+            ConnectionPermit { connections: self.connections.clone(), closed: self.closed.clone() };
         self.opened.inc();
         if self.connections.fetch_add(1, Ordering::AcqRel) >= self.options.max_connections {
             tracing::warn!(target: LOG_TARGET, remoteaddress = %address,
@@ -312,10 +305,7 @@ impl Acceptor {
         }
         Some(Connection {
             stream,
-            peer: Peer {
-                address,
-                certificate,
-            },
+            peer: Peer { address, certificate },
             force_close: Box::pin(self.force_close.clone().cancelled_owned()),
             _permit: permit,
         })

@@ -27,9 +27,7 @@ pub(crate) struct LogLimiter {
 
 impl LogLimiter {
     pub(crate) const fn new() -> Self {
-        Self {
-            window: Mutex::new(None),
-        }
+        Self { window: Mutex::new(None) }
     }
 
     /// Counts an event. Returns `None` if it must not be logged, and otherwise a suffix for the
@@ -65,10 +63,7 @@ pub(crate) fn oversized_message(error: &Status, client: impl Display) -> Status 
     // tonic reports the size and the limit only in its message.
     let words = error.message().split(' ');
     let sizes: Vec<_> = words.filter(|word| word.parse::<u64>().is_ok()).collect();
-    let reason = format!(
-        "grpc: received message larger than max ({})",
-        sizes.join(" vs. ")
-    );
+    let reason = format!("grpc: received message larger than max ({})", sizes.join(" vs. "));
     if let Some(suppressed) = LIMITER.admit() {
         tracing::warn!(target: "comm.grpc.server",
             "Error reading from {client}: {reason}; General.MaxRecvMsgSize is the limit for \
@@ -86,10 +81,7 @@ mod tests {
         let limiter = LogLimiter::new();
         assert_eq!((0..50).filter_map(|_| limiter.admit()).count(), 20);
         tokio::time::advance(LOG_WINDOW).await;
-        assert_eq!(
-            limiter.admit().unwrap(),
-            " (30 similar lines were suppressed)"
-        );
+        assert_eq!(limiter.admit().unwrap(), " (30 similar lines were suppressed)");
         assert_eq!(limiter.admit().unwrap(), "");
     }
 }

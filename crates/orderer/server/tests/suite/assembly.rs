@@ -42,10 +42,7 @@ fn assembled_blocks_match_fabric() {
 
         let proposed = tip.propose(envelopes);
         assert_eq!(proposed.header, recorded.header, "block {number}");
-        assert_eq!(
-            proposed.metadata.as_ref().unwrap().metadata,
-            vec![Bytes::new(); 5]
-        );
+        assert_eq!(proposed.metadata.as_ref().unwrap().metadata, vec![Bytes::new(); 5]);
 
         let metadata = block::metadata(&recorded, BlockMetadataIndex::Signatures).unwrap();
         let [signature] = &metadata.signatures[..] else {

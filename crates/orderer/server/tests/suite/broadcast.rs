@@ -143,15 +143,7 @@ impl Orderer {
         let validator = MessageValidator::new(2, rules, signer, entropy.clone(), clock);
         let served = Arc::new(FixedChannels(channels.clone()));
         let broadcast = Broadcast::new(served, validator, ack, &metrics.broadcast);
-        Self {
-            broadcast,
-            channels,
-            client: client_msp(),
-            entropy,
-            metrics,
-            _dir: dir,
-            tasks,
-        }
+        Self { broadcast, channels, client: client_msp(), entropy, metrics, _dir: dir, tasks }
     }
 
     /// Sends the requests and collects the responses until the server closes the stream.
@@ -203,10 +195,7 @@ fn decoded(
 }
 
 fn statuses(responses: &[Result<BroadcastResponse, tonic::Status>]) -> Vec<Status> {
-    responses
-        .iter()
-        .map(|response| response.as_ref().unwrap().status())
-        .collect()
+    responses.iter().map(|response| response.as_ref().unwrap().status()).collect()
 }
 
 /// Returns an unsigned message, which the server rejects before it closes the stream.

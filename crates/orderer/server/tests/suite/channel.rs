@@ -158,9 +158,7 @@ fn config_block_metadata_matches_fabric() {
         let outcome = world
             .update(receiver, &update)
             .unwrap_or_else(|rejection| panic!("{name}: {rejection}"));
-        world.run_until(name, 20, |world| {
-            world.outcomes[outcome] != Outcome::Pending
-        });
+        world.run_until(name, 20, |world| world.outcomes[outcome] != Outcome::Pending);
         assert_eq!(world.outcomes[outcome], Outcome::Acknowledged, "{name}");
         if name.contains("add-consenter-orderer3") {
             world.join(4, leader);
@@ -326,9 +324,7 @@ fn deposed_leader_forwards_accepted_messages() {
         }
         world.advance(1000);
         world.cut.clear();
-        world.run_until("all outcomes", 80, |world| {
-            converged(world) && all_answered(world)
-        });
+        world.run_until("all outcomes", 80, |world| converged(world) && all_answered(world));
         world.advance(2000);
         world.check_chains();
         assert!(all_answered(&world), "seed {seed}");
@@ -411,13 +407,7 @@ impl FaultRun {
         world.duplicates = seed % 3 * 10;
         world.delay = 3 + seed % 7 * 20;
         world.false_alarm_percent = seed % 4 * 10;
-        Self {
-            world,
-            sent: Vec::new(),
-            number: 0,
-            updates: Vec::new(),
-            faults: BTreeSet::new(),
-        }
+        Self { world, sent: Vec::new(), number: 0, updates: Vec::new(), faults: BTreeSet::new() }
     }
 
     fn random_node(&mut self) -> Option<u64> {
@@ -678,9 +668,7 @@ fn member_removed_during_catch_up_is_evicted() {
         world.snapshot(leader);
         world.pull_delay = NEVER;
         world.cut.clear();
-        world.run_until("a snapshot", 20, |world| {
-            world.nodes[&1].catch_up_requests > 0
-        });
+        world.run_until("a snapshot", 20, |world| world.nodes[&1].catch_up_requests > 0);
         world.advance(4000);
         let removal = recorded_update("06-remove-consenter-orderer0");
         world.update(leader, &removal).unwrap();
@@ -719,9 +707,7 @@ fn forked_ledger_is_detected() {
         world.crash(victim);
         world.down.get_mut(&victim).unwrap().0 = chain;
         world.restart(victim);
-        world.run_until("the channel halt", 5, |world| {
-            world.nodes[&victim].halted.is_some()
-        });
+        world.run_until("the channel halt", 5, |world| world.nodes[&victim].halted.is_some());
         let Some(Halt::Failed(reason)) = &world.nodes[&victim].halted else {
             panic!("{}", world.describe());
         };
@@ -764,9 +750,7 @@ fn an_update_that_removes_the_leader_is_not_lost() {
             world.advance(1500);
             world.cut.clear();
         }
-        world.run_until("the removal", 60, |world| {
-            world.outcomes[outcome] != Outcome::Pending
-        });
+        world.run_until("the removal", 60, |world| world.outcomes[outcome] != Outcome::Pending);
         assert!(world.is_acknowledged(outcome), "seed {seed}");
         wait_for_other_leader(&mut world, 1, 30);
         let leader = world.leader().unwrap();
@@ -1034,9 +1018,7 @@ fn leader_elected_during_catch_up_serves_afterwards() {
     }
     world.pull_delay = NEVER;
     world.cut.clear();
-    world.run_until("a snapshot", 20, |world| {
-        world.nodes[&candidate].catch_up_requests > 0
-    });
+    world.run_until("a snapshot", 20, |world| world.nodes[&candidate].catch_up_requests > 0);
     let kept = |world: &Simulation| {
         let candidate = status(world, candidate);
         candidate.commit.entries_since(candidate.applied)
@@ -1053,9 +1035,7 @@ fn leader_elected_during_catch_up_serves_afterwards() {
 
     world.pull_delay = 3;
     world.resign(leader);
-    world.run_until("the candidate's election", 5, |world| {
-        world.leader() == Some(candidate)
-    });
+    world.run_until("the candidate's election", 5, |world| world.leader() == Some(candidate));
     world.commit(candidate, "to the new leader", 20);
     world.check_chains();
 }
@@ -1189,13 +1169,8 @@ fn leaderless_member_holds_a_limited_amount_for_the_next_leader() {
     let mut world = Simulation::new(2_300);
     let held = world.forward_from_fabric(1, b"held");
     let direct = world.send(1, b"direct", Ack::Enqueued);
-    assert!(matches!(
-        world.outcomes[direct.outcome],
-        Outcome::Rejected(_)
-    ));
-    world.run_until("the block", 5, |world| {
-        world.ordered().contains_key(&held.envelope)
-    });
+    assert!(matches!(world.outcomes[direct.outcome], Outcome::Rejected(_)));
+    world.run_until("the block", 5, |world| world.ordered().contains_key(&held.envelope));
 
     world.cut_off(1);
     world.advance(5_000);

@@ -18,9 +18,7 @@ use quorate_runtime::Entropy;
 
 use crate::fixtures::{NOW, json, orderer_msp, read, read_named, recorded_update};
 
-const NO_EXPIRATION_CHECKS: ValidationRules = ValidationRules {
-    no_expiration_checks: true,
-};
+const NO_EXPIRATION_CHECKS: ValidationRules = ValidationRules { no_expiration_checks: true };
 
 fn config_in(path: &str) -> ChannelConfig {
     ChannelConfig::from_block(&Block::decode(read(path)).unwrap()).unwrap()
@@ -178,10 +176,7 @@ fn config_update_responses_match_fabric() {
         let expected = response["info"].as_str().unwrap();
         match checks::validate_update(&context, &envelope, &rules, NOW) {
             Ok(built) => {
-                assert_eq!(
-                    response["status"], 200,
-                    "{name} was accepted, Fabric: {expected}"
-                );
+                assert_eq!(response["status"], 200, "{name} was accepted, Fabric: {expected}");
                 let stored = Block::decode(read_named("config-updates", &case["block"])).unwrap();
                 let built = checks::config_envelope(&built).unwrap();
                 let theirs = RawEnvelope::decode(stored.data.unwrap().data[0].clone()).unwrap();
@@ -190,15 +185,8 @@ fn config_update_responses_match_fabric() {
                 accepted += 1;
             }
             Err(rejection) => {
-                assert_eq!(
-                    response["status"], rejection.status as i64,
-                    "{name}: {rejection}"
-                );
-                assert_eq!(
-                    strip_go_errors(&rejection.info),
-                    strip_go_errors(expected),
-                    "{name}"
-                );
+                assert_eq!(response["status"], rejection.status as i64, "{name}: {rejection}");
+                assert_eq!(strip_go_errors(&rejection.info), strip_go_errors(expected), "{name}");
             }
         }
     }
@@ -223,10 +211,7 @@ fn update_is_revalidated_against_current_config() {
     let built = checks::validate_update(&context(&base), &envelope, &rules, NOW).unwrap();
     // The configuration is unchanged, so revalidation gives the same result.
     let again = checks::revalidate_config(&context(&base), &built, &rules, NOW).unwrap();
-    assert_eq!(
-        checks::config_envelope(&again).unwrap(),
-        checks::config_envelope(&built).unwrap()
-    );
+    assert_eq!(checks::config_envelope(&again).unwrap(), checks::config_envelope(&built).unwrap());
     // The same update has been applied in the meantime.
     let next = config_in("config-updates/01-batch-size.block");
     let rejection = checks::revalidate_config(&context(&next), &built, &rules, NOW).unwrap_err();

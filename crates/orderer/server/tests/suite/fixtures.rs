@@ -17,9 +17,7 @@ pub(crate) fn fixtures() -> PathBuf {
 
 pub(crate) fn read(path: impl AsRef<Path>) -> Bytes {
     let path = fixtures().join(path);
-    std::fs::read(&path)
-        .unwrap_or_else(|error| panic!("{}: {error}", path.display()))
-        .into()
+    std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display())).into()
 }
 
 /// Reads the file in `dir` that a field of a recorded case names.

@@ -122,18 +122,12 @@ fn ledger_marker_files() {
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap())
         .collect();
-    assert!(
-        around.iter().all(|name| !name.contains("join")),
-        "{around:?}"
-    );
+    assert!(around.iter().all(|name| !name.contains("join")), "{around:?}");
 }
 
 #[test]
 fn pulled_blocks() {
-    let blocks: Vec<Vec<u8>> = chain()
-        .iter()
-        .map(|block| block.encoded().to_vec())
-        .collect();
+    let blocks: Vec<Vec<u8>> = chain().iter().map(|block| block.encoded().to_vec()).collect();
     let config = Arc::new(config());
     let first = chain()[0].header().clone();
     fuzz("pulled block", Protobuf, &blocks, 3_000, |bytes| {
@@ -230,16 +224,10 @@ impl Participation for JoinCounter {
 #[test]
 fn join_requests() {
     let counter = Arc::new(JoinCounter::default());
-    let options = ChannelParticipation {
-        enabled: true,
-        max_request_body_size: 1 << 20,
-    };
+    let options = ChannelParticipation { enabled: true, max_request_body_size: 1 << 20 };
     let router =
         quorate_orderer::api::participation::router(&options, counter.clone(), Entropy::seeded(1));
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let kind = "multipart/form-data; boundary=b0123456789";
     let form = b"--b0123456789\r\nContent-Disposition: form-data; name=\"config-block\"; filename=\"b\"\r\nContent-Type: application/octet-stream\r\n\r\nblock\r\n--b0123456789--\r\n";
     let send = |kind: &[u8], body: &[u8]| {
@@ -265,10 +253,7 @@ fn join_requests() {
     let paths = [b"/participation/v1/channels/fixture".to_vec()];
     fuzz("path", Plain, &paths, 4_000, |bytes| {
         for method in ["GET", "DELETE"] {
-            let request = Request::builder()
-                .method(method)
-                .uri(bytes)
-                .body(Body::empty());
+            let request = Request::builder().method(method).uri(bytes).body(Body::empty());
             if let Ok(request) = request {
                 runtime.block_on(router.clone().oneshot(request)).unwrap();
             }

@@ -149,11 +149,8 @@ type Decided = (BlockHeader, Option<BlockMetadata>, BlockNumber);
 
 /// Loaded once for all seeds, because parsing keys and certificates takes longer than a simulated
 /// election.
-static SIGNERS: LazyLock<BTreeMap<u64, Arc<LocalMsp>>> = LazyLock::new(|| {
-    (1..=4)
-        .map(|id| (id, Arc::new(orderer_msp(id - 1))))
-        .collect()
-});
+static SIGNERS: LazyLock<BTreeMap<u64, Arc<LocalMsp>>> =
+    LazyLock::new(|| (1..=4).map(|id| (id, Arc::new(orderer_msp(id - 1)))).collect());
 static CLIENT: LazyLock<LocalMsp> = LazyLock::new(client_msp);
 /// Caches parsed genesis configurations across seeds, keyed by block hash.
 static GENESIS_CONFIGS: Mutex<BTreeMap<[u8; 32], Arc<ChannelConfig>>> = Mutex::new(BTreeMap::new());
@@ -172,9 +169,7 @@ pub(crate) fn genesis_with(change: impl FnOnce(&mut etcdraft::Options)) -> Store
     set_options(envelope.config.as_mut().unwrap(), change);
     payload.data = envelope.encode_to_vec();
     let changed = RawEnvelope::new(&payload.encode_to_vec(), recorded.signature());
-    let data = BlockData {
-        data: vec![changed.encoded().clone()],
-    };
+    let data = BlockData { data: vec![changed.encoded().clone()] };
     block.header.as_mut().unwrap().data_hash = block::data_hash(&data).to_vec().into();
     block.data = Some(data);
     StoredBlock::new(&block).unwrap()
@@ -202,19 +197,15 @@ pub(crate) fn options_update(
     let current = ChannelConfig::from_block(&genesis.block()).unwrap();
     let mut desired = current.proto().clone();
     set_options(&mut desired, change);
-    let config_update = compute_update(current.channel_id(), current.proto(), &desired)
-        .unwrap()
-        .encode_to_vec();
+    let config_update =
+        compute_update(current.channel_id(), current.proto(), &desired).unwrap().encode_to_vec();
     let signatures = vec![sign_update(&config_update, b"nonce", &admin).unwrap()];
     let header = ChannelHeader {
         r#type: HeaderType::ConfigUpdate as i32,
         channel_id: current.channel_id().to_owned(),
         ..ChannelHeader::default()
     };
-    let data = ConfigUpdateEnvelope {
-        config_update,
-        signatures,
-    };
+    let data = ConfigUpdateEnvelope { config_update, signatures };
     envelope::sign(&header, data.encode_to_vec(), b"nonce", &admin).unwrap()
 }
 
@@ -323,10 +314,7 @@ impl Simulation {
     }
 
     fn time(&self) -> Now {
-        Now {
-            monotonic: self.now,
-            wall: NOW,
-        }
+        Now { monotonic: self.now, wall: NOW }
     }
 
     /// Crashes a node as if it had lost power.
@@ -338,8 +326,7 @@ impl Simulation {
                 break;
             }
             if self.rng.random_bool(0.4) {
-                node.disk
-                    .fail_after(self.rng.random_range(0..3), Fault::Stop);
+                node.disk.fail_after(self.rng.random_range(0..3), Fault::Stop);
             }
             node.log.append(GROUP, write, Box::new(|_| ()));
         }
@@ -472,11 +459,7 @@ impl Simulation {
             ack,
             is_acknowledged: true,
         };
-        Sent {
-            envelope: envelope.encoded().clone(),
-            outcome: self.enqueue(node, submission),
-            ack,
-        }
+        Sent { envelope: envelope.encoded().clone(), outcome: self.enqueue(node, submission), ack }
     }
 
     pub(crate) fn view(&self, node: u64) -> &View {
@@ -619,19 +602,11 @@ impl Simulation {
     fn deliver(&mut self, to: u64, delivery: Delivery) {
         let now = self.time();
         let event = match delivery {
-            Delivery::Message {
-                from,
-                payload,
-                metadata,
-            } => {
+            Delivery::Message { from, payload, metadata } => {
                 if self.is_cut(from, to) {
                     return;
                 }
-                Event::Message {
-                    from: RaftId(from),
-                    payload,
-                    metadata,
-                }
+                Event::Message { from: RaftId(from), payload, metadata }
             }
             Delivery::Write => {
                 let node = self.nodes.get_mut(&to).unwrap();
@@ -788,11 +763,7 @@ impl Simulation {
                 Action::Compare { number, hash } => {
                     let stored = *node.chain[number.0 as usize].header_hash();
                     if stored != hash {
-                        let forked = Event::Forked {
-                            number,
-                            stored,
-                            committed: hash,
-                        };
+                        let forked = Event::Forked { number, stored, committed: hash };
                         node.core.handle(now, forked);
                     }
                 }
@@ -802,11 +773,7 @@ impl Simulation {
                     self.schedule(id, Delivery::Write);
                 }
                 Action::SaveSnapshot(_) => node.snapshots += 1,
-                Action::Send {
-                    to: RaftId(to),
-                    payload,
-                    metadata,
-                } => {
+                Action::Send { to: RaftId(to), payload, metadata } => {
                     node.sends += 1;
                     let payload = Bytes::from(payload.concat());
                     if self.is_cut(id, to) || self.rng.random_range(0..100) < self.loss {
@@ -822,17 +789,9 @@ impl Simulation {
                         self.schedule(to, message);
                     }
                 }
-                Action::Forward {
-                    id: forward,
-                    to: RaftId(to),
-                    transaction,
-                } => {
+                Action::Forward { id: forward, to: RaftId(to), transaction } => {
                     node.forwards += 1;
-                    let Transaction {
-                        validated_at,
-                        term,
-                        envelope,
-                    } = transaction;
+                    let Transaction { validated_at, term, envelope } = transaction;
                     let demanding = validated_at.is_none() || term.is_some();
                     let result = if self.is_cut(id, to) || !self.nodes.contains_key(&to) {
                         Err(ForwardError::Failed("no connection".to_owned()))
@@ -990,9 +949,7 @@ fn config_of(chain: &[StoredBlock]) -> (Arc<ChannelConfig>, u64) {
     if number > BlockNumber::ZERO {
         return (read(), number.0);
     }
-    let mut known = GENESIS_CONFIGS
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner);
+    let mut known = GENESIS_CONFIGS.lock().unwrap_or_else(PoisonError::into_inner);
     let config = known.entry(*stored.header_hash()).or_insert_with(read);
     (config.clone(), 0)
 }

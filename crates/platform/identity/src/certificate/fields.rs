@@ -53,9 +53,7 @@ impl fmt::Display for CertificateName {
             Self::Other(der) => der,
         };
         // The name may come from an unauthenticated peer, and is written to logs.
-        let text = X509Name::from_der(der)
-            .map(|(_, name)| name.to_string())
-            .unwrap_or_default();
+        let text = X509Name::from_der(der).map(|(_, name)| name.to_string()).unwrap_or_default();
         let text = String::from_iter(text.chars().take(MAX_DISPLAYED_CHARS));
         write!(f, "{}", text.escape_debug())
     }

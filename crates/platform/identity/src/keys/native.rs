@@ -17,9 +17,8 @@ use super::{KeyError, P256_KEY_BYTES, ParsedKey, PublicKey, Signature, Signature
 const P256_UNCOMPRESSED_BYTES: usize = 65;
 
 /// The bytes that precede the raw key in each accepted form of `SubjectPublicKeyInfo`.
-const ED25519_SPKI_PREFIX: [u8; 12] = [
-    0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00,
-];
+const ED25519_SPKI_PREFIX: [u8; 12] =
+    [0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00];
 const P256_SPKI_PREFIX: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
     0x86, 0x48, 0xce, 0x3d, 0x03, 0x01, 0x07, 0x03, 0x42, 0x00,
@@ -87,12 +86,8 @@ impl PublicKey {
     /// Encodes the key as a DER `SubjectPublicKeyInfo`.
     #[must_use]
     pub fn to_spki_der(&self) -> Vec<u8> {
-        let der: PublicKeyX509Der<'static> = self
-            .0
-            .verifier
-            .0
-            .as_der()
-            .expect("a parsed key can be encoded");
+        let der: PublicKeyX509Der<'static> =
+            self.0.verifier.0.as_der().expect("a parsed key can be encoded");
         der.as_ref().to_vec()
     }
 
@@ -221,8 +216,6 @@ impl KeyPair {
 
 impl fmt::Debug for KeyPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("KeyPair")
-            .field("public", self.public())
-            .finish_non_exhaustive()
+        f.debug_struct("KeyPair").field("public", self.public()).finish_non_exhaustive()
     }
 }

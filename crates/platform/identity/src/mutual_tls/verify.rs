@@ -82,10 +82,8 @@ pub(super) fn verify_peer(
     }
     let leaf = Certificate::from_der(leaf)?;
     // Intermediates that cannot be parsed are skipped, because the chain may not need them.
-    let intermediates = presented_chain
-        .iter()
-        .filter_map(|der| Certificate::from_der(der).ok())
-        .collect();
+    let intermediates =
+        presented_chain.iter().filter_map(|der| Certificate::from_der(der).ok()).collect();
     let options = ChainOptions {
         roots,
         intermediates: &intermediates,

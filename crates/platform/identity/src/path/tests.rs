@@ -15,10 +15,8 @@ use crate::trust::validate_path;
 
 const NOW: UnixTime = UnixTime(1_800_000_000);
 
-const WIDE_VALIDITY: Validity = Validity {
-    not_before: UnixTime(1_700_000_000),
-    not_after: UnixTime(1_900_000_000),
-};
+const WIDE_VALIDITY: Validity =
+    Validity { not_before: UnixTime(1_700_000_000), not_after: UnixTime(1_900_000_000) };
 
 fn name(text: &str) -> X500Name {
     text.parse().expect("a legal name")
@@ -94,9 +92,7 @@ fn excluding(certificate: &Certificate, issuer_key: &KeyPair) -> Certificate {
     const ALGORITHM: usize = 7 + 3;
 
     let mut der = certificate.der().to_vec();
-    let found = der
-        .windows(CONSTRAINTS.len())
-        .position(|bytes| bytes == CONSTRAINTS);
+    let found = der.windows(CONSTRAINTS.len()).position(|bytes| bytes == CONSTRAINTS);
     // Two DER headers of two bytes each follow.
     let subtrees = found.expect("name constraints") + CONSTRAINTS.len() + 4;
     assert_eq!(der[subtrees], PERMITTED);
@@ -111,11 +107,7 @@ fn excluding(certificate: &Certificate, issuer_key: &KeyPair) -> Certificate {
 fn chain() -> [TestCert; 4] {
     let mut certs = [
         TestCert::new("CN=Root, O=Network, L=London, C=GB", None, Some(2)),
-        TestCert::new(
-            "CN=Doorman, O=Network, L=London, C=GB",
-            Some(DoormanCa),
-            Some(1),
-        ),
+        TestCert::new("CN=Doorman, O=Network, L=London, C=GB", Some(DoormanCa), Some(1)),
         TestCert::new("O=PartyA, L=London, C=GB", Some(NodeCa), Some(0)),
         TestCert::new("O=PartyA, L=London, C=GB", Some(LegalIdentity), None),
     ];
@@ -143,9 +135,7 @@ fn generated_and_development_hierarchies_are_valid() {
         let generated = generate_ca(scheme);
         for ca in [generated, CertificateAuthority::development()] {
             let notary = name("O=Notary Service, L=Zürich, C=CH");
-            let service = ca
-                .service_identity(&notary, scheme, NOW)
-                .expect("a service");
+            let service = ca.service_identity(&notary, scheme, NOW).expect("a service");
             let keys = NodeKeys::generate(&ca, &party_a(), scheme, NOW)
                 .expect("keys")
                 .with_notary_service(service);
@@ -158,14 +148,8 @@ fn generated_and_development_hierarchies_are_valid() {
             // A path validates the same with and without the root at its end.
             let ders = keys.legal_identity().path().to_ders();
             let short = CertificatePath::from_ders(&ders[..3]).expect("a path");
-            assert_eq!(
-                validate_path(&short, &ca.trust(), NOW, LegalIdentity),
-                Ok(party_a())
-            );
-            let renewed = keys
-                .clone()
-                .with_renewed_certificates(NOW)
-                .expect("new certificates");
+            assert_eq!(validate_path(&short, &ca.trust(), NOW, LegalIdentity), Ok(party_a()));
+            let renewed = keys.clone().with_renewed_certificates(NOW).expect("new certificates");
             assert_eq!(renewed.validate(NOW), Ok(()));
             assert_ne!(renewed.tls().key().public(), keys.tls().key().public());
         }
@@ -224,17 +208,12 @@ fn validity_periods_are_enforced() {
         certs[position].validity.not_after = NOW.plus_seconds(-1);
         let error = rejection(&certs);
         assert!(matches!(error, PathError::Expired { subject, .. } if subject == name));
-        certs[position].validity = Validity {
-            not_before: NOW.plus_seconds(1),
-            not_after: WIDE_VALIDITY.not_after,
-        };
+        certs[position].validity =
+            Validity { not_before: NOW.plus_seconds(1), not_after: WIDE_VALIDITY.not_after };
         let error = rejection(&certs);
         assert!(matches!(error, PathError::NotYetValid { subject, .. } if subject == name));
         // Both ends of the validity period are inclusive.
-        certs[position].validity = Validity {
-            not_before: NOW,
-            not_after: NOW,
-        };
+        certs[position].validity = Validity { not_before: NOW, not_after: NOW };
         assert_eq!(validate_chain(&certs, LegalIdentity), Ok(party_a()));
     }
     let mut certs = chain();
@@ -284,14 +263,7 @@ fn ca_constraints_are_enforced() {
     // The path length constraint applies even if the roles are correct.
     let mut certs = Vec::from(chain());
     certs[0].path_length = Some(1);
-    assert!(matches!(
-        rejection(&certs),
-        PathError::TooLong {
-            allowed: 1,
-            found: 2,
-            ..
-        }
-    ));
+    assert!(matches!(rejection(&certs), PathError::TooLong { allowed: 1, found: 2, .. }));
 
     // A name outside the node CA's name constraint is rejected.
     let mut certs = chain();
@@ -305,10 +277,7 @@ fn ca_constraints_are_enforced() {
     );
     // A node CA certifies only its own name. Other CAs may certify their whole subtree.
     certs[3].name = name("OU=Unit, O=PartyA, L=London, C=GB");
-    assert!(matches!(
-        rejection(&certs),
-        PathError::NameNotPermitted { .. }
-    ));
+    assert!(matches!(rejection(&certs), PathError::NameNotPermitted { .. }));
     certs[2].name = certs[3].name.clone();
     certs[1].permitted = Some(party_a());
     assert!(validate_chain(&certs, LegalIdentity).is_ok());
@@ -368,13 +337,7 @@ fn role_hierarchy_is_enforced() {
     // An intermediate CA has no role.
     let mut certs = chain();
     certs[2].role = None;
-    assert!(matches!(
-        rejection(&certs),
-        PathError::RoleHierarchy {
-            issuer_role: None,
-            ..
-        }
-    ));
+    assert!(matches!(rejection(&certs), PathError::RoleHierarchy { issuer_role: None, .. }));
 }
 
 #[test]
@@ -392,11 +355,9 @@ fn ca_without_role_is_allowed_only_above_the_doorman() {
         certs.push(TestCert::new(party_a().as_str(), Some(NetworkMap), None));
         let expected = match issuer_role {
             None => Ok(party_a()),
-            Some(_) => Err(PathError::RoleHierarchy {
-                subject: party_a().into(),
-                role: None,
-                issuer_role,
-            }),
+            Some(_) => {
+                Err(PathError::RoleHierarchy { subject: party_a().into(), role: None, issuer_role })
+            }
         };
         assert_eq!(validate_chain(&certs, NetworkMap), expected);
     }
@@ -429,10 +390,7 @@ fn signatures_and_order_are_checked() {
     let path = CertificatePath::new(certificates.clone()).expect("a path");
     assert_eq!(
         validate_path(&path, &root.clone().into(), NOW, LegalIdentity),
-        Err(PathError::BadSignature {
-            subject: party_a().into(),
-            issuer: party_a().into()
-        })
+        Err(PathError::BadSignature { subject: party_a().into(), issuer: party_a().into() })
     );
     // An intermediate certificate is missing.
     let path = CertificatePath::new(vec![certificates[0].clone(), certificates[2].clone()])
@@ -461,10 +419,7 @@ fn ca_issues_only_within_its_validity() {
     let late = NOW.plus_days(7_000);
     let keys = NodeKeys::generate(&ca, &party_a(), Ed25519, late).expect("keys");
     assert_eq!(keys.expires_at(), ca.root().validity().not_after);
-    assert!(
-        ca.certify(Tls, &party_a(), keys.tls().key().public(), NOW)
-            .is_err()
-    );
+    assert!(ca.certify(Tls, &party_a(), keys.tls().key().public(), NOW).is_err());
 }
 
 #[test]
@@ -472,14 +427,8 @@ fn node_ca_renews_expired_certificates() {
     let ca = generate_ca(Ed25519);
     let keys = NodeKeys::generate(&ca, &party_a(), Ed25519, NOW).expect("keys");
     let late = keys.expires_at().plus_days(1);
-    assert!(matches!(
-        keys.validate(late),
-        Err(PathError::Expired { .. })
-    ));
-    let renewed = keys
-        .clone()
-        .with_renewed_certificates(late)
-        .expect("new certificates");
+    assert!(matches!(keys.validate(late), Err(PathError::Expired { .. })));
+    let renewed = keys.clone().with_renewed_certificates(late).expect("new certificates");
     assert_eq!(renewed.validate(late), Ok(()));
     assert_eq!(renewed.party(), keys.party());
 }
@@ -507,11 +456,7 @@ fn path_round_trips_through_borsh_json_and_pem() {
         &serde_json::from_str::<CertificatePath>(&json).expect("the JSON path parses"),
         path
     );
-    let pem: String = path
-        .certificates()
-        .iter()
-        .map(Certificate::to_pem)
-        .collect();
+    let pem: String = path.certificates().iter().map(Certificate::to_pem).collect();
     assert_eq!(
         Certificate::from_pem(pem.as_bytes()).expect("the PEM path parses"),
         path.certificates()

@@ -63,10 +63,7 @@ impl SignatureAlgorithm {
     /// Returns whether the algorithm is ECDSA, with any hash.
     #[must_use]
     pub const fn is_ecdsa(self) -> bool {
-        matches!(
-            self,
-            Self::EcdsaSha1 | Self::EcdsaSha256 | Self::EcdsaSha384 | Self::EcdsaSha512
-        )
+        matches!(self, Self::EcdsaSha1 | Self::EcdsaSha256 | Self::EcdsaSha384 | Self::EcdsaSha512)
     }
 
     /// Parses the content of an `AlgorithmIdentifier`.
@@ -103,10 +100,7 @@ impl SignatureAlgorithm {
         let hash = sha2_variant(field(0)?)?;
         let mut mask = Reader::new(field(1)?.expect(SEQUENCE)?);
         let salt_length = field(2)?.integer()?;
-        if mask
-            .expect(OBJECT_IDENTIFIER)?
-            .strip_prefix(OID_RSA_PREFIX)?
-            != MGF1
+        if mask.expect(OBJECT_IDENTIFIER)?.strip_prefix(OID_RSA_PREFIX)? != MGF1
             || sha2_variant(mask)? != hash
             || field(3).is_some_and(|mut trailer| !matches!(trailer.integer(), Some([1])))
         {
@@ -187,9 +181,8 @@ impl Certificate {
         let mut fields = Reader::new(signed.content);
         let version = read_version(&mut fields).ok_or(Malformed("version"))?;
         let serial = fields.integer().ok_or(Malformed("serial number"))?;
-        let inner_algorithm = fields
-            .expect_element(SEQUENCE)
-            .ok_or(Malformed("signature algorithm identifier"))?;
+        let inner_algorithm =
+            fields.expect_element(SEQUENCE).ok_or(Malformed("signature algorithm identifier"))?;
         // The outer algorithm identifier is not signed. If it could differ, one certificate would
         // have many encodings.
         if inner_algorithm.raw != algorithm.raw {
@@ -200,18 +193,12 @@ impl Certificate {
         let signature_algorithm = SignatureAlgorithm::read(algorithm.content)
             .ok_or(Malformed("signature algorithm identifier"))?;
         let issuer = fields.expect_element(SEQUENCE).ok_or(Malformed("issuer"))?;
-        let validity = fields
-            .expect(SEQUENCE)
-            .and_then(read_validity)
-            .ok_or(Malformed("validity"))?;
-        let subject = fields
-            .expect_element(SEQUENCE)
-            .ok_or(Malformed("subject"))?;
+        let validity =
+            fields.expect(SEQUENCE).and_then(read_validity).ok_or(Malformed("validity"))?;
+        let subject = fields.expect_element(SEQUENCE).ok_or(Malformed("subject"))?;
         let subject_names = read_name(subject.content).ok_or(Malformed("subject: RDNSequence"))?;
         read_name(issuer.content).ok_or(Malformed("issuer: RDNSequence"))?;
-        let key = fields
-            .expect_element(SEQUENCE)
-            .ok_or(Malformed("public key"))?;
+        let key = fields.expect_element(SEQUENCE).ok_or(Malformed("public key"))?;
         let public_key = PublicKey::from_spki_der(key.raw)?;
         let mut extensions = Extensions::default();
         if version > 1 {
@@ -220,9 +207,7 @@ impl Certificate {
             }
         }
         if version == 3
-            && let Some(content) = fields
-                .optional(explicit(3))
-                .ok_or(Malformed("extensions"))?
+            && let Some(content) = fields.optional(explicit(3)).ok_or(Malformed("extensions"))?
         {
             extensions = Extensions::read(content)?;
         }
@@ -492,10 +477,7 @@ fn read_validity(content: &[u8]) -> Option<Validity> {
     let mut times = Reader::new(content);
     let not_before = read_time(&mut times)?;
     let not_after = read_time(&mut times)?;
-    Some(Validity {
-        not_before,
-        not_after,
-    })
+    Some(Validity { not_before, not_after })
 }
 
 /// Reads a time value. Like Go, but unlike RFC 5280, this accepts an offset from UTC, and a
@@ -512,9 +494,7 @@ pub(super) fn read_time(from: &mut Reader<'_>) -> Option<UnixTime> {
         return None;
     }
     let number = |digits: &[u8]| {
-        digits
-            .iter()
-            .fold(0_i32, |number, digit| number * 10 + i32::from(digit - b'0'))
+        digits.iter().fold(0_i32, |number, digit| number * 10 + i32::from(digit - b'0'))
     };
     let (year, rest) = match (tag, digits.len()) {
         (UTC_TIME, 10 | 12) => {
@@ -574,10 +554,7 @@ mod tests {
     fn serials_format_as_decimal() {
         assert_eq!(decimal(&[0]), "0");
         assert_eq!(decimal(&[0x01, 0x00]), "256");
-        assert_eq!(
-            decimal(&[0x00, 0xff, 0xff, 0xff, 0xff, 0xff]),
-            "1099511627775"
-        );
+        assert_eq!(decimal(&[0x00, 0xff, 0xff, 0xff, 0xff, 0xff]), "1099511627775");
         assert_eq!(decimal(&[0xff]), "-1");
     }
 
@@ -586,19 +563,11 @@ mod tests {
         let read =
             |tag: u8, text: &str| read_time(&mut Reader::new(&der::element(tag, text.as_bytes())));
         assert_eq!(read(UTC_TIME, "700101000000Z"), Some(UnixTime(0)));
-        assert_eq!(
-            read(UTC_TIME, "491231235959Z"),
-            read(GENERALIZED_TIME, "20491231235959Z")
-        );
+        assert_eq!(read(UTC_TIME, "491231235959Z"), read(GENERALIZED_TIME, "20491231235959Z"));
         assert_eq!(read(UTC_TIME, "7001010001Z"), Some(UnixTime(60)));
         assert_eq!(read(UTC_TIME, "700101013000+0130"), Some(UnixTime(0)));
         assert_eq!(read(UTC_TIME, "7001010000-0100"), Some(UnixTime(3600)));
-        for bad in [
-            "70010100Z",
-            "700101000000",
-            "701301000000Z",
-            "700101000000+0000",
-        ] {
+        for bad in ["70010100Z", "700101000000", "701301000000Z", "700101000000+0000"] {
             assert_eq!(read(UTC_TIME, bad), None, "{bad}");
         }
     }

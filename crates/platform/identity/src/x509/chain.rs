@@ -120,10 +120,8 @@ pub fn build_chains(
     if found.is_empty() {
         return Err(X509Error::InvalidPolicies);
     }
-    let usable: Vec<_> = found
-        .into_iter()
-        .filter(|chain| allows_usage(chain, options.usage))
-        .collect();
+    let usable: Vec<_> =
+        found.into_iter().filter(|chain| allows_usage(chain, options.usage)).collect();
     if usable.is_empty() {
         return Err(X509Error::IncompatibleUsage);
     }
@@ -141,9 +139,7 @@ impl ChainSearch<'_> {
         &mut self,
         partial_chain: &[Certificate],
     ) -> Result<Vec<Vec<Certificate>>, X509Error> {
-        let child = partial_chain
-            .last()
-            .expect("a partial chain contains at least the leaf");
+        let child = partial_chain.last().expect("a partial chain contains at least the leaf");
         let mut found = Vec::new();
         let mut failure = None;
         let mut hint = None;
@@ -226,11 +222,7 @@ fn check_in_chain(
         return Err(X509Error::UnhandledCriticalExtension);
     }
     let now = options.at;
-    let expired = |relation, limit| X509Error::Expired {
-        now,
-        relation,
-        limit,
-    };
+    let expired = |relation, limit| X509Error::Expired { now, relation, limit };
     if now < certificate.not_before() {
         return Err(expired("before", certificate.not_before()));
     }
@@ -397,11 +389,7 @@ mod tests {
             (".org1.test", "peer0.org1.test", true),
             ("a.org1.test", "org1.test", false),
         ] {
-            assert_eq!(
-                domain_covers(constraint, domain),
-                covered,
-                "{constraint} {domain}"
-            );
+            assert_eq!(domain_covers(constraint, domain), covered, "{constraint} {domain}");
         }
     }
 

@@ -146,9 +146,7 @@ impl RevocationList {
 /// Parses a DER integer that fits in 64 bits.
 fn read_number(der: &[u8]) -> Option<u64> {
     let append = |number: u64, digit: &u8| Some(number.checked_mul(256)? | u64::from(*digit));
-    unsigned(Reader::new(der).integer()?)?
-        .iter()
-        .try_fold(0, append)
+    unsigned(Reader::new(der).integer()?)?.iter().try_fold(0, append)
 }
 
 impl fmt::Debug for RevocationList {

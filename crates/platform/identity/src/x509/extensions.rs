@@ -251,10 +251,7 @@ fn read_names(content: &[u8]) -> Option<Vec<GeneralName>> {
 
 fn read_general_name(element: Element<'_>) -> Option<Option<GeneralName>> {
     let text = || {
-        std::str::from_utf8(element.content)
-            .ok()
-            .filter(|text| text.is_ascii())
-            .map(str::to_owned)
+        std::str::from_utf8(element.content).ok().filter(|text| text.is_ascii()).map(str::to_owned)
     };
     Some(Some(match element.tag {
         tag if tag == implicit(1) => GeneralName::Email(text()?),

@@ -95,9 +95,7 @@ impl Curve {
     }
 
     fn from_oid(oid: &[u8]) -> Option<Self> {
-        [Self::P256, Self::P384, Self::P521]
-            .into_iter()
-            .find(|curve| curve.oid() == oid)
+        [Self::P256, Self::P384, Self::P521].into_iter().find(|curve| curve.oid() == oid)
     }
 
     /// Returns the curve order minus `number`, or `None` if `number` is not less than the order.
@@ -243,12 +241,7 @@ impl PublicKey {
             OID_ED25519 => return Err(malformed()),
             _ => KeyKind::Unknown,
         };
-        Ok(Self(Arc::new(ParsedKey {
-            kind,
-            spki: spki.into(),
-            bits: bits.into(),
-            verifier,
-        })))
+        Ok(Self(Arc::new(ParsedKey { kind, spki: spki.into(), bits: bits.into(), verifier })))
     }
 
     /// Returns the algorithm of the key.
@@ -411,12 +404,10 @@ fn read_scalars(signature: &[u8]) -> Result<(&[u8], &[u8]), X509Error> {
         return Err(malformed);
     };
     let positive = |number| unsigned(number).filter(|digits| !digits.is_empty());
-    let r = positive(r).ok_or(X509Error::MalformedSignature(
-        "invalid signature, R must be larger than zero",
-    ))?;
-    let s = positive(s).ok_or(X509Error::MalformedSignature(
-        "invalid signature, S must be larger than zero",
-    ))?;
+    let r = positive(r)
+        .ok_or(X509Error::MalformedSignature("invalid signature, R must be larger than zero"))?;
+    let s = positive(s)
+        .ok_or(X509Error::MalformedSignature("invalid signature, S must be larger than zero"))?;
     Ok((r, s))
 }
 
@@ -507,10 +498,9 @@ impl SigningKey {
     fn from_pair(pair: KeyPair) -> Result<Self, X509Error> {
         let oid = |content: &[u8]| der::element(OBJECT_IDENTIFIER, content);
         let (algorithm, bits) = match &pair {
-            KeyPair::Ecdsa(curve, pair) => (
-                [oid(OID_EC), oid(curve.oid())].concat(),
-                pair.public_key().as_ref(),
-            ),
+            KeyPair::Ecdsa(curve, pair) => {
+                ([oid(OID_EC), oid(curve.oid())].concat(), pair.public_key().as_ref())
+            }
             KeyPair::Ed25519(pair) => (oid(OID_ED25519), pair.public_key().as_ref()),
         };
         let spki = der::sequence(&[&der::sequence(&[&algorithm]), &der::bit_string(bits)]);
@@ -554,9 +544,8 @@ impl SigningKey {
         let (r, s) = signature.as_ref().split_at(curve.order().len());
         // Half of aws-lc's signatures have a high S, which Fabric rejects.
         if curve.is_high(s) {
-            let s = curve
-                .complement(s)
-                .expect("the S of a new signature is less than the curve order");
+            let s =
+                curve.complement(s).expect("the S of a new signature is less than the curve order");
             encode(r, &s)
         } else {
             encode(r, s)
@@ -566,8 +555,6 @@ impl SigningKey {
 
 impl fmt::Debug for SigningKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SigningKey")
-            .field("public", self.public_key())
-            .finish_non_exhaustive()
+        f.debug_struct("SigningKey").field("public", self.public_key()).finish_non_exhaustive()
     }
 }

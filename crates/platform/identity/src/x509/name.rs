@@ -90,9 +90,7 @@ fn read_string(value: Element<'_>) -> Option<String> {
 pub(super) fn name_text(names: &DistinguishedName) -> String {
     let mut relative = Vec::new();
     for name in names.iter().rev() {
-        let pairs = name
-            .iter()
-            .map(|(kind, value)| format!("{kind}={}", escaped(value)));
+        let pairs = name.iter().map(|(kind, value)| format!("{kind}={}", escaped(value)));
         relative.push(pairs.collect::<Vec<_>>().join("+"));
     }
     relative.join(",")
@@ -122,10 +120,7 @@ mod tests {
 
     #[test]
     fn oids_format_in_dotted_notation() {
-        assert_eq!(
-            dotted(&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01]),
-            "1.2.840.10045.2.1"
-        );
+        assert_eq!(dotted(&[0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01]), "1.2.840.10045.2.1");
         assert_eq!(dotted(&[0x55, 0x04, 0x61]), "2.5.4.97");
     }
 

@@ -53,9 +53,8 @@ impl<'a> Reader<'a> {
                 return None;
             }
             let (digits, content) = rest.split_at(count);
-            let length = digits
-                .iter()
-                .fold(0_usize, |length, digit| length << 8 | usize::from(*digit));
+            let length =
+                digits.iter().fold(0_usize, |length, digit| length << 8 | usize::from(*digit));
             if digits[0] == 0 || length < 0x80 {
                 return None;
             }
@@ -67,11 +66,7 @@ impl<'a> Reader<'a> {
         let header = self.0.len() - content.len();
         let (raw, rest) = self.0.split_at(header + length);
         self.0 = rest;
-        Some(Element {
-            tag,
-            content: &raw[header..],
-            raw,
-        })
+        Some(Element { tag, content: &raw[header..], raw })
     }
 
     /// Reads the next element, which must have the given tag, and returns its content.
@@ -91,11 +86,7 @@ impl<'a> Reader<'a> {
     /// Reads the content of the next element if it has the given tag. Otherwise returns
     /// `Some(None)` and consumes nothing.
     pub(crate) fn optional(&mut self, tag: u8) -> Option<Option<&'a [u8]>> {
-        if self.next_is(tag) {
-            self.expect(tag).map(Some)
-        } else {
-            Some(None)
-        }
+        if self.next_is(tag) { self.expect(tag).map(Some) } else { Some(None) }
     }
 
     /// Reads an integer, which must be minimally encoded, and returns its content bytes.

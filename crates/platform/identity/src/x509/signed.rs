@@ -37,7 +37,6 @@ impl<'a> Signed<'a> {
         else {
             return false;
         };
-        key.verify_signed(algorithm, self.body.raw, self.signature)
-            .is_ok()
+        key.verify_signed(algorithm, self.body.raw, self.signature).is_ok()
     }
 }

@@ -52,10 +52,7 @@ impl Openssl {
     fn try_run(&self, arguments: &str) -> std::process::Output {
         let mut command = Command::new("openssl");
         command.current_dir(&self.0).env("OPENSSL_CONF", "config");
-        command
-            .args(arguments.split_whitespace())
-            .output()
-            .expect("openssl is installed")
+        command.args(arguments.split_whitespace()).output().expect("openssl is installed")
     }
 
     fn run(&self, arguments: &str) -> Vec<u8> {
@@ -84,12 +81,8 @@ impl Openssl {
 fn external_cas_certify_and_revoke_a_doorman() {
     let openssl = Openssl::new();
     let root = openssl.ca("root", "rsa:2048").unwrap();
-    let issuing = openssl
-        .ca(
-            "issuing",
-            &format!("{P384} -CA root -CAkey root.key -sha512"),
-        )
-        .unwrap();
+    let issuing =
+        openssl.ca("issuing", &format!("{P384} -CA root -CAkey root.key -sha512")).unwrap();
     let key = SigningKey::from(KeyPair::generate(SignatureScheme::EcdsaP256));
     let csr = Csr::create(
         &name("CN=Doorman, O=Network, L=London, C=GB"),
@@ -101,44 +94,26 @@ fn external_cas_certify_and_revoke_a_doorman() {
     // The CA reorders the subject and chooses a serial number that needs a leading zero in DER.
     let sign = "req -x509 -in csr -CA issuing -CAkey issuing.key -sha384 -copy_extensions copy \
                 -subj /CN=Doorman/O=Network/L=London/C=GB -set_serial 200";
-    let path = vec![
-        openssl.certificate("doorman", sign).unwrap(),
-        issuing.clone(),
-        root.clone(),
-    ];
+    let path = vec![openssl.certificate("doorman", sign).unwrap(), issuing.clone(), root.clone()];
     let doorman = Identity::new(key, CertificatePath::new(path).unwrap()).unwrap();
     let member = KeyPair::generate(SignatureScheme::Ed25519);
-    let member = doorman
-        .certify(CertRole::NodeCa, &party_a(), member.public(), now())
-        .unwrap();
+    let member = doorman.certify(CertRole::NodeCa, &party_a(), member.public(), now()).unwrap();
     let trust = TrustStore::new(vec![root.clone()]).unwrap();
     let validate = || validate_path(&member, &trust, now(), CertRole::NodeCa);
     assert_eq!(validate(), Ok(party_a()));
     assert_eq!(root.subject().to_string(), "DC=com, DC=example, CN=root");
-    assert!(matches!(
-        CertificatePath::new(vec![root.clone()]),
-        Err(CertificateError::Leaf(_))
-    ));
+    assert!(matches!(CertificatePath::new(vec![root.clone()]), Err(CertificateError::Leaf(_))));
 
     // OpenSSL accepts the doorman's certificates and CRLs.
     openssl.write("member", &member.to_pem());
     let verify = |revoked| {
-        let crl = Crl::issue(
-            &doorman,
-            revoked,
-            1,
-            now().plus_days(-1),
-            now().plus_days(1),
-        );
+        let crl = Crl::issue(&doorman, revoked, 1, now().plus_days(-1), now().plus_days(1));
         openssl.write("crl", &crl.unwrap().to_pem());
         let output =
             openssl.try_run("verify -CAfile root -untrusted member -crl_check -CRLfile crl member");
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    let revoked = [Revocation {
-        serial: member.leaf().serial().clone(),
-        time: now(),
-    }];
+    let revoked = [Revocation { serial: member.leaf().serial().clone(), time: now() }];
     assert_eq!(verify(&[]), "member: OK\n");
     assert!(verify(&revoked).contains("certificate revoked"));
 
@@ -151,14 +126,8 @@ fn external_cas_certify_and_revoke_a_doorman() {
     assert!(
         matches!(validate(), Err(PathError::Revoked { subject, .. }) if subject == *doorman.name())
     );
-    assert!(matches!(
-        crl("-gencrl -crlexts delta"),
-        Err(CrlError::Unsupported)
-    ));
-    assert!(matches!(
-        crl("-gencrl -md sha1"),
-        Err(CrlError::BadSignature(_))
-    ));
+    assert!(matches!(crl("-gencrl -crlexts delta"), Err(CrlError::Unsupported)));
+    assert!(matches!(crl("-gencrl -md sha1"), Err(CrlError::BadSignature(_))));
 }
 
 #[test]
@@ -171,15 +140,9 @@ fn weak_cas_and_roles_without_legal_names_are_rejected() {
         rejection(&format!("{P256} -sha1")),
         CertificateError::SignatureAlgorithm { .. }
     ));
-    assert!(matches!(
-        rejection(&format!("{P256} -set_serial -1")),
-        CertificateError::Malformed
-    ));
+    assert!(matches!(rejection(&format!("{P256} -set_serial -1")), CertificateError::Malformed));
     let role = format!("-addext {ROLE_OID}=ASN1:INTEGER:4");
-    assert!(matches!(
-        rejection(&format!("{P256} {role}")),
-        CertificateError::Name(_)
-    ));
+    assert!(matches!(rejection(&format!("{P256} {role}")), CertificateError::Name(_)));
     assert!(matches!(
         rejection(&format!("{P384} {role} -subj /C=GB/L=London/O=PartyA")),
         CertificateError::Key { .. }
@@ -199,8 +162,5 @@ fn openssl_requests_are_parsed() {
     assert_eq!(with_role(3).unwrap().role(), CertRole::ServiceIdentity);
     assert!(matches!(with_role(99), Err(CsrError::Role)));
     assert!(matches!(request(P384), Err(CsrError::Key(_))));
-    assert!(matches!(
-        request("ed25519 -subj /CN=host"),
-        Err(CsrError::Name(_))
-    ));
+    assert!(matches!(request("ed25519 -subj /CN=host"), Err(CsrError::Name(_))));
 }

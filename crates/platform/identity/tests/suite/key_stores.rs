@@ -16,9 +16,7 @@ const NOW: UnixTime = UnixTime(1_800_000_000);
 fn node_keys() -> NodeKeys {
     let ca = CertificateAuthority::development();
     let notary = "O=Notary Service,L=Zurich,C=CH".parse().expect("a name");
-    let service = ca
-        .service_identity(&notary, SignatureScheme::Ed25519, NOW)
-        .expect("a service");
+    let service = ca.service_identity(&notary, SignatureScheme::Ed25519, NOW).expect("a service");
     let name = "O=PartyA,L=London,C=GB".parse().expect("a name");
     NodeKeys::generate(&ca, &name, SignatureScheme::Ed25519, NOW)
         .expect("keys")
@@ -31,8 +29,7 @@ fn node_keys_round_trip() {
     let directory = temp_dir.path().join("deep/certificates");
     assert!(!NodeKeys::exists_in(&directory));
     let keys = node_keys();
-    keys.save(&directory, "key secret", "trust secret")
-        .expect("saved");
+    keys.save(&directory, "key secret", "trust secret").expect("saved");
     assert!(NodeKeys::exists_in(&directory));
 
     let loaded = NodeKeys::load(&directory, "key secret", "trust secret").expect("loaded");
@@ -44,10 +41,7 @@ fn node_keys_round_trip() {
         (loaded.node_ca(), keys.node_ca()),
         (loaded.legal_identity(), keys.legal_identity()),
         (loaded.tls(), keys.tls()),
-        (
-            loaded.notary_service().expect("a service"),
-            keys.notary_service().expect("a service"),
-        ),
+        (loaded.notary_service().expect("a service"), keys.notary_service().expect("a service")),
     ] {
         assert_eq!(one.path(), other.path());
         let pkcs8 = |identity: &Identity| identity.key().pair().expect("a pair").to_pkcs8();
@@ -95,10 +89,7 @@ fn import_selects_the_newest_certificate_of_the_same_key() {
     let old = keys.legal_identity().path().to_ders();
     let in_file = keys.legal_identity().key().pair().map(|it| it.to_pkcs8());
     for private_key in [in_file, None] {
-        let entry = Entry {
-            certificates: old.clone(),
-            private_key,
-        };
+        let entry = Entry { certificates: old.clone(), private_key };
         let replaced = with_certificates(&entry, [&old[..], &new].concat());
         assert_eq!(replaced.unwrap().certificates, new);
         let refused = with_certificates(&entry, keys.tls().path().to_ders());
@@ -110,9 +101,7 @@ fn import_selects_the_newest_certificate_of_the_same_key() {
 fn wrong_password_and_corruption_are_distinguished() {
     let temp_dir = tempfile::tempdir().expect("a temporary directory");
     let directory = temp_dir.path();
-    node_keys()
-        .save(directory, "key secret", "trust secret")
-        .expect("saved");
+    node_keys().save(directory, "key secret", "trust secret").expect("saved");
     let load = || NodeKeys::load(directory, "key secret", "trust secret");
 
     for (keys, trust, file) in [
@@ -136,10 +125,7 @@ fn wrong_password_and_corruption_are_distinguished() {
     };
     for cut in [0, 1, whole.len() / 2, whole.len() - 3] {
         let error = with(&whole[..cut]);
-        assert!(
-            matches!(error, KeyStoreError::Truncated { .. }),
-            "{cut}: {error}"
-        );
+        assert!(matches!(error, KeyStoreError::Truncated { .. }), "{cut}: {error}");
     }
     // Replace only the trusted certificate.
     let foreign = CertificateAuthority::generate(
@@ -160,22 +146,12 @@ fn wrong_password_and_corruption_are_distinguished() {
     assert!(matches!(error, KeyStoreError::Corrupt { .. }), "{error}");
 
     let error = with(&whole.replace("\"version\": 1,", "\"version\": 7,"));
-    assert!(
-        matches!(error, KeyStoreError::UnsupportedVersion { version: 7, .. }),
-        "{error}"
-    );
-    for foreign in [
-        "[]",
-        "{\"a\":1}",
-        "\u{feed}\u{feed}",
-        "<xml/>",
-        "{\"format\":\"x\",\"version\":1}",
-    ] {
+    assert!(matches!(error, KeyStoreError::UnsupportedVersion { version: 7, .. }), "{error}");
+    for foreign in
+        ["[]", "{\"a\":1}", "\u{feed}\u{feed}", "<xml/>", "{\"format\":\"x\",\"version\":1}"]
+    {
         let error = with(foreign);
-        assert!(
-            matches!(error, KeyStoreError::UnknownFormat { .. }),
-            "{foreign}: {error}"
-        );
+        assert!(matches!(error, KeyStoreError::UnknownFormat { .. }), "{foreign}: {error}");
     }
     fs::write(&path, [0xfe, 0xed, 0xfe, 0xed, 0, 0, 0, 2]).expect("written");
     assert!(matches!(load(), Err(KeyStoreError::UnknownFormat { .. })));
@@ -200,10 +176,7 @@ fn a_private_key_cannot_be_moved_to_another_entry() {
     assert!(!text.contains("secret"));
     let mut swapped: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let entries = swapped["entries"].as_array_mut().expect("entries");
-    let (one, two) = (
-        entries[0]["privateKey"].clone(),
-        entries[1]["privateKey"].clone(),
-    );
+    let (one, two) = (entries[0]["privateKey"].clone(), entries[1]["privateKey"].clone());
     (entries[0]["privateKey"], entries[1]["privateKey"]) = (two, one);
     fs::write(&path, swapped.to_string()).expect("written");
     let error = KeyStore::read(&path, "password").expect_err("the key store is rejected");

@@ -49,10 +49,7 @@ fn signatures_verify_for_their_message_and_key_only() {
             assert!(key.public().verify(b"message", &constant).is_err());
         }
     }
-    assert_eq!(
-        Signature::from_bytes(&[0; 63]),
-        Err(SignatureError::WrongLength { length: 63 })
-    );
+    assert_eq!(Signature::from_bytes(&[0; 63]), Err(SignatureError::WrongLength { length: 63 }));
 }
 
 #[test]
@@ -65,10 +62,7 @@ fn ecdsa_signatures_have_one_form() {
         assert_eq!(key.public().verify(&[round], &signature), Ok(()));
         let (r, s) = signature.as_bytes().split_at(32);
         let twin = Signature::from_bytes(&[r, &negated(s)].concat()).expect("64 bytes");
-        assert!(matches!(
-            key.public().verify(&[round], &twin),
-            Err(SignatureError::HighS { .. })
-        ));
+        assert!(matches!(key.public().verify(&[round], &twin), Err(SignatureError::HighS { .. })));
     }
 }
 
@@ -79,22 +73,13 @@ fn keys_survive_every_encoding() {
         let public = key.public();
         let spki = public.to_spki_der();
         assert_eq!(&PublicKey::from_spki_der(&spki).expect("own DER"), public);
-        assert_eq!(
-            &public.to_string().parse::<PublicKey>().expect("own text"),
-            public
-        );
+        assert_eq!(&public.to_string().parse::<PublicKey>().expect("own text"), public);
         let wire = borsh::to_vec(public).expect("bytes");
         assert_eq!(wire.len(), 1 + public.bytes().len());
         assert_eq!(wire[0], scheme.code());
-        assert_eq!(
-            &borsh::from_slice::<PublicKey>(&wire).expect("own bytes"),
-            public
-        );
+        assert_eq!(&borsh::from_slice::<PublicKey>(&wire).expect("own bytes"), public);
         let json = serde_json::to_string(public).expect("JSON");
-        assert_eq!(
-            &serde_json::from_str::<PublicKey>(&json).expect("own JSON"),
-            public
-        );
+        assert_eq!(&serde_json::from_str::<PublicKey>(&json).expect("own JSON"), public);
         let restored = KeyPair::from_pkcs8(&key.to_pkcs8()).expect("own PKCS#8");
         assert_eq!(restored.public(), public);
         assert_eq!(public.verify(b"m", &restored.sign(b"m")), Ok(()));
@@ -114,15 +99,8 @@ fn derived_keys_match_test_vectors() {
         key.public().to_string(),
         "ed25519:d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a"
     );
-    assert!(
-        key.sign(b"")
-            .to_string()
-            .starts_with("e5564300c360ac729086e2cc806e828a")
-    );
-    assert_eq!(
-        key.public().to_string_short(),
-        "DLDUt29hgqY2AoZXnFD8p7JvxDReXU9JH88426bX7C2mQJ"
-    );
+    assert!(key.sign(b"").to_string().starts_with("e5564300c360ac729086e2cc806e828a"));
+    assert_eq!(key.public().to_string_short(), "DLDUt29hgqY2AoZXnFD8p7JvxDReXU9JH88426bX7C2mQJ");
     assert_eq!(
         key.public().hash().to_string(),
         "B9709CFEEAB8BC40BC4124BA3EBEFDA725EE72D5445CEAF93F09F8AC89AA668F"
@@ -140,16 +118,10 @@ fn invalid_keys_are_rejected() {
     assert!(PublicKey::from_bytes(SignatureScheme::Ed25519, &[1; 31]).is_err());
     assert!(borsh::from_slice::<PublicKey>(&[9; 34]).is_err());
     for text in ["", "ed25519", "ed25519:", "rsa:00", "p256:zz", "Ed25519:00"] {
-        assert_eq!(
-            text.parse::<PublicKey>(),
-            Err(KeyError::Malformed),
-            "{text}"
-        );
+        assert_eq!(text.parse::<PublicKey>(), Err(KeyError::Malformed), "{text}");
     }
     // A well-formed point that is not on the curve.
-    let mut spki = KeyPair::generate(SignatureScheme::EcdsaP256)
-        .public()
-        .to_spki_der();
+    let mut spki = KeyPair::generate(SignatureScheme::EcdsaP256).public().to_spki_der();
     *spki.last_mut().expect("bytes") ^= 2;
     assert!(PublicKey::from_spki_der(&spki).is_err());
 }
@@ -158,10 +130,7 @@ fn invalid_keys_are_rejected() {
 fn debug_shows_no_secret() {
     let key = KeyPair::ed25519_from_seed(&[7; 32]);
     let shown = format!("{key:?}");
-    assert!(
-        shown.contains("ed25519:") && !shown.contains("0707"),
-        "{shown}"
-    );
+    assert!(shown.contains("ed25519:") && !shown.contains("0707"), "{shown}");
 }
 
 #[test]
@@ -173,15 +142,9 @@ fn a_party_has_a_json_form() {
     let json = serde_json::to_string(&party).expect("JSON");
     assert_eq!(
         json,
-        format!(
-            "{{\"name\":\"O=PartyA, L=London, C=GB\",\"owningKey\":\"{}\"}}",
-            party.owning_key
-        )
+        format!("{{\"name\":\"O=PartyA, L=London, C=GB\",\"owningKey\":\"{}\"}}", party.owning_key)
     );
-    assert_eq!(
-        serde_json::from_str::<Party>(&json).expect("own JSON"),
-        party
-    );
+    assert_eq!(serde_json::from_str::<Party>(&json).expect("own JSON"), party);
 }
 
 proptest! {

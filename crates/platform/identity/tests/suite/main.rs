@@ -1,10 +1,6 @@
 //! Tests the public API for names, keys, certificates and TLS handshakes.
 
-#![allow(
-    clippy::unwrap_used,
-    clippy::panic,
-    reason = "tests and their helpers may panic"
-)]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests and their helpers may panic")]
 
 mod external_ca;
 mod key_stores;

@@ -20,10 +20,7 @@ use rustls_pki_types::pem::PemObject as _;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use time::OffsetDateTime;
 
-const CRYPTO: &str = concat!(
-    env!("CARGO_MANIFEST_DIR"),
-    "/../../../fixtures/fabric/crypto"
-);
+const CRYPTO: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../fixtures/fabric/crypto");
 
 /// 2026-11-20 14:00 UTC, when all fixture certificates are valid except the deliberately expired
 /// ones.
@@ -167,12 +164,9 @@ fn handshake(
 
 #[test]
 fn orderers_with_same_ca_connect() {
-    for auth in [
-        ClientAuth::None,
-        ClientAuth::Requested,
-        ClientAuth::Optional,
-        ClientAuth::Required,
-    ] {
+    for auth in
+        [ClientAuth::None, ClientAuth::Requested, ClientAuth::Optional, ClientAuth::Required]
+    {
         for name in ["127.0.0.1", "localhost", "orderer1.orderer.test"] {
             let (left, right) = (client(Some(orderer(0))), server(orderer(1), auth));
             let outcome = handshake(&left, &right, name, None);
@@ -192,10 +186,7 @@ fn client_certificate_is_optional_unless_required() {
         let outcome = handshake(&client(None), &server(orderer(1), auth), "localhost", None);
         assert_eq!(outcome.succeeded(), succeeded, "{auth:?} {outcome:?}");
         if !succeeded {
-            assert_eq!(
-                outcome.server_error(),
-                "tls: client didn't provide a certificate"
-            );
+            assert_eq!(outcome.server_error(), "tls: client didn't provide a certificate");
         }
     }
 }
@@ -229,10 +220,7 @@ fn expired_server_is_accepted_only_within_grace_period() {
 #[test]
 fn invalid_clients_receive_bad_certificate_alert() {
     for (shown, reason) in [
-        (
-            "special/orderer4-tls-expired",
-            "is after 2026-11-20T13:09:00Z",
-        ),
+        ("special/orderer4-tls-expired", "is after 2026-11-20T13:09:00Z"),
         (
             "special/orderer4-tls-stranger", // terms: allow
             "x509: certificate signed by unknown authority",
@@ -261,10 +249,7 @@ fn a_server_must_have_the_name_and_the_pinned_key() {
             "x509: certificate is valid for orderer1.orderer.test, orderer1, localhost, not \
              orderer2.orderer.test",
         ),
-        (
-            "127.0.0.2",
-            "x509: certificate is valid for 127.0.0.1, not 127.0.0.2",
-        ),
+        ("127.0.0.2", "x509: certificate is valid for 127.0.0.1, not 127.0.0.2"),
     ] {
         let outcome = handshake(&left, &right, name, None);
         assert!(outcome.client_error().ends_with(reason), "{outcome:?}");
@@ -274,10 +259,7 @@ fn a_server_must_have_the_name_and_the_pinned_key() {
     let renewed = key(load_credentials("special/orderer1-tls-renewed-same-key"));
     assert!(handshake(&left, &right, "localhost", Some(&renewed)).succeeded());
     let outcome = handshake(&left, &right, "localhost", Some(&key(orderer(2))));
-    assert!(
-        outcome.client_error().contains("doesn't match"),
-        "{outcome:?}"
-    );
+    assert!(outcome.client_error().contains("doesn't match"), "{outcome:?}");
 }
 
 #[test]
@@ -309,9 +291,7 @@ fn path(variation: &Variation) -> (String, String, Credentials) {
     let params = |name: &str| {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.distinguished_name = rcgen::DistinguishedName::new();
-        params
-            .distinguished_name
-            .push(rcgen::DnType::CommonName, name);
+        params.distinguished_name.push(rcgen::DnType::CommonName, name);
         params.not_before = OffsetDateTime::from_unix_timestamp(NOW - 60).unwrap();
         params.not_after = OffsetDateTime::from_unix_timestamp(NOW + 60).unwrap();
         params
@@ -333,17 +313,11 @@ fn path(variation: &Variation) -> (String, String, Credentials) {
     if variation.intermediate_may_not_sign {
         middle.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     }
-    middle
-        .extended_key_usages
-        .clone_from(&variation.intermediate_usage);
+    middle.extended_key_usages.clone_from(&variation.intermediate_usage);
     let middle = CertifiedIssuer::signed_by(middle, KeyPair::generate().unwrap(), &root).unwrap();
     let below =
         CertifiedIssuer::signed_by(ca("second"), KeyPair::generate().unwrap(), &middle).unwrap();
-    let issuer = if variation.two_intermediates {
-        &below
-    } else {
-        &middle
-    };
+    let issuer = if variation.two_intermediates { &below } else { &middle };
     let mut leaf = params("leaf");
     leaf.extended_key_usages.clone_from(&variation.leaf_usage);
     let key = KeyPair::generate().unwrap();
@@ -438,10 +412,7 @@ fn both_sides_support_tls_1_2() {
     let mut left = ClientConnection::new(Arc::new(tls12_client), name()).unwrap();
     let mut right = ServerConnection::new(config).unwrap();
     assert_eq!(exchange(&mut left, &mut right), (Ok(()), Ok(())));
-    assert_eq!(
-        right.protocol_version(),
-        Some(rustls::ProtocolVersion::TLSv1_2)
-    );
+    assert_eq!(right.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_2));
     assert!(right.peer_certificates().is_some());
 
     let (chain, key) = pair(1);
@@ -485,10 +456,7 @@ fn certificate_info_is_read_from_pem_and_der() {
     let info = CertificateSummary::parse(&pem).unwrap();
     assert_eq!(info, CertificateSummary::parse(der.certificate()).unwrap());
     assert_eq!(info.common_name, "orderer1.orderer.test");
-    assert_eq!(
-        info.public_key,
-        public_key(orderer(1).certificate()).unwrap()
-    );
+    assert_eq!(info.public_key, public_key(orderer(1).certificate()).unwrap());
     assert!(CertificateSummary::parse(b"neither").is_err());
 }
 
@@ -497,10 +465,7 @@ fn unusual_certificates_are_accepted_as_by_fabric() {
     let cases: serde_json::Value =
         serde_json::from_slice(&file("../formats/certificates.json")).unwrap();
     let pem = |name: &serde_json::Value| {
-        cases["pem"][name.as_str().unwrap()]
-            .as_str()
-            .unwrap()
-            .as_bytes()
+        cases["pem"][name.as_str().unwrap()].as_str().unwrap().as_bytes()
     };
     for (name, case) in cases["cases"].as_object().unwrap() {
         let chain = case["chain"].as_str().unwrap().as_bytes();

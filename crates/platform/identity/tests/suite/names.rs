@@ -14,11 +14,9 @@ fn parse_error(text: &str) -> NameError {
 
 #[test]
 fn any_order_and_spacing_gives_the_canonical_text() {
-    for text in [
-        "O=PartyB,L=Osaka,C=JP",
-        "C=JP, L=Osaka, O=PartyB",
-        "  l = Osaka ,o=PartyB,   c= JP ",
-    ] {
+    for text in
+        ["O=PartyB,L=Osaka,C=JP", "C=JP, L=Osaka, O=PartyB", "  l = Osaka ,o=PartyB,   c= JP "]
+    {
         assert_eq!(name(text).to_string(), "O=PartyB, L=Osaka, C=JP");
     }
     let full = name("C=US,ST=New York,L=New York,O=Alice & Co. (Holding),OU=Unit #2,CN=Alice");
@@ -37,13 +35,8 @@ fn any_order_and_spacing_gives_the_canonical_text() {
     let locality = |text: &str| name(text).locality().to_owned();
     assert_eq!(locality("O=Société Générale, L=Zürich, C=CH"), "Zürich");
     assert_eq!(locality("O=Castle, L=King's Lynn, C=GB"), "King's Lynn");
-    for city in [
-        "București",
-        "Constanța",
-        "Gəncə",
-        "Thành phố Hồ Chí Minh",
-        "Đà Nẵng",
-    ] {
+    for city in ["București", "Constanța", "Gəncə", "Thành phố Hồ Chí Minh", "Đà Nẵng"]
+    {
         assert_eq!(name(&format!("O=PartyA, L={city}, C=ZZ")).locality(), city);
     }
     // As in Corda, `ZZ` means an unspecified country.
@@ -64,10 +57,7 @@ fn corda_4_names_are_accepted() {
     ] {
         let parsed = name(&format!("O={written}; L=Oslo, S=Viken, C=NO"));
         assert_eq!(parsed.organisation(), value);
-        assert_eq!(
-            parsed.as_str(),
-            format!("O={printed}, L=Oslo, ST=Viken, C=NO")
-        );
+        assert_eq!(parsed.as_str(), format!("O={printed}, L=Oslo, ST=Viken, C=NO"));
     }
 }
 
@@ -80,27 +70,16 @@ fn each_rule_has_its_own_error() {
     check("L=Osaka,C=JP", MissingAttribute(Organisation));
     check("O=PartyA,C=JP", MissingAttribute(Locality));
     check("O=PartyA,L=Osaka", MissingAttribute(Country));
-    check(
-        "O=PartyA,O=PartyB,L=Osaka,C=JP",
-        DuplicateAttribute(Organisation),
-    );
+    check("O=PartyA,O=PartyB,L=Osaka,C=JP", DuplicateAttribute(Organisation));
     check("O=,L=Osaka,C=JP", Empty(Organisation));
     check("O=X,L=Osaka,C=JP", TooFewLetters);
     check("O=1234,L=Osaka,C=JP", TooFewLetters);
     check("O=Party  A,L=Osaka,C=JP", Spaces(Organisation));
-    for value in [
-        r#""Ab"#, r#"A"b"c"#, r#""Ab"c"#, r#""Ab\""#, r"Ab\", r"Ab\z", r"Ab\ff",
-    ] {
+    for value in [r#""Ab"#, r#"A"b"c"#, r#""Ab"c"#, r#""Ab\""#, r"Ab\", r"Ab\z", r"Ab\ff"] {
         check(&format!("L=Osaka,C=JP,O={value}"), Quoting(Organisation));
     }
     let (attribute, character) = (CommonName, '=');
-    check(
-        r#"CN="x, O=PartyB",O=PartyA,L=Osaka,C=JP"#,
-        ForbiddenCharacter {
-            attribute,
-            character,
-        },
-    );
+    check(r#"CN="x, O=PartyB",O=PartyA,L=Osaka,C=JP"#, ForbiddenCharacter { attribute, character });
     for code in ["XX", "jp"] {
         let text = format!("O=PartyA,L=Osaka,C={code}");
         check(&text, UnknownCountry { code: code.into() });
@@ -111,13 +90,9 @@ fn each_rule_has_its_own_error() {
         let part = String::new();
         check(text, Malformed { part });
     }
-    for (attribute, limit) in [
-        (CommonName, 64),
-        (OrganisationUnit, 64),
-        (Organisation, 128),
-        (Locality, 64),
-        (State, 64),
-    ] {
+    for (attribute, limit) in
+        [(CommonName, 64), (OrganisationUnit, 64), (Organisation, 128), (Locality, 64), (State, 64)]
+    {
         let rest: String = [("O", "PartyA"), ("L", "Osaka"), ("C", "JP")]
             .iter()
             .filter(|(keyword, _)| *keyword != attribute.keyword())
@@ -132,10 +107,7 @@ fn each_rule_has_its_own_error() {
         '=', '\0', '\t', '\n', '\u{7f}', 'а', 'א', 'ｱ', '\u{200b}', '\u{202e}', '\u{301}', 'ſ',
         '×', 'ǃ', 'ƿ', 'ǆ', 'ẛ',
     ] {
-        let expected = ForbiddenCharacter {
-            attribute: Organisation,
-            character,
-        };
+        let expected = ForbiddenCharacter { attribute: Organisation, character };
         check(&format!("O=Par{character}tyA,L=Osaka,C=JP"), expected);
     }
     let error = parse_error(&long(MAX_NAME_BYTES + 1));
@@ -164,14 +136,8 @@ fn the_encoded_name_and_the_host_name_are_fixed() {
         "302f310b3009060355040613024742310f300d06035504070c064c6f6e646f6e310f300d060355040a0c06506172747941"
     );
     let hash = SecureHash::sha256(b"O=PartyA, L=London, C=GB").to_string();
-    assert_eq!(
-        party.sni_hash(),
-        format!("{}.corda.net", hash[..32].to_lowercase())
-    );
-    assert_eq!(
-        serde_json::to_string(&party).expect("JSON"),
-        "\"O=PartyA, L=London, C=GB\""
-    );
+    assert_eq!(party.sni_hash(), format!("{}.corda.net", hash[..32].to_lowercase()));
+    assert_eq!(serde_json::to_string(&party).expect("JSON"), "\"O=PartyA, L=London, C=GB\"");
 }
 
 #[test]
@@ -181,11 +147,7 @@ fn the_wire_accepts_the_canonical_text_only() {
         borsh::from_slice::<X500Name>(&bytes).expect("a name"),
         name("O=PartyA, L=London, C=GB")
     );
-    for text in [
-        "O=PartyA,L=London,C=GB",
-        "O=PartyA",
-        "C=GB, L=London, O=PartyA",
-    ] {
+    for text in ["O=PartyA,L=London,C=GB", "O=PartyA", "C=GB, L=London, O=PartyA"] {
         let bytes = borsh::to_vec(text).expect("bytes");
         assert!(borsh::from_slice::<X500Name>(&bytes).is_err(), "{text}");
     }

@@ -8,11 +8,7 @@ use crate::tls::party_a;
 #[test]
 fn request_round_trips_and_detects_tampering() {
     for (scheme, email, role) in [
-        (
-            SignatureScheme::Ed25519,
-            Some("ops@example.com"),
-            CertRole::NodeCa,
-        ),
+        (SignatureScheme::Ed25519, Some("ops@example.com"), CertRole::NodeCa),
         (SignatureScheme::EcdsaP256, None, CertRole::ServiceIdentity),
     ] {
         let key = SigningKey::from(KeyPair::generate(scheme));
@@ -22,10 +18,7 @@ fn request_round_trips_and_detects_tampering() {
         assert_eq!((csr.email(), csr.role()), (email, role));
         let errors = Vec::from_iter((0..csr.der().len()).map(|position| {
             let mut der = csr.der().to_vec();
-            assert!(matches!(
-                Csr::parse(&der[..position]),
-                Err(CsrError::Malformed)
-            ));
+            assert!(matches!(Csr::parse(&der[..position]), Err(CsrError::Malformed)));
             der[position] ^= 1;
             Csr::parse(&der).unwrap_err()
         }));
@@ -35,10 +28,7 @@ fn request_round_trips_and_detects_tampering() {
 
 #[test]
 fn oversized_request_and_unprintable_email_are_rejected() {
-    assert!(matches!(
-        Csr::parse(&vec![0; MAX_CSR_BYTES + 1]),
-        Err(CsrError::TooLarge)
-    ));
+    assert!(matches!(Csr::parse(&vec![0; MAX_CSR_BYTES + 1]), Err(CsrError::TooLarge)));
     let key = KeyPair::generate(SignatureScheme::Ed25519).into();
     for email in ["a@b\u{1b}[2J", &"a".repeat(255)] {
         let error = Csr::create(&party_a(), Some(email), CertRole::NodeCa, &key).unwrap_err();

@@ -128,10 +128,7 @@ fn handshake_authenticates_both_names() {
                 panic!("the handshake was rejected");
             };
             let (client, server) = *ends;
-            assert_eq!(
-                client.protocol_version(),
-                Some(rustls::ProtocolVersion::TLSv1_3)
-            );
+            assert_eq!(client.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_3));
             let seen = |certificates: Option<&[_]>| peer_name(certificates.expect("certificates"));
             assert_eq!(seen(client.peer_certificates()).expect("a name"), party_b());
             assert_eq!(seen(server.peer_certificates()).expect("a name"), party_a());
@@ -155,16 +152,12 @@ fn tls_1_2_works_too() {
     // Use our client certificate in a TLS 1.2 client.
     let ours = tls_client_config(&a, &[party_b()], clock(NOW));
     old.client_auth_cert_resolver = ours.client_auth_cert_resolver.clone();
-    old.dangerous()
-        .set_certificate_verifier(Arc::new(AcceptAnyServer));
+    old.dangerous().set_certificate_verifier(Arc::new(AcceptAnyServer));
     let outcome = connect_to(&Arc::new(old), &b, &party_b());
     let Outcome::Connected(ends) = outcome else {
         panic!("the handshake was rejected: {outcome:?}");
     };
-    assert_eq!(
-        ends.1.protocol_version(),
-        Some(rustls::ProtocolVersion::TLSv1_2)
-    );
+    assert_eq!(ends.1.protocol_version(), Some(rustls::ProtocolVersion::TLSv1_2));
     let certificates = ends.1.peer_certificates().expect("certificates");
     assert_eq!(peer_name(certificates).expect("a name"), party_a());
 }
@@ -193,9 +186,7 @@ fn unexpected_server_name_is_rejected() {
 fn a_notary_is_reached_under_its_service_name() {
     let ca = CertificateAuthority::development();
     let service = name("O=Notary Service, L=Zurich, C=CH");
-    let identity = ca
-        .service_identity(&service, SignatureScheme::Ed25519, NOW)
-        .expect("a service");
+    let identity = ca.service_identity(&service, SignatureScheme::Ed25519, NOW).expect("a service");
     let a = keys(&ca, &party_a());
     let b = keys(&ca, &party_b()).with_notary_service(identity);
     let expected = [party_b(), service.clone()];
@@ -252,10 +243,7 @@ fn client_without_tls_certificate_is_rejected() {
     let (a, b) = development_keys();
     let outcome = connect_to(&insecure_client(None), &b, &party_b());
     assert!(
-        matches!(
-            outcome,
-            Outcome::ServerRejected(rustls::Error::NoCertificatesPresented)
-        ),
+        matches!(outcome, Outcome::ServerRejected(rustls::Error::NoCertificatesPresented)),
         "{outcome:?}"
     );
     assert!(matches!(peer_name(&[]), Err(PeerError::NoCertificate)));
@@ -268,11 +256,8 @@ fn client_without_tls_certificate_is_rejected() {
 fn invalid_bytes_fail_the_handshake() {
     let b = keys(&CertificateAuthority::development(), &party_b());
     let config = tls_server_config(&b, clock(NOW));
-    for bytes in [
-        &b"GET / HTTP/1.1\r\n\r\n"[..],
-        &[0xff; 100],
-        &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5],
-    ] {
+    for bytes in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0xff; 100], &[0x16, 3, 1, 0, 5, 1, 2, 3, 4, 5]]
+    {
         let mut server = ServerConnection::new(config.clone()).expect("a server");
         server.read_tls(&mut &bytes[..]).expect("a buffer");
         assert!(server.process_new_packets().is_err());
@@ -298,11 +283,9 @@ fn rpc_client_trusts_pinned_certificate_while_valid() {
         };
         assert_eq!(ends.0.alpn_protocol(), Some(&b"h2"[..]));
     }
-    for (trust, now) in [
-        (&other, NOW),
-        (&server, NOW.plus_days(4_000)),
-        (&server, NOW.plus_days(-2)),
-    ] {
+    for (trust, now) in
+        [(&other, NOW), (&server, NOW.plus_days(4_000)), (&server, NOW.plus_days(-2))]
+    {
         let outcome = connect(trust, "rpc.example", now);
         assert!(matches!(outcome, Outcome::ClientRejected(_)));
     }
@@ -331,9 +314,8 @@ fn insecure_client(keys: Option<&NodeKeys>) -> Arc<ClientConfig> {
     .with_custom_certificate_verifier(Arc::new(AcceptAnyServer))
     .with_no_client_auth();
     if let Some(keys) = keys {
-        config.client_auth_cert_resolver = tls_client_config(keys, &[], clock(NOW))
-            .client_auth_cert_resolver
-            .clone();
+        config.client_auth_cert_resolver =
+            tls_client_config(keys, &[], clock(NOW)).client_auth_cert_resolver.clone();
     }
     Arc::new(config)
 }

@@ -18,18 +18,10 @@ fn network() -> (CertificateAuthority, NodeKeys, NodeKeys) {
 
 /// Returns a CRL that expires after `days`.
 pub(crate) fn crl(issuer: &Identity, revoked: &[&Identity], days: i64) -> Crl {
-    let entries = revoked.iter().map(|identity| Revocation {
-        serial: identity.path().leaf().serial().clone(),
-        time: NOW,
-    });
-    Crl::issue(
-        issuer,
-        &Vec::from_iter(entries),
-        300,
-        NOW,
-        NOW.plus_days(days),
-    )
-    .unwrap()
+    let entries = revoked
+        .iter()
+        .map(|identity| Revocation { serial: identity.path().leaf().serial().clone(), time: NOW });
+    Crl::issue(issuer, &Vec::from_iter(entries), 300, NOW, NOW.plus_days(days)).unwrap()
 }
 
 /// Validates a member after `days`. A path without its root and a re-check must give the same result.
@@ -37,10 +29,7 @@ fn status(trust: &TrustStore, member: &NodeKeys, days: i64) -> Result<(), PathEr
     let (path, now) = (member.tls().path(), NOW.plus_days(days));
     let short = CertificatePath::new(path.certificates()[..3].to_vec()).unwrap();
     let result = validate_path(path, trust, now, CertRole::Tls).map(drop);
-    assert_eq!(
-        validate_path(&short, trust, now, CertRole::Tls).map(drop),
-        result
-    );
+    assert_eq!(validate_path(&short, trust, now, CertRole::Tls).map(drop), result);
     assert_eq!(trust.check_revocation(&short, now), result);
     result
 }
@@ -49,12 +38,8 @@ fn status(trust: &TrustStore, member: &NodeKeys, days: i64) -> Result<(), PathEr
 fn revocation_is_permanent_and_is_forwarded() {
     let (ca, a, b) = network();
     let trust = ca.trust();
-    let add = |revoked, days| {
-        trust
-            .clone()
-            .add_crl(&crl(ca.doorman(), revoked, days), NOW)
-            .unwrap()
-    };
+    let add =
+        |revoked, days| trust.clone().add_crl(&crl(ca.doorman(), revoked, days), NOW).unwrap();
     let revoked = [a.node_ca()];
     assert_eq!(status(&trust, &a, 0), Ok(()));
     assert_eq!(
@@ -97,29 +82,14 @@ fn forged_crl_is_rejected() {
     let ((ca, a, _), (impostor, ..)) = (network(), network());
     let forged = crl(impostor.doorman(), &[a.node_ca()], 1);
     let result = a.trust().add_crl(&forged, NOW);
-    assert!(matches!(
-        result,
-        Err(CrlError::Issuer(UntrustedRoot { .. }))
-    ));
+    assert!(matches!(result, Err(CrlError::Issuer(UntrustedRoot { .. }))));
     let result = Crl::new(forged.der(), ca.doorman().path().certificates().to_vec());
     assert!(matches!(result, Err(CrlError::BadSignature(_))));
-    let grafted = Crl::new(
-        forged.der(),
-        vec![forged.issuer().clone(), ca.root().clone()],
-    )
-    .unwrap();
+    let grafted = Crl::new(forged.der(), vec![forged.issuer().clone(), ca.root().clone()]).unwrap();
     let result = a.trust().add_crl(&grafted, NOW);
-    assert!(matches!(
-        result,
-        Err(CrlError::Issuer(PathError::BadSignature { .. }))
-    ));
+    assert!(matches!(result, Err(CrlError::Issuer(PathError::BadSignature { .. }))));
     let by_member = Crl::issue(a.node_ca(), &[], 1, NOW, NOW.plus_days(1));
-    assert!(
-        by_member
-            .unwrap_err()
-            .to_string()
-            .contains("may not sign CRLs")
-    );
+    assert!(by_member.unwrap_err().to_string().contains("may not sign CRLs"));
     assert_eq!(status(a.trust(), &a, 0), Ok(()));
 }
 
@@ -132,13 +102,9 @@ fn strict_store_requires_current_crls() {
         other => other.map(|()| false).unwrap(),
     };
     assert!(is_refused(0));
-    trust
-        .add_crl(&crl(ca.doorman(), &[b.node_ca()], 5), NOW)
-        .unwrap();
+    trust.add_crl(&crl(ca.doorman(), &[b.node_ca()], 5), NOW).unwrap();
     assert_eq!([5, 6].map(is_refused), [false, true]);
-    trust
-        .add_crl(&crl(ca.root_identity(), &[], 2), NOW)
-        .unwrap();
+    trust.add_crl(&crl(ca.root_identity(), &[], 2), NOW).unwrap();
     assert_eq!([2, 3].map(is_refused), [false, true]);
     assert!(matches!(status(&trust, &b, 6), Err(Revoked { .. })));
     assert_eq!(status(a.trust(), &a, 6), Ok(()));
@@ -157,24 +123,15 @@ fn strict_store_requires_current_crls() {
 fn crl_round_trips_and_detects_tampering() {
     let (ca, a, _) = network();
     let crl = crl(ca.doorman(), &[a.node_ca()], 1);
-    assert_eq!(
-        (crl.number(), crl.this_update(), crl.revocations()[0].time),
-        (Some(300), NOW, NOW)
-    );
+    assert_eq!((crl.number(), crl.this_update(), crl.revocations()[0].time), (Some(300), NOW, NOW));
     assert_eq!(Crl::from_pem(crl.to_pem().as_bytes()).unwrap(), crl);
-    assert_eq!(
-        borsh::from_slice::<Crl>(&borsh::to_vec(&crl).unwrap()).unwrap(),
-        crl
-    );
+    assert_eq!(borsh::from_slice::<Crl>(&borsh::to_vec(&crl).unwrap()).unwrap(), crl);
     let error = borsh::from_slice::<Crl>(&[0xff; 4]).unwrap_err();
     assert!(error.to_string().contains("exceeds the limit"));
     for position in 0..crl.der().len() {
         let mut der = crl.der().to_vec();
         der[position] ^= 1;
-        assert!(
-            Crl::new(&der, crl.issuer_path().to_vec()).is_err(),
-            "{position}"
-        );
+        assert!(Crl::new(&der, crl.issuer_path().to_vec()).is_err(), "{position}");
     }
 }
 
@@ -189,29 +146,17 @@ fn trust_store_file_holds_one_or_more_roots() {
     for (alias, root) in ["cordarootca", "other"].into_iter().zip(&roots) {
         store.insert_entry(
             alias,
-            Entry {
-                certificates: vec![root.der().to_vec()],
-                private_key: None,
-            },
+            Entry { certificates: vec![root.der().to_vec()], private_key: None },
         );
     }
     store.write(&file, "secret").unwrap();
-    assert_eq!(
-        read_trust_store(&file, "secret").unwrap().roots(),
-        &roots[..1]
-    );
+    assert_eq!(read_trust_store(&file, "secret").unwrap().roots(), &roots[..1]);
 
     let both = TrustStore::new([roots.clone(), roots.clone()].concat()).unwrap();
     write_trust_store(&file, "secret", &both).unwrap();
     assert_eq!(read_trust_store(&file, "secret").unwrap().roots(), roots);
 
-    assert!(matches!(
-        TrustStore::new(Vec::new()),
-        Err(TrustError::RootCount(0))
-    ));
+    assert!(matches!(TrustStore::new(Vec::new()), Err(TrustError::RootCount(0))));
     let doorman = vec![old.doorman().path().leaf().clone()];
-    assert!(matches!(
-        TrustStore::new(doorman),
-        Err(TrustError::NotARoot(_))
-    ));
+    assert!(matches!(TrustStore::new(doorman), Err(TrustError::NotARoot(_))));
 }

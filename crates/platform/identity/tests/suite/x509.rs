@@ -45,13 +45,7 @@ fn pool(certificates: &[&Certificate]) -> Pool {
 const NOW: UnixTime = UnixTime(1_735_689_600);
 
 fn options<'a>(roots: &'a Pool, intermediates: &'a Pool) -> ChainOptions<'a> {
-    ChainOptions {
-        roots,
-        intermediates,
-        at: NOW,
-        grace: Duration::ZERO,
-        usage: ExtendedUsage::Any,
-    }
+    ChainOptions { roots, intermediates, at: NOW, grace: Duration::ZERO, usage: ExtendedUsage::Any }
 }
 
 fn issue(params: &CertificateParams, issuer: &CertifiedIssuer<'_, KeyPair>) -> Certificate {
@@ -75,17 +69,11 @@ fn cas_of_all_key_types_verify() {
         leaf.verify_signed_by(&root).unwrap();
         let other_root = self_signed_ca("root", KeyPair::generate_for(algorithm).unwrap());
         let other_root = read(&other_root.pem());
-        assert!(matches!(
-            leaf.verify_signed_by(&other_root),
-            Err(X509Error::SignatureMismatch(_))
-        ));
+        assert!(matches!(leaf.verify_signed_by(&other_root), Err(X509Error::SignatureMismatch(_))));
         let none = Pool::new();
         let options = |roots| options(roots, &none);
         let both = pool(&[&other_root, &root]);
-        assert_eq!(
-            build_chains(&leaf, &options(&both)).unwrap(),
-            [[leaf.clone(), root.clone()]]
-        );
+        assert_eq!(build_chains(&leaf, &options(&both)).unwrap(), [[leaf.clone(), root.clone()]]);
         assert_eq!(build_chains(&root, &options(&both)).unwrap(), [[root]]);
         let error = build_chains(&leaf, &options(&pool(&[&other_root]))).unwrap_err();
         let prefix = "x509: certificate signed by unknown authority (possibly because of \"x509: ";
@@ -95,11 +83,7 @@ fn cas_of_all_key_types_verify() {
 
 #[test]
 fn every_curve_signs_low_and_verifies() {
-    for algorithm in [
-        &PKCS_ECDSA_P256_SHA256,
-        &PKCS_ECDSA_P384_SHA384,
-        &PKCS_ECDSA_P521_SHA512,
-    ] {
+    for algorithm in [&PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ECDSA_P521_SHA512] {
         let pair = KeyPair::generate_for(algorithm).unwrap();
         let key = SigningKey::from_pem(pair.serialize_pem().as_bytes()).unwrap();
         let public = PublicKey::from_spki_der(key.public_key().spki_der()).unwrap();
@@ -123,10 +107,7 @@ fn high_s_is_rejected_and_can_be_normalised() {
     let (r, s) = Signature::from_der(&low).unwrap().split_scalars();
     let high = Signature::from_scalars(r.to_bytes(), (-s).to_bytes()).unwrap();
     let high = high.to_der().as_bytes().to_vec();
-    assert_eq!(
-        key.public_key().verify(b"message", &high),
-        Err(X509Error::HighS)
-    );
+    assert_eq!(key.public_key().verify(b"message", &high), Err(X509Error::HighS));
     assert_eq!(key.public_key().to_low_s(&high).unwrap(), Some(low));
 }
 
@@ -213,8 +194,7 @@ fn long_hash_is_truncated_to_curve_size() {
     let signature: Signature = secret.sign_prehash(hash.as_ref()).unwrap();
     let signature = signature.to_der();
     let check = |algorithm, message: &[u8]| {
-        key.public_key()
-            .verify_signed(algorithm, message, signature.as_bytes())
+        key.public_key().verify_signed(algorithm, message, signature.as_bytes())
     };
     check(SignatureAlgorithm::EcdsaSha512, b"message").unwrap();
     check(SignatureAlgorithm::EcdsaSha512, b"other").unwrap_err();
@@ -228,9 +208,7 @@ fn long_hash_is_truncated_to_curve_size() {
         Err(X509Error::UnsupportedAlgorithm)
     );
     let hash: [u8; 32] = digest(&SHA256, b"message").as_ref().try_into().unwrap();
-    key.public_key()
-        .verify_hash(&hash, &key.sign(b"message"))
-        .unwrap();
+    key.public_key().verify_hash(&hash, &key.sign(b"message")).unwrap();
 }
 
 #[test]
@@ -252,10 +230,7 @@ fn key_usage_and_validity_are_checked() {
     };
     assert_eq!(count_chains(NOW, ExtendedUsage::Client), Ok(1));
     assert_eq!(count_chains(NOW, ExtendedUsage::Any), Ok(1));
-    assert_eq!(
-        count_chains(NOW, ExtendedUsage::Server),
-        Err(X509Error::IncompatibleUsage)
-    );
+    assert_eq!(count_chains(NOW, ExtendedUsage::Server), Err(X509Error::IncompatibleUsage));
     let early = count_chains(UnixTime(0), ExtendedUsage::Any).unwrap_err();
     assert_eq!(
         early.to_string(),

@@ -51,10 +51,9 @@ pub fn apply_environment(
         seen.insert(canonical, (name, text));
         let value = if text.trim_start().starts_with(['[', '{']) {
             match parse_str(&format!("value = {text}"), name, &Environment::empty()) {
-                Ok(Value {
-                    kind: Kind::Object(mut members),
-                    ..
-                }) if members.len() == 1 => members.remove("value"),
+                Ok(Value { kind: Kind::Object(mut members), .. }) if members.len() == 1 => {
+                    members.remove("value")
+                }
                 _ => None,
             }
         } else {
@@ -75,17 +74,10 @@ pub fn apply_environment(
 /// override.
 fn keys(name: &str) -> Option<Vec<&str>> {
     let (prefix, rest) = name.split_once(['_', '.'])?;
-    if !PREFIXES
-        .iter()
-        .any(|known| known.eq_ignore_ascii_case(prefix))
-    {
+    if !PREFIXES.iter().any(|known| known.eq_ignore_ascii_case(prefix)) {
         return None;
     }
-    let separator = if name.as_bytes().get(prefix.len()) == Some(&b'.') {
-        '.'
-    } else {
-        '_'
-    };
+    let separator = if name.as_bytes().get(prefix.len()) == Some(&b'.') { '.' } else { '_' };
     let keys: Vec<&str> = rest.split(separator).collect();
     (keys.len() <= MAX_DEPTH && keys.iter().all(|key| !key.is_empty())).then_some(keys)
 }

@@ -31,14 +31,7 @@ mod tests {
 
     #[test]
     fn typos_match_the_intended_key() {
-        let known = [
-            "myLegalName",
-            "p2pAddress",
-            "rpcSettings",
-            "rpcUsers",
-            "devMode",
-            "on",
-        ];
+        let known = ["myLegalName", "p2pAddress", "rpcSettings", "rpcUsers", "devMode", "on"];
         for (input, expected) in [
             ("mylegalname", Some("myLegalName")),
             ("myLeaglName", Some("myLegalName")),

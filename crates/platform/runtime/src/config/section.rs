@@ -94,10 +94,8 @@ impl<'a> Section<'a> {
     /// values, sorted.
     pub fn unknown_members(&self) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
         let known = self.known.borrow();
-        let used: BTreeSet<&String> = known
-            .iter()
-            .filter_map(|key| Some(self.member(key)?.0))
-            .collect();
+        let used: BTreeSet<&String> =
+            known.iter().filter_map(|key| Some(self.member(key)?.0)).collect();
         let members = self.members.into_iter().flatten();
         members.filter(move |(name, _)| !used.contains(name))
     }
@@ -114,30 +112,22 @@ impl<'a> Section<'a> {
 
     /// Returns the source location of `key`, or that of the section if the key is absent.
     pub fn origin(&self, key: &str) -> Option<Origin> {
-        self.value(key)
-            .map(|value| value.origin.clone())
-            .or_else(|| self.origin.clone())
+        self.value(key).map(|value| value.origin.clone()).or_else(|| self.origin.clone())
     }
 
     /// Returns the full dotted path of a key in this section.
     pub fn full_key(&self, key: &str) -> String {
-        if self.path.is_empty() {
-            key.to_owned()
-        } else {
-            format!("{}.{key}", self.path)
-        }
+        if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
     }
 
     /// Records a configuration error about `key` of this section, with the key's source location.
     pub fn report_problem(&self, key: &str, reason: impl Into<String>) {
-        self.report
-            .add_problem(self.origin(key), self.full_key(key), reason);
+        self.report.add_problem(self.origin(key), self.full_key(key), reason);
     }
 
     /// Records a configuration warning about `key` of this section, with the key's source location.
     pub fn report_warning(&self, key: &str, reason: impl Into<String>) {
-        self.report
-            .add_warning(self.origin(key), self.full_key(key), reason);
+        self.report.add_warning(self.origin(key), self.full_key(key), reason);
     }
 
     /// Warns that `key` has no effect, if the key is set. Use this for keys that are accepted only
@@ -153,8 +143,7 @@ impl<'a> Section<'a> {
     pub fn note_unneeded(&self, key: &str, explanation: &str) {
         if self.has(key) {
             let reason = format!("is not needed: {explanation}");
-            self.report
-                .add_note(self.origin(key), self.full_key(key), reason);
+            self.report.add_note(self.origin(key), self.full_key(key), reason);
         }
     }
 
@@ -169,8 +158,7 @@ impl<'a> Section<'a> {
     /// configuration in effect.
     pub fn record_setting(&self, key: &str, display_value: impl Into<String>) {
         let origin = self.value(key).map(|value| value.origin.clone());
-        self.report
-            .add_setting(self.full_key(key), display_value, origin);
+        self.report.add_setting(self.full_key(key), display_value, origin);
     }
 
     /// Returns the text of `key` without adding it to the listing of the configuration in effect.
@@ -193,8 +181,7 @@ impl<'a> Section<'a> {
 
     /// Returns the value of `key` as a string, or `default` if the key is absent.
     pub fn text_or(&self, key: &str, default: &str) -> String {
-        self.text(key)
-            .unwrap_or_else(|| self.record_default(key, default.to_owned()))
+        self.text(key).unwrap_or_else(|| self.record_default(key, default.to_owned()))
     }
 
     /// Parses the value of `key` as a `T`. Returns `None` if the key is absent or invalid.
@@ -213,8 +200,7 @@ impl<'a> Section<'a> {
         T: FromStr + fmt::Display,
         T::Err: std::error::Error,
     {
-        self.parsed(key)
-            .unwrap_or_else(|| self.record_default(key, default))
+        self.parsed(key).unwrap_or_else(|| self.record_default(key, default))
     }
 
     /// Parses the value of a mandatory key. If the key is missing, reports an error that includes
@@ -263,8 +249,7 @@ impl<'a> Section<'a> {
     /// Returns the value of `key` as an integer within `range`, or `default` if the key is absent
     /// or invalid.
     pub fn integer_or(&self, key: &str, default: u64, range: RangeInclusive<u64>) -> u64 {
-        self.integer(key, range)
-            .unwrap_or_else(|| self.record_default(key, default))
+        self.integer(key, range).unwrap_or_else(|| self.record_default(key, default))
     }
 
     /// Returns the value of `key` as an integer within `range`, or `None` if the key is absent or
@@ -297,8 +282,7 @@ impl<'a> Section<'a> {
             Some(Err(error)) => self.report_problem(key, error.to_string()),
             None => {}
         }
-        self.report
-            .add_setting(self.full_key(key), format!("{default:?}"), None);
+        self.report.add_setting(self.full_key(key), format!("{default:?}"), None);
         default
     }
 
@@ -326,10 +310,7 @@ impl<'a> Section<'a> {
     /// Returns the value of `key` as a list of strings. A single string is treated as a list with
     /// one element.
     pub fn texts(&self, key: &str) -> Vec<String> {
-        let found: Vec<String> = self
-            .elements(key)
-            .map(|(_, text)| text.to_owned())
-            .collect();
+        let found: Vec<String> = self.elements(key).map(|(_, text)| text.to_owned()).collect();
         self.record_list_setting(key, &found);
         found
     }
@@ -395,8 +376,7 @@ impl<'a> Section<'a> {
             if text.is_none() {
                 let actual = value.type_description();
                 let reason = format!("contains {actual} where a single value is expected");
-                self.report
-                    .add_problem(Some(value.origin.clone()), self.full_key(&key), reason);
+                self.report.add_problem(Some(value.origin.clone()), self.full_key(&key), reason);
             }
             text.map(|text| (value, text))
         })
@@ -427,9 +407,7 @@ impl<'a> Section<'a> {
         key: &str,
         decoded: Result<T, impl Into<String>>,
     ) -> Option<T> {
-        let value = decoded
-            .map_err(|reason| self.report_problem(key, reason))
-            .ok()?;
+        let value = decoded.map_err(|reason| self.report_problem(key, reason)).ok()?;
         self.record_setting(key, value.to_string());
         Some(value)
     }
@@ -440,8 +418,7 @@ impl<'a> Section<'a> {
     }
 
     fn record_default<T: fmt::Display>(&self, key: &str, default: T) -> T {
-        self.report
-            .add_setting(self.full_key(key), default.to_string(), None);
+        self.report.add_setting(self.full_key(key), default.to_string(), None);
         default
     }
 }

@@ -29,10 +29,9 @@ fn decode(text: &str, environment: &[(&str, &str)]) -> Result<(String, Vec<Strin
     root.reject_if_set("raft", "is not offered");
     root.finish();
     match report.finish() {
-        Ok(summary) => Ok((
-            summary.describe(),
-            summary.warnings.iter().map(ToString::to_string).collect(),
-        )),
+        Ok(summary) => {
+            Ok((summary.describe(), summary.warnings.iter().map(ToString::to_string).collect()))
+        }
         Err(problems) => Err(problems.0.iter().map(ToString::to_string).collect()),
     }
 }
@@ -56,10 +55,7 @@ fn effective_configuration_redacts_secrets() {
          users[0].password = ********  # node.conf:3:32\n\
          users[0].user = u  # node.conf:3:18\n"
     );
-    assert_eq!(
-        warnings,
-        ["node.conf:4:11: `jarDirs`: has no effect: there are no jars"]
-    );
+    assert_eq!(warnings, ["node.conf:4:11: `jarDirs`: has no effect: there are no jars"]);
 }
 
 #[test]
@@ -103,11 +99,7 @@ fn environment_overrides_accept_every_spelling() {
         "QUORATE_lease_wait",
         "quorate.LEASE.wait",
     ] {
-        for text in [
-            "port = 1",
-            "port = 1, lease.wait = 9",
-            "port = 1, lease { size = 5 }",
-        ] {
+        for text in ["port = 1", "port = 1, lease.wait = 9", "port = 1, lease { size = 5 }"] {
             let (description, _) = decode(text, &[(name, "7 s")]).unwrap();
             assert!(
                 description.contains(&format!("lease.wait = 7s  # environment variable {name}")),
@@ -155,16 +147,8 @@ fn unknown_variables_warn_and_conflicts_fail() {
             vec![("corda_users_7_user", "x")],
             "has length 1, and indexes start at 0",
         ),
-        (
-            "port = 1",
-            vec![("corda_port_x", "x")],
-            "nested under a scalar value",
-        ),
-        (
-            "port = 1",
-            vec![("corda_addresses", "[s3cret")],
-            "not a valid HOCON list or object",
-        ),
+        ("port = 1", vec![("corda_port_x", "x")], "nested under a scalar value"),
+        ("port = 1", vec![("corda_addresses", "[s3cret")], "not a valid HOCON list or object"),
     ] {
         let problems = decode(text, &environment).unwrap_err();
         assert!(

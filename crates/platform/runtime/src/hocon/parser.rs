@@ -197,12 +197,7 @@ impl<'a> Parser<'a> {
             let reason = format!("the key `{}` has no value", key());
             return Err(Error::new(&origin, reason));
         };
-        let assignment = Assignment {
-            sequence: self.next_sequence(),
-            append,
-            origin,
-            value,
-        };
+        let assignment = Assignment { sequence: self.next_sequence(), append, origin, value };
         slot.assign(&keys, assignment);
         Ok(ended_with_brace)
     }
@@ -443,11 +438,7 @@ impl<'a> Parser<'a> {
     }
 
     fn current_origin(&self) -> Origin {
-        Origin {
-            source: self.source.clone(),
-            line: self.line,
-            column: self.column,
-        }
+        Origin { source: self.source.clone(), line: self.line, column: self.column }
     }
 
     fn error(&self, reason: impl Into<String>) -> Error {

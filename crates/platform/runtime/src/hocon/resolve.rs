@@ -123,9 +123,7 @@ impl Slot {
 
     fn is_object_between(&self, after: u64, before: u64) -> bool {
         let first = self.object_marks.partition_point(|mark| *mark <= after);
-        self.object_marks
-            .get(first)
-            .is_some_and(|mark| *mark < before)
+        self.object_marks.get(first).is_some_and(|mark| *mark < before)
     }
 }
 
@@ -226,9 +224,7 @@ impl<'a> Resolver<'a> {
         self.enter(&slot.origin)?;
         let mut found = Lookup::Absent;
         let mut from = after;
-        let first = slot
-            .history
-            .partition_point(|assignment| assignment.sequence <= after);
+        let first = slot.history.partition_point(|assignment| assignment.sequence <= after);
         for assignment in &slot.history[first..] {
             let sequence = assignment.sequence;
             if sequence >= before {
@@ -239,8 +235,7 @@ impl<'a> Resolver<'a> {
                 // Memoise the key's previous value for self-references. Otherwise a key that refers
                 // to itself n times would be resolved 2ⁿ times.
                 self.charge_lookup(&found, &assignment.origin)?;
-                self.cache
-                    .insert((slot.path.to_vec(), sequence), found.clone());
+                self.cache.insert((slot.path.to_vec(), sequence), found.clone());
             }
             if assignment.append {
                 if rest.is_empty() {
@@ -316,9 +311,9 @@ impl<'a> Resolver<'a> {
             }
             Expression::Object(slot) => {
                 let value = self.value(slot, &[], 0, NO_LIMIT)?.value();
-                Ok(Some(value.unwrap_or_else(|| {
-                    Value::new(&slot.origin, Kind::Object(Object::new()))
-                })))
+                Ok(Some(
+                    value.unwrap_or_else(|| Value::new(&slot.origin, Kind::Object(Object::new()))),
+                ))
             }
             Expression::Substitution(substitution) => self.substitute(substitution),
             Expression::Concatenation(pieces, origin) => self.concatenate(pieces, origin),
@@ -334,11 +329,7 @@ impl<'a> Resolver<'a> {
             // A self-reference resolves to the key's previous value.
             let is_self_reference = path.starts_with(&substitution.key_path)
                 || substitution.key_path.starts_with(&path);
-            let before = if is_self_reference {
-                substitution.sequence + 1
-            } else {
-                NO_LIMIT
-            };
+            let before = if is_self_reference { substitution.sequence + 1 } else { NO_LIMIT };
             if let Lookup::Present(value) = self.lookup(&path, before, &substitution.origin)? {
                 return Ok(Some(value));
             }
@@ -346,10 +337,7 @@ impl<'a> Resolver<'a> {
         let name = substitution.path.join(".");
         if let Some(text) = self.environment.get(&name) {
             self.charge_work(text.len(), &substitution.origin)?;
-            return Ok(Some(Value::new(
-                &substitution.origin,
-                Kind::String(text.to_owned()),
-            )));
+            return Ok(Some(Value::new(&substitution.origin, Kind::String(text.to_owned()))));
         }
         if !substitution.optional {
             let escaped_name = name.escape_debug();

@@ -3,14 +3,9 @@ use proptest::prelude::*;
 use serde_json::json;
 
 fn environment() -> Environment {
-    [
-        ("HOST", "lb.example"),
-        ("PORT", "10002"),
-        ("EMPTY", ""),
-        ("dotted.name", "d"),
-    ]
-    .into_iter()
-    .collect()
+    [("HOST", "lb.example"), ("PORT", "10002"), ("EMPTY", ""), ("dotted.name", "d")]
+        .into_iter()
+        .collect()
 }
 
 fn parse_to_json(text: &str) -> Result<serde_json::Value, String> {
@@ -54,14 +49,8 @@ fn separators_comments_and_keys() {
         "a.b.c=1\na.b { d=2 }\n\"a.b\".c=3\na . b . e=4",
         json!({"a":{"b":{"c":1,"d":2,"e":4}},"a.b":{"c":3}}),
     );
-    assert_parses_to(
-        "a =\n  1\nb =\n\n{ c=[\n1\n2,\n3,\n] }",
-        json!({"a":1,"b":{"c":[1,2,3]}}),
-    );
-    assert_parses_to(
-        "a=1\na=2\no{x=1}\no=null\no{y=2}",
-        json!({"a":2,"o":{"y":2}}),
-    );
+    assert_parses_to("a =\n  1\nb =\n\n{ c=[\n1\n2,\n3,\n] }", json!({"a":1,"b":{"c":[1,2,3]}}));
+    assert_parses_to("a=1\na=2\no{x=1}\no=null\no{y=2}", json!({"a":2,"o":{"y":2}}));
     assert_parses_to(
         "include=1\nincludes{a=1}\ninclude.b=1",
         json!({"include":{"b":1},"includes":{"a":1}}),
@@ -118,20 +107,14 @@ fn list_and_object_concatenation() {
         "a = [1] [2, 3]\nb = {x=1} {y=2}\nc = ${a} [4]\nd = ${b} {x=9}",
         json!({"a":[1,2,3],"b":{"x":1,"y":2},"c":[1,2,3,4],"d":{"x":9,"y":2}}),
     );
-    assert_parses_to(
-        "a += 1\na += {x=2}\nb = [1]\nb += 2",
-        json!({"a":[1,{"x":2}],"b":[1,2]}),
-    );
+    assert_parses_to("a += 1\na += {x=2}\nb = [1]\nb += 2", json!({"a":[1,{"x":2}],"b":[1,2]}));
     assert_rejected("a = [1] b", "1:9", "cannot be concatenated");
     assert_rejected("a = 1\na += 2", "2:1", "`+=` appends to a list");
 }
 
 #[test]
 fn substitution() {
-    assert_parses_to(
-        "a = ${b.c}\nb { c = 1 }\nb.c = 2",
-        json!({"a":2,"b":{"c":2}}),
-    );
+    assert_parses_to("a = ${b.c}\nb { c = 1 }\nb.c = 2", json!({"a":2,"b":{"c":2}}));
     assert_parses_to("a = x\na = ${a} y\na = ${a} z", json!({"a":"x y z"}));
     assert_parses_to(
         "a { x = 1 }\nb = ${a} \nb { y = 2 }\nb.x = 3",
@@ -158,21 +141,14 @@ fn substitution() {
         "a = ${?none}\nb = [${?none}, 1]\nc = x${?none}y\nd { e = ${?none} }\nf = 1\nf = ${?none}",
         json!({"b":[1],"c":"xy","d":{},"f":1}),
     );
-    assert_parses_to(
-        "o = {p = 5}\no.p.q = 1\nr = ${?o.p.q}",
-        json!({"o":{"p":{"q":1}},"r":1}),
-    );
+    assert_parses_to("o = {p = 5}\no.p.q = 1\nr = ${?o.p.q}", json!({"o":{"p":{"q":1}},"r":1}));
     assert_parses_to("o.p.q = 1\no.p = 5\nr = ${?o.p.q}", json!({"o":{"p":5}}));
     assert_parses_to(
         "users = [{name = ${n}}]\nn = corda",
         json!({"users":[{"name":"corda"}],"n":"corda"}),
     );
     assert_rejected("a = ${b}", "1:5", "`${b}` is neither a key");
-    assert_rejected(
-        "a = ${b}\nb = ${c}\nc = ${b}",
-        "3:5",
-        "is a circular reference",
-    );
+    assert_rejected("a = ${b}\nb = ${c}\nc = ${b}", "3:5", "is a circular reference");
     assert_rejected("a = ${a}", "1:5", "neither a key");
 }
 
@@ -192,11 +168,7 @@ fn environment_substitution() {
         r#"a = "${?NOT_SET}x", b = "\u0024{HOST}", c = "${not a name} $5 ${}""#,
         json!({"a":"x","b":"${HOST}","c":"${not a name} $5 ${}"}),
     );
-    assert_rejected(
-        "\n  a = \"x${DB_PASSWORD}\"",
-        "2:9",
-        "`DB_PASSWORD` is not set",
-    );
+    assert_rejected("\n  a = \"x${DB_PASSWORD}\"", "2:9", "`DB_PASSWORD` is not set");
     // All undefined variables are reported together, each at its first use.
     assert_rejected(
         "z = ${ONE}\na = [\"${TWO}\", ${ONE}]\nb { c = ${THREE}, d += ${?FOUR} }",
@@ -221,11 +193,7 @@ fn syntax_errors_report_position() {
     assert_rejected("a = \"abc", "1:5", "closing quote");
     assert_rejected("a = \"\"\"abc\"\"", "1:5", "closing triple quotes");
     assert_rejected("a = 1\nmyLeg", "2:1", "the file ends after the key `myLeg`");
-    assert_rejected(
-        "a = 1\nmyLeg\nb = 2",
-        "2:1",
-        "followed by the end of the line",
-    );
+    assert_rejected("a = 1\nmyLeg\nb = 2", "2:1", "followed by the end of the line");
     assert_rejected("a =", "1:1", "has no value");
     assert_rejected("a = 1\n}", "2:1", "without a matching `{`");
     assert_rejected("{ a = 1 } }", "1:11", "after the closing");
@@ -262,11 +230,9 @@ fn malicious_input_hits_limits() {
         let count = 100_000;
         format!("a = {}{}", open.repeat(count), close.repeat(count))
     };
-    for text in [
-        nested("[", "]"),
-        nested("{a=", "}"),
-        format!("{} = 1", "a.".repeat(100_000) + "a"),
-    ] {
+    for text in
+        [nested("[", "]"), nested("{a=", "}"), format!("{} = 1", "a.".repeat(100_000) + "a")]
+    {
         let error = parse_to_json(&text).unwrap_err();
         assert!(
             error.contains("nested more than") || error.contains("more than 64 parts"),
@@ -274,14 +240,10 @@ fn malicious_input_hits_limits() {
         );
     }
     // An exponential expansion, then an excessively long chain of references.
-    let bomb: String = (0..60)
-        .map(|n| format!("k{} = ${{k{n}}}${{k{n}}}\n", n + 1))
-        .collect();
+    let bomb: String = (0..60).map(|n| format!("k{} = ${{k{n}}}${{k{n}}}\n", n + 1)).collect();
     let error = parse_to_json(&format!("k0 = lol\n{bomb}")).unwrap_err();
     assert!(error.contains("beyond the size limit"), "{error}");
-    let chain: String = (0..1000)
-        .map(|n| format!("k{n} = ${{k{}}}\n", n + 1))
-        .collect();
+    let chain: String = (0..1000).map(|n| format!("k{n} = ${{k{}}}\n", n + 1)).collect();
     let error = parse_to_json(&format!("{chain}k1000 = 1")).unwrap_err();
     assert!(error.contains("levels deep"), "{error}");
     // Many assignments to one key are legitimate: each refers to the previous value only once.
@@ -339,10 +301,7 @@ fn included_files() {
     std::fs::remove_file(dir.path().join("node.conf")).unwrap();
     let error = load().unwrap_err();
     assert!(
-        error
-            .to_string()
-            .ends_with("node.conf: the file cannot be read")
-            && error.source.is_some(),
+        error.to_string().ends_with("node.conf: the file cannot be read") && error.source.is_some(),
         "{error}"
     );
 }
@@ -390,21 +349,18 @@ fn document() -> impl Strategy<Value = String> {
     ];
     let separator = prop_oneof![Just(" = "), Just(": "), Just("=")];
     let expected_text = "[a-z]{1,3} [a-z0-9]{1,3}( \"[a-z ]{0,2}\")?";
-    prop::collection::vec(
-        (key, separator, value, "[abcxd](\\.[abck])?", expected_text),
-        0..8,
-    )
-    .prop_map(|members| {
-        let mut text = "x { a = one, b { k = v }, c = [1] } // known\n".to_owned();
-        for (index, (key, separator, value, reference, expected_text)) in
-            members.into_iter().enumerate()
-        {
-            text += &format!("{key}{separator}{value}\n");
-            text += &format!("s{index}{separator}${{?{reference}}}\n");
-            text += &format!("t{index}{separator}{expected_text}\n");
-        }
-        text
-    })
+    prop::collection::vec((key, separator, value, "[abcxd](\\.[abck])?", expected_text), 0..8)
+        .prop_map(|members| {
+            let mut text = "x { a = one, b { k = v }, c = [1] } // known\n".to_owned();
+            for (index, (key, separator, value, reference, expected_text)) in
+                members.into_iter().enumerate()
+            {
+                text += &format!("{key}{separator}{value}\n");
+                text += &format!("s{index}{separator}${{?{reference}}}\n");
+                text += &format!("t{index}{separator}{expected_text}\n");
+            }
+            text
+        })
 }
 
 proptest! {

@@ -20,11 +20,7 @@ impl Origin {
     /// Creates a source location that refers to a whole configuration file, without a line or
     /// column.
     pub fn file(source: Arc<str>) -> Self {
-        Self {
-            source,
-            line: 0,
-            column: 0,
-        }
+        Self { source, line: 0, column: 0 }
     }
 
     /// Creates the source location of a configuration value set by the environment variable `name`.
@@ -133,10 +129,7 @@ impl Value {
             Kind::String(text) => text.clone().into(),
             Kind::Array(items) => items.iter().map(Value::to_json).collect(),
             Kind::Object(members) => serde_json::Value::Object(
-                members
-                    .iter()
-                    .map(|(key, value)| (key.clone(), value.to_json()))
-                    .collect(),
+                members.iter().map(|(key, value)| (key.clone(), value.to_json())).collect(),
             ),
         }
     }
@@ -166,10 +159,9 @@ impl Value {
             Kind::Null | Kind::Boolean(_) => 0,
             Kind::Number(text) | Kind::String(text) => text.len(),
             Kind::Array(items) => items.iter().map(Value::weight).sum(),
-            Kind::Object(members) => members
-                .iter()
-                .map(|(key, value)| key.len() + value.weight())
-                .sum(),
+            Kind::Object(members) => {
+                members.iter().map(|(key, value)| key.len() + value.weight()).sum()
+            }
         }
     }
 }

@@ -20,19 +20,12 @@ async fn endpoint() -> TestEndpoint {
         readiness: Readiness::new(),
         metrics: Metrics::new(),
         logs: LogControl::detached(),
-        version: Version {
-            version: "1.2.3".to_owned(),
-            commit: "abc".to_owned(),
-        },
+        version: Version { version: "1.2.3".to_owned(), commit: "abc".to_owned() },
         clock: Clock::manual(1_257_894_000_000_000).0,
     };
     let address = format!("127.0.0.1:{}", free_port());
     let address = operations.clone().start(&tasks, &address).await.unwrap();
-    TestEndpoint {
-        tasks,
-        address,
-        operations,
-    }
+    TestEndpoint { tasks, address, operations }
 }
 
 /// Sends one request and returns the status and body. It uses no HTTP library, so the response is
@@ -84,11 +77,9 @@ async fn healthz_uses_fabric_format() {
         "failed_checks": [{"component": "database", "reason": "connection refused"}],
     });
     assert_eq!(endpoint.get("/healthz").await, (503, unavailable));
-    for (excluded, status) in [
-        ("exclude=database", 200),
-        ("exclude=flows&exclude=database", 200),
-        ("exclude=flows", 503),
-    ] {
+    for (excluded, status) in
+        [("exclude=database", 200), ("exclude=flows&exclude=database", 200), ("exclude=flows", 503)]
+    {
         let path = format!("/healthz?{excluded}");
         assert_eq!(endpoint.get(&path).await.0, status, "{path}");
     }
@@ -122,10 +113,7 @@ async fn hung_check_fails_without_delaying_others() {
 #[tokio::test]
 async fn readyz_reflects_readiness_report() {
     let endpoint = endpoint().await;
-    assert_eq!(
-        endpoint.get("/readyz").await,
-        (503, json!({"status": "starting", "ready": false}))
-    );
+    assert_eq!(endpoint.get("/readyz").await, (503, json!({"status": "starting", "ready": false})));
     let readiness = &endpoint.operations.readiness;
     readiness.set_reporter(|| {
         ReadinessReport::new(false, "standby")
@@ -157,38 +145,18 @@ async fn readyz_accepts_a_healthy_standby_on_request() {
 #[tokio::test]
 async fn log_levels_are_read_and_changed() {
     let endpoint = endpoint().await;
-    assert_eq!(
-        endpoint.get("/logspec").await,
-        (200, json!({"spec": "info"}))
-    );
+    assert_eq!(endpoint.get("/logspec").await, (200, json!({"spec": "info"})));
     let put = |body: &'static str| send_request(endpoint.address, "PUT", "/logspec", body);
-    assert_eq!(
-        put(r#"{"spec": "messaging=debug:warn"}"#).await,
-        (204, String::new())
-    );
-    assert_eq!(
-        endpoint.get("/logspec").await.1["spec"],
-        "messaging=debug:warn"
-    );
-    for bad in [
-        r#"{"spec": "a=loud"}"#,
-        r#"{"level": "debug"}"#,
-        "spec=debug",
-        "",
-    ] {
+    assert_eq!(put(r#"{"spec": "messaging=debug:warn"}"#).await, (204, String::new()));
+    assert_eq!(endpoint.get("/logspec").await.1["spec"], "messaging=debug:warn");
+    for bad in [r#"{"spec": "a=loud"}"#, r#"{"level": "debug"}"#, "spec=debug", ""] {
         let (status, body) = put(bad).await;
         assert_eq!(status, 400, "{bad}");
-        assert!(
-            serde_json::from_str::<Value>(&body).unwrap()["error"].is_string(),
-            "{body}"
-        );
+        assert!(serde_json::from_str::<Value>(&body).unwrap()["error"].is_string(), "{body}");
     }
     let too_long = "x".repeat(MAX_BODY_BYTES + 1);
     assert_eq!(endpoint.status("PUT", "/logspec", &too_long).await, 413);
-    assert_eq!(
-        endpoint.get("/logspec").await.1["spec"],
-        "messaging=debug:warn"
-    );
+    assert_eq!(endpoint.get("/logspec").await.1["spec"], "messaging=debug:warn");
 }
 
 #[tokio::test]
@@ -214,10 +182,7 @@ async fn metrics_version_and_unknown_paths() {
     let metrics = &endpoint.operations.metrics;
     metrics.counter("quorate_things", "Things.").inc_by(3);
     let (status, text) = send_request(endpoint.address, "GET", "/metrics", "").await;
-    assert!(
-        status == 200 && text.contains("\nquorate_things 3\n"),
-        "{text}"
-    );
+    assert!(status == 200 && text.contains("\nquorate_things 3\n"), "{text}");
     assert_eq!(
         endpoint.get("/version").await,
         (200, json!({"CommitSHA": "abc", "Version": "1.2.3"}))
@@ -234,17 +199,11 @@ async fn endpoint_tolerates_bad_clients_and_closes_on_stop() {
     drop(TcpStream::connect(endpoint.address).await.unwrap());
     let silent_client = TcpStream::connect(endpoint.address).await.unwrap();
     let mut garbage_client = TcpStream::connect(endpoint.address).await.unwrap();
-    garbage_client
-        .write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\r\n\r\n")
-        .await
-        .unwrap();
+    garbage_client.write_all(b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\r\n\r\n").await.unwrap();
     let mut response = Vec::new();
     let _ = garbage_client.read_to_end(&mut response).await;
     let mut idle_client = TcpStream::connect(endpoint.address).await.unwrap();
-    idle_client
-        .write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n")
-        .await
-        .unwrap();
+    idle_client.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
     idle_client.read_buf(&mut response).await.unwrap();
     assert_eq!(endpoint.get("/healthz").await.0, 200);
 

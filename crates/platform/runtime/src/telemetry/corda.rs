@@ -28,9 +28,7 @@ where
         event: &Event<'_>,
     ) -> fmt::Result {
         let level = event.metadata().level().as_str();
-        let now = OffsetDateTime::now_utc()
-            .format(TIME_FORMAT)
-            .map_err(|_| fmt::Error)?;
+        let now = OffsetDateTime::now_utc().format(TIME_FORMAT).map_err(|_| fmt::Error)?;
         let thread = std::thread::current();
         let thread = thread.name().unwrap_or("-");
         let logger = super::filter::logger(event.metadata().target());

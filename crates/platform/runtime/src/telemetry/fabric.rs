@@ -50,15 +50,9 @@ pub struct FabricFormat {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Piece {
     Literal(String),
-    Color {
-        bold: bool,
-    },
+    Color { bold: bool },
     Reset,
-    Id {
-        width: usize,
-        zero_padded: bool,
-        hexadecimal: bool,
-    },
+    Id { width: usize, zero_padded: bool, hexadecimal: bool },
     Level(Column),
     Message(Column),
     Module(Column),
@@ -94,9 +88,7 @@ enum TimePiece {
 
 impl Default for FabricFormat {
     fn default() -> Self {
-        DEFAULT_FORMAT
-            .parse()
-            .expect("the default log format is valid")
+        DEFAULT_FORMAT.parse().expect("the default log format is valid")
     }
 }
 
@@ -146,10 +138,7 @@ fn piece(verb: &str) -> Result<Piece, FormatError> {
             "bold" => Piece::Color { bold: true },
             "reset" => Piece::Reset,
             other => {
-                return Err(FormatError(format!(
-                    "invalid color option: {}",
-                    other.escape_debug()
-                )));
+                return Err(FormatError(format!("invalid color option: {}", other.escape_debug())));
             }
         },
         "id" => id(directive)?,
@@ -188,11 +177,7 @@ fn column(directive: &str) -> Result<Column, FormatError> {
         Some((width_text, precision)) => (width_text, Some(width(precision, directive)?)),
         None => (text, None),
     };
-    Ok(Column {
-        left_aligned: left,
-        width: width(width_text, directive)?,
-        precision,
-    })
+    Ok(Column { left_aligned: left, width: width(width_text, directive)?, precision })
 }
 
 fn width(text: &str, directive: &str) -> Result<usize, FormatError> {
@@ -202,9 +187,7 @@ fn width(text: &str, directive: &str) -> Result<usize, FormatError> {
     let width = text.parse::<usize>().ok();
     width.filter(|width| *width <= MAX_WIDTH).ok_or_else(|| {
         let directive = directive.escape_debug();
-        FormatError(format!(
-            "`{directive}` is not a directive such as .4s, -10s or 03x"
-        ))
+        FormatError(format!("`{directive}` is not a directive such as .4s, -10s or 03x"))
     })
 }
 
@@ -284,9 +267,7 @@ fn write_time(out: &mut String, pieces: &[TimePiece], now: OffsetDateTime) -> fm
 
 impl Column {
     fn write(self, out: &mut String, text: &str) -> fmt::Result {
-        let end = self
-            .precision
-            .and_then(|count| text.char_indices().nth(count));
+        let end = self.precision.and_then(|count| text.char_indices().nth(count));
         let rendered = end.map_or(text, |(index, _)| &text[..index]);
         let width = self.width;
         if self.left_aligned {
@@ -334,11 +315,7 @@ where
                 Piece::Color { bold: false } => write!(line, "\x1b[{color}m")?,
                 Piece::Color { bold: true } => write!(line, "\x1b[{color};1m")?,
                 Piece::Reset => line.push_str("\x1b[0m"),
-                Piece::Id {
-                    width,
-                    zero_padded,
-                    hexadecimal,
-                } => {
+                Piece::Id { width, zero_padded, hexadecimal } => {
                     let number = LINE_COUNTER.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
                     match (zero_padded, hexadecimal) {
                         (true, true) => write!(line, "{number:0width$x}")?,
@@ -466,10 +443,7 @@ mod tests {
         let now = OffsetDateTime::from_unix_timestamp_nanos(1_795_097_575_392_000_000).unwrap();
         for (layout, rendered) in [
             ("2006-01-02 15:04:05.000 MST", "2026-11-19 14:12:55.392 UTC"),
-            (
-                "2006-01-02T15:04:05.999999Z07:00",
-                "2026-11-19T14:12:55.392Z",
-            ),
+            ("2006-01-02T15:04:05.999999Z07:00", "2026-11-19T14:12:55.392Z"),
             ("15h04 Monday", "14h12 Monday"),
             ("", ""),
         ] {
@@ -481,23 +455,10 @@ mod tests {
 
     #[test]
     fn invalid_formats_are_rejected() {
-        for good in [
-            DEFAULT_FORMAT,
-            "",
-            "%{message}",
-            "%{level:-7.3s}|%{id:5d}",
-            "100%{",
-            "{x}",
-        ] {
+        for good in [DEFAULT_FORMAT, "", "%{message}", "%{level:-7.3s}|%{id:5d}", "100%{", "{x}"] {
             good.parse::<FabricFormat>().unwrap();
         }
-        for bad in [
-            "%{pid}",
-            "%{color:pink}",
-            "%{level:.x}",
-            "%{id:9999d}",
-            "%{}",
-        ] {
+        for bad in ["%{pid}", "%{color:pink}", "%{level:.x}", "%{id:9999d}", "%{}"] {
             assert!(bad.parse::<FabricFormat>().is_err(), "{bad}");
         }
         assert!("x".repeat(2000).parse::<FabricFormat>().is_err());
@@ -505,12 +466,9 @@ mod tests {
 
     #[test]
     fn columns_are_truncated_and_padded() {
-        for (directive, rendered) in [
-            ("", "INFO"),
-            (".2s", "IN"),
-            ("6s", "  INFO"),
-            ("-6.3s", "INF   "),
-        ] {
+        for (directive, rendered) in
+            [("", "INFO"), (".2s", "IN"), ("6s", "  INFO"), ("-6.3s", "INF   ")]
+        {
             let mut text = String::new();
             column(directive).unwrap().write(&mut text, "INFO").unwrap();
             assert_eq!(text, rendered, "{directive}");

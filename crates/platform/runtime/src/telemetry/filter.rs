@@ -80,11 +80,7 @@ impl<S: Subscriber> Layer<S> for LevelFilterLayer {
         lock(&self.seen_components).insert(component);
         // The result depends only on the callsite, so `tracing` can cache it until the levels
         // change.
-        if self.is_enabled(metadata) {
-            Interest::always()
-        } else {
-            Interest::never()
-        }
+        if self.is_enabled(metadata) { Interest::always() } else { Interest::never() }
     }
 
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {

@@ -66,18 +66,11 @@ mod tests {
     fn rotation_deletes_oldest_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("deep/node.log");
-        let options = FileOptions {
-            path: path.clone(),
-            max_bytes: 6,
-            max_rotated_files: 2,
-        };
+        let options = FileOptions { path: path.clone(), max_bytes: 6, max_rotated_files: 2 };
         for text in ["first\n", "second\n", "third\n", "fourth\n"] {
             // Reopen the file each time, as after a restart. Its existing size must count towards
             // the limit.
-            RollingFile::open(&options)
-                .unwrap()
-                .write_line(text.as_bytes())
-                .unwrap();
+            RollingFile::open(&options).unwrap().write_line(text.as_bytes()).unwrap();
         }
         let read = |path: &std::path::Path| fs::read_to_string(path).unwrap();
         let rotated = |number: u32| path.with_extension(format!("log.{number}"));

@@ -115,12 +115,7 @@ impl Default for LogSpec {
 impl LogSpec {
     /// Creates a logging specification with the same level for all loggers.
     pub fn level(level: Level) -> Self {
-        Self {
-            default: level,
-            loggers: BTreeMap::new(),
-            exact: BTreeMap::new(),
-            canonical: None,
-        }
+        Self { default: level, loggers: BTreeMap::new(), exact: BTreeMap::new(), canonical: None }
     }
 
     /// Parses a logging specification exactly as Fabric does, with Fabric's level names, logger
@@ -170,18 +165,13 @@ impl LogSpec {
                     return Err(bad(format!("bad logger name '{logger}'")));
                 }
                 level_names.insert(logger, name);
-                let levels = if bare.len() == logger.len() {
-                    &mut spec.loggers
-                } else {
-                    &mut spec.exact
-                };
+                let levels =
+                    if bare.len() == logger.len() { &mut spec.loggers } else { &mut spec.exact };
                 levels.insert(bare.to_owned(), level);
             }
         }
-        let mut fields: Vec<String> = level_names
-            .iter()
-            .map(|(logger, level)| format!("{logger}={level}"))
-            .collect();
+        let mut fields: Vec<String> =
+            level_names.iter().map(|(logger, level)| format!("{logger}={level}")).collect();
         fields.sort();
         fields.push(default.to_owned());
         spec.canonical = Some(fields.join(":"));
@@ -301,15 +291,7 @@ mod tests {
             let spec: LogSpec = input.parse().unwrap();
             assert_eq!(spec.to_string(), canonical, "{input}");
         }
-        for bad in [
-            "loud",
-            "a=",
-            "=debug",
-            "a=b=c",
-            "a,,b=info",
-            "a b=info",
-            "a=debug\n:info:x",
-        ] {
+        for bad in ["loud", "a=", "=debug", "a=b=c", "a,,b=info", "a b=info", "a=debug\n:info:x"] {
             assert!(bad.parse::<LogSpec>().is_err(), "{bad}");
         }
     }
@@ -321,10 +303,7 @@ mod tests {
             ("INFO", "info"),
             ("debug:", "info"),
             ("a,b=debug:c.=error:fatal", "a=debug:b=debug:c.=error:fatal"),
-            (
-                "orderer.consensus.etcdraft=debug:info",
-                "orderer.consensus.etcdraft=debug:info",
-            ),
+            ("orderer.consensus.etcdraft=debug:info", "orderer.consensus.etcdraft=debug:info"),
             ("WARNING:a-b#1.c_d=notice", "a-b#1.c_d=info:warn"),
         ] {
             let spec = LogSpec::fabric(input).unwrap();

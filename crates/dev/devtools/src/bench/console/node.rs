@@ -100,13 +100,8 @@ impl Samples {
         ]);
         for list in ["flows", "vault"] {
             let html = client.page(list).await?;
-            let next = html
-                .split('"')
-                .find(|it| it.starts_with(&format!("{list}?after=")));
-            pages.push(
-                next.with_context(|| format!("{list} has no second page"))?
-                    .to_owned(),
-            );
+            let next = html.split('"').find(|it| it.starts_with(&format!("{list}?after=")));
+            pages.push(next.with_context(|| format!("{list} has no second page"))?.to_owned());
         }
         Ok(pages)
     }
@@ -153,9 +148,7 @@ pub(super) async fn fill(network: &mut LocalNetwork, states: u32, flows: u32) ->
     };
     let store = Store::connect(Options::new(url.parse()?), CashApp.schemas()).await?;
     let holder = Holder::this_process("bench", node.directory.display().to_string());
-    let fence = Candidate::new(&store, "node", holder, Policy::Always)
-        .acquire()
-        .await?;
+    let fence = Candidate::new(&store, "node", holder, Policy::Always).acquire().await?;
     let relevance = Relevance::from_keys([owner.owning_key.clone()]);
     let (writer, service) = store.writer(fence.clone(), relevance);
     let writing = async {
@@ -180,9 +173,7 @@ pub(super) async fn fill(network: &mut LocalNetwork, states: u32, flows: u32) ->
     let restoring = wait_for_flows(&client, suspended, hospitalised);
     progress::during(|| "restoring the flows".into(), restoring).await?;
     // A command for all flows returns only when all are restored. This one matches no flow.
-    client
-        .control_flows(api::FlowControl::RetryAllPaused)
-        .await?;
+    client.control_flows(api::FlowControl::RetryAllPaused).await?;
     network.node("PartyB").signal(Signal::TERM)?;
     network.node("PartyB").wait_for_exit().await?;
     let pay = || client.start_flow(IssueAndPay::NAME, payment.clone());
@@ -190,11 +181,7 @@ pub(super) async fn fill(network: &mut LocalNetwork, states: u32, flows: u32) ->
         pay().await?;
     }
     let waiting_flow = pay().await?.id().clone();
-    Ok(Samples {
-        transaction,
-        waiting_flow,
-        hospitalised_flow,
-    })
+    Ok(Samples { transaction, waiting_flow, hospitalised_flow })
 }
 
 async fn wait_for_flows(
@@ -261,19 +248,13 @@ async fn write_states(writer: &Writer, owner: &Party, notary: &Party, count: u32
 
 /// Writes `count` copies of the stored [`Wait`] flows, with the client ids `bench-0` and so on.
 async fn write_flows(store: &Store, writer: &Writer, count: u32) -> Result<()> {
-    let stored = store
-        .unfinished_flows(PartitionSet::ALL, None, BATCH_SIZE)
-        .await?
-        .flows;
+    let stored = store.unfinished_flows(PartitionSet::ALL, None, BATCH_SIZE).await?.flows;
     let find = |status| {
         let is_original = |it: &&Checkpoint| it.start.class == Wait::NAME && it.status == status;
         let found = stored.iter().find(is_original);
         found.with_context(|| format!("no flow was stored as {status:?}"))
     };
-    let (suspended, hospitalised) = (
-        find(FlowStatus::Suspended)?,
-        find(FlowStatus::Hospitalised)?,
-    );
+    let (suspended, hospitalised) = (find(FlowStatus::Suspended)?, find(FlowStatus::Hospitalised)?);
     let (entropy, written) = (Entropy::seeded(1), Cell::new(0));
     let writing = async {
         let peer = X500Name::new("PartyC", "Paris", "FR")?;
@@ -286,9 +267,7 @@ async fn write_flows(store: &Store, writer: &Writer, count: u32) -> Result<()> {
             let mut step = copy(original, FlowId::from_bytes(entropy.bytes()), number, &peer)?;
             if number % 100 >= HOSPITALISED_PERCENT + SUSPENDED_PERCENT {
                 step.status = FlowStatus::Completed;
-                step.outcome = Some(FlowOutcome::Completed {
-                    result: "null".into(),
-                });
+                step.outcome = Some(FlowOutcome::Completed { result: "null".into() });
             }
             unit.steps.push(step);
             written.set(number + 1);

@@ -25,14 +25,7 @@ const MESSAGE_BYTES: usize = 1024;
 const BATCH_TIMEOUT_MILLIS: u64 = 10_000;
 
 pub(super) fn pages() -> Vec<String> {
-    let lists = [
-        "",
-        "?page=2",
-        "?name=channel-0999",
-        "?show=problems",
-        "leaders",
-        "certificates",
-    ];
+    let lists = ["", "?page=2", "?name=channel-0999", "?show=problems", "leaders", "certificates"];
     let mut pages = Vec::from(lists.map(String::from));
     pages.extend([
         format!("channel?name={CHANNEL}"),
@@ -70,27 +63,17 @@ pub(super) async fn fill(directory: PathBuf, channels: u32) -> Result<LocalOrder
         }
         anyhow::Ok(within(SETUP_TIMEOUT, "every channel has a leader", is_ready).await?)
     };
-    progress::during(
-        || format!("{} of {channels} channels", joined.get()),
-        joining,
-    )
-    .await?;
+    progress::during(|| format!("{} of {channels} channels", joined.get()), joining).await?;
     Ok(cluster)
 }
 
 async fn order_blocks(cluster: &LocalOrderers) -> Result<()> {
     let (signers, entropy) = (cluster.issue_signers(1)?, Entropy::system());
     let sign = |_| signed_message(&signers[0], &entropy, "bench", MESSAGE_BYTES);
-    let block = (0..MESSAGES_PER_BLOCK)
-        .map(sign)
-        .collect::<Result<Vec<_>>>()?;
+    let block = (0..MESSAGES_PER_BLOCK).map(sign).collect::<Result<Vec<_>>>()?;
     let messages = vec![block; BLOCKS as usize].concat();
     let mut client = cluster.connect(0).await?;
-    let mut responses = pin!(
-        client
-            .broadcast(stream::iter(messages))
-            .try_flatten_stream()
-    );
+    let mut responses = pin!(client.broadcast(stream::iter(messages)).try_flatten_stream());
     while let Some(response) = responses.try_next().await? {
         ensure!(
             response.status() == Status::Success,
@@ -98,12 +81,7 @@ async fn order_blocks(cluster: &LocalOrderers) -> Result<()> {
         );
     }
     let orderer = &cluster.orderers[0];
-    let is_stored = async || {
-        orderer
-            .height(CHANNEL)
-            .await
-            .is_ok_and(|it| it > u64::from(BLOCKS))
-    };
+    let is_stored = async || orderer.height(CHANNEL).await.is_ok_and(|it| it > u64::from(BLOCKS));
     within(SETUP_TIMEOUT, "the blocks are stored", is_stored).await?;
     Ok(())
 }

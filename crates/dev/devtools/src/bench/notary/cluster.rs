@@ -155,10 +155,7 @@ async fn fill(worker: &Worker, load: &Load, numbers: Range<u64>) -> Result<()> {
         request_signature: vec![0; SIGNATURE_BYTES],
         within_time_window: true,
     };
-    let conditions = Conditions {
-        window: None,
-        is_valid: true,
-    };
+    let conditions = Conditions { window: None, is_valid: true };
     let done = AtomicU64::new(numbers.start);
     let work = async {
         for first in numbers.clone().step_by(per_batch as usize) {

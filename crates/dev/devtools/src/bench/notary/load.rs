@@ -61,10 +61,7 @@ impl Load {
         let notary_key = KeyPair::generate(SignatureScheme::Ed25519);
         let requester_key = KeyPair::generate(SignatureScheme::Ed25519);
         Ok(Self {
-            notary: Party::new(
-                "O=Notary, L=Zurich, C=CH".parse()?,
-                notary_key.public().clone(),
-            ),
+            notary: Party::new("O=Notary, L=Zurich, C=CH".parse()?, notary_key.public().clone()),
             requester: Party::new(
                 "O=PartyA, L=London, C=GB".parse()?,
                 requester_key.public().clone(),
@@ -90,11 +87,7 @@ impl Load {
         let started_at = Instant::now();
         let mut clients = JoinSet::new();
         for notary in notaries.iter().cycle().take(self.in_flight.into()) {
-            clients.spawn(client(
-                notary.clone(),
-                self.requester.clone(),
-                Arc::clone(&requests),
-            ));
+            clients.spawn(client(notary.clone(), self.requester.clone(), Arc::clone(&requests)));
         }
         let describe = || format!("{} of {count} requests sent", count - lock(&requests).len());
         let mut latencies = Vec::new();
@@ -165,10 +158,7 @@ fn signed_request(
         builder = builder.add_input(input);
     }
     let output = TransactionState {
-        contract: ContractRef {
-            name: "bench.Nothing".to_owned(),
-            code: SecureHash::ZERO,
-        },
+        contract: ContractRef { name: "bench.Nothing".to_owned(), code: SecureHash::ZERO },
         state_type: "bench.Nothing.State".to_owned(),
         data: Vec::new(),
         participants: vec![requester.public().clone()],

@@ -29,10 +29,7 @@ impl Server {
         let store = Store::connect(quorate_storage::Options::new(url), Vec::new()).await?;
         migrate::execute(&store).await?;
         let holder = Holder::this_process("bench", store.name().to_owned());
-        let owner = Owner {
-            instance: holder.instance(),
-            generation: 1,
-        };
+        let owner = Owner { instance: holder.instance(), generation: 1 };
         let mut candidate = Candidate::new(&store, "node", holder, Policy::Always);
         let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await? else {
             bail!("the lease of the new database is unexpectedly held by another instance");
@@ -43,13 +40,7 @@ impl Server {
         tasks.spawn("writer", async move {
             writer_task.run().await;
         });
-        Ok(Self {
-            store,
-            writer,
-            metrics,
-            tasks,
-            owner,
-        })
+        Ok(Self { store, writer, metrics, tasks, owner })
     }
 
     pub(super) fn serve(&self, load: &Load, provider: impl UniquenessProvider) -> NotaryHandle {

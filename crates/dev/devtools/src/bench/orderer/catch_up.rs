@@ -160,14 +160,8 @@ async fn try_order(cluster: &LocalOrderers, message: &RawEnvelope) -> bool {
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let cpu = self.cpu.iter();
-        let cpu: Vec<_> = cpu
-            .map(|(process, seconds)| format!("{process} {seconds:.1}"))
-            .collect();
-        writeln!(
-            f,
-            "Disk        {:.0} MB/s written and synced",
-            self.disk_bytes_per_second / 1e6
-        )?;
+        let cpu: Vec<_> = cpu.map(|(process, seconds)| format!("{process} {seconds:.1}")).collect();
+        writeln!(f, "Disk        {:.0} MB/s written and synced", self.disk_bytes_per_second / 1e6)?;
         write!(
             f,
             "Fetched     {:.0}/s by a new orderer, verified ({} messages in {} blocks in \

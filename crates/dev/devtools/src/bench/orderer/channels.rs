@@ -71,10 +71,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     let started_at = Instant::now();
     let orderers = cluster.orderers.iter();
     let joining = orderers.map(|orderer| join_all_channels(orderer, &blocks));
-    let joining = progress::during(
-        || format!("joining {count} channels"),
-        try_join_all(joining),
-    );
+    let joining = progress::during(|| format!("joining {count} channels"), try_join_all(joining));
     let mut joins: Vec<Duration> = joining.await?.into_iter().flatten().collect();
     joins.sort_unstable();
     let joined = started_at.elapsed();
@@ -98,11 +95,7 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
         if status != 200 {
             bail!("{path} returned HTTP status {status}");
         }
-        pages.push(PageTiming {
-            path,
-            bytes: body.len(),
-            millis: millis(started_at.elapsed()),
-        });
+        pages.push(PageTiming { path, bytes: body.len(), millis: millis(started_at.elapsed()) });
     }
 
     let all = cluster.orderers.len();
@@ -185,11 +178,7 @@ impl fmt::Display for Report {
             self.led_seconds
         )?;
         let cores = self.cores.iter().map(|(name, cores)| {
-            let name = if name == OTHERS {
-                "other processes"
-            } else {
-                name
-            };
+            let name = if name == OTHERS { "other processes" } else { name };
             format!("{name} {:.1} %", cores * 100.0)
         });
         writeln!(

@@ -107,10 +107,7 @@ pub(super) async fn run(arguments: &Arguments, program: &Path) -> Result<ExitCod
                 let workload = Workload::from_messages(signed.messages.clone());
                 let measured = apply_load(&cluster, arguments, &workload).await?;
                 let restarted_at = restart(&mut cluster.orderers, true).await?;
-                anyhow::Ok(Run {
-                    measured,
-                    restart_millis: millis(restarted_at.elapsed()),
-                })
+                anyhow::Ok(Run { measured, restart_millis: millis(restarted_at.elapsed()) })
             };
             rounds.push(Round {
                 quorate: measure("Quorate", None).await?,
@@ -119,10 +116,7 @@ pub(super) async fn run(arguments: &Arguments, program: &Path) -> Result<ExitCod
         }
         comparisons.push(Comparison::new(block, rounds));
     }
-    let report = Report {
-        conditions: conditions(arguments, &settings, &version),
-        comparisons,
-    };
+    let report = Report { conditions: conditions(arguments, &settings, &version), comparisons };
     arguments.output.print(&report)?;
     if let Some(file) = &options.chart {
         fs::write(file, report.draw())
@@ -141,9 +135,7 @@ fn fabric_version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("version").output();
     let output = output.with_context(failure)?;
     let text = String::from_utf8_lossy(&output.stdout);
-    let version = text
-        .lines()
-        .find_map(|line| line.trim().strip_prefix("Version: "));
+    let version = text.lines().find_map(|line| line.trim().strip_prefix("Version: "));
     version.map(str::to_owned).with_context(failure)
 }
 
@@ -159,16 +151,8 @@ fn conditions(arguments: &Arguments, settings: &Settings, fabric_version: &str) 
         batch_timeout,
         ..
     } = arguments;
-    let Settings {
-        machine,
-        limits,
-        release,
-        ..
-    } = settings;
-    let (warning, rounds) = (
-        build_warning(settings.optimised),
-        arguments.comparison.rounds,
-    );
+    let Settings { machine, limits, release, .. } = settings;
+    let (warning, rounds) = (build_warning(settings.optimised), arguments.comparison.rounds);
     let logging = env::var("FABRIC_LOGGING_SPEC").unwrap_or_else(|_| "info".to_owned());
     let rate = arguments.rate.map(|rate| format!(", at most {rate}/s"));
     let rate = rate.unwrap_or_default();
@@ -240,14 +224,8 @@ impl Report {
         let title = "Peak memory of an orderer in MiB";
         let memory = results().map(|result| result.peak_mebibytes.bars(title, result.block));
         // SVG collapses the spaces that separate a line's label from its text.
-        let lines = self
-            .conditions
-            .lines()
-            .map(|line| line.replacen(' ', ": ", 1) + "\n");
-        chart::render_bars(
-            &Vec::from_iter(throughput.chain(memory)),
-            &String::from_iter(lines),
-        )
+        let lines = self.conditions.lines().map(|line| line.replacen(' ', ": ", 1) + "\n");
+        chart::render_bars(&Vec::from_iter(throughput.chain(memory)), &String::from_iter(lines))
     }
 }
 
@@ -256,29 +234,16 @@ impl fmt::Display for Report {
         f.write_str(&self.conditions)?;
         for result in &self.comparisons {
             let heading = format!("Blocks of {}", result.block);
-            write!(
-                f,
-                "\n\n{heading:<32} Quorate   Fabric  Ratio  In each round"
-            )?;
+            write!(f, "\n\n{heading:<32} Quorate   Fabric  Ratio  In each round")?;
             for (name, figure) in [
                 ("messages per second", &result.per_second),
                 ("peak RSS of an orderer, MiB", &result.peak_mebibytes),
                 ("CPU per message, microseconds", &result.cpu_micros),
                 ("restart after kill -9, ms", &result.restart_millis),
             ] {
-                let Figure {
-                    quorate,
-                    fabric,
-                    ratio,
-                    ratios,
-                } = figure;
-                write!(
-                    f,
-                    "\n  {name:<30}{quorate:>8.0} {fabric:>8.0} {ratio:>6.2} "
-                )?;
-                ratios
-                    .iter()
-                    .try_for_each(|ratio| write!(f, " {ratio:.2}"))?;
+                let Figure { quorate, fabric, ratio, ratios } = figure;
+                write!(f, "\n  {name:<30}{quorate:>8.0} {fabric:>8.0} {ratio:>6.2} ")?;
+                ratios.iter().try_for_each(|ratio| write!(f, " {ratio:.2}"))?;
             }
         }
         Ok(())
@@ -293,10 +258,7 @@ mod tests {
     fn ratio_is_the_median_over_adjacent_runs() {
         let pairs = [(90.0, 30.0), (40.0, 10.0), (50.0, 25.0)];
         let figure = Figure::new(&pairs);
-        assert_eq!(
-            [figure.quorate, figure.fabric, figure.ratio],
-            [50.0, 25.0, 3.0]
-        );
+        assert_eq!([figure.quorate, figure.fabric, figure.ratio], [50.0, 25.0, 3.0]);
         assert_eq!(Figure::new(&pairs[..2]).ratio, 3.5);
     }
 }

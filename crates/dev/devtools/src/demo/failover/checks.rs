@@ -24,17 +24,13 @@ impl FailoverDemo {
     async fn check_lease_history(&mut self) -> Result<()> {
         let terms = self.monitor.terms();
         let history = lease::history(&self.store, LEASE_RESOURCE, u32::MAX).await?;
-        self.timeline
-            .print_row("lease  holder    cause                 gap      transactions");
+        self.timeline.print_row("lease  holder    cause                 gap      transactions");
         let mut is_correct =
             terms.len() == self.changes.len() && history.len() == self.changes.len();
         // The database returns the newest lease first.
         let lines = self.changes.iter().zip(&terms).zip(history.iter().rev());
         for (number, ((change, term), lease)) in lines.enumerate() {
-            let active = ActiveInstance {
-                label: change.new_holder,
-                generation: number as u64 + 1,
-            };
+            let active = ActiveInstance { label: change.new_holder, generation: number as u64 + 1 };
             is_correct &= term.generation == active.generation;
             is_correct &= lease.generation == active.generation;
             is_correct &= instance_label(&term.instance)? == active.label;

@@ -54,11 +54,7 @@ struct OnlyChannel(Arc<Recorded>);
 
 impl Channels for OnlyChannel {
     fn channel(&self, id: &str) -> Result<Arc<dyn Channel>, Status> {
-        if id == "fixture" {
-            Ok(self.0.clone())
-        } else {
-            Err(Status::NotFound)
-        }
+        if id == "fixture" { Ok(self.0.clone()) } else { Err(Status::NotFound) }
     }
 }
 
@@ -71,9 +67,7 @@ impl Broadcast for NoBroadcast {
 }
 
 fn block(number: u64) -> Bytes {
-    fs::read(fixture(&format!("chain/{number:02}.block")))
-        .unwrap()
-        .into()
+    fs::read(fixture(&format!("chain/{number:02}.block"))).unwrap().into()
 }
 
 pub(crate) fn node(name: &str, file: &str) -> String {
@@ -83,9 +77,7 @@ pub(crate) fn node(name: &str, file: &str) -> String {
 }
 
 fn admin_msp(org: &str) -> String {
-    text(&fixture(&format!(
-        "crypto/peerOrganizations/{org}/users/Admin@{org}/msp"
-    )))
+    text(&fixture(&format!("crypto/peerOrganizations/{org}/users/Admin@{org}/msp")))
 }
 
 /// An orderer that requires client certificates, with a working directory.
@@ -142,20 +134,12 @@ impl Orderer {
             grace: Duration::ZERO,
             alpn: vec![b"h2".to_vec()],
         };
-        let options = ListenerOptions {
-            tls: Some(tls),
-            ..ListenerOptions::default()
-        };
+        let options = ListenerOptions { tls: Some(tls), ..ListenerOptions::default() };
         let listener = Listener::bind("127.0.0.1:0", options).await.unwrap();
         let address = listener.address().to_string();
         let tasks = Tasks::new("test");
         listener.serve(Routes::new(service), &metrics.grpc, &tasks);
-        Self {
-            address,
-            channel,
-            dir,
-            _tasks: tasks,
-        }
+        Self { address, channel, dir, _tasks: tasks }
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -197,12 +181,7 @@ async fn fetched_blocks_match_the_ledger() {
     let newest = HEIGHT - 1;
     let config = orderer.channel.store.last_config_number().unwrap().0;
     assert_ne!(config, newest);
-    for (position, number) in [
-        ("newest", newest),
-        ("oldest", 0),
-        ("config", config),
-        ("7", 7),
-    ] {
+    for (position, number) in [("newest", newest), ("oldest", 0), ("config", config), ("7", 7)] {
         let outcome = orderer.fetch(position, &[]);
         assert_eq!(outcome.err, format!("Received block: {number}\n"));
         let file = format!("fixture_{position}.block");
@@ -216,10 +195,7 @@ async fn fetched_blocks_match_the_ledger() {
     for _ in 0..2 {
         orderer.fetch("3", &["mine.block"]).assert_success();
     }
-    assert_eq!(
-        fs::read(orderer.dir().join("mine.block")).unwrap(),
-        block(3)
-    );
+    assert_eq!(fs::read(orderer.dir().join("mine.block")).unwrap(), block(3));
     let outcome = orderer.fetch("3", &["-"]);
     assert_eq!(outcome.out, block(3));
     // A named pipe is written to, not replaced. The same applies to `/dev/null`.
@@ -245,17 +221,17 @@ async fn rejections_include_hints() {
     orderer
         .fetch_by("org1.test", "Org1MSP", "newest", "nowhere", &[])
         .assert_failure(&["returned NOT_FOUND", "does not have channel nowhere"]);
-    orderer
-        .fetch_by("org2.test", "Org2MSP", "newest", "fixture", &[])
-        .assert_failure(&["returned FORBIDDEN", "Org2MSP", "/Channel/Readers"]);
+    orderer.fetch_by("org2.test", "Org2MSP", "newest", "fixture", &[]).assert_failure(&[
+        "returned FORBIDDEN",
+        "Org2MSP",
+        "/Channel/Readers",
+    ]);
     orderer
         .fetch("32", &["--wait", "--timeout", "1"])
         .assert_failure(&["did not respond within 1s", "--timeout"]);
 
     orderer.channel.outage.send_replace(true);
-    orderer
-        .fetch("newest", &[])
-        .assert_failure(&["returned SERVICE_UNAVAILABLE", "--best-effort"]);
+    orderer.fetch("newest", &[]).assert_failure(&["returned SERVICE_UNAVAILABLE", "--best-effort"]);
     orderer.fetch("newest", &["--best-effort"]).assert_success();
 }
 
@@ -266,19 +242,16 @@ async fn connection_errors_include_the_cause() {
     let fetch = |address: &str, more: &[&str]| {
         let mut arguments = vec!["channel", "fetch", "newest", "-c", "fixture", "-o", address];
         arguments.extend(more);
-        let environment = [
-            ("CORE_PEER_MSPCONFIGPATH", msp.as_str()),
-            ("CORE_PEER_LOCALMSPID", "Org1MSP"),
-        ];
+        let environment =
+            [("CORE_PEER_MSPCONFIGPATH", msp.as_str()), ("CORE_PEER_LOCALMSPID", "Org1MSP")];
         quorate(orderer.dir(), &arguments, &environment)
     };
     let ours = orderer.address.as_str();
     fetch(ours, &["--timeout", "5"]).assert_failure(&["not encrypted", "--tls-ca"]);
     let ca = node("orderer0", "ca.crt");
     fetch(ours, &["--tls-ca", &ca]).assert_failure(&["--client-cert and --client-key"]);
-    let foreign = text(&fixture(
-        "crypto/peerOrganizations/org1.test/tlsca/tlsca.org1.test-cert.pem",
-    ));
+    let foreign =
+        text(&fixture("crypto/peerOrganizations/org1.test/tlsca/tlsca.org1.test-cert.pem"));
     fetch(ours, &["--tls-ca", &foreign])
         .assert_failure(&["cannot connect to the orderer", "unknown authority"]);
     fetch("127.0.0.1:1", &["--tls-ca", &ca])

@@ -29,11 +29,8 @@ fn assert_shows(shown: &str, lines: &[&str]) {
 
 #[test]
 fn block_output_shows_signers_and_update() {
-    let shown = inspect(
-        &fixture("config-updates/04-add-consenter-orderer3.block"),
-        &[],
-    )
-    .assert_success();
+    let shown =
+        inspect(&fixture("config-updates/04-add-consenter-orderer3.block"), &[]).assert_success();
     assert_shows(
         &shown,
         &[
@@ -59,10 +56,7 @@ fn block_output_shows_signers_and_update() {
     assert!(shown.contains("CN=Admin@orderer.test (until "), "{shown}");
 
     let shown = inspect(&fixture("genesis/fixture.block"), &[]).assert_success();
-    assert_shows(
-        &shown,
-        &["block 0", "CONFIG for channel fixture", "not signed"],
-    );
+    assert_shows(&shown, &["block 0", "CONFIG for channel fixture", "not signed"]);
 }
 
 #[test]

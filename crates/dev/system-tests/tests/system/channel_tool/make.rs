@@ -27,14 +27,7 @@ fn generates_crypto_material_and_genesis_block() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let organizations = text(&fixture("crypto/crypto-config.yaml"));
-    let generate = [
-        "crypto",
-        "generate",
-        "--config",
-        &organizations,
-        "--output",
-        "crypto",
-    ];
+    let generate = ["crypto", "generate", "--config", &organizations, "--output", "crypto"];
     let generated = quorate(dir, &generate, &[]).assert_success();
     assert_eq!(
         generated,
@@ -130,10 +123,7 @@ fn risky_options_produce_warnings() {
     assert_warns("Port: 21060", twice, &["Port is already set"]);
     let words = ["two consenters have the address 127.0.0.1:21050"];
     assert_warns("Port: 21060", "Port: 21050", &words);
-    let words = [
-        "will not connect to consenter orderer.example:21050",
-        "orderer.example:21070",
-    ];
+    let words = ["will not connect to consenter orderer.example:21050", "orderer.example:21070"];
     assert_warns("- Host: 127.0.0.1", "- Host: orderer.example", &words);
     let expired = format!("{crypto}/special/orderer4-tls-expired/server.crt");
     let own =
@@ -155,10 +145,8 @@ fn invalid_profiles_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
     let crypto = text(&fixture("crypto"));
-    genesis(dir, "Fixture3", "payments", &[]).assert_failure(&[
-        "cannot read ./configtx.yaml",
-        "--config-path or FABRIC_CFG_PATH",
-    ]);
+    genesis(dir, "Fixture3", "payments", &[])
+        .assert_failure(&["cannot read ./configtx.yaml", "--config-path or FABRIC_CFG_PATH"]);
     let crypto_dir = [("crypto/", &*format!("{crypto}/"))];
     configtx(dir, &crypto_dir);
     genesis(dir, "Fixture9", "payments", &[]).assert_failure(&[

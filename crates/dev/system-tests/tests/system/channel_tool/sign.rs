@@ -11,18 +11,12 @@ use quorate_fabric::proto::common::{Block, ConfigUpdateEnvelope, Envelope, Heade
 
 use crate::channel_tool::{CommandOutput, fixture, quorate, text};
 
-const ORDERER_ADMIN: (&str, &str) = (
-    "OrdererOrgMSP",
-    "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp",
-);
-const ORDERER_USER: (&str, &str) = (
-    "OrdererOrgMSP",
-    "crypto/ordererOrganizations/orderer.test/users/User1@orderer.test/msp",
-);
-const ORG1_ADMIN: (&str, &str) = (
-    "Org1MSP",
-    "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp",
-);
+const ORDERER_ADMIN: (&str, &str) =
+    ("OrdererOrgMSP", "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/msp");
+const ORDERER_USER: (&str, &str) =
+    ("OrdererOrgMSP", "crypto/ordererOrganizations/orderer.test/users/User1@orderer.test/msp");
+const ORG1_ADMIN: (&str, &str) =
+    ("Org1MSP", "crypto/peerOrganizations/org1.test/users/Admin@org1.test/msp");
 
 fn sign(dir: &Path, file: &str, (msp_id, msp): (&str, &str), more: &[&str]) -> CommandOutput {
     let msp = text(&fixture(msp));
@@ -104,10 +98,7 @@ fn fabric_update_collects_signatures() {
     // Check the fields that Fabric's tool reads.
     let outer = Envelope::decode(&fs::read(dir.join("both.pb")).unwrap()[..]).unwrap();
     let payload = Payload::decode(&outer.payload[..]).unwrap();
-    let Header {
-        channel_header,
-        signature_header,
-    } = payload.header.unwrap();
+    let Header { channel_header, signature_header } = payload.header.unwrap();
     assert!(!outer.signature.is_empty() && !channel_header.is_empty());
     assert!(!signature_header.is_empty());
 }
@@ -147,9 +138,7 @@ fn bare_update_is_wrapped_in_envelope() {
     // An update that does not apply to the given configuration is rejected.
     let newer = text(&fixture("config-updates/01-batch-size.block"));
     let more = ["--output", "no.pb", "--config-block", &newer];
-    sign(dir, "signed.pb", ORDERER_ADMIN, &more).assert_failure(&[
-        "does not apply to the configuration in",
-        "01-batch-size.block",
-    ]);
+    sign(dir, "signed.pb", ORDERER_ADMIN, &more)
+        .assert_failure(&["does not apply to the configuration in", "01-batch-size.block"]);
     assert!(!dir.join("no.pb").exists());
 }

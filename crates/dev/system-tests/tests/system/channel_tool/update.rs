@@ -48,10 +48,7 @@ impl Broadcast for Abrupt {
 
 async fn abrupt() -> Orderer {
     Orderer::with([recorded("genesis/fixture.block")], |store| {
-        Arc::new(Abrupt {
-            store,
-            was_called: AtomicBool::new(false),
-        })
+        Arc::new(Abrupt { store, was_called: AtomicBool::new(false) })
     })
     .await
 }

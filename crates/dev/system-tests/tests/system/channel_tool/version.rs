@@ -12,10 +12,7 @@ const RELEASE: &str = env!("CARGO_PKG_VERSION");
 #[test]
 fn version_output_includes_the_commit() {
     let output = |arguments: &[&str]| quorate(Path::new("."), arguments, &[]).assert_success();
-    assert_eq!(
-        output(&["--version"]),
-        format!("quorate {RELEASE} ({REVISION})\n")
-    );
+    assert_eq!(output(&["--version"]), format!("quorate {RELEASE} ({REVISION})\n"));
     // Scripts written for Fabric parse these lines.
     assert_eq!(
         output(&["orderer", "version"]),

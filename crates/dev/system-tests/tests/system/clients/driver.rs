@@ -56,17 +56,8 @@ impl Project {
         let interpreter = python_tools().await?.join("python");
         let install = "-m pip install --no-deps --no-build-isolation --target . ./source";
         run(dir.path(), &interpreter, install).await;
-        run(
-            dir.path(),
-            &interpreter,
-            "-m mypy --strict quorate_client driver.py example.py",
-        )
-        .await;
-        Ok(Self {
-            dir,
-            interpreter,
-            extension: "py",
-        })
+        run(dir.path(), &interpreter, "-m mypy --strict quorate_client driver.py example.py").await;
+        Ok(Self { dir, interpreter, extension: "py" })
     }
 
     pub(super) async fn typescript() -> Result<Self> {
@@ -83,11 +74,7 @@ impl Project {
         let compile =
             "--strict --skipLibCheck --module nodenext --lib es2022 driver.mts example.mts";
         run(dir.path(), modules.join(".bin/tsc"), compile).await;
-        Ok(Self {
-            dir,
-            interpreter: "node".into(),
-            extension: "mjs",
-        })
+        Ok(Self { dir, interpreter: "node".into(), extension: "mjs" })
     }
 
     /// Returns a directory with the driver and the README's example, and the package's copy in it.
@@ -100,9 +87,7 @@ impl Project {
         let driver = format!("driver.{extension}");
         fs::copy(suite.join(&driver), dir.path().join(&driver))?;
         let readme = fs::read_to_string(source.join("README.md"))?;
-        let example = readme
-            .split("```")
-            .find_map(|part| part.strip_prefix(language));
+        let example = readme.split("```").find_map(|part| part.strip_prefix(language));
         let example = example.context("the README has no example")?;
         fs::write(dir.path().join(format!("example.{extension}")), example)?;
         Ok((dir, source))
@@ -123,12 +108,7 @@ impl Project {
     /// Starts a driver whose client has these options, with defaults for the user and the timeout.
     pub(super) async fn connect(&self, overrides: &Value) -> Result<Driver> {
         let mut child = tokio::process::Command::new(&self.interpreter)
-            .arg(
-                self.dir
-                    .path()
-                    .join("driver")
-                    .with_extension(self.extension),
-            )
+            .arg(self.dir.path().join("driver").with_extension(self.extension))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .kill_on_drop(true)

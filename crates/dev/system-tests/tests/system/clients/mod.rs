@@ -46,10 +46,7 @@ async fn schemathesis() -> Result<()> {
     let payer = Payer::new(&network, "PartyB", "PartyA", 2).await?;
     payer.pay(1, 1).await?;
     let file = "schemathesis.toml";
-    fs::copy(
-        npm::scripts("clients").join(file),
-        network.path().join(file),
-    )?;
+    fs::copy(npm::scripts("clients").join(file), network.path().join(file))?;
     let (url, seed) = (url(network.node("PartyB").ports.web), tier::seed());
     let arguments = format!("run {url}/openapi.json --auth {RPC_USER}:{RPC_USER} --seed {seed}");
     println!("{}", run(network.path(), program, &arguments).await);
@@ -63,9 +60,7 @@ async fn run_scenarios(project: &Project) -> Result<()> {
     let nodes = with_peers(NodeSpec::single("PartyB"));
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     for _ in 0..2 {
-        let output = project
-            .run_example(network.node("PartyA").ports.web)
-            .await?;
+        let output = project.run_example(network.node("PartyA").ports.web).await?;
         ensure_contains(&output, &["90.25 GBP"])?;
     }
     values_and_errors_arrive_unchanged(project, network.node("PartyB")).await?;
@@ -196,9 +191,7 @@ async fn values_and_errors_arrive_unchanged(project: &Project, node: &LocalNode)
     let failed = client.call("runFlow", payment(Some("no funds"))).await;
     ensure_error(failed, "FlowFailedError", "cash.Payment")?;
     client.call("runFlow", issue("a/b?c#d %2F+é", "1")).await?;
-    client
-        .call("runFlow", issue("..", "90071992547409.93"))
-        .await?;
+    client.call("runFlow", issue("..", "90071992547409.93")).await?;
     let reused = client.call("runFlow", issue("..", "1")).await;
     ensure_error(reused, "RejectedError", "CONFLICT")?;
     // A double cannot distinguish these amounts.
@@ -225,11 +218,7 @@ async fn flow_feed_reports_ends_across_a_restart(
         network.node("Notary").kill()?;
         let handle = client.call("startFlow", payment(id)).await?;
         let wait = |millis| json!({ "handle": handle, "millis": millis });
-        ensure_error(
-            client.call("flowResult", wait(100)).await,
-            "TimedOutError",
-            "is still",
-        )?;
+        ensure_error(client.call("flowResult", wait(100)).await, "TimedOutError", "is still")?;
         client.get("watchFlows").await?;
         assert_eq!(client.get("next").await?["flowId"], handle["flowId"]);
         network.node("Notary").start().await?;
@@ -277,19 +266,12 @@ async fn tls_and_passwords_are_checked(project: &Project, node: &mut LocalNode) 
     };
     let accepted = hello("127.0.0.1", json!({ "caFile": trusted })).await?;
     assert_eq!(accepted["legalName"], node.name.to_string());
-    let denied = hello(
-        "127.0.0.1",
-        json!({ "caFile": trusted, "password": "wrong" }),
-    )
-    .await;
+    let denied = hello("127.0.0.1", json!({ "caFile": trusted, "password": "wrong" })).await;
     ensure_error(denied, "RejectedError", "UNAUTHENTICATED")?;
     let untrusted = hello("127.0.0.1", json!({ "callTimeoutMillis": 3000 })).await;
     ensure_error(untrusted, "TimedOutError", "signed certificate")?;
-    let misnamed = hello(
-        "localhost",
-        json!({ "caFile": trusted, "callTimeoutMillis": 3000 }),
-    )
-    .await;
+    let misnamed =
+        hello("localhost", json!({ "caFile": trusted, "callTimeoutMillis": 3000 })).await;
     ensure_error(misnamed, "TimedOutError", "Hostname")
 }
 

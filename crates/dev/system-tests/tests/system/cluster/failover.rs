@@ -27,9 +27,7 @@ async fn stopping_leader_transfers_leadership() {
     let stop = async |leader: &mut Orderer| {
         leader.stop().await;
         let log = leader.log();
-        let (_, end) = log
-            .split_once("because this orderer is shutting down")
-            .unwrap();
+        let (_, end) = log.split_once("because this orderer is shutting down").unwrap();
         assert!(end.contains("Raft leader changed: 0 -> "), "{log}");
         assert!(!end.contains("Could not transfer the leadership of every channel"));
     };
@@ -48,20 +46,14 @@ async fn small_cluster_delivers_only_after_its_first_leader() {
     network.run_and_join(1).await;
     network.leader(&[0, 1]).await;
     network.orderers[1].kill();
-    network.orderers[0]
-        .wait_for_log("No leader is present")
-        .await;
+    network.orderers[0].wait_for_log("No leader is present").await;
     client.deliver(request(), &reader).await.unwrap();
 }
 
 /// Terminates the leader repeatedly under load, and checks the failover time and that nothing is
 /// lost. Each time, a surviving orderer must log `why`.
 async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
-    let settings = ChannelSpec {
-        tick: 500,
-        election_tick: tier::scale(40, 10),
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { tick: 500, election_tick: tier::scale(40, 10), ..SETTINGS };
     let mut network = Network::start(3, 3, &settings).await;
     let load = Load::start(&network, &ALL, 4, 1);
     let mut probes = Submissions::new();
@@ -69,9 +61,7 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
     for number in 0..tier::scale(2, 3) {
         let leader = network.leader(&ALL).await;
         // A leader transfers leadership only to a follower that it counts as active.
-        network.orderers[leader]
-            .wait_for_active_nodes(CHANNEL, 3)
-            .await;
+        network.orderers[leader].wait_for_active_nodes(CHANNEL, 3).await;
         load.wait_for_progress(100).await;
         let survivor = (leader + 1) % 3;
         let count_reasons = |survivor: &Orderer| survivor.log().matches(why).count();
@@ -83,23 +73,14 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
         // the time is measured.
         loop {
             let name = format!("probe {} of end {number}", probes.len());
-            if client
-                .submit_recorded(name, &network.admin, &mut probes)
-                .await
-            {
+            if client.submit_recorded(name, &network.admin, &mut probes).await {
                 break;
             }
-            assert!(
-                start.elapsed() < TIMEOUT,
-                "no new leader acknowledged an envelope"
-            );
+            assert!(start.elapsed() < TIMEOUT, "no new leader acknowledged an envelope");
             sleep(Duration::from_millis(50)).await;
         }
         times.push(start.elapsed());
-        until(why, async || {
-            count_reasons(&network.orderers[survivor]) > before
-        })
-        .await;
+        until(why, async || count_reasons(&network.orderers[survivor]) > before).await;
         network.run(leader).await;
         network.wait_for_sync(&ALL).await;
     }
@@ -107,14 +88,8 @@ async fn check_failovers(end: impl AsyncFn(&mut Orderer), why: &str) {
     submissions.extend(probes);
     println!("served after {times:?}");
     check_ledgers(&network, &ALL, &submissions).await;
-    assert!(
-        times.iter().all(|time| *time <= failover_limit(&settings)),
-        "{times:?}"
-    );
+    assert!(times.iter().all(|time| *time <= failover_limit(&settings)), "{times:?}");
     // The host may be loaded, but at least one failover must beat the election timeout.
     let election_timeout = Duration::from_millis(settings.tick * settings.election_tick);
-    assert!(
-        times.iter().any(|time| *time < election_timeout),
-        "{times:?}"
-    );
+    assert!(times.iter().any(|time| *time < election_timeout), "{times:?}");
 }

@@ -59,9 +59,7 @@ async fn change_with(
     let mut rejected = None;
     until("the update is ordered", async || {
         let client = network.orderers[through].client();
-        let response = client
-            .submit(update(CHANNEL, &current, &expected, &network.admin))
-            .await;
+        let response = client.submit(update(CHANNEL, &current, &expected, &network.admin)).await;
         if let Err(reason) = response
             && rejected.as_ref() != Some(&reason)
         {
@@ -88,10 +86,7 @@ fn certify_elsewhere(crypto: &Path) {
       - Hostname: orderer3
         SANS: [localhost, 127.0.0.1]
 ";
-    crypto_material::generate(other, SystemTime::now().into())
-        .unwrap()
-        .write(crypto)
-        .unwrap();
+    crypto_material::generate(other, SystemTime::now().into()).unwrap().write(crypto).unwrap();
     let elsewhere = crypto.join(ELSEWHERE);
     let ours = crypto.join("ordererOrganizations/orderer.test");
     for file in ["server.crt", "server.key"] {
@@ -160,13 +155,10 @@ async fn removed_leader_follows_and_can_be_re_added() {
         format!("Raft node stopped channel={CHANNEL}"),
         "Created and started a follower.Chain for channel",
     );
-    until(
-        "the removed leader logs that it is a follower",
-        async || {
-            let log = network.orderers[removed].log();
-            count_pairs(&log, &stopped, follows) == 1
-        },
-    )
+    until("the removed leader logs that it is a follower", async || {
+        let log = network.orderers[removed].log();
+        count_pairs(&log, &stopped, follows) == 1
+    })
     .await;
     load.wait_for_progress(100).await;
     network.wait_for_sync(&[0, 1, 2, 3]).await;
@@ -276,9 +268,7 @@ async fn certificate_rotates_by_add_then_remove() {
     };
     add(&network, 1, &ALL, &new).await;
     // Make the previous configuration list both consenters too.
-    let timeout = BatchTimeout {
-        timeout: "60ms".to_owned(),
-    };
+    let timeout = BatchTimeout { timeout: "60ms".to_owned() };
     let set_timeout = |orderer: &mut ConfigGroup| {
         orderer.values.get_mut("BatchTimeout").unwrap().value = timeout.encode_to_vec();
     };

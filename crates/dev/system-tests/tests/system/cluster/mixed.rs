@@ -56,10 +56,8 @@ async fn mixed(total: usize, members: usize, others: &[usize], settings: &Channe
 async fn force_leader(network: &mut Network, load: &Load, members: &[usize], expected: &[usize]) {
     let leader = network.leader(members).await;
     if !expected.contains(&leader) {
-        let rival = members
-            .iter()
-            .copied()
-            .find(|number| *number != leader && !expected.contains(number));
+        let rival =
+            members.iter().copied().find(|number| *number != leader && !expected.contains(number));
         if let Some(rival) = rival {
             network.orderers[rival].kill();
         }
@@ -73,9 +71,7 @@ async fn force_leader(network: &mut Network, load: &Load, members: &[usize], exp
         network.run(leader).await;
     }
     until("the new leader creates a block", async || {
-        let mut logs = expected
-            .iter()
-            .map(|number| network.orderers[*number].log());
+        let mut logs = expected.iter().map(|number| network.orderers[*number].log());
         logs.any(|log| log.contains(ORDERS))
     })
     .await;
@@ -94,10 +90,7 @@ async fn leave(network: &mut Network, load: &Load, members: &[usize], number: us
 async fn each_implementation_leads_and_catches_up_the_other() {
     let (all, ours, other) = ([0, 1, 2], [0, 1], 2);
     for (snapshot_bytes, by_snapshot) in [(10_000_000, false), (20_000, true)] {
-        let settings = ChannelSpec {
-            snapshot_bytes,
-            ..SETTINGS
-        };
+        let settings = ChannelSpec { snapshot_bytes, ..SETTINGS };
         let mut network = mixed(3, 3, &[other], &settings).await;
         network.leader(&all).await;
         // Only Quorate delays the response until the envelope is committed.
@@ -161,18 +154,11 @@ async fn fabric_orderers_are_replaced_in_place() {
     while let Some(&any) = others.first() {
         load.wait_for_progress(20).await;
         let leader = network.leader(&all).await;
-        let next = if others.contains(&leader) {
-            leader
-        } else {
-            any
-        };
+        let next = if others.contains(&leader) { leader } else { any };
         others.retain(|other| *other != next);
         let orderer = &mut network.orderers[next];
-        let chain = orderer
-            .client()
-            .fetch_chain(orderer.height().await, &network.admin)
-            .await
-            .unwrap();
+        let chain =
+            orderer.client().fetch_chain(orderer.height().await, &network.admin).await.unwrap();
         orderer.kill();
         if !orderer.data("wal").join(CHANNEL).is_dir() {
             // Recreate the ledger. The stand-in has no WAL to import, so Quorate must recover.

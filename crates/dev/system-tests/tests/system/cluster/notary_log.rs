@@ -73,11 +73,7 @@ struct Worker {
 
 impl Worker {
     fn follow(log: &Arc<dyn Log>, after: Option<LogPosition>) -> Self {
-        Self {
-            log: log.clone(),
-            stream: log.follow(after),
-            blocks: Vec::new(),
-        }
+        Self { log: log.clone(), stream: log.follow(after), blocks: Vec::new() }
     }
 
     async fn next(&mut self) -> Result<&LogBlock, LogError> {
@@ -141,9 +137,7 @@ async fn wait_for_append_error(network: &Network, log: &dyn Log, cause: &str) {
         let result = log.append(b"lost".to_vec(), false).await;
         let text = format!("{result:?}");
         let names_all = (ALL.iter()).all(|number| text.contains(&address(network, *number)));
-        (names_all && text.contains(cause))
-            .then_some(())
-            .ok_or(text)
+        (names_all && text.contains(cause)).then_some(()).ok_or(text)
     })
     .await;
 }
@@ -175,12 +169,7 @@ async fn log_survives_orderer_faults_and_reports_permanent_errors() {
     assert!(log.height() > last.block);
     for (number, block) in (0..).zip(&worker.blocks) {
         assert_eq!(block.position.block, number);
-        assert!(
-            block
-                .records
-                .iter()
-                .all(|record| record.starts_with(b"record:"))
-        );
+        assert!(block.records.iter().all(|record| record.starts_with(b"record:")));
     }
 
     // One orderer with the old blocks is enough for a new worker.
@@ -197,41 +186,24 @@ async fn log_survives_orderer_faults_and_reports_permanent_errors() {
     prune(&network, 2, last.block).await;
     let mut too_late = Worker::follow(&log, None);
     assert_eq!(too_late.next().await.unwrap().position.block, 0);
-    assert_eq!(
-        too_late.next().await.unwrap_err(),
-        LogError::Pruned { block: 1 }
-    );
+    assert_eq!(too_late.next().await.unwrap_err(), LogError::Pruned { block: 1 });
     assert!(too_late.stream.next().await.is_none());
     let mut restored = Worker::follow(&log, Some(last.clone()));
     restored.commit("record: after pruning").await;
 
-    let mut forked = Worker::follow(
-        &log,
-        Some(LogPosition {
-            hash: [7; 32],
-            ..last
-        }),
-    );
+    let mut forked = Worker::follow(&log, Some(LogPosition { hash: [7; 32], ..last }));
     assert!(matches!(forked.next().await, Err(LogError::Fork { .. })));
 
-    let slightly_ahead = LogPosition {
-        block: restored.position().block + 500,
-        ..restored.position()
-    };
+    let slightly_ahead =
+        LogPosition { block: restored.position().block + 500, ..restored.position() };
     let ahead_log = open_log(&network, &Clock::system(), &tasks);
     let ahead = Worker::follow(&ahead_log, Some(slightly_ahead));
     wait_for_append_error(&network, &*ahead_log, "is behind").await;
     drop((ahead, ahead_log));
 
     // A worker that is far ahead of the channel still writes, so that the others learn of the loss.
-    let far_ahead = LogPosition {
-        block: 1_000_000,
-        ..restored.position()
-    };
-    let ahead = Worker::follow(
-        &open_log(&network, &Clock::system(), &tasks),
-        Some(far_ahead),
-    );
+    let far_ahead = LogPosition { block: 1_000_000, ..restored.position() };
+    let ahead = Worker::follow(&open_log(&network, &Clock::system(), &tasks), Some(far_ahead));
     wait_for_append_error(&network, &*ahead.log, "is behind").await;
     let evidence = b"record: from a lost block".to_vec();
     until("the record is in a block", async || {
@@ -244,10 +216,8 @@ async fn log_survives_orderer_faults_and_reports_permanent_errors() {
     drop(ahead);
 
     let (an_hour_ahead, _handle) = Clock::manual(Clock::system().now_micros() + 3_600_000_000);
-    let skewed = Worker::follow(
-        &open_log(&network, &an_hour_ahead, &tasks),
-        Some(restored.position()),
-    );
+    let skewed =
+        Worker::follow(&open_log(&network, &an_hour_ahead, &tasks), Some(restored.position()));
     wait_for_append_error(&network, &*skewed.log, "clock").await;
     assert_eq!(skewed.log.height(), 0);
     network.kill_all(&ALL);

@@ -46,13 +46,8 @@ const KINDS: [Fault; 11] = [
 ];
 
 /// The faults of the default tier. The tests in `disk` cover lost and wiped disks there.
-const COMMON_KINDS: [Fault; 5] = [
-    Fault::KillLeader,
-    Fault::PauseLeader,
-    Fault::Cut,
-    Fault::KillAll,
-    Fault::LongAbsence,
-];
+const COMMON_KINDS: [Fault; 5] =
+    [Fault::KillLeader, Fault::PauseLeader, Fault::Cut, Fault::KillAll, Fault::LongAbsence];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: `orderer::kill` also kills a single orderer"]
@@ -88,10 +83,7 @@ async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
     let seed = tier::seed();
     let rng = &mut Xoshiro256PlusPlus::seed_from_u64(seed);
     let schedule = random_schedule(kinds, faults, rng);
-    let settings = ChannelSpec {
-        election_tick: 5,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { election_tick: 5, ..SETTINGS };
     let all: Vec<usize> = (0..orderers).collect();
     let mut network = Network::start(orderers, orderers, &settings).await;
     let load = Load::start(&network, &all, tier::scale(4, 6), seed);
@@ -100,10 +92,8 @@ async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
     for (number, fault) in schedule.iter().enumerate() {
         let leader = network.leader(&all).await;
         // The fault must hit envelopes that are in flight.
-        load.at_high_rate(sleep(Duration::from_millis(
-            rng.random_range(0..tier::scale(100, 300)),
-        )))
-        .await;
+        load.at_high_rate(sleep(Duration::from_millis(rng.random_range(0..tier::scale(100, 300)))))
+            .await;
         let start = Instant::now();
         let served = inject(*fault, &mut network, &load, &all, leader, rng).await;
         network.wait_for_sync(&all).await;
@@ -116,11 +106,7 @@ async fn run_fault_schedule(orderers: usize, kinds: &[Fault], faults: usize) {
             load.acknowledged()
         );
     }
-    println!(
-        "{orderers} orderers, {} faults in {:.1?}",
-        schedule.len(),
-        started.elapsed()
-    );
+    println!("{orderers} orderers, {} faults in {:.1?}", schedule.len(), started.elapsed());
     check_load(&network, &all, load).await;
 }
 
@@ -136,11 +122,8 @@ async fn inject(
 ) -> Duration {
     // In a one-orderer cluster, all roles are the same orderer.
     let follower = (leader + 1 + rng.random_range(0..(all.len() - 1).max(1))) % all.len();
-    let another = all
-        .iter()
-        .copied()
-        .find(|number| ![leader, follower].contains(number))
-        .unwrap_or(leader);
+    let another =
+        all.iter().copied().find(|number| ![leader, follower].contains(number)).unwrap_or(leader);
     let minority = (all.len() - 1) / 2;
     match fault {
         Fault::KillLeader => killed(network, load, &[leader]).await,

@@ -62,18 +62,12 @@ async fn single_sign_on_works_with_a_real_provider() -> Result<()> {
     let arguments = "req -x509 -newkey rsa:2048 -nodes -keyout provider.key -out provider.crt \
         -subj /CN=localhost -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE";
     let mut openssl = std::process::Command::new("openssl");
-    local_network::run(
-        openssl
-            .args(arguments.split(' '))
-            .current_dir(network.path()),
-    )?;
+    local_network::run(openssl.args(arguments.split(' ')).current_dir(network.path()))?;
 
     let ports = network.instances("PartyB").map(|it| it.ports.operations);
     let ports = ports.chain([balancer.address().port()]);
     let mut settings = settings(&network, &balancer);
-    settings["redirectUrls"] = ports
-        .map(|port| console_url(port) + "oidc-callback")
-        .collect();
+    settings["redirectUrls"] = ports.map(|port| console_url(port) + "oidc-callback").collect();
     settings["clientSecret"] = CLIENT_SECRET.into();
     settings["issuers"] = json!({
         "PartyA": format!("http://localhost:{}", free_port()),
@@ -213,23 +207,12 @@ async fn start_orderers() -> Result<cluster::Network> {
 /// Orders a block with one chaincode call, which has `asset` as an argument and as a written key.
 async fn order_transfer(cluster: &cluster::Network, asset: &str) {
     let arguments = ["TransferAsset", asset, "Org1"].map(|text| nested(&[1], text.as_bytes()));
-    let write = [
-        nested(&[1], asset.as_bytes()),
-        nested(&[3], br#"{"owner":"Org1"}"#),
-    ];
+    let write = [nested(&[1], asset.as_bytes()), nested(&[3], br#"{"owner":"Org1"}"#)];
     let namespace = [nested(&[1], b"assets"), nested(&[2, 3], &write.concat())];
-    let call = [
-        nested(&[2, 2], b"assets"),
-        nested(&[3], &arguments.concat()),
-    ];
-    let action = [
-        nested(&[1, 1, 1], &call.concat()),
-        nested(&[2, 1, 2, 1, 2], &namespace.concat()),
-    ];
-    let (kind, data) = (
-        HeaderType::EndorserTransaction,
-        nested(&[1, 2], &action.concat()),
-    );
+    let call = [nested(&[2, 2], b"assets"), nested(&[3], &arguments.concat())];
+    let action =
+        [nested(&[1, 1, 1], &call.concat()), nested(&[2, 1, 2, 1, 2], &namespace.concat())];
+    let (kind, data) = (HeaderType::EndorserTransaction, nested(&[1, 2], &action.concat()));
     let transaction = envelope(CHANNEL, kind, data, &cluster.admin);
     let client = cluster.orderers[cluster.leader(&ALL).await].client();
     client.submit(transaction).await.unwrap();

@@ -19,10 +19,7 @@ async fn wait_for_changes(console: &ConsoleClient, expected: &[&str]) -> Result<
         reasons.reverse();
         // A slow rebalancing is listed in several parts.
         reasons.dedup();
-        ensure!(
-            reasons == expected && !page.contains("No owner yet"),
-            "{reasons:?}"
-        );
+        ensure!(reasons == expected && !page.contains("No owner yet"), "{reasons:?}");
         Ok(page)
     });
     Ok(page.await?)
@@ -33,9 +30,7 @@ async fn link(console: &ConsoleClient, name: &str) -> Result<String> {
     let page = console.page("failover").await?;
     let found = page.split_once(&format!("\" aria-label=\"{name}\""));
     let url = found.and_then(|(before, _)| before.rsplit('"').next());
-    Ok(url
-        .with_context(|| format!("no link {name}"))?
-        .replace("&#38;", "&"))
+    Ok(url.with_context(|| format!("no link {name}"))?.replace("&#38;", "&"))
 }
 
 /// Takes an action whose confirmation must contain `effect`, and returns its URL.
@@ -56,17 +51,11 @@ async fn hot_warm_switches_are_listed_and_stale_requests_change_nothing() -> Res
     let first = log_in(network.node("PartyB-1").ports.web).await?;
     let second = log_in(network.node("PartyB-2").ports.operations).await?;
     let url = link(&first, "Operations port of PartyB-2").await?;
-    assert_eq!(
-        url,
-        format!("http://127.0.0.1:{}/console/failover", second.port)
-    );
+    assert_eq!(url, format!("http://127.0.0.1:{}/console/failover", second.port));
     let viewer = ConsoleClient::log_in(first.port, "viewer", "viewer").await?;
     assert!(!viewer.page("failover").await?.contains("instance-action"));
     for name in ["Hand over: PartyB-1", "Prefer: PartyB-2", "Drain: PartyB-1"] {
-        assert_eq!(
-            viewer.post(&link(&first, name).await?, &[]).await?.status,
-            403
-        );
+        assert_eq!(viewer.post(&link(&first, name).await?, &[]).await?.status, 403);
     }
 
     let handover = act(&first, "Hand over: PartyB-1", "PartyB-2 takes over").await?;
@@ -76,20 +65,14 @@ async fn hot_warm_switches_are_listed_and_stale_requests_change_nothing() -> Res
     network.node("PartyB-1").wait_until_active().await?;
     assert_eq!(first.post(&handover, &[]).await?.status, 409);
     let client = network.node("PartyB-1").client().await?;
-    client
-        .set_instance_preferred("PartyB-2".into(), false)
-        .await?;
+    client.set_instance_preferred("PartyB-2".into(), false).await?;
     act(&second, "Clear preference: PartyB-1", "stays active").await?;
     assert!(!client.failover_history().await?.instances[0].preferred);
 
     act(&first, "Drain: PartyB-1", "passes the lease to PartyB-2").await?;
     network.node("PartyB-2").wait_until_active().await?;
     network.node("PartyB-2").kill()?;
-    wait_for_changes(
-        &first,
-        &["started", "handover", "preferred", "drained", "crashed"],
-    )
-    .await?;
+    wait_for_changes(&first, &["started", "handover", "preferred", "drained", "crashed"]).await?;
     network.finish().await
 }
 
@@ -115,12 +98,7 @@ async fn hot_hot_lists_partition_moves() -> Result<()> {
     let mut network = Network::launch(Engine::Postgres, &[node]).await?;
     network.wait_until_balanced("PartyB").await?;
     let first = log_in(network.node("PartyB-1").ports.operations).await?;
-    act(
-        &first,
-        "Drain: PartyB-1",
-        "passes 32 partitions to PartyB-2",
-    )
-    .await?;
+    act(&first, "Drain: PartyB-1", "passes 32 partitions to PartyB-2").await?;
     network.node("PartyB-1").wait_for_role("standby").await?;
     act(&first, "Undrain: PartyB-1", "equal share").await?;
     network.wait_until_balanced("PartyB").await?;
@@ -144,19 +122,13 @@ async fn single_instance_keeps_its_history_across_restarts() -> Result<()> {
     let console = log_in(node.ports.web).await?;
     let page = wait_for_changes(&console, &["started", "restarted", "shutdown"]).await?;
     assert!(!page.contains("instance-action"));
-    for query in [
-        "range=1h&until=2001-01-01T00:00:00Z",
-        "range=3650d&until=-290308-12-22T00:00:00Z",
-    ] {
+    for query in
+        ["range=1h&until=2001-01-01T00:00:00Z", "range=3650d&until=-290308-12-22T00:00:00Z"]
+    {
         let page = console.page(&format!("failover?{query}")).await?;
         ensure_contains(&page, &["No changes in this range"])?;
     }
-    for query in [
-        "range=0s",
-        "range=9999999999999999999d",
-        "range=%C3%A4",
-        "until=x",
-    ] {
+    for query in ["range=0s", "range=9999999999999999999d", "range=%C3%A4", "until=x"] {
         assert_eq!(console.get(&format!("failover?{query}")).await?.status, 400);
     }
     network.finish().await

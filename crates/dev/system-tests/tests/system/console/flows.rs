@@ -48,10 +48,7 @@ async fn start(client: &ConsoleClient, flow: &str, recipient: &str) -> Result<St
 }
 
 async fn wait_for(client: &ConsoleClient, url: &str, text: &str) -> Result<String> {
-    until(text, async || {
-        client.page(url).await.is_ok_and(|page| page.contains(text))
-    })
-    .await;
+    until(text, async || client.page(url).await.is_ok_and(|page| page.contains(text))).await;
     client.page(url).await
 }
 
@@ -59,10 +56,7 @@ async fn wait_for(client: &ConsoleClient, url: &str, text: &str) -> Result<Strin
 async fn confirm(client: &ConsoleClient, query: &str, question: &str) -> Result<String> {
     let page = client.page(&format!("flows-action?{query}")).await?;
     assert_contains(&page, question);
-    Ok(format!(
-        "flows-action{}",
-        attribute(&page, r#"action="flows-action"#)
-    ))
+    Ok(format!("flows-action{}", attribute(&page, r#"action="flows-action"#)))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -77,10 +71,7 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
         let schema = flow.schema.unwrap();
         assert_eq!(schema["type"], "object", "{}", flow.name);
         if flow.name == "cash.Payment" {
-            assert_eq!(
-                schema["required"],
-                json!(["amount", "currency", "recipient"])
-            );
+            assert_eq!(schema["required"], json!(["amount", "currency", "recipient"]));
         }
         admin.page(&format!("start?flow={}", flow.name)).await?;
     }
@@ -95,18 +86,13 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
     assert_contains(&rejected.body, r#"value="&#60;b&#62;""#);
     let started = submit(&clerk, &rejected.body, "5", "").await?;
     let issue = started.header("location");
-    assert_eq!(
-        submit(&clerk, &form, "5", "").await?.header("location"),
-        issue
-    );
+    assert_eq!(submit(&clerk, &form, "5", "").await?.header("location"), issue);
     assert_eq!(submit(&clerk, &form, "6", "").await?.status, 409);
 
     let balance = start(&admin, "cash.Balance", "").await?;
-    for (user, sees_arguments, flows) in [
-        (&clerk, true, ">1 flow<"),
-        (&admin, true, ">2 flows<"),
-        (&viewer, false, ">2 flows<"),
-    ] {
+    for (user, sees_arguments, flows) in
+        [(&clerk, true, ">1 flow<"), (&admin, true, ">2 flows<"), (&viewer, false, ">2 flows<")]
+    {
         let page = wait_for(user, issue, "Completed").await?;
         assert_eq!(page.contains("Arguments"), sees_arguments);
         assert_contains(&page, "transaction?id=");
@@ -120,14 +106,7 @@ async fn form_keeps_its_input_and_users_see_only_what_they_may() -> Result<()> {
             assert_eq!(viewer.post(&url, &[]).await?.status, 403, "{url}");
         }
     }
-    for query in [
-        "state=x",
-        "party=x",
-        "text=%00",
-        "after=x",
-        "suspended=-1",
-        "order=x",
-    ] {
+    for query in ["state=x", "party=x", "text=%00", "after=x", "suspended=-1", "order=x"] {
         assert_eq!(admin.get(&format!("flows?{query}")).await?.status, 400);
     }
     network.finish().await
@@ -143,16 +122,12 @@ async fn list_and_action_cover_all_pages() -> Result<()> {
     let payee = client.notary_identities().await?.remove(0).name;
     let arguments = json!({ "amount": 1, "currency": "GBP", "recipient": payee });
     for _ in 0..140 {
-        client
-            .start_flow("cash.IssueAndPay", arguments.clone())
-            .await?;
+        client.start_flow("cash.IssueAndPay", arguments.clone()).await?;
     }
     let admin = log_in(network.node("PartyA").ports.web).await?;
     let pause = confirm(&admin, "action=pause&text=issueandpay", "Pause 140 flows?").await?;
     assert_eq!(admin.post(&pause, &[]).await?.status, 303);
-    let page = admin
-        .page("flows?state=paused&order=longestSuspended")
-        .await?;
+    let page = admin.page("flows?state=paused&order=longestSuspended").await?;
     assert_contains(&page, ">140 flows<");
     let next = attribute(&page, r#"rel="next" href=""#);
     assert_contains(&admin.page(&next).await?, ">90 more flows<");
@@ -169,23 +144,13 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
     let form = first.page("start?flow=cash.Payment").await?;
     let payee = format!("O=PartyA{}", attribute(&form, r#"<option value="O=PartyA"#));
     for _ in 0..3 {
-        wait_for(
-            &second,
-            &start(&first, "cash.Issue", "").await?,
-            "Completed",
-        )
-        .await?;
+        wait_for(&second, &start(&first, "cash.Issue", "").await?, "Completed").await?;
     }
 
     network.node("Notary").kill()?;
     let started = submit(&first, &form, "5", &payee).await?;
     let in_doubt = started.header("location");
-    wait_for(
-        &second,
-        in_doubt,
-        "<strong>Waiting for a message from O=Notary",
-    )
-    .await?;
+    wait_for(&second, in_doubt, "<strong>Waiting for a message from O=Notary").await?;
     network.node("PartyA").kill()?;
     let waiting = "<strong>Waiting for a message from O=PartyA";
     let early = start(&first, "cash.Payment", &payee).await?;
@@ -193,9 +158,7 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
     let kill = confirm(&second, "action=kill&type=cash.Payment", "Kill 2 flows?").await?;
     let late = start(&first, "cash.Payment", &payee).await?;
     wait_for(&second, &late, waiting).await?;
-    second
-        .post(&kill.replace("count=2", "count=1"), &[])
-        .await?;
+    second.post(&kill.replace("count=2", "count=1"), &[]).await?;
     assert_contains(&second.page(&early).await?, waiting);
     let report = second.post(&kill, &[]).await?.body;
     for expected in ["Killed 1 flow.", in_doubt, "may have been notarised"] {
@@ -213,12 +176,7 @@ async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Re
     let retry = in_doubt.replace("flow?", "flow-action?action=retry&");
     assert_eq!(second.post(&retry, &[]).await?.status, 303);
     let page = wait_for(&second, in_doubt, "Completed").await?;
-    for step in [
-        "Selecting cash",
-        "Requesting the notary",
-        "Paused by",
-        "Recording the",
-    ] {
+    for step in ["Selecting cash", "Requesting the notary", "Paused by", "Recording the"] {
         assert_eq!(page.matches(step).count(), 1, "{step}: {page}");
     }
 

@@ -22,9 +22,7 @@ const TELLER: &str = r#"rpcUsers += {
 /// Runs a flow of the cash application and returns its transaction.
 async fn run(client: &Client, flow: &str, arguments: &Value) -> Result<TxId> {
     let flow = client.start_flow(flow, arguments.clone()).await?;
-    Ok(serde_json::from_value(
-        flow.result(TIMEOUT).await?["tx"].take(),
-    )?)
+    Ok(serde_json::from_value(flow.result(TIMEOUT).await?["tx"].take())?)
 }
 
 async fn shows(console: &ConsoleClient, page: &str, texts: &[&str]) -> Result<String> {
@@ -54,16 +52,8 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
     }
     let texts = ["1,250.00 USD</td>", "<td>PartyA</td>", "0.05 USD to PartyB"];
     shows(&console, "ledger", &texts).await?;
-    assert_eq!(
-        client.vault_balances().await?.balances[0].total.amount,
-        "1250.00"
-    );
-    let texts = [
-        "<dd>1,250.45 USD",
-        "<td>Notary<br>",
-        "Consumed by",
-        "has 1 ancestor.",
-    ];
+    assert_eq!(client.vault_balances().await?.balances[0].total.amount, "1250.00");
+    let texts = ["<dd>1,250.45 USD", "<td>Notary<br>", "Consumed by", "has 1 ancestor."];
     shows(&console, &format!("transaction?id={}", paid[0]), &texts).await?;
     let texts = ["nearest 7 ancestors", "1 parent not shown"];
     shows(&console, &format!("transaction?id={}", paid[8]), &texts).await?;
@@ -74,9 +64,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
     }
     shows(&console, "ledger", &["2,000 JPY"]).await?;
     let first = console.page("vault?status=all").await?;
-    let next = first
-        .split_once(r#"rel="next" href=""#)
-        .and_then(|(_, it)| it.split_once('"'));
+    let next = first.split_once(r#"rel="next" href=""#).and_then(|(_, it)| it.split_once('"'));
     let next = next.context("no next page")?.0.replace("&#38;", "&");
     for (page, states) in [
         (next.as_str(), 5),
@@ -86,18 +74,9 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
         ("vault?before=2020-01-01", 0),
         ("vault?status=locked", 0),
     ] {
-        assert_eq!(
-            console.page(page).await?.matches("#output-").count(),
-            states,
-            "{page}"
-        );
+        assert_eq!(console.page(page).await?.matches("#output-").count(), states, "{page}");
     }
-    for page in [
-        "vault?after=x",
-        "vault?from=x",
-        "vault?type=%00",
-        "transaction?id=x",
-    ] {
+    for page in ["vault?after=x", "vault?from=x", "vault?type=%00", "transaction?id=x"] {
         assert_eq!(console.get(page).await?.status, 400, "{page}");
     }
 
@@ -121,10 +100,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
     network.node("Notary").signal(Signal::CONT)?;
     for (text, target) in [
         (format!("+{issue}"), format!("transaction?id={issue}")),
-        (
-            format!("{issue}(0)"),
-            format!("transaction?id={issue}#output-0"),
-        ),
+        (format!("{issue}(0)"), format!("transaction?id={issue}#output-0")),
         (format!("{issue}(1)"), String::new()),
         (flow.id().to_string(), format!("flow?id={}", flow.id())),
         ("rent".into(), format!("flow?id={}", flow.id())),
@@ -143,21 +119,13 @@ async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<(
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     let node = network.node("PartyA");
-    let (client, cash) = (
-        node.client().await?,
-        json!({ "amount": 1, "currency": "USD" }),
-    );
+    let (client, cash) = (node.client().await?, json!({ "amount": 1, "currency": "USD" }));
     let issue = run(&client, "cash.Issue", &cash).await?;
     run(&client, "cash.Exit", &cash).await?;
     client.graceful_shutdown(true).await?;
     node.wait_for_exit().await?;
     let directory = node.directory.display().to_string();
-    node.run(&[
-        "archive",
-        "--keep-from=2200-01-01T00:00:00Z",
-        "--to",
-        &directory,
-    ])?;
+    node.run(&["archive", "--keep-from=2200-01-01T00:00:00Z", "--to", &directory])?;
     node.start().await?;
 
     let console = log_in(node.ports.web).await?;

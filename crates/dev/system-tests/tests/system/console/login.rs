@@ -12,10 +12,7 @@ use crate::faults::support::network::{Network, party_b_pair};
 const CREDENTIALS: [(&str, &str); 2] = [("user", RPC_USER), ("password", RPC_USER)];
 
 async fn has_session(client: &ConsoleClient, port: u16) -> Result<bool> {
-    let client = ConsoleClient {
-        port,
-        ..client.clone()
-    };
+    let client = ConsoleClient { port, ..client.clone() };
     Ok(client.get("").await?.body.contains("Log out"))
 }
 
@@ -37,11 +34,7 @@ async fn session_is_valid_on_all_instances_until_it_ends() -> Result<()> {
 
     let node = network.node("PartyB-2");
     node.kill()?;
-    node.configure(
-        &node
-            .configuration
-            .replace("password = viewer", "password = new"),
-    )?;
+    node.configure(&node.configuration.replace("password = viewer", "password = new"))?;
     node.start_standby().await?;
     assert!(has_session(&second, standby).await?);
     assert!(!has_session(&viewer, standby).await?);
@@ -60,44 +53,24 @@ async fn forged_requests_and_password_guessing_are_rejected() -> Result<()> {
     let port = network.node("PartyA").ports.web;
     let mut anonymous = ConsoleClient::anonymous(port);
     let response = anonymous.get("flows?state=paused").await?;
-    assert_eq!(
-        response.header("location"),
-        "login?next=flows%3Fstate%3Dpaused"
-    );
-    assert!(
-        response
-            .header("content-security-policy")
-            .contains("script-src 'self';")
-    );
+    assert_eq!(response.header("location"), "login?next=flows%3Fstate%3Dpaused");
+    assert!(response.header("content-security-policy").contains("script-src 'self';"));
 
-    anonymous
-        .headers
-        .insert("x-forwarded-proto", "https".parse()?);
+    anonymous.headers.insert("x-forwarded-proto", "https".parse()?);
     for next in ["//example.org", "https://example.org", "..", "a?%0Ab"] {
-        let response = anonymous
-            .post(&format!("login?next={next}"), &CREDENTIALS)
-            .await?;
+        let response = anonymous.post(&format!("login?next={next}"), &CREDENTIALS).await?;
         assert_eq!(response.header("location"), "./", "{next}");
-        assert!(
-            response
-                .header("set-cookie")
-                .ends_with("; HttpOnly; SameSite=Strict; Secure")
-        );
+        assert!(response.header("set-cookie").ends_with("; HttpOnly; SameSite=Strict; Secure"));
     }
 
     let client = log_in(port).await?;
     for csrf_token in [String::new(), log_in(port).await?.csrf_token] {
-        let forged = ConsoleClient {
-            csrf_token,
-            ..client.clone()
-        };
+        let forged = ConsoleClient { csrf_token, ..client.clone() };
         assert_eq!(forged.post("logout", &[]).await?.status, 403);
     }
-    for (name, value) in [
-        ("origin", "http://example.org"),
-        ("origin", "null"),
-        ("sec-fetch-site", "same-site"),
-    ] {
+    for (name, value) in
+        [("origin", "http://example.org"), ("origin", "null"), ("sec-fetch-site", "same-site")]
+    {
         let mut forged = client.clone();
         forged.headers.insert(name, value.parse()?);
         assert_eq!(forged.post("logout", &[]).await?.status, 403);
@@ -114,12 +87,7 @@ async fn forged_requests_and_password_guessing_are_rejected() -> Result<()> {
     client.post("logout", &[]).await?;
     assert!(!has_session(&client, port).await?);
 
-    for (password, status) in [
-        ("guess1", 401),
-        ("guess2", 401),
-        ("guess3", 401),
-        ("viewer", 429),
-    ] {
+    for (password, status) in [("guess1", 401), ("guess2", 401), ("guess3", 401), ("viewer", 429)] {
         let form = [("user", "viewer"), ("password", password)];
         assert_eq!(anonymous.post("login", &form).await?.status, status);
     }
@@ -147,17 +115,10 @@ async fn both_ports_require_tls_and_audit_calls_if_rpc_does() -> Result<()> {
     for port in [node.ports.web, node.ports.operations] {
         let pages = run(Command::new("curl")
             .args(["--include", "--location", "--noproxy", "*", "--cookie", ""])
-            .args([
-                "--data",
-                &format!("user={RPC_USER}&password={RPC_USER}"),
-                "--cacert",
-            ])
+            .args(["--data", &format!("user={RPC_USER}&password={RPC_USER}"), "--cacert"])
             .arg(node.directory.join("certificates/export/rpcssltrust.pem"))
             .arg(format!("https://127.0.0.1:{port}/console/login")))?;
-        assert!(
-            pages.contains("; Secure") && pages.contains("Log out"),
-            "{pages}"
-        );
+        assert!(pages.contains("; Secure") && pages.contains("Log out"), "{pages}");
     }
     let audit = node.run_database(&["rpc-audit"])?;
     let calls = audit.lines().filter(|line| line.contains("nodeOverview"));

@@ -111,9 +111,7 @@ async fn monitoring_and_admin_certificates_grant_separate_rights() {
         assert_eq!(access(client).await, [401, 401, 401, 200]);
     }
     assert_eq!(access(&admin).await, [200, 200, 401, 200]);
-    orderer
-        .wait_for_logs(&["reads block 0", "CN=Admin@orderer.test"])
-        .await;
+    orderer.wait_for_logs(&["reads block 0", "CN=Admin@orderer.test"]).await;
 
     let roots = format!("[{}/ca.crt]", fixture(MONITOR).display());
     restart_with(&mut orderer, "OPERATIONS_TLS_CLIENTROOTCAS", &roots).await;
@@ -143,13 +141,7 @@ async fn expired_certificate_is_reported_on_the_first_page() {
     orderer.run().await;
     assert_page(&orderer, "", 200, &["At risk"]).await;
     for page in ["", "certificates"] {
-        assert_page(
-            &orderer,
-            page,
-            200,
-            &["server TLS certificate of this orderer expired"],
-        )
-        .await;
+        assert_page(&orderer, page, 200, &["server TLS certificate of this orderer expired"]).await;
     }
 }
 
@@ -165,13 +157,7 @@ async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
     let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let orderer = &network.orderers[follower];
     wait_for_text(orderer, "", "3 of 3 active").await;
-    assert_page(
-        orderer,
-        "channel?name=books",
-        200,
-        &["Only the leader knows"],
-    )
-    .await;
+    assert_page(orderer, "channel?name=books", 200, &["Only the leader knows"]).await;
     assert_page(orderer, "?show=leading", 200, &["No matching"]).await;
     assert_page(orderer, "?name=%3Cscript%3E", 200, &["No matching"]).await;
     assert_page(orderer, "channel?name=%3Cscript%3E", 404, &[]).await;
@@ -183,11 +169,7 @@ async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
     let update = update(CHANNEL, &current, &desired, &network.admin);
     orderer.client().submit(update).await.unwrap();
     orderer.wait_for_height(CHANNEL, 2).await;
-    let change = [
-        "timeout: 50ms -",
-        "75ms",
-        "Admin@orderer.test (OrdererOrgMSP)",
-    ];
+    let change = ["timeout: 50ms -", "75ms", "Admin@orderer.test (OrdererOrgMSP)"];
     assert_page(orderer, "block?channel=books&number=1", 200, &change).await;
 
     let join_block = network.latest_config(follower).await.encode_to_vec();
@@ -196,21 +178,10 @@ async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
     wait_for_text(orderer, "?show=problems", "2 of 3 active").await;
     let previous = format!("<td>127.0.0.1:{}", network.orderers[leader].advertised_port);
     assert_page(orderer, "leaders", 200, &[&previous]).await;
-    assert_page(
-        orderer,
-        "channel?name=books",
-        200,
-        &[&previous, "<title>Gap: "],
-    )
-    .await;
+    assert_page(orderer, "channel?name=books", 200, &[&previous, "<title>Gap: "]).await;
 
     network.orderers[other].kill();
-    wait_for_text(
-        &network.orderers[follower],
-        "",
-        "cannot order transactions in 1 of 1",
-    )
-    .await;
+    wait_for_text(&network.orderers[follower], "", "cannot order transactions in 1 of 1").await;
 
     // No orderer is left to send blocks, so the onboarding does not finish.
     network.orderers[follower].kill();
@@ -272,14 +243,8 @@ async fn hostile_huge_pruned_and_corrupt_blocks_give_small_escaped_pages() {
         for envelopes in [small(), hostile, many, huge, small(), small(), small()] {
             let previous = store.newest().unwrap();
             let mut next = block::new_block(store.height(), previous.header_hash(), envelopes);
-            block::sign(
-                &mut next,
-                BlockNumber::ZERO,
-                &Default::default(),
-                b"nonce",
-                &signer,
-            )
-            .unwrap();
+            block::sign(&mut next, BlockNumber::ZERO, &Default::default(), b"nonce", &signer)
+                .unwrap();
             store.append(&StoredBlock::new(&next).unwrap()).unwrap();
         }
         store.sync().unwrap();
@@ -290,33 +255,18 @@ async fn hostile_huge_pruned_and_corrupt_blocks_give_small_escaped_pages() {
     let file = orderer.data("ledger/chains/fixture1/blockfile_000005");
     fs::write(file, [0; 4_096]).unwrap();
 
-    let decoded = [
-        "Transfer",
-        "alert(1)",
-        "(100000 bytes)",
-        "key\\u{202e}",
-        "10 further keys",
-    ];
+    let decoded = ["Transfer", "alert(1)", "(100000 bytes)", "key\\u{202e}", "10 further keys"];
     let cases: &[(&str, u16, &[&str])] = &[
         (
             "blocks?before=99",
             200,
-            &[
-                "were pruned",
-                "Unreadable",
-                "Not read",
-                "10,000 transactions",
-            ],
+            &["were pruned", "Unreadable", "Not read", "10,000 transactions"],
         ),
         ("blocks?before=0", 200, &["Block 2"]),
         ("block?number=0", 200, &["CONFIG"]),
         ("block?number=1", 410, &["was pruned"]),
         ("block?number=2", 200, &["is malformed", "than 4 MiB"]),
-        (
-            "block?number=3&page=18446744073709551615",
-            200,
-            &["9,951 to 10,000"],
-        ),
+        ("block?number=3&page=18446744073709551615", 200, &["9,951 to 10,000"]),
         ("block?number=4", 409, &["limit of 32.0 MiB"]),
         ("block?number=5", 500, &["checksum mismatch"]),
         ("block?number=18446744073709551615", 404, &["below 8"]),

@@ -53,12 +53,7 @@ async fn standby_shows_mixed_releases_and_a_failover() -> Result<()> {
     wait_for(&console, "", &mixed).await?;
 
     network.node("PartyA-1").kill()?;
-    let page = wait_for(
-        &console,
-        "",
-        &["Degraded", "1 instance is down", "Only PartyA-2"],
-    )
-    .await?;
+    let page = wait_for(&console, "", &["Degraded", "1 instance is down", "Only PartyA-2"]).await?;
     ensure!(!page.contains("mixed releases"), "{page}");
     network.finish().await
 }
@@ -71,10 +66,7 @@ async fn expiring_certificates_cause_a_warning_until_they_are_renewed() -> Resul
     node.start().await?;
     let page = log_in(node.ports.web).await?.page("").await?;
     let remedy = "<code>quorate node renew-certificates</code>";
-    ensure_contains(
-        &page,
-        &["P2P TLS certificate expires in", "2 warnings", remedy],
-    )?;
+    ensure_contains(&page, &["P2P TLS certificate expires in", "2 warnings", remedy])?;
 
     network.terminate().await?;
     let node = network.node("PartyA");
@@ -92,12 +84,7 @@ async fn only_asynchronous_replication_causes_a_warning() -> Result<()> {
     let mut network = Network::launch(Engine::Postgres, &[spec]).await?;
     let node = network.node("PartyA");
     let console = log_in(node.ports.web).await?;
-    wait_for(
-        &console,
-        "",
-        &["asynchronous replication", "synchronous_standby_names"],
-    )
-    .await?;
+    wait_for(&console, "", &["asynchronous replication", "synchronous_standby_names"]).await?;
 
     node.servers()?.0.set("synchronous_standby_names", "*")?;
     let page = wait_for(&console, "", &["Commits wait for a replica"]).await?;
@@ -119,17 +106,11 @@ async fn quarantine_is_shown_by_the_instance_and_by_a_read_only_one() -> Result<
 
     let node = network.node("PartyA-1");
     let mut database = NodeDatabase::open(&node.database).await?;
-    database
-        .execute("UPDATE database_state SET quarantine = '<b>lost'")
-        .await?;
+    database.execute("UPDATE database_state SET quarantine = '<b>lost'").await?;
     database.close().await?;
     node.wait_for_role("quarantined").await?;
     for console in [log_in(node.ports.operations).await?, reports] {
-        let warning = [
-            "Unavailable",
-            "is quarantined: ",
-            "<code>quorate node recover</code>",
-        ];
+        let warning = ["Unavailable", "is quarantined: ", "<code>quorate node recover</code>"];
         let page = wait_for(&console, "", &warning).await?;
         ensure!(!page.contains("<b>lost"), "{page}");
     }
@@ -178,12 +159,8 @@ async fn payment_conflict_and_lost_worker_are_shown() -> Result<()> {
     // Only one worker has decided the request.
     for worker in ["One", "Two"] {
         let console = log_in(network.node(worker).ports.web).await?;
-        wait_for(
-            &console,
-            "notary",
-            &["shared-database", "Rejected transaction", "O=PartyA"],
-        )
-        .await?;
+        wait_for(&console, "notary", &["shared-database", "Rejected transaction", "O=PartyA"])
+            .await?;
     }
     let console = log_in(network.node("PartyA").ports.web).await?;
     wait_for(&console, "notary", &["is not a notary", ">signing<"]).await?;
@@ -200,11 +177,7 @@ async fn payment_conflict_and_lost_worker_are_shown() -> Result<()> {
             (completed + it.completed, failed + it.failed)
         };
         ensure!(samples.iter().fold((0, 0), total) == (2, 1), "{samples:?}");
-        ensure!(
-            samples
-                .iter()
-                .all(|it| it.p95_micros.is_some() == (it.completed + it.failed > 0))
-        );
+        ensure!(samples.iter().all(|it| it.p95_micros.is_some() == (it.completed + it.failed > 0)));
         Ok(())
     });
     sampled.await?;
@@ -226,9 +199,7 @@ async fn cluster_worker_shows_the_lag_of_all_workers() -> Result<()> {
     let (worker, web) = (cluster.worker(0), free_port());
     let user = "rpcUsers = [ { user = demo, password = demo, permissions = [ ALL ] } ]";
     let generated = &worker.configuration;
-    worker.configure(&format!(
-        "{generated}\n{user}\nwebAddress = \"127.0.0.1:{web}\""
-    ))?;
+    worker.configure(&format!("{generated}\n{user}\nwebAddress = \"127.0.0.1:{web}\""))?;
     cluster.start().await?;
     let client = cluster.worker(0).client().await?;
     let reported = within(TIMEOUT, "all workers report their blocks", async || {
@@ -250,20 +221,12 @@ async fn proposed_parameters_are_compared_and_accepted() -> Result<()> {
     let mut network = Network::new(Engine::Sqlite, &[spec])?;
     let mut propose = crate::quorate("network");
     propose.args(["bootstrap", "--max-transaction-size", "123456"]);
-    propose.args([
-        "--propose-until",
-        "2099-01-01T00:00:00Z",
-        "--description",
-        "<b>smaller",
-    ]);
+    propose.args(["--propose-until", "2099-01-01T00:00:00Z", "--description", "<b>smaller"]);
     run(propose.arg("--dir").arg(network.path()))?;
     network.start().await?;
     let node = network.node("PartyA");
     let update = node.client().await?.network_parameters().await?.update;
-    let action = format!(
-        "accept-parameters?hash={}",
-        update.context("no update")?.hash
-    );
+    let action = format!("accept-parameters?hash={}", update.context("no update")?.hash);
 
     let viewer = ConsoleClient::log_in(node.ports.web, "viewer", "viewer").await?;
     let page = wait_for(&viewer, "network", &["<strong>123,456 bytes", "smaller"]).await?;

@@ -27,8 +27,7 @@ async fn order_past_snapshot(network: &Network, seed: u64) -> Submissions {
     for orderer in &network.orderers {
         let snapshot = || orderer.metric("consensus_etcdraft_snapshot_block_number", CHANNEL);
         let is_new = async || snapshot().await > Some(height);
-        load.at_high_rate(until("there is a new snapshot", is_new))
-            .await;
+        load.at_high_rate(until("there is a new snapshot", is_new)).await;
     }
     wait_for_blocks(network, &load, 1).await;
     stop_load(network, load).await
@@ -49,9 +48,7 @@ async fn switch_all(network: &mut Network, fabric: &Fabric) {
             orderer.program = fabric.orderer();
             // Fabric must not run without the Raft state.
             orderer.assert_start_fails("Error opening leveldb").await;
-            tool(orderer, &["export", "--to", "fabric"])
-                .await
-                .assert_success(&[]);
+            tool(orderer, &["export", "--to", "fabric"]).await.assert_success(&[]);
         } else {
             orderer.program = Program::Subcommand;
         }
@@ -121,16 +118,8 @@ async fn sole_consenter_migrates_and_returns() {
 async fn neither_program_starts_on_live_directories_of_the_other() {
     let fabric = Fabric::from_variable("FABRIC_BIN");
     for (first, second, reason) in [
-        (
-            fabric.orderer(),
-            Program::Subcommand,
-            "in use by another process",
-        ),
-        (
-            Program::Subcommand,
-            fabric.orderer(),
-            "resource temporarily unavailable",
-        ),
+        (fabric.orderer(), Program::Subcommand, "in use by another process"),
+        (Program::Subcommand, fabric.orderer(), "resource temporarily unavailable"),
     ] {
         let mut network = fabric.network(1, &SETTINGS, identity).await;
         network.orderers[0].program = first;
@@ -152,9 +141,7 @@ async fn neither_program_starts_on_live_directories_of_the_other() {
         intruder.configuration["General"]["Cluster"] =
             owner.configuration["General"]["Cluster"].clone();
         intruder.assert_start_fails(reason).await;
-        tool(owner, &["export", "--to", "fabric"])
-            .await
-            .assert_failure(&["in use"]);
+        tool(owner, &["export", "--to", "fabric"]).await.assert_failure(&["in use"]);
         assert_eq!(index(), before);
 
         network.crash_and_restart(0).await;
@@ -214,10 +201,5 @@ async fn benchmark_compares_both_programs() {
     let chart = fs::read_to_string(directory.path().join("chart.svg")).unwrap();
     assert_contains(&chart, "3 P-256 signer(s)");
     // Only Fabric's orderer, which ran last, writes a LevelDB index.
-    assert!(
-        directory
-            .path()
-            .join("cluster/orderer0/data/ledger/index/CURRENT")
-            .exists()
-    );
+    assert!(directory.path().join("cluster/orderer0/data/ledger/index/CURRENT").exists());
 }

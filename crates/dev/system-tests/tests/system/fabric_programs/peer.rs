@@ -23,10 +23,8 @@ use crate::orderer_harness::CHANNEL;
 
 /// Channel settings under which each of the peer's transactions gets its own block. The peer
 /// cannot validate a transaction that shares a block with the opaque envelopes of a `Load`.
-pub(super) const PEER_SETTINGS: ChannelSpec = ChannelSpec {
-    preferred_max_bytes: 8 << 10,
-    ..SETTINGS
-};
+pub(super) const PEER_SETTINGS: ChannelSpec =
+    ChannelSpec { preferred_max_bytes: 8 << 10, ..SETTINGS };
 /// How long the client waits for a commit before it sends the next transaction. A transaction can
 /// be lost in an election.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,9 +43,7 @@ pub(super) struct Peer<'a> {
 
 impl<'a> Peer<'a> {
     pub(super) async fn start(fabric: &'a Fabric, network: &Network) -> Self {
-        fabric
-            .issue(network, "Specs: [{Hostname: peer0, SANS: [127.0.0.1]}]")
-            .await;
+        fabric.issue(network, "Specs: [{Hostname: peer0, SANS: [127.0.0.1]}]").await;
         let root = network.path().to_owned();
         let keys = root.join(ORG1).join("peers/peer0.org1.test");
         let tls = |name: &str| json!({"file": keys.join("tls").join(name)});
@@ -87,9 +83,7 @@ impl<'a> Peer<'a> {
         });
         fs::write(root.join("core.yaml"), format!("{configuration:#}")).unwrap();
         let mut process = Process::new(root.join("peer.log"));
-        process
-            .spawn(fabric.command(&root, "peer node start").as_std_mut())
-            .unwrap();
+        process.spawn(fabric.command(&root, "peer node start").as_std_mut()).unwrap();
         until("the peer serves", async || {
             assert_eq!(process.try_wait().unwrap(), None, "the peer has exited");
             process.output_tail().contains("Started peer")
@@ -103,9 +97,7 @@ impl<'a> Peer<'a> {
             process,
             committed: watch::Sender::new(0),
         };
-        peer.client("channel join -b genesis.block")
-            .await
-            .assert_success(&[]);
+        peer.client("channel join -b genesis.block").await.assert_success(&[]);
         peer
     }
 
@@ -135,10 +127,7 @@ impl<'a> Peer<'a> {
                     "transaction {number}: {}",
                     submitted.err.lines().last().unwrap_or_default()
                 );
-            } else if within(COMMIT_TIMEOUT, "it commits", is_committed)
-                .await
-                .is_ok()
-            {
+            } else if within(COMMIT_TIMEOUT, "it commits", is_committed).await.is_ok() {
                 self.committed.send_modify(|count| *count += 1);
             }
         }
@@ -147,10 +136,7 @@ impl<'a> Peer<'a> {
     /// Waits until [`Self::transact`] has committed one more transaction per orderer.
     pub(super) async fn wait_for_commits(&self) {
         let goal = *self.committed.borrow() + self.orderer_ports.len();
-        until("the peer commits", async || {
-            *self.committed.borrow() >= goal
-        })
-        .await;
+        until("the peer commits", async || *self.committed.borrow() >= goal).await;
     }
 
     /// Stops the peer, and checks that its block files contain `chain` and the valid transactions.

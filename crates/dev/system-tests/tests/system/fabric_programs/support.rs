@@ -61,17 +61,13 @@ impl Fabric {
         fs::write(&configtx, edit(fs::read_to_string(&configtx).unwrap())).unwrap();
         let line =
             format!("configtxgen -profile Local -channelID {CHANNEL} -outputBlock genesis.block");
-        run(&mut self.command(network.path(), &line))
-            .await
-            .assert_success(&[]);
+        run(&mut self.command(network.path(), &line)).await.assert_success(&[]);
         network.genesis = fs::read(network.path().join("genesis.block")).unwrap();
         for orderer in &mut network.orderers {
             orderer.program = self.orderer();
             // Fabric 3 refuses this key.
             let cluster = orderer.configuration["General"]["Cluster"].as_object_mut();
-            cluster
-                .unwrap()
-                .remove("ReplicationBackgroundRefreshInterval");
+            cluster.unwrap().remove("ReplicationBackgroundRefreshInterval");
         }
         network
     }
@@ -83,9 +79,7 @@ impl Fabric {
         );
         fs::write(network.path().join("members.yaml"), config).unwrap();
         let line = "cryptogen extend --input crypto --config members.yaml";
-        run(&mut self.command(network.path(), line))
-            .await
-            .assert_success(&[]);
+        run(&mut self.command(network.path(), line)).await.assert_success(&[]);
     }
 }
 
@@ -119,9 +113,7 @@ pub(super) async fn replace(network: &mut Network, number: usize, program: Progr
     let orderer = &mut network.orderers[number];
     orderer.stop().await;
     if orderer.program == Program::Subcommand {
-        tool(orderer, &["export", "--to", "fabric"])
-            .await
-            .assert_success(&[]);
+        tool(orderer, &["export", "--to", "fabric"]).await.assert_success(&[]);
     }
     orderer.program = program;
     network.run(number).await;
@@ -145,9 +137,7 @@ pub(super) async fn wait_for_blocks(network: &Network, load: &Load, count: u64) 
 /// committed and can lose it in an election, so every outcome is unknown.
 pub(super) async fn stop_unconfirmed(load: Load) -> Submissions {
     let submissions = load.stop().await.into_iter();
-    submissions
-        .map(|(name, _)| (name, SubmitOutcome::Unknown))
-        .collect()
+    submissions.map(|(name, _)| (name, SubmitOutcome::Unknown)).collect()
 }
 
 /// Loads the identity of a user of the peer organisation.

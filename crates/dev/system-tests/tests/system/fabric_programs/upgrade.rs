@@ -25,15 +25,11 @@ fn enable_v3(config: &mut Config) {
 async fn mixed_cluster_enables_v3_under_load_and_serves_ed25519() {
     let [old, new] = ["FABRIC_V2_BIN", "FABRIC_BIN"].map(Fabric::from_variable);
     let add_addresses = |text: String| {
-        text.replace(
-            "OrdererType:",
-            "Addresses: ['127.0.0.1:7050']\n      OrdererType:",
-        )
+        text.replace("OrdererType:", "Addresses: ['127.0.0.1:7050']\n      OrdererType:")
     };
     let mut network = old.network(3, &SETTINGS, add_addresses).await;
     network.orderers[0].program = Program::Subcommand;
-    new.issue(&network, "Users: {Count: 2, PublicKeyAlgorithm: ed25519}")
-        .await;
+    new.issue(&network, "Users: {Count: 2, PublicKeyAlgorithm: ed25519}").await;
     let ed25519 = user(&network, "User2");
     start(&mut network).await;
     let confirmed = Load::start(&network, &[0], 2, 1);
@@ -46,10 +42,7 @@ async fn mixed_cluster_enables_v3_under_load_and_serves_ed25519() {
             wait_for_blocks(&network, &load, 10).await;
         }
         for orderer in &network.orderers {
-            let response = orderer
-                .client()
-                .submit(transaction("early", &ed25519))
-                .await;
+            let response = orderer.client().submit(transaction("early", &ed25519)).await;
             assert_contains(&response.unwrap_err(), "403 ");
         }
         reconfigure(&network, enable_v3).await;
@@ -63,9 +56,7 @@ async fn mixed_cluster_enables_v3_under_load_and_serves_ed25519() {
         let client = orderer.client();
         until("the Ed25519 client is served", async || {
             let name = format!("Ed25519 {}", submissions.len());
-            client
-                .submit_recorded(name, &ed25519, &mut submissions)
-                .await
+            client.submit_recorded(name, &ed25519, &mut submissions).await
         })
         .await;
         client.fetch_chain(2, &ed25519).await.unwrap();

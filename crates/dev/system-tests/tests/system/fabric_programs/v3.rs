@@ -15,11 +15,7 @@ use crate::orderer_harness::{CHANNEL, Program};
 
 async fn v3_network(fabric: &Fabric, count: usize) -> Network {
     // The channel's capabilities are the first in the file.
-    fabric
-        .network(count, &PEER_SETTINGS, |text| {
-            text.replacen("V2_0", "V3_0", 1)
-        })
-        .await
+    fabric.network(count, &PEER_SETTINGS, |text| text.replacen("V2_0", "V3_0", 1)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -34,17 +30,12 @@ async fn peer_commits_during_rolling_migration_and_return() {
     let migration = async {
         peer.wait_for_commits().await;
         for step in 1..=6 {
-            let program = if step <= 3 {
-                Program::Subcommand
-            } else {
-                fabric.orderer()
-            };
+            let program = if step <= 3 { Program::Subcommand } else { fabric.orderer() };
             // In each direction a follower goes first, and the leader second.
             let leader = network.leader(&ALL).await;
             let mut candidates = [1, 0, 2].into_iter().map(|offset| (leader + offset) % 3);
-            let next = candidates
-                .find(|number| network.orderers[*number].program != program)
-                .unwrap();
+            let next =
+                candidates.find(|number| network.orderers[*number].program != program).unwrap();
             // Nothing that the remaining Quorate orderers acknowledge may be lost.
             let mut ours = ALL.to_vec();
             ours.retain(|number| {
@@ -94,10 +85,7 @@ async fn osnadmin_updates_a_channel_and_fetches_blocks() {
         fs::write(root.join("update.pb"), update.encoded()).unwrap();
         osnadmin("update -e update.pb", 201).await;
         orderer.wait_for_height(CHANNEL, 2).await;
-        let submissions = orderer
-            .client()
-            .submit_large(0..1, 10, &network.admin)
-            .await;
+        let submissions = orderer.client().submit_large(0..1, 10, &network.admin).await;
         orderer.wait_for_height(CHANNEL, 3).await;
         osnadmin("update -e update.pb", 400).await;
 

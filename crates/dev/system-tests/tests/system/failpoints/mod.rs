@@ -32,9 +32,7 @@ fn files(directory: &Path, suffix: &str) -> Vec<String> {
 fn declared(directory: &str) -> BTreeSet<String> {
     let sources = files(&repository().join(directory), ".rs").concat();
     let calls = sources.split("fail_point!(").skip(1);
-    calls
-        .map(|call| call.split('"').nth(1).unwrap().to_owned())
-        .collect()
+    calls.map(|call| call.split('"').nth(1).unwrap().to_owned()).collect()
 }
 
 /// Cargo enables the features of a dev-dependency only when it builds tests.

@@ -34,12 +34,8 @@ const RELEASE: &str = "lease::release";
 const ACQUISITION: &str = "lease::acquisition";
 
 /// The writes of a running node, by the node that crashes.
-const PAYER_FLOWS: &[&str] = &[
-    "commit::flow_start",
-    "commit::soft_lock",
-    "commit::flow_step",
-    "commit::flow_end",
-];
+const PAYER_FLOWS: &[&str] =
+    &["commit::flow_start", "commit::soft_lock", "commit::flow_step", "commit::flow_end"];
 const RECORDINGS: &[&str] = &["commit::in_flight_recording", "commit::final_recording"];
 const MESSAGES: &[&str] = &[INBOX, "commit::inbox_bypass", "commit::settlement"];
 const LEASE: &[&str] = &[ACQUISITION, RENEWAL, RELEASE];
@@ -66,19 +62,11 @@ const RESUME_WORKERS: &[&str] = &["notary_recovery::resuming_workers"];
 /// The writes of the other commands, and of the check for a failover.
 const NOTARY_INIT: &[&str] = &["notary_init::binding"];
 const TIMELINE: &[&str] = &["timeline::record"];
-const BACKUP: &[&str] = &[
-    "backup::file",
-    "backup::dump_sync",
-    "backup::manifest",
-    "backup::rename",
-];
+const BACKUP: &[&str] =
+    &["backup::file", "backup::dump_sync", "backup::manifest", "backup::rename"];
 /// The first file of a restore is the configuration. The others follow the commit.
-const RESTORE: &[&str] = &[
-    "restore::marker",
-    "restore::file",
-    "restore::commit",
-    "restore::finish",
-];
+const RESTORE: &[&str] =
+    &["restore::marker", "restore::file", "restore::commit", "restore::finish"];
 const ARCHIVE: &[&str] = &["archive::rename", "archive::pruning"];
 const ARCHIVE_IMPORT: &[&str] = &["archive::import"];
 
@@ -89,32 +77,9 @@ fn failpoints(writes: &[&str]) -> Vec<String> {
 
 #[test]
 fn every_failpoint_has_a_scenario() {
-    let running = [
-        PAYER_FLOWS,
-        RECORDINGS,
-        MESSAGES,
-        LEASE,
-        NOTARY,
-        WORKER,
-        FIRST_START,
-    ];
-    let recovering = [
-        DETECTION,
-        RESET,
-        NOTARY_STATUS,
-        FETCH,
-        IMPORT,
-        FINISH,
-        RESUME_WORKERS,
-    ];
-    let others = [
-        NOTARY_INIT,
-        TIMELINE,
-        BACKUP,
-        RESTORE,
-        ARCHIVE,
-        ARCHIVE_IMPORT,
-    ];
+    let running = [PAYER_FLOWS, RECORDINGS, MESSAGES, LEASE, NOTARY, WORKER, FIRST_START];
+    let recovering = [DETECTION, RESET, NOTARY_STATUS, FETCH, IMPORT, FINISH, RESUME_WORKERS];
+    let others = [NOTARY_INIT, TIMELINE, BACKUP, RESTORE, ARCHIVE, ARCHIVE_IMPORT];
     let writes = [&running[..], &recovering, &others].concat().concat();
     let mut covered = BTreeSet::from_iter(failpoints(&writes));
     covered.extend(crate::production::registration::FAILPOINTS.map(str::to_owned));
@@ -142,10 +107,7 @@ impl Armed {
         node.kill()?;
         let console_offset = node.console().len();
         node.spawn_command(command.env("TEST_FAILPOINT", format!("{failpoint}:{hit}")))?;
-        Ok(Self {
-            failpoint: failpoint.to_owned(),
-            console_offset,
-        })
+        Ok(Self { failpoint: failpoint.to_owned(), console_offset })
     }
 
     async fn wait_for_crash(self, node: &mut LocalNode) -> Result<()> {
@@ -196,12 +158,7 @@ impl Scenario {
     async fn start(mut network: Network, victim: &'static str) -> Result<Self> {
         network.start().await?;
         let payer = Payer::new(&network, "PartyA", "PartyB", 2 * IN_FLIGHT).await?;
-        Ok(Self {
-            network,
-            victim,
-            payer,
-            settled: Vec::new(),
-        })
+        Ok(Self { network, victim, payer, settled: Vec::new() })
     }
 
     fn victim(&mut self) -> &mut LocalNode {
@@ -216,10 +173,7 @@ impl Scenario {
 
     async fn start_load(&self) -> Result<Load> {
         let prefix = format!("after {}:", self.settled.len()).leak();
-        let payer = Payer {
-            prefix,
-            ..self.payer.clone()
-        };
+        let payer = Payer { prefix, ..self.payer.clone() };
         let load = Load::at_rate(payer, IN_FLIGHT, PAYMENT_INTERVAL);
         load.wait_for_payments(1).await?;
         Ok(load)
@@ -232,10 +186,7 @@ impl Scenario {
         self.settled.extend(load.stop().await?);
         let nodes = self.network.nodes.iter().map(|node| &node.database);
         for database in nodes.chain(&self.network.notary_database) {
-            ensure!(
-                !is_quarantined(database).await?,
-                "{database:?} is quarantined"
-            );
+            ensure!(!is_quarantined(database).await?, "{database:?} is quarantined");
         }
         Ok(())
     }
@@ -250,11 +201,7 @@ impl Scenario {
         }
         // The first hits of a frequent write belong to the startup. Only a peer's first message is
         // certain to use the inbox.
-        let hit = if is_at(INBOX) || LEASE.iter().copied().any(is_at) {
-            1
-        } else {
-            5
-        };
+        let hit = if is_at(INBOX) || LEASE.iter().copied().any(is_at) { 1 } else { 5 };
         let victim = self.victim();
         let armed = Armed::spawn(victim, victim.command(&[]), failpoint, hit)?;
         if is_at(RELEASE) {
@@ -311,10 +258,7 @@ impl Scenario {
             crash(self.victim(), &command, &failpoint).await?;
             let is_last = failpoint == "recovery::after_finish";
             let is_quarantined = is_quarantined(&self.database()).await?;
-            ensure!(
-                is_quarantined != is_last,
-                "after {failpoint}, quarantined: {is_quarantined}"
-            );
+            ensure!(is_quarantined != is_last, "after {failpoint}, quarantined: {is_quarantined}");
         }
         Ok(())
     }
@@ -440,9 +384,7 @@ async fn notary_recovery_continues_after_crashes() -> Result<()> {
     let _machine = machine::shared();
     let mut scenario = Scenario::launch(Engine::Sqlite, "Notary").await?;
     scenario.roll_back().await?;
-    scenario
-        .interrupt(["notary", "recover"], &[RESET, IMPORT].concat())
-        .await?;
+    scenario.interrupt(["notary", "recover"], &[RESET, IMPORT].concat()).await?;
     block_in_place(|| scenario.victim().run_notary(&["recover"]))?;
     scenario.interrupt(["notary", "resume"], FINISH).await?;
     scenario.finish_recovery().await
@@ -455,9 +397,7 @@ async fn worker_recovery_continues_after_crashes() -> Result<()> {
     let mut scenario = Scenario::launch(Engine::Sqlite, "Worker").await?;
     scenario.roll_back().await?;
     // The worker's own database is intact, so its inbox is empty and it has no session to reject.
-    scenario
-        .interrupt(["notary", "recover"], &[&RESET[..2], IMPORT].concat())
-        .await?;
+    scenario.interrupt(["notary", "recover"], &[&RESET[..2], IMPORT].concat()).await?;
     for failpoint in failpoints(RESUME_WORKERS) {
         // Between the commits to its two databases, `resume` can continue only after `recover`.
         ensure!(is_quarantined(&scenario.database()).await?);
@@ -495,10 +435,7 @@ async fn interrupted_notary_init_can_be_repeated() -> Result<()> {
         }
         let error = refusal(|| notary.run_notary(&["init"]))?;
         ensure_contains(&error, &["already initialised"])?;
-        Scenario::start(network, victim)
-            .await?
-            .finish_recovery()
-            .await?;
+        Scenario::start(network, victim).await?.finish_recovery().await?;
     }
     Ok(())
 }
@@ -625,19 +562,14 @@ async fn repeated_restore_checks_the_configuration_from_the_backup() -> Result<(
     let moved = network.path().join("moved");
     let node = network.node("Notary");
     let outside = node.directory.join("certificates");
-    node.configure(&format!(
-        "{}\ncertificatesDirectory = {outside:?}\n",
-        node.configuration
-    ))?;
+    node.configure(&format!("{}\ncertificatesDirectory = {outside:?}\n", node.configuration))?;
     block_in_place(|| node.run(&["backup", "--to", &backup]))?;
     node.kill()?;
     // In another base directory, this configuration would make the restore write outside it.
     let mut restore = crate::quorate("node");
     restore.arg("--base-directory").arg(&moved);
     restore.args(["restore", "--from", &backup, "--overwrite"]);
-    let crashed = restore
-        .env("TEST_FAILPOINT", "restore::after_file")
-        .output()?;
+    let crashed = restore.env("TEST_FAILPOINT", "restore::after_file").output()?;
     ensure!(crashed.status.signal().is_some() && moved.join("node.conf").exists());
     let error = refusal(|| run(restore.env_remove("TEST_FAILPOINT")))?;
     ensure_contains(&error, &["review the configuration"])?;

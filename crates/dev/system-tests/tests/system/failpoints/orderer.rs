@@ -71,22 +71,10 @@ const RECOVERY: &[(&str, &str)] = &[
     ("wal::after_append:8", "wal::after_truncate_tail"),
     ("wal::after_append:8", "wal::after_rewrite_tail"),
     ("wal::after_append:8", "wal::after_repair_tail"),
-    (
-        "wal::after_create_segment",
-        "wal::before_delete_empty_segment",
-    ),
-    (
-        "wal::after_create_segment",
-        "wal::after_delete_empty_segment",
-    ),
-    (
-        "snapshot::after_create",
-        "snapshot::before_delete_incomplete",
-    ),
-    (
-        "snapshot::after_create",
-        "snapshot::after_delete_incomplete",
-    ),
+    ("wal::after_create_segment", "wal::before_delete_empty_segment"),
+    ("wal::after_create_segment", "wal::after_delete_empty_segment"),
+    ("snapshot::after_create", "snapshot::before_delete_incomplete"),
+    ("snapshot::after_create", "snapshot::after_delete_incomplete"),
     (UNSYNCED_BLOCK, "recovery::before_truncate_tail"),
     (UNSYNCED_BLOCK, "recovery::after_truncate_tail"),
     (UNSYNCED_BLOCK, "recovery::before_rewrite_tail"),
@@ -179,11 +167,7 @@ fn name(point: &str) -> &str {
 fn every_failpoint_has_a_scenario() {
     let lists = [WAL, SNAPSHOTS, BLOCKS, INDEX_REBUILD, PRUNE, JOIN, REMOVAL];
     let in_recovery = RECOVERY.iter().map(|(_, point)| *point);
-    let lists = [
-        &lists[..],
-        &[COPY, BACKUP_START, BACKUP_END, EXPORT, TAKEOVER],
-    ]
-    .concat();
+    let lists = [&lists[..], &[COPY, BACKUP_START, BACKUP_END, EXPORT, TAKEOVER]].concat();
     let points = lists.concat().into_iter().chain(in_recovery);
     let mut covered: BTreeSet<String> = points.map(|point| name(point).to_owned()).collect();
     // This one changes a size and does not crash.
@@ -366,10 +350,7 @@ async fn cluster_member_survives_snapshot_and_block_crashes() {
 #[ignore = "full tier: two crashes per failpoint"]
 async fn interrupted_recovery_is_repeated() {
     let mut sweep = Sweep::start(1).await;
-    let (wal, chain) = (
-        sweep.victim().data("wal").join("_log"),
-        sweep.chain_dir(CHANNEL),
-    );
+    let (wal, chain) = (sweep.victim().data("wal").join("_log"), sweep.chain_dir(CHANNEL));
     for (first, second) in RECOVERY {
         sweep.crash(first).await;
         let (segment, complete) = tear_tail(&wal, ".segment");
@@ -524,10 +505,7 @@ async fn interrupted_export_and_takeover_lose_nothing() {
     sweep.load.wait_for_acks(200).await;
     let export = ["export", "--to", "fabric"];
     let index = sweep.victim().data("ledger").join("index");
-    for (point, is_repeated) in EXPORT
-        .iter()
-        .flat_map(|point| [(point, false), (point, true)])
-    {
+    for (point, is_repeated) in EXPORT.iter().flat_map(|point| [(point, false), (point, true)]) {
         sweep.network.orderers[0].kill();
         sweep.interrupt(&export, point);
         if is_repeated {

@@ -62,10 +62,7 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     let keys = tempfile::tempdir()?;
     let (password, trusted) = (keys.path().join("password"), keys.path().join("broker.pem"));
     fs::write(&password, PASSWORD)?;
-    fs::write(
-        &trusted,
-        brokers[0].certificate()? + &brokers[1].certificate()?,
-    )?;
+    fs::write(&trusted, brokers[0].certificate()? + &brokers[1].certificate()?)?;
     let link = keys.path().join("artemis");
     generate_keys("generate-internal-artemis-ssl-keystores", &link, &password)?;
     let link = key_store_config(&link, "artemis");
@@ -80,10 +77,7 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
         party_b.behind(&floats[1..]),
     ];
     let mut network = Network::new(Engine::Sqlite, &nodes)?;
-    let proxies = [
-        Proxy::start(brokers[0].tls_port)?,
-        Proxy::start(brokers[1].tls_port)?,
-    ];
+    let proxies = [Proxy::start(brokers[0].tls_port)?, Proxy::start(brokers[1].tls_port)?];
     let shared_proxy = Proxy::start(brokers[0].tls_port)?;
     for label in ["PartyA", "PartyB-1", "PartyB-2"] {
         let [first, second] = match label {

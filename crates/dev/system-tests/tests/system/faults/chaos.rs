@@ -78,10 +78,7 @@ async fn ledgers_survive_database_failovers() -> Result<()> {
     for load in loads {
         settled.push(load.stop().await?);
     }
-    let payments: Vec<_> = payers
-        .iter()
-        .zip(settled.iter().map(Vec::as_slice))
-        .collect();
+    let payments: Vec<_> = payers.iter().zip(settled.iter().map(Vec::as_slice)).collect();
     let count: usize = settled.iter().map(Vec::len).sum();
     println!("{count} payments completed during {failovers} database failovers");
     audit_after_losses(&network, &payments).await?;
@@ -116,9 +113,7 @@ async fn inject(
     if fault == Fault::RollBack {
         node.wait_for_quarantine().await?;
         let report = block_in_place(|| match node.organisation {
-            "Notary" => node
-                .run_notary(&["recover"])
-                .and_then(|_| node.run_notary(&["resume"])),
+            "Notary" => node.run_notary(&["recover"]).and_then(|_| node.run_notary(&["resume"])),
             _ => node.run(&["recover"]),
         });
         println!("{}", report?);

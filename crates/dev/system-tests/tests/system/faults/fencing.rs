@@ -119,17 +119,11 @@ async fn suspend_and_resume(
     let mut outcome = "stood by";
     if !node.is_running()? {
         let status = node.wait_for_exit().await?;
-        ensure!(
-            !status.success(),
-            "{hot} has lost its lease and ended with {status}"
-        );
+        ensure!(!status.success(), "{hot} has lost its lease and ended with {status}");
         // On SQLite the new holder kills the former one if it has the file locked.
         let survived = status.signal() != Some(Signal::KILL.as_raw());
         if survived {
-            ensure!(
-                exits,
-                "{hot} exited with {status} instead of becoming a standby"
-            );
+            ensure!(exits, "{hot} exited with {status} instead of becoming a standby");
             let last = node.log().lines().last().unwrap_or_default().to_owned();
             let why = [
                 "taken over",
@@ -171,11 +165,7 @@ async fn written_under(database: &mut NodeDatabase, generation: i64) -> Result<(
 }
 
 fn describe_timing(in_transaction: bool) -> &'static str {
-    if in_transaction {
-        "inside a transaction"
-    } else {
-        "between transactions"
-    }
+    if in_transaction { "inside a transaction" } else { "between transactions" }
 }
 
 /// Suspends an instance while it has uncommitted writes if `in_transaction` is set, and otherwise

@@ -58,18 +58,12 @@ impl Firewall {
         );
         fs::write(directory.join("firewall.conf"), text)?;
         let process = Process::new(directory.join("console.log"));
-        Ok(Self {
-            label,
-            directory,
-            operations,
-            process,
-        })
+        Ok(Self { label, directory, operations, process })
     }
 
     pub(super) fn spawn(&mut self) -> Result<()> {
         let mut command = crate::quorate("firewall");
-        self.process
-            .spawn(command.arg("--base-directory").arg(&self.directory))
+        self.process.spawn(command.arg("--base-directory").arg(&self.directory))
     }
 
     /// Waits until the firewall reports that it is ready for peers.
@@ -152,9 +146,7 @@ async fn start_network(engine: Engine) -> Result<(TempDir, Network, Vec<Firewall
     );
     let plans = [
         NodeSpec::single("Notary"),
-        NodeSpec::single("PartyA")
-            .behind(&float_ports_a)
-            .with_config(EXTERNAL_BRIDGE),
+        NodeSpec::single("PartyA").behind(&float_ports_a).with_config(EXTERNAL_BRIDGE),
         NodeSpec::single("PartyB")
             .behind(&float_ports_b)
             .with_config(EXTERNAL_BRIDGE)
@@ -231,10 +223,8 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let b = Payer::new(&network, "PartyB", "PartyA", coins).await?;
 
     let started = Instant::now();
-    let loads = [
-        Load::at_rate(a.clone(), in_flight, pause),
-        Load::at_rate(b.clone(), in_flight, pause),
-    ];
+    let loads =
+        [Load::at_rate(a.clone(), in_flight, pause), Load::at_rate(b.clone(), in_flight, pause)];
     let mut kills = 0;
     // Every firewall, and then the node behind the floats.
     let victims = firewalls.len() + 1;
@@ -313,18 +303,11 @@ async fn hung_bridge_or_float_fails_over() -> Result<()> {
     let (_keys, network, mut firewalls) = start_network(Engine::Sqlite).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut settled = vec![a.pay(0, 100).await?];
-    let rounds: &[&[&str]] = &[
-        &["float-1", "bridge-1"],
-        &["float-2"],
-        &["bridge-2"],
-        &["float-1"],
-        &["bridge-1"],
-    ];
+    let rounds: &[&[&str]] =
+        &[&["float-1", "bridge-1"], &["float-2"], &["bridge-2"], &["float-1"], &["bridge-1"]];
     for (number, labels) in (1..).zip(rounds) {
         let signal = |signal| {
-            let mut victims = firewalls
-                .iter()
-                .filter(|process| labels.contains(&process.label));
+            let mut victims = firewalls.iter().filter(|process| labels.contains(&process.label));
             victims.try_for_each(|victim| victim.process.signal(signal))
         };
         signal(Signal::STOP)?;

@@ -29,10 +29,7 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
     let plan = with_peers(party_b_pair().behind(&[front.p2p]));
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
     let report = run(haproxy::command(&network, "PartyB", &front)?.arg("-c"))?;
-    ensure!(
-        !report.contains("WARNING"),
-        "HAProxy warns of its configuration: {report}"
-    );
+    ensure!(!report.contains("WARNING"), "HAProxy warns of its configuration: {report}");
     let _proxy = haproxy::start(&network, "PartyB", &front).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", 2).await?;
     let client = Client::new(client_options(&[front.rpc]))?;
@@ -83,10 +80,7 @@ async fn check_frontends(
     })
     .await?;
     let instance = client.diagnostics().await?.instance;
-    ensure!(
-        instance == expected,
-        "the RPC front leads to {instance}, not to {expected}"
-    );
+    ensure!(instance == expected, "the RPC front leads to {instance}, not to {expected}");
     Ok(())
 }
 

@@ -78,13 +78,8 @@ enum FaultKind {
 impl FaultKind {
     /// Faults after which the standby must wait for the lease to expire.
     const MACHINE_FAULTS: [Self; 2] = [Self::Crash, Self::Stop];
-    const PROCESS_FAULTS: [Self; 5] = [
-        Self::Kill,
-        Self::Terminate,
-        Self::HandOver,
-        Self::KillCold,
-        Self::KillBoth,
-    ];
+    const PROCESS_FAULTS: [Self; 5] =
+        [Self::Kill, Self::Terminate, Self::HandOver, Self::KillCold, Self::KillBoth];
     const DATABASE_CONNECTION_FAULTS: [Self; 4] = [
         Self::DatabaseSilent,
         Self::DatabaseCut,
@@ -92,12 +87,8 @@ impl FaultKind {
         Self::DatabaseCutForBoth,
     ];
     /// Faults that are not specific to one node.
-    const NETWORK_WIDE_FAULTS: [Self; 4] = [
-        Self::DatabaseStop,
-        Self::DatabaseCrash,
-        Self::PeerSilent,
-        Self::PeerCut,
-    ];
+    const NETWORK_WIDE_FAULTS: [Self; 4] =
+        [Self::DatabaseStop, Self::DatabaseCrash, Self::PeerSilent, Self::PeerCut];
 
     /// Makes `proxy` simulate this fault, which must be a network fault.
     fn apply_to(self, proxy: &Proxy) {
@@ -203,9 +194,8 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
             .await
             .with_context(|| description.clone())?;
         times.entry(kind).or_default().extend(elapsed);
-        let elapsed = elapsed.map_or_else(String::new, |elapsed| {
-            format!("takeover {}, ", millis(elapsed))
-        });
+        let elapsed =
+            elapsed.map_or_else(String::new, |elapsed| format!("takeover {}, ", millis(elapsed)));
         // Sometimes the next fault hits another node before this node has recovered.
         let next = schedule.last().map_or(node, |(_, next)| *next);
         let overlapping = !degraded
@@ -217,9 +207,8 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
         let healed = if overlapping {
             "no time to recover".to_owned()
         } else {
-            let healed = recover(&mut network, &loads)
-                .await
-                .with_context(|| description.clone())?;
+            let healed =
+                recover(&mut network, &loads).await.with_context(|| description.clone())?;
             format!("recovered after {}", millis(healed))
         };
         println!("{:>9} {description}; {elapsed}{healed}", millis(at));
@@ -365,10 +354,7 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
     let from: Vec<u64> = loads.iter().map(Load::count).collect();
     let started = Instant::now();
     within(TIMEOUT, "the network recovers", async || {
-        assert!(
-            !loads.iter().any(Load::is_finished),
-            "payments have ended early"
-        );
+        assert!(!loads.iter().any(Load::is_finished), "payments have ended early");
         for node in &mut network.nodes {
             node.spawn().unwrap();
         }
@@ -380,10 +366,7 @@ async fn recover(network: &mut Network, loads: &[Load]) -> Result<Duration> {
         ensure!(roles == ["active"], "PartyA is not active");
         for node in NODES {
             let roles = network.roles(node).await;
-            ensure!(
-                roles == ["active", "standby"],
-                "{node} has the roles {roles:?}"
-            );
+            ensure!(roles == ["active", "standby"], "{node} has the roles {roles:?}");
         }
         Ok(())
     })
@@ -449,11 +432,7 @@ impl ClientMonitor {
                 ensure!(new, "duplicate vault update for {}", update.tx);
             }
         });
-        Ok(Self {
-            observed,
-            tasks: [listening, tracking],
-            initial_terms,
-        })
+        Ok(Self { observed, tasks: [listening, tracking], initial_terms })
     }
 
     /// Checks that the client received an update for every payment, and a disconnect event if there

@@ -74,10 +74,7 @@ impl Traffic {
     pub(super) async fn serving_instance(&self, network: &Network) -> Result<String> {
         let name = self.payers[1].client.diagnostics().await?.instance;
         let node = (network.nodes.iter()).find(|node| node.instance_name() == name);
-        Ok(node
-            .context("the instance is in the network")?
-            .label
-            .clone())
+        Ok(node.context("the instance is in the network")?.label.clone())
     }
 
     /// Stops the payments, and checks that each was made exactly once. Returns their number.
@@ -245,10 +242,8 @@ async fn payments_resume_promptly_after_planned_switch() -> Result<()> {
             let label = traffic.serving_instance(&network).await?;
             let node = network.node(&label);
             block_in_place(|| node.run(&["drain"]))?;
-            within(TIMEOUT, "the instance is drained", async || {
-                node.partitions().await == 0
-            })
-            .await?;
+            within(TIMEOUT, "the instance is drained", async || node.partitions().await == 0)
+                .await?;
             delays.push(traffic.settle().await?.saturating_sub(usual));
             block_in_place(|| node.run(&["drain", "--off"]))?;
         }
@@ -304,11 +299,7 @@ async fn fail_each_instance(network: &mut Network, node: &str, traffic: Traffic)
         for label in &labels[..tier::scale(1, labels.len())] {
             network.node(label).signal(signal)?;
             let slowest = millis(traffic.settle().await?);
-            let fault = if signal == Signal::KILL {
-                "kill"
-            } else {
-                "freeze"
-            };
+            let fault = if signal == Signal::KILL { "kill" } else { "freeze" };
             println!("{fault} of {label}: the slowest payment took {slowest}");
             network.node(label).kill()?;
             network.node(label).start().await?;

@@ -164,12 +164,7 @@ async fn hot_hot_survives_chaos() -> Result<()> {
     let faults = std::env::var("TEST_FAULTS").map_or(Ok(FAULTS), |text| text.parse())?;
     let node = NodeSpec::in_mode("PartyB", Mode::HotHot, 3).with_wait_interval(WAIT_INTERVAL);
     let (hosts, network) = launch(node).await?;
-    let mut chaos = Chaos {
-        network,
-        hosts,
-        impaired: BTreeMap::new(),
-        rng: tier::rng(),
-    };
+    let mut chaos = Chaos { network, hosts, impaired: BTreeMap::new(), rng: tier::rng() };
     chaos.sql(RECORD_WRITERS)?;
     let traffic = Traffic::start(&chaos.network).await?;
     let mut counts = BTreeMap::<Fault, usize>::new();
@@ -178,9 +173,7 @@ async fn hot_hot_survives_chaos() -> Result<()> {
             1 => chaos.revoke().await,
             _ => chaos.inject().await,
         };
-        *counts
-            .entry(fault.with_context(|| format!("fault {number}"))?)
-            .or_default() += 1;
+        *counts.entry(fault.with_context(|| format!("fault {number}"))?).or_default() += 1;
         if number % FAULTS_PER_ROUND == 0 || number == faults {
             chaos.repair_until_impaired(0).await?;
             // A second writer can make payments hang, so this check comes first.
@@ -245,16 +238,13 @@ impl Chaos {
             }
             Fault::HostCrash => {
                 host.namespace.isolate()?;
-                self.sql(&format!(
-                    "UPDATE leases SET host = 'another' WHERE machine = '{label}'"
-                ))?;
+                self.sql(&format!("UPDATE leases SET host = 'another' WHERE machine = '{label}'"))?;
                 self.network.node(&label).kill()?;
             }
             Fault::Freeze | Fault::FreezeInTransaction => fault = self.freeze(&label).await?,
             Fault::Isolate => host.namespace.isolate()?,
             Fault::CutOffFromDatabase => {
-                host.namespace
-                    .block_ports(&[primary.port(), replica.port()])?;
+                host.namespace.block_ports(&[primary.port(), replica.port()])?;
             }
             Fault::CutOffFromPeers => host.namespace.block_ports(&peers)?,
             Fault::ClockJump => host.clock.set_offset(offset)?,
@@ -267,8 +257,7 @@ impl Chaos {
         let now = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64();
         println!("{now:.3}: {fault:?} of {label} for {duration:.1?}");
         if !matches!(fault, Fault::ClockJump | Fault::DatabaseFailover) {
-            self.impaired
-                .insert(label, (fault, Instant::now() + duration));
+            self.impaired.insert(label, (fault, Instant::now() + duration));
         }
         Ok(fault)
     }
@@ -325,10 +314,7 @@ impl Chaos {
                 "{client} wrote to partition {partition} in epoch {epoch}, when {owner} owned it"
             );
             let other = writers.insert((partition, epoch), client);
-            ensure!(
-                other.is_none(),
-                "partition {partition} has two writers in epoch {epoch}"
-            );
+            ensure!(other.is_none(), "partition {partition} has two writers in epoch {epoch}");
         }
         ensure!(!writers.is_empty(), "no write was recorded");
         Ok(writers.len())

@@ -38,10 +38,7 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     issuing.result(TIMEOUT).await?;
     node.run(&["backup", "--to", &backup])?;
     let restore = ["restore", "--from", &backup, "--overwrite"];
-    ensure!(
-        exit_code(&mut network, &restore)? == 1,
-        "the node is running"
-    );
+    ensure!(exit_code(&mut network, &restore)? == 1, "the node is running");
 
     network.node("PartyA").kill()?;
     ensure!(exit_code(&mut network, &["ping", "PartyA"])? == 1);
@@ -51,8 +48,7 @@ async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     client.start_flow("cash.Payment", payment.clone()).await?;
     let node = network.node("PartyB");
     until("the stuck payment is logged", async || {
-        node.log()
-            .contains("a flow has been waiting for a long time")
+        node.log().contains("a flow has been waiting for a long time")
     })
     .await;
 

@@ -32,10 +32,7 @@ async fn expect_startup_failure(node: &LocalNode, expected: &[&str]) -> Result<(
         .with_context(|| format!("{} did not fail to start", node.label))??;
     let mut text = String::from_utf8_lossy(&output.stdout).into_owned();
     text.push_str(&String::from_utf8_lossy(&output.stderr));
-    ensure!(
-        !output.status.success(),
-        "the node exited successfully: {text}"
-    );
+    ensure!(!output.status.success(), "the node exited successfully: {text}");
     ensure!(!text.contains("panicked"), "{text}");
     assert_error_mentions(&text, expected)
 }
@@ -137,9 +134,7 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
 
     // An invalid value stops all instances until the row is deleted.
     let given = database.terms().await?.len();
-    database
-        .execute("UPDATE leases SET generation = -5")
-        .await?;
+    database.execute("UPDATE leases SET generation = -5").await?;
     for node in &mut network.nodes {
         let status = node.wait_for_exit().await?;
         ensure!(!status.success(), "{} ended with {status}", node.label);
@@ -176,11 +171,7 @@ async fn incompatible_schema_is_rejected() -> Result<()> {
     let generated = &node.configuration;
     node.configure(&generated.replace("runMigration = true", "runMigration = false"))?;
     // The node creates the database file when it first opens it.
-    expect_startup_failure(
-        node,
-        &["quorate database execute-migration", "runMigration"],
-    )
-    .await?;
+    expect_startup_failure(node, &["quorate database execute-migration", "runMigration"]).await?;
     // Follow the advice in the error.
     let missing = node.run_database(&["status"]);
     ensure!(missing.is_err(), "the status reports no error: {missing:?}");
@@ -329,9 +320,7 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
         .with_context(|| format!("the output contains no rpcSettings: {output}"))?;
     let settings = settings.0.replace('…', PASSWORD);
     let configuration = &node.configuration;
-    node.configure(&format!(
-        "{configuration}\nrpcSettings {{\n{settings}\n}}\n"
-    ))?;
+    node.configure(&format!("{configuration}\nrpcSettings {{\n{settings}\n}}\n"))?;
 
     let certificates = node.directory.join("certificates");
     let before = fs::read(certificates.join("sslkeystore.json"))?;
@@ -339,9 +328,7 @@ async fn rpc_tls_setup_and_certificate_renewal() -> Result<()> {
     ensure!(output.contains("New certificates were written"), "{output}");
     let former = fs::read(certificates.join("sslkeystore.json.former"))?;
     ensure!(former == before, "the former key store is kept");
-    let info = output
-        .split_whitespace()
-        .find(|word| word.contains("nodeInfo-"));
+    let info = output.split_whitespace().find(|word| word.contains("nodeInfo-"));
     let info = info.with_context(|| format!("the output names no nodeInfo file: {output}"))?;
     let before = fs::read(info)?;
     node.signal(Signal::TERM)?;

@@ -45,8 +45,7 @@ impl Server {
             let status = self.process.try_wait().unwrap();
             let log = fs::read_to_string(&self.log).unwrap();
             assert!(status.is_none(), "the server exited before {what}:\n{log}");
-            log.lines()
-                .any(|line| parts.iter().all(|part| line.contains(part)))
+            log.lines().any(|line| parts.iter().all(|part| line.contains(part)))
         });
         Ok(waited.await?)
     }
@@ -93,9 +92,7 @@ async fn node_waits_for_the_control_socket_and_ports() -> Result<()> {
     }
     drop(control);
     server.release_ports(ports).await?;
-    server
-        .wait_for_line(&["another node is using this directory; waiting"])
-        .await?;
+    server.wait_for_line(&["another node is using this directory; waiting"]).await?;
     server.wait_for_line(&["started up and registered"]).await?;
     drop(server);
     network.finish().await
@@ -144,9 +141,7 @@ ChannelParticipation: {{Enabled: true}}
 
     let mut server = Server::start(command, root)?;
     server.release_ports(ports).await?;
-    server
-        .wait_for_line(&[WAITING, "FileLedger.Location"])
-        .await?;
+    server.wait_for_line(&[WAITING, "FileLedger.Location"]).await?;
     drop(ledger_lock);
     server.wait_for_line(&[WAITING, "Consensus.WALDir"]).await?;
     drop(wal_lock);

@@ -138,10 +138,7 @@ async fn standby_reports_database_outage() -> Result<()> {
             let (status, health) = cold.get("/healthz").await.unwrap();
             let console = cold.console();
             let last = console.lines().last().unwrap_or_default();
-            ensure!(
-                status == code && last.contains(expected_console),
-                "{health}\n{last}"
-            );
+            ensure!(status == code && last.contains(expected_console), "{health}\n{last}");
             Ok(())
         })
         .await?;
@@ -279,10 +276,7 @@ async fn check_clock_skew(offset: &'static str, ahead: i64) -> Result<()> {
         let here = std::time::SystemTime::UNIX_EPOCH.elapsed()?.as_secs();
         let shown = there - i64::try_from(here)?;
         let expected = if to == "PartyB-2" { ahead } else { 0 };
-        ensure!(
-            (shown - expected).abs() < 60,
-            "its clock is ahead by {shown} s"
-        );
+        ensure!((shown - expected).abs() < 60, "its clock is ahead by {shown} s");
         drop(client);
         let fenced = network.node(from);
         fenced.signal(Signal::CONT)?;
@@ -318,9 +312,8 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     let recipient = network.node("PartyA").name.clone();
     let arguments = json!({ "amount": "12.34", "currency": CURRENCY, "recipient": recipient });
     let id = ClientId::new("the one")?;
-    let started = first
-        .start_flow_with_client_id(id.clone(), Payment::NAME, arguments.clone())
-        .await?;
+    let started =
+        first.start_flow_with_client_id(id.clone(), Payment::NAME, arguments.clone()).await?;
     drop((tracker, first));
     network.node("PartyB-1").kill()?;
     network.node("PartyA").spawn()?;
@@ -333,13 +326,8 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
         flows.iter().any(|flow| flow.client_id == id)
     })
     .await?;
-    let again = second
-        .start_flow_with_client_id(id.clone(), Payment::NAME, arguments)
-        .await?;
-    ensure!(
-        again.handle().reattached,
-        "the same client id has started a second flow"
-    );
+    let again = second.start_flow_with_client_id(id.clone(), Payment::NAME, arguments).await?;
+    ensure!(again.handle().reattached, "the same client id has started a second flow");
     assert_eq!(again.id(), started.id());
     let paid: PaymentResult = serde_json::from_value(again.result(TIMEOUT).await?)?;
     assert_eq!(paid.amount.quantity, 1_234);
@@ -349,14 +337,8 @@ async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     for _ in 0..3 {
         missed.push(timeout(TIMEOUT, tracker.next()).await??);
     }
-    ensure!(
-        missed.iter().all(|update| update.cursor > seen),
-        "{missed:?}"
-    );
-    assert_eq!(
-        missed[2].tx, paid.tx,
-        "two issues were left, then the payment"
-    );
+    ensure!(missed.iter().all(|update| update.cursor > seen), "{missed:?}");
+    assert_eq!(missed[2].tx, paid.tx, "two issues were left, then the payment");
 
     // The client that has both addresses received a disconnect and a connect event.
     let mut received = Vec::new();

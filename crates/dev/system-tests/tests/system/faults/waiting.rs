@@ -21,11 +21,7 @@ async fn node_waits_for_database_that_vanishes_during_migration() -> Result<()> 
     let server = network.postgres.clone().context("no server")?;
     let wait_for_session = async |event: &str| {
         let sql = format!("SELECT pid FROM pg_stat_activity WHERE wait_event = '{event}'");
-        let has_session = || {
-            server
-                .psql("partya", &sql)
-                .is_ok_and(|it| !it.trim().is_empty())
-        };
+        let has_session = || server.psql("partya", &sql).is_ok_and(|it| !it.trim().is_empty());
         within(TIMEOUT, &sql, async || block_in_place(has_session)).await
     };
     // The migration waits for this transaction, which creates a table of the same name.
@@ -52,10 +48,7 @@ async fn recovery_commands_name_frozen_member() -> Result<()> {
     let _machine = machine::shared();
     let plan = with_peers(NodeSpec::single("PartyB"));
     let mut network = Network::launch(Engine::Sqlite, &plan).await?;
-    let expected = format!(
-        "Waiting for a response from {}",
-        network.node("PartyA").name
-    );
+    let expected = format!("Waiting for a response from {}", network.node("PartyA").name);
     for (subcommand, label) in [("node", "PartyB"), ("notary", "Notary")] {
         network.node("PartyA").signal(Signal::STOP)?;
         let log = network.path().join(format!("{subcommand}-recover.log"));

@@ -28,17 +28,9 @@ const DOWNTIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_milli
 const SHORT_FLOW_TIMEOUT: &str = "flowTimeout { timeout = 1 s, maxRestartCount = 2 }";
 
 fn plan() -> [NodeSpec; 4] {
-    let worker = |name| NodeSpec {
-        role: Role::NotaryWorker,
-        ..NodeSpec::single(name)
-    };
+    let worker = |name| NodeSpec { role: Role::NotaryWorker, ..NodeSpec::single(name) };
     let party = |name| NodeSpec::single(name).with_config(SHORT_FLOW_TIMEOUT);
-    [
-        worker("Worker1"),
-        worker("Worker2"),
-        party("PartyA"),
-        party("PartyB"),
-    ]
+    [worker("Worker1"), worker("Worker2"), party("PartyA"), party("PartyB")]
 }
 
 /// Payments continue on the remaining worker while one worker is down.
@@ -66,10 +58,7 @@ async fn payments_continue_with_remaining_worker() -> Result<()> {
         let mut settled = load.stop().await?;
         network.node(dead).kill()?;
         let started = Instant::now();
-        let payer = Payer {
-            prefix: "after",
-            ..payer
-        };
+        let payer = Payer { prefix: "after", ..payer };
         let load = Load::closed(payer.clone(), in_flight, payments);
         settled.extend(load.join().await?);
         let elapsed = millis(started.elapsed());
@@ -82,10 +71,7 @@ async fn payments_continue_with_remaining_worker() -> Result<()> {
         let spent = network.node(dead).run_database(&list)?;
         let lines = spent.lines();
         let states = lines.filter(|line| line.contains("consumedBy")).count();
-        ensure!(
-            states >= settled.len(),
-            "{states} states are spent: {spent}"
-        );
+        ensure!(states >= settled.len(), "{states} states are spent: {spent}");
         network.finish().await?;
     }
     Ok(())

@@ -50,14 +50,8 @@ async fn orderer_bench_reports_shares_of_hardware_limits() {
 #[tokio::test]
 #[ignore = "full tier: starts 50 channels three times"]
 async fn fifty_channels_are_joined_and_come_back() {
-    let report = bench(&[
-        "orderer",
-        "--orderers=1",
-        "--channels=50",
-        "--seconds=1",
-        "--warmup=0",
-    ])
-    .await;
+    let report =
+        bench(&["orderer", "--orderers=1", "--channels=50", "--seconds=1", "--warmup=0"]).await;
     assert_eq!(report["channels"], 50);
     assert_eq!(report["restarts"].as_array().unwrap().len(), 3);
     let metrics = &report["pages"][0];
@@ -68,14 +62,8 @@ async fn fifty_channels_are_joined_and_come_back() {
 #[tokio::test]
 #[ignore = "full tier: runs a benchmark"]
 async fn new_orderer_catches_up() {
-    let report = bench(&[
-        "orderer",
-        "--orderers=1",
-        "--stored=3000",
-        "--block=100",
-        "--signers=3",
-    ])
-    .await;
+    let report =
+        bench(&["orderer", "--orderers=1", "--stored=3000", "--block=100", "--signers=3"]).await;
     assert_eq!(report["messages"], 3000);
     assert!(report["blocks"].as_u64().unwrap() > 30);
     assert!(report["fetchedPerSecond"].as_f64().unwrap() > 0.0);
@@ -93,14 +81,9 @@ async fn leader_kill_loses_no_acknowledged_message() {
 #[tokio::test]
 #[ignore = "full tier: runs a benchmark"]
 async fn notary_bench_commits_all_requests() {
-    let report = run(&[
-        "notary",
-        "--requests=500",
-        "--inputs=4",
-        "--clients=64",
-        "--spent-states=4000",
-    ])
-    .await;
+    let report =
+        run(&["notary", "--requests=500", "--inputs=4", "--clients=64", "--spent-states=4000"])
+            .await;
     assert_eq!(report["requests"], 500);
     let figure = |name: &str| report[name].as_f64().unwrap();
     let states = figure("statesPerSecond") * figure("seconds");
@@ -131,10 +114,7 @@ async fn nodes_issue_and_pay_and_the_money_is_counted() {
     let nodes = report["loaded"].as_array().unwrap();
     assert_eq!(nodes.len(), 3);
     for node in nodes {
-        assert!(
-            node["residentBytes"].as_u64().unwrap() <= MAX_LOADED_BYTES,
-            "{node}"
-        );
+        assert!(node["residentBytes"].as_u64().unwrap() <= MAX_LOADED_BYTES, "{node}");
     }
 }
 

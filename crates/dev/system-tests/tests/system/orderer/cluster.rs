@@ -35,9 +35,7 @@ async fn start_three_orderers() -> Vec<Node> {
     }
     for orderer in &orderers {
         // The recorded leader: the rule for the first campaign chooses it.
-        orderer
-            .wait_for_log(&format!("Raft leader changed: 0 -> 2 channel={CHANNEL} "))
-            .await;
+        orderer.wait_for_log(&format!("Raft leader changed: 0 -> 2 channel={CHANNEL} ")).await;
     }
     orderers
 }
@@ -78,10 +76,8 @@ async fn cluster_and_leaderless_responses_match_recording() {
     }
     let transaction = &cases(&recorded, "broadcast", "three")[0];
     let transaction = replay::requests(transaction)[0].clone();
-    until("there is a leader again", async || {
-        line.submit(transaction.clone()).await.0 == 200
-    })
-    .await;
+    until("there is a leader again", async || line.submit(transaction.clone()).await.0 == 200)
+        .await;
     for orderer in &orderers {
         orderer.wait_for_height(CHANNEL, 3).await;
     }
@@ -153,9 +149,7 @@ impl Updates {
                 // durable.
                 let chain = chain_dir(&removed.data("ledger"), CHANNEL);
                 until("its removal is on its disk", async || {
-                    let durable = ChainReader::open(&chain, CHANNEL)
-                        .unwrap()
-                        .durable_height()?;
+                    let durable = ChainReader::open(&chain, CHANNEL).unwrap().durable_height()?;
                     (durable > 6).then_some(())
                 })
                 .await;
@@ -242,10 +236,8 @@ impl Updates {
         if recorded["consenter_ids"] != ids
             || recorded["next_consenter_id"] != metadata.next_consenter_id
         {
-            self.differences.push(format!(
-                "{}: {metadata:?}, recorded {recorded}",
-                text(case, "name")
-            ));
+            self.differences
+                .push(format!("{}: {metadata:?}, recorded {recorded}", text(case, "name")));
         }
     }
 }
@@ -255,10 +247,8 @@ impl Updates {
 async fn config_updates_match_recording() {
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("config-updates/updates.json");
-    let mut updates = Updates {
-        orderers: start_three_orderers().await,
-        differences: Differences::new(),
-    };
+    let mut updates =
+        Updates { orderers: start_three_orderers().await, differences: Differences::new() };
     for case in recorded.as_array().unwrap() {
         let name = text(case, "name");
         updates.before(name).await;
@@ -295,9 +285,7 @@ async fn step(orderer: &Node, case: &Value) -> Option<String> {
         Some(hex) => hex::decode(hex).unwrap().into(),
         None => bytes(&format!("raftpb/{}", text(case, "request_file"))),
     };
-    let line = GrpcConnection::open(orderer.ports.general, caller(&name).as_ref())
-        .await
-        .unwrap();
+    let line = GrpcConnection::open(orderer.ports.general, caller(&name).as_ref()).await.unwrap();
     match line.step().await {
         Ok(mut call) => {
             call.send(request);

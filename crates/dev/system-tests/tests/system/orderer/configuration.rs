@@ -20,11 +20,7 @@ async fn startup_matches_recording() {
             [orderer.ports.general, orderer.ports.admin].map(|port| port.to_string());
         let yaml = format!("{}{}\n", text(&recorded, "base"), text(case, "append"));
         let dir = orderer.directory();
-        fs::write(
-            dir.join("orderer.yaml"),
-            yaml.replace("FREE_PORT", &free_port),
-        )
-        .unwrap();
+        fs::write(dir.join("orderer.yaml"), yaml.replace("FREE_PORT", &free_port)).unwrap();
         for name in ["msp", "tls"] {
             symlink(orderer.tls("..").join(name), dir.join(name)).unwrap();
         }

@@ -53,16 +53,10 @@ async fn admin_responses_match_recording() {
 async fn updates_are_fetched_and_delivered() {
     let orderer = Node::on_free_ports(0).start().await;
     orderer.join_recorded(CHANNEL).await;
-    update_raft(&orderer, |raft| {
-        raft.options.as_mut().unwrap().max_inflight_blocks += 1
-    })
-    .await;
+    update_raft(&orderer, |raft| raft.options.as_mut().unwrap().max_inflight_blocks += 1).await;
     let connection = orderer.connect().await;
     let transaction = transaction_in(CHANNEL, "data", &orderer_admin());
-    assert_eq!(
-        connection.submit(transaction.encoded().clone()).await.0,
-        200
-    );
+    assert_eq!(connection.submit(transaction.encoded().clone()).await.0, 200);
     orderer.wait_for_height(CHANNEL, 3).await;
     assert_eq!(orderer.admin().fetch(CHANNEL, "latest").await.status, 400);
 
@@ -70,29 +64,20 @@ async fn updates_are_fetched_and_delivered() {
         RawEnvelope::decode(seek(CHANNEL, SeekTarget::Oldest, SeekTarget::Newest, 0)).unwrap();
     let mut info = SeekInfo::decode(EnvelopeParts::parse(&request).unwrap().data).unwrap();
     info.set_content_type(SeekContentType::HeaderWithSig);
-    let request = envelope(
-        CHANNEL,
-        HeaderType::DeliverSeekInfo,
-        info.encode_to_vec(),
-        &orderer_admin(),
-    );
+    let request =
+        envelope(CHANNEL, HeaderType::DeliverSeekInfo, info.encode_to_vec(), &orderer_admin());
     let mut call = connection.deliver().await;
     call.send(request.encoded().clone());
-    for (id, number, is_config) in [
-        ("oldest", "0", true),
-        ("config", "1", true),
-        ("newest", "2", false),
-    ] {
+    for (id, number, is_config) in
+        [("oldest", "0", true), ("config", "1", true), ("newest", "2", false)]
+    {
         let mut block = fetch(&orderer, id).await;
         assert_eq!(block, fetch(&orderer, number).await);
         let CallEvent::Message(message) = call.next().await else {
             panic!("block {number} was not delivered");
         };
         block.data = block.data.filter(|_| is_config);
-        assert_eq!(
-            DeliverResponse::decode(message).unwrap().r#type,
-            Some(Type::Block(block))
-        );
+        assert_eq!(DeliverResponse::decode(message).unwrap().r#type, Some(Type::Block(block)));
     }
 
     let rotated = Node::on_free_ports(1).as_consenter();
@@ -117,14 +102,10 @@ async fn clients_are_throttled_beside_a_cluster_listener() {
     let tls = orderer.tls("");
     let port = orderer.use_cluster_listener(&tls);
     orderer.run().await;
-    let connection = GrpcConnection::open(port, Some(&Identity::admin()))
-        .await
-        .unwrap();
+    let connection = GrpcConnection::open(port, Some(&Identity::admin())).await.unwrap();
     let started = Instant::now();
     for _ in 0..3 {
-        connection
-            .submit(bytes("statuses/requests/b-unknown-channel.pb"))
-            .await;
+        connection.submit(bytes("statuses/requests/b-unknown-channel.pb")).await;
     }
     assert!(started.elapsed() >= Duration::from_millis(500));
 }

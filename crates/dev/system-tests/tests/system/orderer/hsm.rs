@@ -65,9 +65,7 @@ fn ordering_resumes_after_an_hsm_outage() {
             })
             .await;
             assert_eq!(submit().await, 200);
-            orderer
-                .wait_for_status("fixture1", "consenter", "failed")
-                .await;
+            orderer.wait_for_status("fixture1", "consenter", "failed").await;
             assert_eq!(submit().await, 503);
             assert_eq!(orderer.height_in("fixture1").await, 17);
 
@@ -81,10 +79,7 @@ fn ordering_resumes_after_an_hsm_outage() {
             let request = seek("fixture1", SeekTarget::Oldest, last, 0);
             let (blocks, _) = connection.deliver_with_retry(request).await;
             let config = ChannelConfig::from_block(&blocks[0].block()).unwrap();
-            let policy = config
-                .policies()
-                .get("/Channel/Orderer/BlockValidation")
-                .unwrap();
+            let policy = config.policies().get("/Channel/Orderer/BlockValidation").unwrap();
             for signed in &blocks[1..=18] {
                 block::verify_signatures(&signed.block(), &policy).unwrap();
             }

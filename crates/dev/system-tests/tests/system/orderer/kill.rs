@@ -123,9 +123,7 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
     for _ in 0..height {
         blocks.push(call.block().await.block());
     }
-    ChainVerifier::new(CHANNEL, None, None)
-        .verify(&blocks)
-        .unwrap();
+    ChainVerifier::new(CHANNEL, None, None).verify(&blocks).unwrap();
 
     let mut found: HashMap<Bytes, usize> = HashMap::new();
     let envelopes = blocks.into_iter().map(|block| block.data.unwrap().data);
@@ -133,15 +131,8 @@ async fn acknowledged_envelopes_survive_kills_exactly_once() {
         *found.entry(envelope).or_default() += 1;
     }
     let sent = sent.lock().unwrap();
-    assert!(
-        found.values().all(|times| *times == 1),
-        "an envelope is in the chain twice"
-    );
-    let lost = sent
-        .acknowledged
-        .iter()
-        .filter(|envelope| !found.contains_key(*envelope))
-        .count();
+    assert!(found.values().all(|times| *times == 1), "an envelope is in the chain twice");
+    let lost = sent.acknowledged.iter().filter(|envelope| !found.contains_key(*envelope)).count();
     let total = sent.acknowledged.len();
     assert_eq!(lost, 0, "of {total} acknowledged envelopes");
 }

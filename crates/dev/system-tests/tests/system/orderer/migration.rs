@@ -17,12 +17,8 @@ const CHANNEL: &str = "fixture1";
 fn on_terminal(node: &Node, arguments: &str) -> CommandOutput {
     let line = format!("'{}' orderer {arguments}", crate::binary());
     let mut command = Command::new("script");
-    command
-        .args(["-qec", &line, "/dev/null"])
-        .current_dir(node.directory());
-    command
-        .env("FABRIC_CFG_PATH", node.directory())
-        .env("TERM", "xterm");
+    command.args(["-qec", &line, "/dev/null"]).current_dir(node.directory());
+    command.env("FABRIC_CFG_PATH", node.directory()).env("TERM", "xterm");
     command.env_remove("NO_COLOR").output().unwrap().into()
 }
 
@@ -44,20 +40,14 @@ async fn sole_consenter_takes_over_and_commands_show_progress() {
     let live = format!("backup --to '{}'", node.data("ledger").display());
     for arguments in ["export --to fabric", &live] {
         let output = on_terminal(&node, arguments);
-        assert!(
-            output.code == 1 && format!("{output:?}").contains("in use"),
-            "{output:?}"
-        );
+        assert!(output.code == 1 && format!("{output:?}").contains("in use"), "{output:?}");
     }
     node.kill();
     for (arguments, bar) in [
         ("verify", "verifying fixture1 ["),
         ("backup --to copy", "backing up fixture1 ["),
         ("restore --from copy --offline", "restoring fixture1 ["),
-        (
-            "prune -c fixture1 --archive copy --below 1",
-            "archiving fixture1 [",
-        ),
+        ("prune -c fixture1 --archive copy --below 1", "archiving fixture1 ["),
         ("export --to fabric", "exporting channels ["),
         ("preflight", "verifying fixture1 ["),
     ] {

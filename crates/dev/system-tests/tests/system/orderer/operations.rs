@@ -20,19 +20,15 @@ fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
     const OWN: &[&str] = &["/healthz", "/version", "/metrics"];
     let own = OWN.contains(&text(case, "path")) && case["status"] == 200;
     let body = text(case, "response_body");
-    let same_body = if own {
-        keys(&response.body) == keys(body)
-    } else {
-        same_text(&response.body, body)
-    };
+    let same_body =
+        if own { keys(&response.body) == keys(body) } else { same_text(&response.body, body) };
     let same_header = |name: &str| {
         let recorded = text(&case["response_headers"], name);
         let got = response.headers.get(&name.to_ascii_lowercase());
         got.map(String::as_str).unwrap_or_default() == recorded
     };
-    let same_headers = ["Content-Type", "X-Content-Type-Options", "Allow"]
-        .into_iter()
-        .all(same_header);
+    let same_headers =
+        ["Content-Type", "X-Content-Type-Options", "Allow"].into_iter().all(same_header);
     let same = Some(u64::from(response.status)) == case["status"].as_u64();
     (!(same && same_body && same_headers))
         .then(|| format!("{}: {response:?}\n    recorded {case}", text(case, "name")))
@@ -103,7 +99,5 @@ async fn log_format_and_sigusr1_report() {
     orderer.stop_cleanly().await;
     orderer.set_variable("FABRIC_LOGGING_FORMAT", "%{level}|%{message}");
     orderer.run().await;
-    orderer
-        .wait_for_log("INFO|Beginning to serve requests")
-        .await;
+    orderer.wait_for_log("INFO|Beginning to serve requests").await;
 }

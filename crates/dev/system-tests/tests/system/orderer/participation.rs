@@ -40,11 +40,7 @@ fn body(case: &Value) -> Vec<u8> {
         .map(|part| {
             let (name, what) = part.split_once(": ").unwrap();
             let bare = name.strip_suffix(" (no filename)");
-            (
-                bare.unwrap_or(name).to_owned(),
-                bare.is_none(),
-                content(what),
-            )
+            (bare.unwrap_or(name).to_owned(), bare.is_none(), content(what))
         })
         .collect();
     let parts: Vec<_> = contents
@@ -59,13 +55,8 @@ async fn send_case(client: &HttpClient, case: &Value) -> HttpResponse {
 }
 
 fn compare(response: &HttpResponse, case: &Value) -> Option<String> {
-    const HEADERS: &[&str] = &[
-        "Allow",
-        "Cache-Control",
-        "Content-Type",
-        "Location",
-        "X-Content-Type-Options",
-    ];
+    const HEADERS: &[&str] =
+        &["Allow", "Cache-Control", "Content-Type", "Location", "X-Content-Type-Options"];
     let recorded = &case["response_headers"];
     let other = HEADERS.iter().find(|name| {
         let got = response.headers.get(&name.to_ascii_lowercase());
@@ -110,10 +101,7 @@ pub(super) async fn replay<'a>(
 
 /// Waits until a channel is gone. The API responds as soon as a removal has started.
 async fn wait_for_removal(client: &HttpClient, path: &str) {
-    until("the channel is removed", async || {
-        client.get(path).await.status == 404
-    })
-    .await;
+    until("the channel is removed", async || client.get(path).await.status == 404).await;
 }
 
 /// Joins or removes the second channel, as happened between two recorded requests.
@@ -185,10 +173,7 @@ async fn followers_and_late_consenters_are_onboarded_as_recorded() {
     let mut differences = replay(&orderer, before).await;
     orderer.stop_cleanly().await;
     orderer.run().await;
-    let after = between(
-        "info-follower-onboarding-after-restart",
-        "info-follower-removed",
-    );
+    let after = between("info-follower-onboarding-after-restart", "info-follower-removed");
     differences.extend(replay(&orderer, after).await);
     drop(orderer);
 
@@ -216,17 +201,12 @@ async fn incomplete_join_block_is_rejected_cleanly() {
 #[tokio::test]
 async fn a_system_channel_is_joined_and_removed_as_recorded() {
     let mut orderer = Node::on_free_ports(0).start().await;
-    let before = between(
-        "join-system-channel",
-        "remove-application-with-system-channel",
-    );
+    let before = between("join-system-channel", "remove-application-with-system-channel");
     let mut differences = replay(&orderer, before).await;
     orderer.stop_cleanly().await;
     orderer.run().await;
-    let after = between(
-        "list-system-channel-restarted",
-        "join-application-with-system-channel-restarted",
-    );
+    let after =
+        between("list-system-channel-restarted", "join-application-with-system-channel-restarted");
     differences.extend(replay(&orderer, after).await);
     orderer.wait_until_leader("syschannel").await;
     // The removal is synchronous, so the list is requested immediately.
@@ -240,9 +220,7 @@ async fn a_system_channel_is_joined_and_removed_as_recorded() {
     // The removal survives a crash.
     orderer.kill();
     orderer.run().await;
-    orderer
-        .wait_for_log("Registrar initializing without a system channel")
-        .await;
+    orderer.wait_for_log("Registrar initializing without a system channel").await;
     orderer.join_recorded("fixture1").await;
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
@@ -253,9 +231,7 @@ async fn a_join_of_a_system_channel_survives_a_kill() {
     orderer.join_recorded("syschannel").await;
     orderer.kill();
     orderer.run().await;
-    orderer
-        .wait_for_log("Starting system channel 'syschannel' with genesis block hash ")
-        .await;
+    orderer.wait_for_log("Starting system channel 'syschannel' with genesis block hash ").await;
     orderer.wait_until_leader("syschannel").await;
     let described = orderer.participation().info("syschannel").await;
     assert_eq!(described.unwrap().status, "active");

@@ -78,9 +78,7 @@ async fn statsd_metrics_and_sigterm_match_fabric() {
     assert!(in_time, "metrics not received: {:?}", missing(&received));
 
     orderer.signal(Signal::TERM).unwrap();
-    orderer
-        .wait_for_log("Received signal: 15 (terminated)")
-        .await;
+    orderer.wait_for_log("Received signal: 15 (terminated)").await;
     orderer.stop_cleanly().await;
 }
 
@@ -110,10 +108,7 @@ async fn startup_failure_is_reported() {
 
 #[tokio::test]
 async fn rejections_are_logged_and_answered_with_the_reason() {
-    let orderer = Node::on_free_ports(0)
-        .with("GENERAL_MAXRECVMSGSIZE", "1000")
-        .start()
-        .await;
+    let orderer = Node::on_free_ports(0).with("GENERAL_MAXRECVMSGSIZE", "1000").start().await;
 
     let mut call = orderer.connect().await.broadcast().await;
     call.send(RawEnvelope::new(&[0; 1997], &[]).encoded().clone());
@@ -128,23 +123,16 @@ async fn rejections_are_logged_and_answered_with_the_reason() {
     orderer.wait_for_log(expected).await;
 
     let anonymous = HttpClient::new(orderer.ports.admin, None);
-    let error = anonymous
-        .try_request("POST", "/", &[], &[0; 50_000])
-        .await
-        .unwrap_err();
+    let error = anonymous.try_request("POST", "/", &[], &[0; 50_000]).await.unwrap_err();
     assert!(error.to_string().contains("CertificateRequired"), "{error}");
-    orderer
-        .wait_for_log("tls: client didn't provide a certificate")
-        .await;
+    orderer.wait_for_log("tls: client didn't provide a certificate").await;
 
     for (port, line) in [
         (orderer.ports.admin, "http: TLS handshake error"),
         (orderer.ports.general, "Server TLS handshake failed"),
     ] {
         for _ in 0..100 {
-            let _ = HttpClient::plain(port)
-                .try_request("GET", "/", &[], b"")
-                .await;
+            let _ = HttpClient::plain(port).try_request("GET", "/", &[], b"").await;
         }
         orderer.wait_for_log(line).await;
         assert!(orderer.log().matches(line).count() <= 60, "{line}");

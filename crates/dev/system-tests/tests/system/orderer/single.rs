@@ -54,15 +54,12 @@ async fn single_orderer_responses_match_recording() {
 
     let broadcasts = cases(&recorded, "broadcast", "single");
     // This one was recorded after access had been withdrawn, below.
-    let (later, broadcasts): (Vec<&Value>, Vec<&Value>) = broadcasts
-        .into_iter()
-        .partition(|case| text(case, "name") == "writer-without-reader");
+    let (later, broadcasts): (Vec<&Value>, Vec<&Value>) =
+        broadcasts.into_iter().partition(|case| text(case, "name") == "writer-without-reader");
     for case in &broadcasts {
         differences.extend(one_broadcast(&line, case).await);
         if let Some(block) = case["block"].as_u64() {
-            orderer
-                .wait_for_height(text(case, "channel"), block + 1)
-                .await;
+            orderer.wait_for_height(text(case, "channel"), block + 1).await;
         }
     }
     orderer.wait_for_height("fixture1", 38).await;
@@ -174,19 +171,14 @@ async fn stored(line: &GrpcConnection, case: &Value) -> Option<String> {
     let number = case["block"].as_u64().unwrap();
     let found = envelopes(line, text(case, "channel"), number).await;
     (found != [expected]).then(|| {
-        format!(
-            "{}: block {number} holds something else, recorded: {recorded}",
-            text(case, "name")
-        )
+        format!("{}: block {number} holds something else, recorded: {recorded}", text(case, "name"))
     })
 }
 
 async fn with_client_certificates(orderer: &Node, case: &Value) -> Differences {
     if text(case, "name") != "mtls-no-client-cert" {
         let admin = Identity::admin();
-        let line = GrpcConnection::open(orderer.ports.general, Some(&admin))
-            .await
-            .unwrap();
+        let line = GrpcConnection::open(orderer.ports.general, Some(&admin)).await.unwrap();
         return replay::deliver(&line, case, none()).await;
     }
     // With TLS 1.3 the client completes the handshake before the server rejects it.

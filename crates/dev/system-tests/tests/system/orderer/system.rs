@@ -38,9 +38,7 @@ async fn system_channel_responses_match_recording() {
     let mut node = Node::on_free_ports(0).for_replay();
     node.bootstrap(&bytes("genesis/syschannel.block"));
     let mut orderer = node.start().await;
-    orderer
-        .wait_for_log("Initialized the system channel 'syschannel' from bootstrap block")
-        .await;
+    orderer.wait_for_log("Initialized the system channel 'syschannel' from bootstrap block").await;
     orderer.wait_until_leader(SYSTEM).await;
     let line = orderer.connect().await;
     let mut differences = Differences::new();
@@ -55,9 +53,7 @@ async fn system_channel_responses_match_recording() {
                 orderer.wait_for_height(SYSTEM, 3).await;
                 // The channel exists as soon as its creation block is visible.
                 assert_eq!(orderer.height_in(CREATED).await, 1);
-                orderer
-                    .wait_for_log(&format!("Created and started new channel {CREATED}"))
-                    .await;
+                orderer.wait_for_log(&format!("Created and started new channel {CREATED}")).await;
                 orderer.wait_until_leader(CREATED).await;
             }
             "sys-created-channel-transaction" => {
@@ -82,9 +78,7 @@ async fn system_channel_responses_match_recording() {
     orderer.kill();
     orderer.bootstrap(b"no block");
     orderer.run().await;
-    orderer
-        .wait_for_log("Not bootstrapping the system channel because of existing channels")
-        .await;
+    orderer.wait_for_log("Not bootstrapping the system channel because of existing channels").await;
     orderer.wait_until_leader(CREATED).await;
     orderer.wait_until_leader(SYSTEM).await;
     assert_eq!(orderer.height_in(SYSTEM).await, 3);
@@ -98,10 +92,7 @@ fn assert_matches_fabric_blocks(transaction: &Block, genesis: &Block) {
     let theirs = read("statuses/system-channel/syschannel-orderer-transaction.block");
     let (ours, created) = (creation(transaction), creation(&theirs));
     assert_eq!(ours.config, created.config);
-    assert_eq!(
-        block::last_config(transaction).unwrap(),
-        block::last_config(&theirs).unwrap()
-    );
+    assert_eq!(block::last_config(transaction).unwrap(), block::last_config(&theirs).unwrap());
     assert_eq!(
         block::consenter_metadata(transaction).unwrap(),
         block::consenter_metadata(&theirs).unwrap()

@@ -52,11 +52,7 @@ pub(crate) fn genesis_config() -> Config {
 
 /// A system channel's first block.
 pub(crate) fn genesis_block(config: Config) -> Bytes {
-    let data = ConfigEnvelope {
-        config: Some(config),
-        last_update: None,
-    }
-    .encode_to_vec();
+    let data = ConfigEnvelope { config: Some(config), last_update: None }.encode_to_vec();
     let message = envelope(SYSTEM, HeaderType::Config, data, &orderer_admin());
     let block = block::new_block(BlockNumber::ZERO, &[], vec![message.encoded().clone()]);
     block.encode_to_vec().into()
@@ -72,9 +68,7 @@ fn set_consenters(config: &mut Config, consenters: &[Consenter]) {
 
 fn set_endpoints(config: &mut Config, ports: impl IntoIterator<Item = u16>) {
     let addresses = ports.into_iter().map(|port| format!("127.0.0.1:{port}"));
-    let addresses = OrdererAddresses {
-        addresses: addresses.collect(),
-    };
+    let addresses = OrdererAddresses { addresses: addresses.collect() };
     let organisation = orderer_group(config).groups.get_mut("OrdererOrg").unwrap();
     organisation.values.get_mut("Endpoints").unwrap().value = addresses.encode_to_vec();
 }
@@ -106,10 +100,7 @@ impl Network {
         for orderer in &mut orderers[..running] {
             orderer.run().await;
         }
-        let network = Self {
-            orderers,
-            consenters,
-        };
+        let network = Self { orderers, consenters };
         for number in 0..running {
             network.wait_until_serving(number, SYSTEM).await;
         }
@@ -123,9 +114,7 @@ impl Network {
     /// Waits until an orderer is a consenter of a channel and knows its leader.
     async fn wait_until_serving(&self, number: usize, channel: &str) {
         let orderer = &self.orderers[number];
-        orderer
-            .wait_for_status(channel, "consenter", "active")
-            .await;
+        orderer.wait_for_status(channel, "consenter", "active").await;
         until(&format!("{channel} has a leader"), async || {
             let log = orderer.log();
             let last = log.lines().rev().find(|line| {
@@ -154,11 +143,7 @@ impl Network {
     }
 
     async fn transaction(&self, through: usize, channel: &str) {
-        let signer = if channel == SYSTEM {
-            orderer_admin()
-        } else {
-            org1_admin()
-        };
+        let signer = if channel == SYSTEM { orderer_admin() } else { org1_admin() };
         let words = transaction_in(channel, "words", &signer);
         self.submit(through, words.encoded()).await;
     }
@@ -185,9 +170,8 @@ impl Network {
         consenters: &[usize],
         on: &[usize],
     ) {
-        let named: Vec<Consenter> = (consenters.iter())
-            .map(|number| self.consenters[*number].clone())
-            .collect();
+        let named: Vec<Consenter> =
+            (consenters.iter()).map(|number| self.consenters[*number].clone()).collect();
         let edit = |config: &mut Config| set_consenters(config, &named);
         self.update(through, channel, edit, on).await;
     }
@@ -224,9 +208,7 @@ impl Network {
         }
         let mut first: Option<Vec<StoredBlock>> = None;
         for number in among {
-            self.orderers[*number]
-                .wait_for_height(channel, highest)
-                .await;
+            self.orderers[*number].wait_for_height(channel, highest).await;
             let chain = self.chain(*number, channel, highest).await;
             let Some(first) = &first else {
                 first = Some(chain);
@@ -267,10 +249,7 @@ impl Network {
         let line = self.line(number).await;
         let words = transaction_in(channel, "words", &org1_admin());
         let response = line.submit(words.encoded().clone()).await;
-        assert_eq!(
-            response,
-            (503, format!("channel {channel} is not serviced by me"))
-        );
+        assert_eq!(response, (503, format!("channel {channel} is not serviced by me")));
         // Validation errors take precedence.
         let forged = RawEnvelope::new(words.payload(), b"forged");
         assert_eq!(line.submit(forged.encoded().clone()).await.0, 403);
@@ -299,8 +278,7 @@ fn creation_with(
         let mut written = orderer_group(&mut config).values["ConsensusType"].clone();
         written.version = 1;
         let read = update.read_set.get_or_insert_default();
-        read.groups
-            .insert("Orderer".to_owned(), ConfigGroup::default());
+        read.groups.insert("Orderer".to_owned(), ConfigGroup::default());
         let write = update.write_set.get_or_insert_default();
         let group = ConfigGroup {
             values: BTreeMap::from([("ConsensusType".to_owned(), written)]),
@@ -358,10 +336,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     };
     let responses = tokio::join!(ask(0), ask(1), ask(2));
     let responses = [responses.0, responses.1, responses.2];
-    let created = responses
-        .iter()
-        .filter(|(status, _)| *status == 200)
-        .count();
+    let created = responses.iter().filter(|(status, _)| *status == 200).count();
     let rejected = responses.iter().filter(|(status, info)| {
         *status == 400 && info.contains("error applying config update to existing channel 'delta'")
     });
@@ -476,17 +451,12 @@ async fn late_orderer_replicates_its_channels() {
     network.change_consenters(0, "beta", &three, &three).await;
     network.orderers[3].run().await;
     let late = &network.orderers[3];
-    late.wait_for_log("Detected our own eviction from the channel in block")
-        .await;
-    late.wait_for_log("Periodic check is stopping. channel=beta")
-        .await;
-    late.wait_for_log("Pulled all blocks up to eviction block. channel=beta")
-        .await;
+    late.wait_for_log("Detected our own eviction from the channel in block").await;
+    late.wait_for_log("Periodic check is stopping. channel=beta").await;
+    late.wait_for_log("Pulled all blocks up to eviction block. channel=beta").await;
     for number in three {
         let other = &network.orderers[number];
-        other
-            .wait_for_log("certificate extracted from TLS connection isn't authorized")
-            .await;
+        other.wait_for_log("certificate extracted from TLS connection isn't authorized").await;
     }
     let height = network.orderers[0].height_in("beta").await;
     network.assert_inactive(3, "beta", height).await;
@@ -495,8 +465,7 @@ async fn late_orderer_replicates_its_channels() {
     network.orderers[3].run().await;
     let late = &network.orderers[3];
     late.wait_for_log("Found 1 inactive chains").await;
-    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it")
-        .await;
+    late.wait_for_log("I do not belong to channel beta or am forbidden pulling it").await;
     network.assert_inactive(3, "beta", height).await;
 
     network.change_consenters(0, "beta", &all, &three).await;
@@ -557,9 +526,7 @@ async fn catch_up_and_system_channel_removal() {
     for _ in 0..=KEPT_ENTRIES {
         let height = network.orderers[0].height_in(SYSTEM).await;
         network.transaction(1, SYSTEM).await;
-        network.orderers[0]
-            .wait_for_height(SYSTEM, height + 1)
-            .await;
+        network.orderers[0].wait_for_height(SYSTEM, height + 1).await;
     }
     network.orderers[2].run().await;
     for channel in channels {
@@ -567,9 +534,7 @@ async fn catch_up_and_system_channel_removal() {
         network.assert_same_chains(channel, &three).await;
     }
     network.assert_same_chains(SYSTEM, &three).await;
-    network.orderers[2]
-        .wait_for_log("Catching up with snapshot taken at block [")
-        .await;
+    network.orderers[2].wait_for_log("Catching up with snapshot taken at block [").await;
 
     // The fourth orderer joins through the participation API and is killed while it replicates.
     for channel in [SYSTEM, "alpha"] {
@@ -590,10 +555,7 @@ async fn catch_up_and_system_channel_removal() {
     network.orderers[3].run().await;
     let (system, mut others) = listed(&network.orderers[3]).await;
     others.sort();
-    assert_eq!(
-        (system.as_deref(), others),
-        (Some(SYSTEM), channels.map(str::to_owned).to_vec())
-    );
+    assert_eq!((system.as_deref(), others), (Some(SYSTEM), channels.map(str::to_owned).to_vec()));
     for channel in [SYSTEM, "alpha"] {
         network.wait_until_serving(3, channel).await;
         network.assert_same_chains(channel, &all).await;
@@ -619,19 +581,14 @@ async fn catch_up_and_system_channel_removal() {
     }
     let (status, info) = network.line(0).await.submit(creation("delta", None)).await;
     assert_eq!(status, 400, "{info}");
-    assert!(
-        info.contains("the orderer system channel is not defined"),
-        "{info}"
-    );
+    assert!(info.contains("the orderer system channel is not defined"), "{info}");
     for number in all {
         network.transaction(number, "alpha").await;
     }
     network.assert_same_chains("alpha", &all).await;
     // Without a system channel, a removed consenter becomes a follower.
     network.change_consenters(0, "beta", &two, &two).await;
-    network.orderers[2]
-        .wait_for_status("beta", "follower", "active")
-        .await;
+    network.orderers[2].wait_for_status("beta", "follower", "active").await;
     network.orderers[3].join_recorded("fixture1").await;
     network.orderers[1].kill();
     network.orderers[1].run().await;
@@ -648,9 +605,7 @@ async fn catch_up_and_system_channel_removal() {
 async fn orderer_catches_up_with_membership_changes() {
     // The fourth is a consenter from the beginning, and has never run.
     let mut network = Network::start_some(5, 4, 3).await;
-    network
-        .change_consenters(0, SYSTEM, &[0, 1, 2, 3, 4], &[0, 1, 2])
-        .await;
+    network.change_consenters(0, SYSTEM, &[0, 1, 2, 3, 4], &[0, 1, 2]).await;
     let (_, block) = network.config(0, SYSTEM).await;
     network.orderers[4].bootstrap(block.encoded());
     network.orderers[4].run().await;
@@ -662,21 +617,15 @@ async fn orderer_catches_up_with_membership_changes() {
     network.transaction(4, SYSTEM).await;
     // The acknowledgement comes before the block. Without the block, orderer0 is not behind and can
     // win the election.
-    network.orderers[4]
-        .wait_for_height(SYSTEM, height + 1)
-        .await;
+    network.orderers[4].wait_for_height(SYSTEM, height + 1).await;
     network.assert_same_chains(SYSTEM, &[1, 2, 4]).await;
     network.orderers[1].kill();
     network.orderers[2].kill();
     network.orderers[3].run().await;
     network.orderers[0].run().await;
     let behind = &network.orderers[3];
-    behind
-        .wait_for_log("Suspecting our own eviction from the channel")
-        .await;
-    behind
-        .wait_for_log("our certificate was found in config block with sequence 1")
-        .await;
+    behind.wait_for_log("Suspecting our own eviction from the channel").await;
+    behind.wait_for_log("our certificate was found in config block with sequence 1").await;
     network.assert_orders(3, SYSTEM).await;
     network.assert_same_chains(SYSTEM, &[0, 3, 4]).await;
 }

@@ -53,9 +53,7 @@ impl OrdererClient {
         let endpoint = Endpoint::from_shared(format!("https://127.0.0.1:{port}"))
             .and_then(|endpoint| endpoint.tls_config(tls))
             .unwrap();
-        Self {
-            client: AtomicBroadcastClient::new(endpoint.connect_lazy(), MAX_MESSAGE_BYTES),
-        }
+        Self { client: AtomicBroadcastClient::new(endpoint.connect_lazy(), MAX_MESSAGE_BYTES) }
     }
 
     /// Submits one envelope. Returns the reason as text if it is not acknowledged.
@@ -134,16 +132,12 @@ impl OrdererClient {
         request: SeekRequest,
         reader: &LocalMsp,
     ) -> Result<Vec<StoredBlock>, String> {
-        let request = request
-            .sign(reader, &nonce(), Clock::system().now_micros())
-            .unwrap();
+        let request = request.sign(reader, &nonce(), Clock::system().now_micros()).unwrap();
         let mut client = self.client.clone();
         let work = async {
             let requests = stream::iter([request]).chain(stream::pending());
-            let mut responses = client
-                .deliver(requests)
-                .await
-                .map_err(|status| status.to_string())?;
+            let mut responses =
+                client.deliver(requests).await.map_err(|status| status.to_string())?;
             let mut blocks = Vec::new();
             loop {
                 match responses.message().await {
@@ -155,9 +149,7 @@ impl OrdererClient {
                 }
             }
         };
-        timeout(TIMEOUT, work)
-            .await
-            .map_err(|_| "no response".to_owned())?
+        timeout(TIMEOUT, work).await.map_err(|_| "no response".to_owned())?
     }
 }
 
@@ -194,12 +186,7 @@ pub(crate) fn transaction(name: &str, signer: &LocalMsp) -> RawEnvelope {
 
 /// Builds a transaction for `channel`, with `name` as its payload.
 pub(crate) fn transaction_in(channel: &str, name: &str, signer: &LocalMsp) -> RawEnvelope {
-    envelope(
-        channel,
-        HeaderType::EndorserTransaction,
-        name.as_bytes().to_vec(),
-        signer,
-    )
+    envelope(channel, HeaderType::EndorserTransaction, name.as_bytes().to_vec(), signer)
 }
 
 /// Signs `update` with all `signers`. The first one also signs the envelope.
@@ -208,10 +195,7 @@ pub(crate) fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> Raw
     let signatures = (signers.iter())
         .map(|signer| sign_update(&config_update, &nonce(), *signer).unwrap())
         .collect();
-    let signed = ConfigUpdateEnvelope {
-        config_update,
-        signatures,
-    };
+    let signed = ConfigUpdateEnvelope { config_update, signatures };
     let (channel, data) = (&update.channel_id, signed.encode_to_vec());
     envelope(channel, HeaderType::ConfigUpdate, data, signers[0])
 }

@@ -156,9 +156,9 @@ impl Orderer {
                 let output = directory.join(OUTPUT);
                 shell(format!("exec '{}' >'{}'", link.display(), output.display()))
             }
-            Program::FileLimit(limit) => shell(format!(
-                "trap '' XFSZ; ulimit -f {limit}; exec '{binary}' orderer"
-            )),
+            Program::FileLimit(limit) => {
+                shell(format!("trap '' XFSZ; ulimit -f {limit}; exec '{binary}' orderer"))
+            }
             Program::Other(program) => Command::new(program),
         };
         if let Some(offset) = self.clock {
@@ -308,10 +308,7 @@ impl Orderer {
     /// Waits until `channel` has at least `height` blocks.
     pub(crate) async fn wait_for_height(&self, channel: &str, height: u64) {
         let description = format!("{} has {height} blocks of {channel}", self.label);
-        until(&description, async || {
-            self.height_in(channel).await >= height
-        })
-        .await;
+        until(&description, async || self.height_in(channel).await >= height).await;
     }
 
     /// Waits until the orderer is an active consenter of the default channel.
@@ -338,9 +335,7 @@ impl Orderer {
     pub(crate) async fn wait_for_status_metrics(&self, relation: u64, status: u64) {
         let description = format!("{} shows {relation} and {status}", self.label);
         until(&description, async || {
-            let shown = self
-                .metric("participation_consensus_relation", CHANNEL)
-                .await;
+            let shown = self.metric("participation_consensus_relation", CHANNEL).await;
             shown == Some(relation)
                 && self.metric("participation_status", CHANNEL).await == Some(status)
         })
@@ -350,10 +345,7 @@ impl Orderer {
     /// Waits until the orderer counts `count` active consenters in `channel`.
     pub(crate) async fn wait_for_active_nodes(&self, channel: &str, count: u64) {
         let description = format!("{} counts {count} active nodes", self.label);
-        let active = async || {
-            self.metric("consensus_etcdraft_active_nodes", channel)
-                .await
-        };
+        let active = async || self.metric("consensus_etcdraft_active_nodes", channel).await;
         until(&description, async || active().await == Some(count)).await;
     }
 

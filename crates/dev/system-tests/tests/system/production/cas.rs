@@ -44,19 +44,13 @@ async fn members_pay_under_an_external_ca() -> Result<()> {
     shell(dir.path(), COMPANY_PKI);
     fs::copy(dir.path().join("company-root.pem"), operator.root_file())?;
     network(&dir, REQUEST).assert_success(&[]);
-    let sign = GUIDE
-        .split("```")
-        .find_map(|it| it.strip_prefix("sh\n"))
-        .unwrap();
+    let sign = GUIDE.split("```").find_map(|it| it.strip_prefix("sh\n")).unwrap();
     let import = format!("{IMPORT} company-root.pem issuing-ca.pem");
     let wrong_role = sign.replace("-copy_extensions copy", "-extfile extensions");
     fs::write(dir.path().join("extensions"), "basicConstraints=CA:TRUE")?;
     shell(dir.path(), &wrong_role);
     let refusal = network(&dir, &import).text();
-    assert!(
-        refusal.contains("the role doorman CA is required"),
-        "{refusal}"
-    );
+    assert!(refusal.contains("the role doorman CA is required"), "{refusal}");
     shell(dir.path(), sign);
     network(&dir, &import).assert_success(&["DC=example"]);
     network(&dir, "import-crl issuing-ca.crl").assert_success(&[]);
@@ -77,10 +71,7 @@ fn signers_in_an_hsm_are_replaced_revoked_and_retired() {
         let (library, pin) = (softhsm::library().unwrap(), softhsm::PIN);
         write(
             "hsm.conf",
-            &format!(
-                "library = \"{}\"\ntokenLabel = network\npin = {pin:?}",
-                library.display()
-            ),
+            &format!("library = \"{}\"\ntokenLabel = network\npin = {pin:?}", library.display()),
         );
         write("password", "root-password");
         write(
@@ -112,9 +103,7 @@ fn signers_in_an_hsm_are_replaced_revoked_and_retired() {
         run("import-crl root/root.crl");
 
         let listed = run("signers list");
-        let former = listed
-            .lines()
-            .find_map(|it| it.strip_suffix(" doorman former"));
+        let former = listed.lines().find_map(|it| it.strip_suffix(" doorman former"));
         run(&format!("signers retire {}", former.unwrap()));
         assert!(!run("signers list").contains("former"));
         for file in ["root/root.json", "certificates/signers.json"] {

@@ -113,9 +113,7 @@ async fn network_survives_the_loss_of_one_and_all_instances() -> Result<()> {
     wait_for_members(&network, 4).await?;
     for node in &network.nodes {
         let (_, metrics) = node.get("/metrics").await?;
-        let mut refused = metrics
-            .lines()
-            .filter(|line| line.contains("reason=\"refused\""));
+        let mut refused = metrics.lines().filter(|line| line.contains("reason=\"refused\""));
         ensure!(refused.all(|line| line.ends_with(" 0")), "{}", node.tail());
     }
     traffic.finish(network).await

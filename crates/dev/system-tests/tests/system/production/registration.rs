@@ -97,9 +97,7 @@ impl Member {
     #[track_caller]
     fn join(&self, operator: &Operator, options: &str) {
         for id in self.submit(options) {
-            operator
-                .run(&["requests", "approve", &id])
-                .assert_success(&[]);
+            operator.run(&["requests", "approve", &id]).assert_success(&[]);
         }
         self.register(options).assert_success(&["Registered"]);
     }
@@ -114,15 +112,8 @@ impl Member {
         let stores = [NODE_KEY_STORE, SSL_KEY_STORE]
             .map(|it| KeyStore::read(&self.store(it), PASSWORD).unwrap());
         KeyPurpose::ALL.map(|purpose| {
-            let ders = stores
-                .iter()
-                .find_map(|it| it.certificates(purpose.alias()))?;
-            Some(
-                CertificatePath::from_ders(ders)
-                    .unwrap()
-                    .public_key()
-                    .clone(),
-            )
+            let ders = stores.iter().find_map(|it| it.certificates(purpose.alias()))?;
+            Some(CertificatePath::from_ders(ders).unwrap().public_key().clone())
         })
     }
 
@@ -139,9 +130,7 @@ impl Member {
             assert_eq!(output.status.signal(), Some(9), "{failpoint}: {output:?}");
             if index == 3 {
                 for id in self.submit(options) {
-                    operator
-                        .run(&["requests", "approve", &id])
-                        .assert_success(&[]);
+                    operator.run(&["requests", "approve", &id]).assert_success(&[]);
                 }
             }
         }
@@ -149,12 +138,8 @@ impl Member {
             // The state after a crash between the two key stores.
             fs::remove_file(self.store(NODE_KEY_STORE))?;
         }
-        self.register(&format!("--no-wait {options}"))
-            .assert_success(&["Registered"]);
-        assert_eq!(
-            operator.run(&["requests", "list", "--json"]).out.trim(),
-            "[]"
-        );
+        self.register(&format!("--no-wait {options}")).assert_success(&["Registered"]);
+        assert_eq!(operator.run(&["requests", "list", "--json"]).out.trim(), "[]");
         Ok(())
     }
 }
@@ -176,65 +161,37 @@ fn only_the_requested_certificate_is_installed() -> Result<()> {
     let set_root =
         |ca: &CertificateAuthority| fs::write(member.0.join("root.pem"), ca.root().to_pem());
     set_root(&CertificateAuthority::development())?;
-    member
-        .register("--csr-out .")
-        .assert_failure(&["development root"]);
+    member.register("--csr-out .").assert_failure(&["development root"]);
     set_root(&ca)?;
-    member
-        .register("")
-        .assert_failure(&["no doorman is configured"]);
-    member
-        .register("--csr-out . --renew")
-        .assert_failure(&["no legal identity"]);
+    member.register("").assert_failure(&["no doorman is configured"]);
+    member.register("--csr-out . --renew").assert_failure(&["no legal identity"]);
     member.register("--csr-out .").assert_success(&["node.csr"]);
-    member
-        .run("node generate-node-info --dev-mode")
-        .assert_failure(&["unfinished"]);
+    member.run("node generate-node-info --dev-mode").assert_failure(&["unfinished"]);
 
     let csr = Csr::parse(&fs::read(member.0.join("node.csr"))?)?;
     assert_eq!(csr.email(), Some("a@example.com"));
-    let (name, key, other_key) = (
-        csr.name(),
-        csr.public_key(),
-        ca.network_map().key().public(),
-    );
+    let (name, key, other_key) = (csr.name(), csr.public_key(), ca.network_map().key().public());
     for (ca, role, name, key, code, text) in [
         (&other_ca, NodeCa, name, key, 1, "same network"),
-        (
-            &ca,
-            ServiceIdentity,
-            name,
-            key,
-            1,
-            "has the role service identity",
-        ),
+        (&ca, ServiceIdentity, name, key, 1, "has the role service identity"),
         (&ca, NodeCa, &other_name, key, 1, "is for O=Other"),
         (&ca, NodeCa, name, other_key, 1, "for another key"),
         (&ca, NodeCa, name, key, 0, "Registered O=Alpha"),
     ] {
         assert!(!member.store(NODE_KEY_STORE).exists());
-        fs::write(
-            member.0.join("reply"),
-            ca.certify(role, name, key, now)?.to_pem(),
-        )?;
+        fs::write(member.0.join("reply"), ca.certify(role, name, key, now)?.to_pem())?;
         let output = member.register("--certificates reply");
         output.assert_contains(&[text]);
         assert_eq!(output.code, code);
     }
 
     let installed = fs::read(member.store(NODE_KEY_STORE))?;
-    member
-        .register("--csr-out .")
-        .assert_success(&["already registered"]);
+    member.register("--csr-out .").assert_success(&["already registered"]);
     set_root(&other_ca)?;
-    member
-        .register("--csr-out .")
-        .assert_failure(&["already has keys"]);
+    member.register("--csr-out .").assert_failure(&["already has keys"]);
     assert_eq!(fs::read(member.store(NODE_KEY_STORE))?, installed);
     fs::remove_file(member.store(NODE_KEY_STORE))?;
-    member
-        .register("--csr-out .")
-        .assert_failure(&["restore it from a backup"]);
+    member.register("--csr-out .").assert_failure(&["restore it from a backup"]);
     Ok(())
 }
 
@@ -251,9 +208,7 @@ async fn every_mode_resumes_after_kill() -> Result<()> {
     assert_eq!(member.changed_since(&keys), [false, false, false, true]);
     let keys = member.keys();
     member.register("--replace-keys").assert_failure(&["409"]);
-    member
-        .register("--renew")
-        .assert_failure(&["pending-key-replacement.json"]);
+    member.register("--renew").assert_failure(&["pending-key-replacement.json"]);
     operator.run(&["revoke", NAME]).assert_success(&[]);
     member.join_with_crashes(&operator, "--replace-keys")?;
     assert_eq!(member.changed_since(&keys), [true, false, false, true]);
@@ -268,9 +223,7 @@ async fn https_registration_survives_rejection_and_outage() -> Result<()> {
     let generate = "req -x509 -newkey rsa:2048 -nodes -keyout key.pem -out ca.pem -subj /CN=doorman
         -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=critical,CA:FALSE";
     let mut openssl = Command::new("openssl");
-    openssl
-        .args(generate.split_whitespace())
-        .current_dir(dir.path());
+    openssl.args(generate.split_whitespace()).current_dir(dir.path());
     CommandOutput::from(openssl.output()?).assert_success(&[]);
     let settings =
         r#"csrToken = token-1, ssl { certificatePath = "../ca.pem", keyPath = "../key.pem" }"#;
@@ -278,48 +231,31 @@ async fn https_registration_survives_rejection_and_outage() -> Result<()> {
     let member = Member::new(dir.path().join("node"), "")?.of(&operator)?;
     let url = operator.url().replace("http", "https");
     member.configure(&format!("networkServices.doormanURL = {url:?}"))?;
-    member
-        .register("--no-wait")
-        .assert_failure(&["UnknownIssuer", "caCertificatesPath"]);
+    member.register("--no-wait").assert_failure(&["UnknownIssuer", "caCertificatesPath"]);
     member.configure("networkServices.caCertificatesPath = \"../ca.pem\"")?;
     member.register("").assert_failure(&["403"]);
     member.configure("networkServices.csrToken = token-1")?;
 
     let id = member.submit("").remove(0);
     let file = member.store("certificate-request-id.txt");
-    fs::write(
-        &file,
-        fs::read_to_string(&file)?.replace(&id, &"0".repeat(id.len())),
-    )?;
-    member
-        .register("--no-wait")
-        .assert_contains(&["no longer has", &id]);
+    fs::write(&file, fs::read_to_string(&file)?.replace(&id, &"0".repeat(id.len())))?;
+    member.register("--no-wait").assert_contains(&["no longer has", &id]);
     let reject = ["requests", "reject", &id, "--reason=no contract"];
     operator.run(&reject).assert_success(&[]);
-    member
-        .register("")
-        .assert_failure(&["was rejected", "no contract"]);
+    member.register("").assert_failure(&["was rejected", "no contract"]);
 
     let mut waiting = Process::new(dir.path().join("log"));
     waiting.spawn(&mut member.command(REGISTER))?;
     let prints =
         async |text| within(TIMEOUT, text, async || waiting.output_tail().contains(text)).await;
     prints("waiting for approval").await?;
-    member
-        .register("")
-        .assert_failure(&["another initial-registration"]);
+    member.register("").assert_failure(&["another initial-registration"]);
     operator.process.kill()?;
     prints("Retrying").await?;
-    operator
-        .run(&["requests", "approve", NAME])
-        .assert_success(&[]);
+    operator.run(&["requests", "approve", NAME]).assert_success(&[]);
     operator.start().await?;
     let status = waiting.wait_or_kill(TIMEOUT).await?;
-    assert!(
-        status.is_some_and(|it| it.success()),
-        "{}",
-        waiting.output_tail()
-    );
+    assert!(status.is_some_and(|it| it.success()), "{}", waiting.output_tail());
     Ok(())
 }
 
@@ -331,17 +267,11 @@ fn root_is_removable_only_after_an_offline_renewal() -> Result<()> {
     let mut operator = Operator::new(dir.path(), "")?;
     let member = Member::new(dir.path().join("node"), "")?.of(&operator)?;
     let join = |operator: &Operator, options: &str| {
-        member
-            .register(&format!("{options} --csr-out .."))
-            .assert_success(&[]);
+        member.register(&format!("{options} --csr-out ..")).assert_success(&[]);
         let submitted = operator.run(&["requests", "submit", "node.csr"]);
         let id = submitted.out.trim();
-        operator
-            .run(&["requests", "approve", id])
-            .assert_success(&[]);
-        operator
-            .run(&["requests", "export", id, "--out", id])
-            .assert_success(&[]);
+        operator.run(&["requests", "approve", id]).assert_success(&[]);
+        operator.run(&["requests", "export", id, "--out", id]).assert_success(&[]);
         member
             .register(&format!("{options} --certificates ../{id}"))
             .assert_success(&["Registered"]);
@@ -414,14 +344,10 @@ async fn register_with_hsm() -> Result<()> {
         assert!(!fs::read_to_string(file?.path())?.contains("privateKey"));
     }
 
-    member
-        .run(&format!("{EXPORT_NOTARY_KEY} --certificates-only"))
-        .assert_success(&[]);
+    member.run(&format!("{EXPORT_NOTARY_KEY} --certificates-only")).assert_success(&[]);
     let second = Member::new(dir.path().join("second"), NOTARY)?.of(&operator)?;
     second.configure("myLegalName = \"O=Beta, L=London, C=GB\"")?;
-    second
-        .register(WITH_NOTARY_KEY)
-        .assert_failure(&["cryptoServiceName"]);
+    second.register(WITH_NOTARY_KEY).assert_failure(&["cryptoServiceName"]);
     second.configure(hsm)?;
     second.configure("enterpriseConfiguration { clientCaKeyAlias = b1, identityKeyAlias = b2 }")?;
     second.join(&operator, WITH_NOTARY_KEY);
@@ -435,16 +361,12 @@ async fn revoked_member_pays_again_with_replaced_keys() -> Result<()> {
     let _machine = machine::shared();
     let nodes = with_peers(NodeSpec::single("PartyB"));
     let mut production = Production::launch(Engine::Sqlite, &nodes).await?;
-    let Production {
-        network, operator, ..
-    } = &mut production;
+    let Production { network, operator, .. } = &mut production;
     let traffic = Traffic::start(network).await?;
     traffic.wait_for_progress().await?;
     let node = network.node("PartyB");
     node.kill()?;
-    operator
-        .run(&["revoke", node.name.as_str()])
-        .assert_success(&[]);
+    operator.run(&["revoke", node.name.as_str()]).assert_success(&[]);
     let is_cut_off = async || network.node("PartyA").log().contains("is revoked");
     within(TIMEOUT, "PartyA has the CRL", is_cut_off).await?;
     let node = network.node("PartyB");
@@ -485,21 +407,14 @@ async fn notary_cluster_joins_through_the_doorman() -> Result<()> {
         if is_worker {
             member.run(EXPORT_NOTARY_KEY).assert_success(&[]);
             let info = member.run("node generate-node-info").out;
-            operator
-                .run(&["parameters", "set", "--notary", info.trim()])
-                .assert_success(&[]);
+            operator.run(&["parameters", "set", "--notary", info.trim()]).assert_success(&[]);
             has_notary = true;
         }
     }
     cluster.start().await?;
     for label in ["PartyA", "PartyB"] {
         let party = Member(cluster.network.node(label).directory.clone());
-        let all_sign = async || {
-            party
-                .run("node ping --notary")
-                .out
-                .contains("3 of 3 succeeded")
-        };
+        let all_sign = async || party.run("node ping --notary").out.contains("3 of 3 succeeded");
         within(TIMEOUT, "all workers sign", all_sign).await?;
         let all_respond = async || party.run("node ping").out.contains("4 of 4 succeeded");
         within(TIMEOUT, "all peers respond", all_respond).await?;

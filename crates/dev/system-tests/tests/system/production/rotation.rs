@@ -34,10 +34,7 @@ impl Rotation {
         let production = Production::launch(engine, &nodes).await?;
         let traffic = Traffic::start(&production.network).await?;
         traffic.wait_for_progress().await?;
-        Ok(Self {
-            production,
-            traffic,
-        })
+        Ok(Self { production, traffic })
     }
 
     async fn finish(self) -> Result<()> {
@@ -188,11 +185,7 @@ async fn intermediate_is_replaced_and_revoked() -> Result<()> {
     for node in &rotation.production.network.nodes {
         within(TIMEOUT, "the root's CRL arrives", async || {
             let (_, metrics) = node.get("/metrics").await?;
-            ensure!(
-                metrics.contains("quorate_revoked_certificates 2"),
-                "{}",
-                node.label
-            );
+            ensure!(metrics.contains("quorate_revoked_certificates 2"), "{}", node.label);
             Ok(())
         })
         .await?;
@@ -256,22 +249,15 @@ async fn passwords_of_a_node_and_of_the_services_change() -> Result<()> {
         fs::write(base.join("new"), "new-password")?;
         directory::copy(&base.join("certificates"), &base.join("next"))?;
         let mut command = quorate_command(&base.join("next"), &["keys", "change-password"]);
-        run(command
-            .args(stores)
-            .args(["--password-file=../old", "--new-password-file=../new"]))
+        run(command.args(stores).args(["--password-file=../old", "--new-password-file=../new"]))
     };
     let _machine = machine::shared();
     let mut rotation = Rotation::start(Engine::Postgres, Mode::HotHot).await?;
 
     for node in rotation.production.network.instances("PartyB") {
-        change(
-            &node.directory,
-            &["nodekeystore.json", "sslkeystore.json", "truststore.json"],
-        )?;
+        change(&node.directory, &["nodekeystore.json", "sslkeystore.json", "truststore.json"])?;
         let old = &node.configuration;
-        node.configure(&format!(
-            "{old}{SETTINGS}trustStorePassword = new-password\n"
-        ))?;
+        node.configure(&format!("{old}{SETTINGS}trustStorePassword = new-password\n"))?;
     }
     rotation.restart("PartyB").await?;
 

@@ -20,9 +20,7 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
         let key = KeyPair::generate(SignatureScheme::Ed25519).into();
         let csr = Csr::create(&name.parse()?, None, CertRole::ServiceIdentity, &key)?;
         fs::write(directory.path().join("a.csr"), csr.to_pem())?;
-        operator
-            .run(&["requests", "submit", "a.csr"])
-            .assert_success(&[]);
+        operator.run(&["requests", "submit", "a.csr"]).assert_success(&[]);
         Ok(())
     };
     let run = |arguments: &[&str], expected: &str| {
@@ -38,13 +36,7 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
     run(&["parameters", "set", "--notary", NOTARY], "epoch 1");
     let deadline = "--deadline=2999-01-01T00:00:00Z";
     run(
-        &[
-            "parameters",
-            "propose",
-            "--event-horizon=9",
-            "--description=Shorter",
-            deadline,
-        ],
+        &["parameters", "propose", "--event-horizon=9", "--description=Shorter", deadline],
         "epoch 2",
     );
     run(&["parameters", "show"], "Shorter");
@@ -55,10 +47,7 @@ async fn commands_work_without_the_server_which_then_stops_cleanly() -> Result<(
     run(&["import-crl", "root-1/root.crl"], "Published");
 
     operator.start().await?;
-    assert_eq!(
-        http::get(operator.operations_port, "/healthz").await?.0,
-        200
-    );
+    assert_eq!(http::get(operator.operations_port, "/healthz").await?.0, 200);
     operator.process.signal(rustix::process::Signal::TERM)?;
     let status = operator.process.wait_or_kill(TIMEOUT).await?;
     assert_eq!(status.and_then(|status| status.code()), Some(0));

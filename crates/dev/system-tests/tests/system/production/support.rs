@@ -152,9 +152,7 @@ pub(crate) fn unregistered(engine: Engine, nodes: &[NodeSpec], url: &str) -> Res
     for node in &mut network.nodes {
         fs::remove_dir_all(&node.directory)?;
         fs::create_dir(&node.directory)?;
-        node.configuration = node
-            .configuration
-            .replace("devMode = true", "devMode = false");
+        node.configuration = node.configuration.replace("devMode = true", "devMode = false");
         node.configuration += &format!(
             "keyStorePassword = {PASSWORD}\ntrustStorePassword = {PASSWORD}\nbuiltInApps = [cash]\n\
              networkServices {{ doormanURL = {url:?}, networkMapURL = {url:?} }}\n"
@@ -221,11 +219,7 @@ impl Production {
         operator.start().await?;
         let mut network = unregistered(engine, nodes, &operator.url())?;
         form_network(&mut network, &operator).await?;
-        Ok(Self {
-            network,
-            operator,
-            _directory: directory,
-        })
+        Ok(Self { network, operator, _directory: directory })
     }
 }
 
@@ -240,9 +234,7 @@ impl Traffic {
             Payer::new(network, "PartyB", "PartyA", 4).await?,
         ];
         let delay = Duration::from_millis(200);
-        Ok(Self(payers.map(|payer| {
-            (payer.clone(), Load::at_rate(payer, 2, delay))
-        })))
+        Ok(Self(payers.map(|payer| (payer.clone(), Load::at_rate(payer, 2, delay)))))
     }
 
     /// Waits until the running payments and a new one have settled, in each direction.

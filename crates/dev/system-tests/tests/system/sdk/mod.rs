@@ -44,9 +44,7 @@ fn assert_valid_block(block: &Value) {
 /// The transaction IDs of blocks, in order.
 fn tx_ids(blocks: &[Value]) -> Vec<String> {
     let transactions = blocks.iter().flat_map(|block| list(block, "/transactions"));
-    transactions
-        .map(|transaction| text(&transaction["txId"]))
-        .collect()
+    transactions.map(|transaction| text(&transaction["txId"])).collect()
 }
 
 /// Starts an orderer without channels. With `mutual`, its clients need a certificate of Org1.
@@ -87,17 +85,9 @@ async fn node_joins_a_channel_as_osnadmin_does() {
     );
     for (case, status, body) in [
         ("before", 200, r#"{"systemChannel":null,"channels":null}"#),
-        (
-            "wrongField",
-            400,
-            r#"{"error":"form does not contains part key: config-block"}"#,
-        ),
+        ("wrongField", 400, r#"{"error":"form does not contains part key: config-block"}"#),
         ("joined", 201, info),
-        (
-            "again",
-            405,
-            r#"{"error":"cannot join: channel already exists"}"#,
-        ),
+        ("again", 405, r#"{"error":"cannot join: channel already exists"}"#),
         ("list", 200, channels),
         ("info", 200, info),
         ("unknown", 404, r#"{"error":"channel does not exist"}"#),
@@ -232,21 +222,9 @@ async fn grpc_streams_behave_as_clients_expect() {
     for (case, status, info) in [
         ("wrongSignature", "FORBIDDEN", "permission denied"),
         ("outsider", "FORBIDDEN", "permission denied"),
-        (
-            "unknownChannel",
-            "BAD_REQUEST",
-            "because the orderer system channel is not defined",
-        ),
-        (
-            "tooLarge",
-            "BAD_REQUEST",
-            "exceeds maximum allowed 65536 bytes",
-        ),
-        (
-            "empty",
-            "BAD_REQUEST",
-            "could not determine channel ID: header not set",
-        ),
+        ("unknownChannel", "BAD_REQUEST", "because the orderer system channel is not defined"),
+        ("tooLarge", "BAD_REQUEST", "exceeds maximum allowed 65536 bytes"),
+        ("empty", "BAD_REQUEST", "could not determine channel ID: header not set"),
     ] {
         let rejection = &rejections[case];
         assert_eq!(rejection["answer"]["status"], status, "{case}: {rejection}");
@@ -298,10 +276,9 @@ async fn the_configuration_is_read_and_changed() {
 #[ignore = "full tier: needs Node.js and packages from the npm registry"]
 async fn mutual_tls_requires_bound_client_certificate() {
     let (_orderer, seen) = run_in_channel("bindings", true).await;
-    for (client, alert) in [
-        ("withoutCertificate", "certificate required"),
-        ("foreignCertificate", "bad certificate"),
-    ] {
+    for (client, alert) in
+        [("withoutCertificate", "certificate required"), ("foreignCertificate", "bad certificate")]
+    {
         let error = &seen[client];
         assert_eq!(error["grpc"], 14, "{client}: {error}");
         assert!(text(&error["details"]).contains(alert), "{client}: {error}");

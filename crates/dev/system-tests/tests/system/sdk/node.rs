@@ -14,8 +14,7 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 /// Returns a string from a script's report. Panics for any other JSON type.
 pub(crate) fn text(value: &Value) -> String {
     let text = value.as_str();
-    text.unwrap_or_else(|| panic!("not a text: {value}"))
-        .to_owned()
+    text.unwrap_or_else(|| panic!("not a text: {value}")).to_owned()
 }
 
 /// Runs one scenario against `orderer` and returns its JSON report.

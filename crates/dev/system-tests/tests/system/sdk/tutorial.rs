@@ -13,15 +13,11 @@ const TIMEOUT_SECONDS: &str = "120";
 
 /// The page's commands, with ports that are free on this machine.
 fn commands() -> String {
-    let page = Path::new(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../../../docs/tutorials/first-network.md"
-    ));
+    let page =
+        Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/tutorials/first-network.md"));
     let page = fs::read_to_string(page).unwrap();
     let blocks = page.split("```sh\n").skip(1);
-    let commands: String = blocks
-        .map(|block| block.split("```").next().unwrap())
-        .collect();
+    let commands: String = blocks.map(|block| block.split("```").next().unwrap()).collect();
     // Make the default port explicit, so that it is replaced with the others.
     let commands = commands.replace("quorate shell '", "quorate shell --port 10003 '");
     let mut ports = BTreeMap::new();

@@ -25,8 +25,7 @@ fn obfuscated_password_opens_key_store() {
         ("CONFIG_OBFUSCATION_SEED", "a seed".to_owned()),
         ("CONFIG_OBFUSCATION_PASSPHRASE", "a passphrase".to_owned()),
     ];
-    base.spawn(&["node", "obfuscate-config", "-w"], &secrets)
-        .expect_exit(0);
+    base.spawn(&["node", "obfuscate-config", "-w"], &secrets).expect_exit(0);
     let written = fs::read_to_string(base.path().join("node.conf")).unwrap();
     assert!(written.contains("keyStorePassword = \"<{"), "{written}");
     assert!(!written.contains("cordacadevpass"), "{written}");

@@ -49,9 +49,7 @@ fn watch_script(option: &str, script: &str) -> Process {
 /// Returns the ids of the processes that the watchdog logged as started.
 fn child_pids(watchdog: &Process) -> Vec<i32> {
     let output = watchdog.output();
-    let ids = output
-        .lines()
-        .filter_map(|line| line.rsplit_once(" as process "));
+    let ids = output.lines().filter_map(|line| line.rsplit_once(" as process "));
     // The child writes to the same file, possibly before the watchdog has ended its line.
     ids.filter_map(|(_, rest)| rest.split(|c: char| !c.is_ascii_digit()).next())
         .map(|id| id.parse().expect("a process id"))
@@ -174,9 +172,7 @@ fn standby_is_healthy_and_when_held_exit_stops_watchdog() {
     assert_eq!(child_pids(&rejected).len(), 1);
 
     active.stop();
-    until("the standby serves", || {
-        cold.health().1.contains("OK - Solo: active")
-    });
+    until("the standby serves", || cold.health().1.contains("OK - Solo: active"));
     // The role has changed, the process has not.
     assert_eq!(child_pids(&standby), [standby_process]);
     standby.stop();

@@ -137,11 +137,8 @@ impl BaseDirectory {
     /// A directory with only a configuration, for tests that start no node.
     pub(crate) fn without_keys(extra_config: &str) -> Self {
         let root = TestDir::new().unwrap();
-        let base = Self {
-            path: root.path().canonicalize().unwrap(),
-            rpc_port: free_port(),
-            _root: root,
-        };
+        let base =
+            Self { path: root.path().canonicalize().unwrap(), rpc_port: free_port(), _root: root };
         base.configure(extra_config);
         base
     }
@@ -219,11 +216,8 @@ impl BaseDirectory {
 
 /// Runs `quorate node health` and returns its exit code and output.
 pub(crate) fn health_in(base: &Path) -> (i32, String) {
-    let output = quorate("node")
-        .args(["health", "-b"])
-        .arg(base)
-        .output()
-        .expect("the program runs");
+    let output =
+        quorate("node").args(["health", "-b"]).arg(base).output().expect("the program runs");
     let line = String::from_utf8_lossy(&output.stdout).into_owned();
     (output.status.code().unwrap_or(-1), line)
 }

@@ -28,11 +28,7 @@ impl FakeSystemd {
         let socket = UnixDatagram::bind(&path).expect("a socket");
         let timeout = Duration::from_millis(100);
         socket.set_read_timeout(Some(timeout)).unwrap();
-        Self {
-            socket,
-            path,
-            _directory: directory,
-        }
+        Self { socket, path, _directory: directory }
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
@@ -52,10 +48,7 @@ impl FakeSystemd {
 
     /// Waits for a message that contains the line `expected`, and returns its lines.
     fn wait_for(&self, expected: &str) -> Vec<String> {
-        until(expected, || {
-            self.receive()
-                .filter(|lines| lines.iter().any(|line| line == expected))
-        })
+        until(expected, || self.receive().filter(|lines| lines.iter().any(|line| line == expected)))
     }
 
     /// Waits for a readiness notification, whose status must start with `prefix`.

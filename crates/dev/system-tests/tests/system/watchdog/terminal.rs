@@ -68,8 +68,6 @@ fn shell_saves_history_and_exits_with_terminal() {
     assert!(!seen.contains("secret"), "{seen}");
     let id = fs::read_to_string(id).expect("the shell's process id");
     let process = format!("/proc/{}", id.trim());
-    until("the shell has ended with its terminal", || {
-        !fs::exists(&process).unwrap_or(true)
-    });
+    until("the shell has ended with its terminal", || !fs::exists(&process).unwrap_or(true));
     drop(node);
 }

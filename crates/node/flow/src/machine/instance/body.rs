@@ -54,18 +54,12 @@ enum Residency {
 
 impl FlowBody {
     pub(super) fn unloaded(mailboxes: Mailboxes) -> Self {
-        Self(Residency::Unloaded {
-            mailboxes,
-            evicted_wait: None,
-        })
+        Self(Residency::Unloaded { mailboxes, evicted_wait: None })
     }
 
     /// Creates the body of a suspended flow that is not in memory. `wait` describes what it awaits.
     pub(super) fn evicted(wait: String) -> Self {
-        Self(Residency::Unloaded {
-            mailboxes: Mailboxes::default(),
-            evicted_wait: Some(wait),
-        })
+        Self(Residency::Unloaded { mailboxes: Mailboxes::default(), evicted_wait: Some(wait) })
     }
 
     pub(super) fn is_loaded(&self) -> bool {
@@ -123,12 +117,7 @@ impl FlowBody {
         };
         let future = env.registry.create(package, &start.class, input, &ctx)?;
         *state.lock().sessions().mailboxes() = self.with_mailboxes(mem::take);
-        self.0 = Residency::Loaded {
-            state,
-            future,
-            permit: None,
-            guest_permit: None,
-        };
+        self.0 = Residency::Loaded { state, future, permit: None, guest_permit: None };
         Ok(())
     }
 
@@ -169,12 +158,7 @@ impl FlowBody {
     /// Charges the flow's WebAssembly memory to its package. Returns false if the memory has grown
     /// and the package is over its limit.
     pub(super) fn charge_guest_memory(&mut self, env: &mut Environment) -> bool {
-        let Residency::Loaded {
-            state,
-            guest_permit,
-            ..
-        } = &mut self.0
-        else {
+        let Residency::Loaded { state, guest_permit, .. } = &mut self.0 else {
             return true;
         };
         let mut state = state.lock();

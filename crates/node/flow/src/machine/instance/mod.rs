@@ -116,10 +116,7 @@ impl FlowInstance {
     ) -> Self {
         let (id, entries) = (checkpoint.flow, &checkpoint.entries);
         let (header, replay) = match FlowHeader::decode(&checkpoint.header) {
-            Ok(header) => (
-                DurableHeader::Decoded(Box::new(header)),
-                decode_journal(entries),
-            ),
+            Ok(header) => (DurableHeader::Decoded(Box::new(header)), decode_journal(entries)),
             Err(error) => {
                 let bytes = checkpoint.header.clone();
                 let sessions = possible_sessions(&env.network, id, entries.len());
@@ -297,8 +294,7 @@ impl FlowInstance {
     fn charge_storage(&mut self, env: &Environment) {
         if let Some(peer) = charged_peer(&self.start.class, &self.start.origin) {
             let size = self.commits.journal_bytes();
-            env.storage_usage
-                .resize(&mut self.storage_permit, peer, size);
+            env.storage_usage.resize(&mut self.storage_permit, peer, size);
         }
     }
 }
@@ -373,10 +369,8 @@ impl FlowInstance {
             Ok(result) => (FlowStatus::Completed, FlowOutcome::Completed { result }),
             // As after a kill, a client that took the flow for failed could pay twice.
             Err(error) if !commitments.is_empty() => {
-                let unknown = UnknownOutcome {
-                    reason: error.to_string(),
-                    transactions: commitments,
-                };
+                let unknown =
+                    UnknownOutcome { reason: error.to_string(), transactions: commitments };
                 (FlowStatus::Killed, FlowOutcome::Unknown(unknown))
             }
             Err(error) => {
@@ -396,8 +390,7 @@ impl FlowInstance {
         let Some(header) = self.body.state().map(|mut state| state.end_step(&mut step)) else {
             return;
         };
-        env.routes
-            .extend(header.initiated().map(|session| (session, self.id)));
+        env.routes.extend(header.initiated().map(|session| (session, self.id)));
         step.checkpoint = self.commits.begin_step(&step, header, after);
         if step.progress.is_some() {
             self.progress.clone_from(&step.progress);
@@ -481,11 +474,7 @@ impl FlowInstance {
             && let Some((sequence, request)) = state.host_request()
             && self.host.try_begin()
         {
-            env.actions.push(Action::Execute {
-                flow: self.id,
-                sequence,
-                request: request.clone(),
-            });
+            env.actions.push(Action::Execute { flow: self.id, sequence, request: request.clone() });
         }
     }
 
@@ -580,10 +569,8 @@ impl FlowInstance {
             return;
         }
         let has_expired = |until| until <= env.now && !env.adopting.contains_flow(self.id);
-        let readiness = self
-            .body
-            .state()
-            .map(|mut state| state.check_ready(&env.availability, has_expired));
+        let readiness =
+            self.body.state().map(|mut state| state.check_ready(&env.availability, has_expired));
         let flow = self.id;
         match readiness {
             None | Some(Readiness::Busy) => {}
@@ -594,8 +581,7 @@ impl FlowInstance {
                 let party = charged_peer(&self.start.class, &self.start.origin)
                     .unwrap_or(&env.network.me.name);
                 let size = self.commits.journal_bytes();
-                self.body
-                    .reserve_memory_or_evict(&env.memory_budget, party, size);
+                self.body.reserve_memory_or_evict(&env.memory_budget, party, size);
             }
         }
     }
@@ -631,12 +617,11 @@ impl FlowInstance {
     pub(super) fn evict_message_if_needed(&mut self, session: SessionId, inbox: &InboxId) {
         let is_stopped =
             !(self.body.is_loaded() || self.body.is_evicted() || self.loads.is_wanted());
-        self.body
-            .with_mailboxes(|mailboxes| match mailboxes.find_mut(session, inbox) {
-                Some(message) if is_stopped => message.evict(),
-                Some(message) => message.evict_if_over_budget(),
-                None => {}
-            });
+        self.body.with_mailboxes(|mailboxes| match mailboxes.find_mut(session, inbox) {
+            Some(message) if is_stopped => message.evict(),
+            Some(message) => message.evict_if_over_budget(),
+            None => {}
+        });
     }
 
     /// Handles the result of loading a message body from the inbox.
@@ -882,8 +867,7 @@ impl FlowInstance {
         let peers = self.with_header(|header| {
             let sessions = header.sessions.values();
             let open = sessions.filter(|session| !session.closed && !session.peer_ended);
-            open.map(|session| session.peer.clone())
-                .collect::<BTreeSet<_>>()
+            open.map(|session| session.peer.clone()).collect::<BTreeSet<_>>()
         });
         let record = self.hospital_record.as_ref();
         FlowView {
@@ -904,9 +888,7 @@ impl FlowInstance {
             admissions: self.admissions(),
             transient_failure: self.host.failure().cloned(),
             peers: peers.into_iter().flatten().collect(),
-            commitments: self
-                .with_header(FlowHeader::commitments)
-                .unwrap_or_default(),
+            commitments: self.with_header(FlowHeader::commitments).unwrap_or_default(),
         }
     }
 

@@ -57,17 +57,11 @@ impl Page {
         let (mut named, mut delivered) = (requested.clone(), BTreeSet::new());
         for transaction in &transactions {
             if !named.contains(&transaction.id()) || !delivered.insert(transaction.id()) {
-                return Err(malformed(
-                    "it contains a transaction that was not requested",
-                ));
+                return Err(malformed("it contains a transaction that was not requested"));
             }
             named.extend(dependencies_of(transaction));
         }
-        Ok(Self {
-            requested,
-            transactions,
-            named,
-        })
+        Ok(Self { requested, transactions, named })
     }
 
     /// Keeps the transactions that can be reached from the requested ones through `missing` ones.
@@ -183,15 +177,11 @@ impl Download {
     async fn request_page(&mut self) -> Result<(), FlowError> {
         let mut wanted = BTreeSet::new();
         while wanted.len() < MAX_PAGE_TRANSACTIONS && self.state.wanted > 0 {
-            let chunk = self
-                .staging
-                .pop(Key::Wanted, &mut self.state.wanted)
-                .await?;
+            let chunk = self.staging.pop(Key::Wanted, &mut self.state.wanted).await?;
             wanted.extend(self.missing(chunk).await?);
         }
         let wanted = Vec::from_iter(wanted);
-        self.staging
-            .push(Key::Wanted, &mut self.state.wanted, &wanted);
+        self.staging.push(Key::Wanted, &mut self.state.wanted, &wanted);
         let Some(ids) = wanted.rchunks(MAX_PAGE_TRANSACTIONS).next() else {
             return Ok(());
         };
@@ -212,10 +202,7 @@ impl Download {
         let ExchangeMessage::Deliver(delivery) = receive_message(&self.session).await? else {
             return Err(self.session.malformed("a backchain response", WRONG_TYPE));
         };
-        let requested = self
-            .staging
-            .pop(Key::Wanted, &mut self.state.wanted)
-            .await?;
+        let requested = self.staging.pop(Key::Wanted, &mut self.state.wanted).await?;
         if let (true, Some(id)) = (delivery.is_empty(), requested.first()) {
             let reason = format!("the peer does not have transaction {id}");
             return Err(self.session.malformed("a backchain response", reason));
@@ -255,14 +242,11 @@ impl Download {
             let (id, bytes) = (transaction.id(), transaction.encoded_len() as u64);
             let is_verified = false;
             self.staging.put(Key::Transaction(id), transaction);
-            self.staging
-                .put(Key::Summary(id), &Summary { bytes, is_verified });
+            self.staging.put(Key::Summary(id), &Summary { bytes, is_verified });
         }
         let ids: Vec<TxId> = transactions.iter().map(SignedTransaction::id).collect();
-        self.staging
-            .push(Key::Unverified, &mut self.state.unverified, &ids);
-        self.staging
-            .push(Key::Wanted, &mut self.state.wanted, wanted);
+        self.staging.push(Key::Unverified, &mut self.state.unverified, &ids);
+        self.staging.push(Key::Wanted, &mut self.state.wanted, wanted);
         self.state.last_page_needed = ids.len() as u32;
         let attachments: BTreeSet<_> = transactions.iter().flat_map(attachments_of).collect();
         if !attachments.is_empty() {
@@ -336,10 +320,7 @@ impl Download {
         while self.state.unverified > 0 {
             round!(self, self.verify_next());
         }
-        round!(
-            self,
-            self.verify_with_parents(&self.offered, Vec::new(), policy)
-        );
+        round!(self, self.verify_with_parents(&self.offered, Vec::new(), policy));
         Ok(())
     }
 
@@ -352,8 +333,7 @@ impl Download {
             stack = [chunk, stack].concat();
         }
         let mut ready = self.search(&mut stack).await?;
-        self.staging
-            .push(Key::Unverified, &mut self.state.unverified, &stack);
+        self.staging.push(Key::Unverified, &mut self.state.unverified, &stack);
         let ids: Vec<TxId> = ready.iter().map(SignedTransaction::id).collect();
         for transaction in &ready {
             let (bytes, is_verified) = (transaction.encoded_len() as u64, true);
@@ -366,17 +346,14 @@ impl Download {
         self.staging.put(Key::Verified(self.state.verified), &ids);
         self.state.verified += 1;
         // If this fails, the round's writes are discarded.
-        self.verify_with_parents(&last, ready, SignaturePolicy::All)
-            .await
+        self.verify_with_parents(&last, ready, SignaturePolicy::All).await
     }
 
     /// Pops transactions off `stack` in topological order, and pushes the unverified parents of
     /// those that must wait. Stops at the limits of a round, but makes at least one such step.
     async fn search(&self, stack: &mut Vec<TxId>) -> Result<Vec<SignedTransaction>, FlowError> {
-        let mut graph = Subgraph {
-            summaries: self.summaries(stack.clone()).await?,
-            ..Subgraph::default()
-        };
+        let mut graph =
+            Subgraph { summaries: self.summaries(stack.clone()).await?, ..Subgraph::default() };
         let mut ready = Vec::new();
         // The transactions in `ready` and their parents, and the size of the parents alone.
         let (mut needed, mut parent_bytes) = (BTreeSet::new(), 0);
@@ -452,13 +429,7 @@ impl Download {
         }
         let verified = self.transactions(staged.into_keys().collect()).await?;
         self.ctx
-            .verify_with_staged(
-                Some(&self.session),
-                verified,
-                transaction,
-                dependencies,
-                policy,
-            )
+            .verify_with_staged(Some(&self.session), verified, transaction, dependencies, policy)
             .await
     }
 
@@ -472,10 +443,7 @@ impl Download {
     }
 
     async fn record_next(&mut self, sender: Option<&Session>) -> Result<(), FlowError> {
-        let ids = self
-            .staging
-            .chunk(Key::Verified, self.state.recorded)
-            .await?;
+        let ids = self.staging.chunk(Key::Verified, self.state.recorded).await?;
         let transactions = self.transactions(ids).await?;
         self.state.recorded += 1;
         let is_last = self.state.recorded == self.state.verified;

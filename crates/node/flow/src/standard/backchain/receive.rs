@@ -39,9 +39,7 @@ pub async fn receive_transaction(
 ) -> Result<ReceivedTransaction, FlowError> {
     let received = receive_and_verify(ctx, session, |_| signatures).await?;
     let transaction = received.transaction.clone();
-    received
-        .record_receipt(ctx, session, StatesToRecord::None)
-        .await?;
+    received.record_receipt(ctx, session, StatesToRecord::None).await?;
     accept(session).await?;
     Ok(ReceivedTransaction { transaction })
 }
@@ -97,10 +95,7 @@ pub(in crate::standard) async fn resolve_backchain(
             Backchain::Staged(download)
         }
     };
-    Ok(ResolvedOffer {
-        transaction,
-        backchain,
-    })
+    Ok(ResolvedOffer { transaction, backchain })
 }
 
 impl ResolvedOffer {
@@ -114,8 +109,7 @@ impl ResolvedOffer {
         match &mut self.backchain {
             Backchain::Held(held) => {
                 let (sender, held) = (Some(session), held.clone());
-                ctx.verify_with_staged(sender, Vec::new(), &self.transaction, held, policy)
-                    .await
+                ctx.verify_with_staged(sender, Vec::new(), &self.transaction, held, policy).await
             }
             Backchain::Staged(download) => Box::pin(download.verify(policy)).await,
         }
@@ -158,8 +152,7 @@ impl ResolvedOffer {
                 sender.record_distribution(id, Direction::Received, StatesToRecord::None);
             }
         }
-        ctx.record(held, StatesToRecord::None, Finality::Final)
-            .await
+        ctx.record(held, StatesToRecord::None, Finality::Final).await
     }
 }
 

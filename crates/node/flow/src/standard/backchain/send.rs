@@ -31,9 +31,7 @@ pub async fn send_transaction(
     transaction: &SignedTransaction,
 ) -> Result<(), FlowError> {
     let backchain = offer(ctx, session, transaction).await?;
-    backchain
-        .serve_and_record(ctx, session, StatesToRecord::None)
-        .await
+    backchain.serve_and_record(ctx, session, StatesToRecord::None).await
 }
 
 /// Sends a transaction without waiting for the peer's backchain requests. The caller must serve the
@@ -181,8 +179,7 @@ impl ServedBackchain {
                 ExchangeMessage::Accepted => return Ok(None),
                 ExchangeMessage::AcceptedAsObserver => return Ok(Some(StatesToRecord::AllVisible)),
                 ExchangeMessage::Request(ids) => {
-                    self.deliver(ctx, session, ids, &mut delivered, &mut byte_limit)
-                        .await?;
+                    self.deliver(ctx, session, ids, &mut delivered, &mut byte_limit).await?;
                 }
                 ExchangeMessage::RequestAttachment(id) => {
                     let mut parent = self.attachments.get(&id).copied();

@@ -134,9 +134,7 @@ impl Staging {
         }
         if let Err(error) = result {
             self.finish();
-            let staged = self
-                .transfer
-                .map(|id| self.staged_writes(id, Entries::new()));
+            let staged = self.transfer.map(|id| self.staged_writes(id, Entries::new()));
             self.ctx.end_round(Err(error.clone()), staged);
             return Err(error);
         }

@@ -51,8 +51,7 @@ impl AncestorWalk {
         }
         self.remaining_bytes = self.remaining_bytes.saturating_sub(size);
         let parents = dependencies_of(&transaction).into_iter();
-        self.queue
-            .extend(parents.filter(|id| self.seen.insert(*id)));
+        self.queue.extend(parents.filter(|id| self.seen.insert(*id)));
         self.found.push(transaction);
         true
     }

@@ -74,10 +74,7 @@ fn corda_examples_are_accepted() {
     let float = parse(FLOAT).unwrap();
     let outer = float.float_outer.unwrap();
     assert_eq!(outer.float_address.to_string(), "dmzinternal1:12005");
-    assert_eq!(
-        outer.link.key_store,
-        Path::new("/base/./floatcerts/float.jks")
-    );
+    assert_eq!(outer.link.key_store, Path::new("/base/./floatcerts/float.jks"));
     assert!(float.outbound.is_none() && float.bridge_inner.is_none());
     assert!(float.findings.warnings.is_empty());
 
@@ -105,10 +102,7 @@ fn corda_examples_are_accepted() {
 
     let both = parse(BOTH).unwrap();
     let link = both.outbound.unwrap().link;
-    assert_eq!(
-        link.key_store,
-        Path::new("/base/certificates/sslkeystore.json")
-    );
+    assert_eq!(link.key_store, Path::new("/base/certificates/sslkeystore.json"));
     assert!(!link.has_own_keys);
     assert_eq!(link.key_store_password.expose(), "cordacadevpass");
 }
@@ -125,10 +119,7 @@ fn all_settings_are_decoded() {
                 healthCheck = true";
     let float = parse(&format!("{FLOAT}{extra}")).unwrap();
     let millis = Duration::from_millis;
-    assert_eq!(
-        float.reconnect_backoff,
-        Backoff::new(millis(200), millis(400))
-    );
+    assert_eq!(float.reconnect_backoff, Backoff::new(millis(200), millis(400)));
     assert_eq!(float.handshake_timeout, millis(3000));
     assert_eq!(float.connection_ttl, Some(Duration::from_secs(7)));
     assert_eq!(float.statistics_interval, Duration::from_secs(5));
@@ -169,11 +160,7 @@ fn errors_name_the_key_and_remedy() {
             "floatOuterConfig.expectedCertificateSubject",
             "",
         ),
-        (
-            format!("{FLOAT}revocationConfig.mode = NEVER"),
-            "revocationConfig.mode",
-            "must be OFF",
-        ),
+        (format!("{FLOAT}revocationConfig.mode = NEVER"), "revocationConfig.mode", "must be OFF"),
         (
             format!("{FLOAT}tunnelingCryptoServiceConfig.name = X"),
             "tunnelingCryptoServiceConfig",
@@ -212,10 +199,7 @@ fn errors_name_the_key_and_remedy() {
         ),
     ] {
         let error = parse(&text).unwrap_err().to_string();
-        assert!(
-            error.contains(&format!("`{key}`")) && error.contains(expected),
-            "{key}: {error}"
-        );
+        assert!(error.contains(&format!("`{key}`")) && error.contains(expected), "{key}: {error}");
     }
     let (prefix, _) = FLOAT.split_once("tunnelSSLConfiguration").unwrap();
     let float = parse(&format!("{prefix}}}")).unwrap();
@@ -236,10 +220,7 @@ fn deployment_examples_load_without_warnings() {
         ("LINK_PASSWORD", "secret"),
         ("LINK_TRUST_PASSWORD", "secret"),
     ]);
-    let options = LoadOptions {
-        environment,
-        ..LoadOptions::default()
-    };
+    let options = LoadOptions { environment, ..LoadOptions::default() };
     let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/firewall");
     for name in ["float.conf", "bridge.conf"] {
         let loaded = Configuration::load(&deploy, Some(&deploy.join(name)), &options);
@@ -260,19 +241,13 @@ fn keys_without_effect_produce_notes() {
         "floatOuterConfig.tunnelSSLConfiguration.crlCheckSoftFail = true",
     ] {
         let notes = parse(&format!("{FLOAT}{line}")).unwrap().findings.notes;
-        assert!(
-            notes.len() == 1 && line.starts_with(&notes[0].key),
-            "{notes:?}"
-        );
+        assert!(notes.len() == 1 && line.starts_with(&notes[0].key), "{notes:?}");
     }
 }
 
 #[test]
 fn hard_fail_keys_refer_to_the_node() {
-    for line in [
-        "crlCheckSoftFail = false",
-        "revocationConfig.mode = HARD_FAIL",
-    ] {
+    for line in ["crlCheckSoftFail = false", "revocationConfig.mode = HARD_FAIL"] {
         let findings = parse(&format!("{FLOAT}{line}")).unwrap().findings;
         assert!(format!("{:?}", findings.warnings).contains("in node.conf"));
     }

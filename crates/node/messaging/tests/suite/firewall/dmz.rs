@@ -45,16 +45,10 @@ impl Dmz {
         let mut inner = link_keys::generate(&name("Artemis"), &names, NOW).unwrap();
         let names = [name("Float"), name("Bridge"), name("Outsider")];
         let outer = link_keys::generate(&name("Tunnel"), &names, NOW).unwrap();
-        let mut links: BTreeMap<_, _> = ["float", "bridge", "outsider"]
-            .into_iter()
-            .zip(outer)
-            .collect();
+        let mut links: BTreeMap<_, _> =
+            ["float", "bridge", "outsider"].into_iter().zip(outer).collect();
         links.insert("artemis", inner.swap_remove(1));
-        Self {
-            directory,
-            node: inner.swap_remove(0),
-            links,
-        }
+        Self { directory, node: inner.swap_remove(0), links }
     }
 
     /// Returns the TLS identity with which nodes authenticate their link to the bridges.
@@ -106,14 +100,8 @@ impl Dmz {
         extra_config: &str,
     ) -> FirewallProcess {
         let quoted = |address: String| format!("\"{address}\"");
-        let floats: Vec<_> = floats
-            .iter()
-            .map(|float| quoted(float.tunnel.to_string()))
-            .collect();
-        let others: Vec<_> = nodes[1..]
-            .iter()
-            .map(|node| quoted(node.to_string()))
-            .collect();
+        let floats: Vec<_> = floats.iter().map(|float| quoted(float.tunnel.to_string())).collect();
+        let others: Vec<_> = nodes[1..].iter().map(|node| quoted(node.to_string())).collect();
         let text = format!(
             "firewallMode = BridgeInner\noutboundConfig {{ artemisBrokerAddress = \"{}\", \
              alternateArtemisBrokerAddresses = [ {} ], artemisSSLConfiguration {} }}\n\
@@ -168,13 +156,7 @@ impl FirewallProcess {
         let audit = base.join(format!("audit-{}.log", free_address().port()));
         let (tasks, handle) = run(&configuration, &audit).await;
         let tunnel = handle.tunnel_address().unwrap_or(([0, 0, 0, 0], 0).into());
-        Self {
-            configuration,
-            audit,
-            tasks,
-            handle,
-            tunnel,
-        }
+        Self { configuration, audit, tasks, handle, tunnel }
     }
 
     /// Stops the firewall abruptly, as a crash would.
@@ -189,10 +171,7 @@ impl FirewallProcess {
 
     /// Waits until the firewall listens for peers, and returns the address.
     pub(crate) async fn listening(&self) -> SocketAddr {
-        until("the float listens", async || {
-            self.handle.status().listening.is_some()
-        })
-        .await;
+        until("the float listens", async || self.handle.status().listening.is_some()).await;
         self.handle.status().listening.unwrap()
     }
 
@@ -200,13 +179,11 @@ impl FirewallProcess {
     pub(crate) async fn wait_for_audit(&self, direction: &str, event: &str, needle: &str) -> Value {
         let find = || {
             let text = fs::read_to_string(&self.audit).unwrap_or_default();
-            text.lines()
-                .filter_map(|line| serde_json::from_str::<Value>(line).ok())
-                .find(|line| {
-                    line["direction"] == direction
-                        && line["event"] == event
-                        && line.to_string().contains(needle)
-                })
+            text.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok()).find(|line| {
+                line["direction"] == direction
+                    && line["event"] == event
+                    && line.to_string().contains(needle)
+            })
         };
         let description = format!("{event} {direction} {needle} is in the audit log");
         until(&description, async || find()).await
@@ -222,9 +199,8 @@ async fn run(configuration: &Configuration, audit: &Path) -> (Tasks, FirewallHan
         metrics: Metrics::new(),
         audit_log: Some(RollingFile::open(&FileOptions::new(audit)).unwrap()),
     };
-    let firewall = Firewall::prepare(configuration, context)
-        .await
-        .unwrap_or_else(|error| panic!("{error:?}"));
+    let firewall =
+        Firewall::prepare(configuration, context).await.unwrap_or_else(|error| panic!("{error:?}"));
     let handle = firewall.start(&tasks);
     (tasks, handle)
 }

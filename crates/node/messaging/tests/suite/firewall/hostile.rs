@@ -37,14 +37,7 @@ impl Fixture {
         let float_address = float.listening().await;
         outside.add_peer_at(&inside.name, &[float_address]);
         inside.add_peer(&outside);
-        let fixture = Self {
-            dmz,
-            inside,
-            outside,
-            float,
-            bridge,
-            float_address,
-        };
+        let fixture = Self { dmz, inside, outside, float, bridge, float_address };
         fixture.assert_serving().await;
         fixture
     }
@@ -66,8 +59,7 @@ impl Fixture {
         keys: &NodeKeys,
         target: &X500Name,
     ) -> std::io::Result<TlsStream<TcpStream>> {
-        self.connect_as(&TlsParty::from_node_keys(keys), target)
-            .await
+        self.connect_as(&TlsParty::from_node_keys(keys), target).await
     }
 
     async fn connect_as(
@@ -78,9 +70,7 @@ impl Fixture {
         let expected = [self.inside.name.clone()];
         let config = party.client_config(Some(&expected), std::sync::Arc::new(|| NOW));
         let tcp = TcpStream::connect(self.float_address).await?;
-        TlsConnector::from(config)
-            .connect(server_name(target), tcp)
-            .await
+        TlsConnector::from(config).connect(server_name(target), tcp).await
     }
 }
 
@@ -161,9 +151,7 @@ async fn float_admits_only_members_to_served_nodes() {
         let _ = tls.write_all(bytes).await;
         assert_closed(&mut tls).await;
     }
-    fixture
-        .wait_for_audit("disconnected", "protocol violation by the peer")
-        .await;
+    fixture.wait_for_audit("disconnected", "protocol violation by the peer").await;
     fixture.assert_serving().await;
 }
 
@@ -175,19 +163,12 @@ async fn float_accepts_only_expected_bridge() {
     let relay = Relay::start(fixture.float.tunnel).await;
     fixture.float.tunnel = relay.address;
     let node = Party::start_behind("Intruder", Some(fixture.dmz.node_link()));
-    let outsider = fixture
-        .dmz
-        .bridge_as("outsider", &[node.address.into()], &[&fixture.float], "")
-        .await;
+    let outsider =
+        fixture.dmz.bridge_as("outsider", &[node.address.into()], &[&fixture.float], "").await;
     // The unexpected bridge connects to its node, but the float rejects it on every attempt.
-    until("the node is linked", async || {
-        outsider.handle.status().nodes == 1
-    })
-    .await;
-    until("the float has closed a connection", async || {
-        relay.closed.load(Ordering::SeqCst) > 0
-    })
-    .await;
+    until("the node is linked", async || outsider.handle.status().nodes == 1).await;
+    until("the float has closed a connection", async || relay.closed.load(Ordering::SeqCst) > 0)
+        .await;
     assert_eq!(fixture.float.handle.status().bridges, 1);
     let member = keys(&name("Member"));
     assert!(fixture.connect(&member, &node.name).await.is_err());
@@ -226,10 +207,7 @@ async fn health_check_phrase_is_echoed() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     probe.write_all(b" well?").await.unwrap();
     let mut response = Vec::new();
-    timeout(TIMEOUT, probe.read_to_end(&mut response))
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(TIMEOUT, probe.read_to_end(&mut response)).await.unwrap().unwrap();
     assert_eq!(response, b"are you well?");
     fixture.assert_serving().await;
 }

@@ -113,10 +113,8 @@ async fn delivery_survives_float_and_bridge_crashes() {
     let inside = Party::start_behind("Inside", Some(dmz.node_link()));
     let mut floats = [dmz.float("").await, dmz.float("").await];
     let both: Vec<&FirewallProcess> = floats.iter().collect();
-    let mut bridges = [
-        dmz.bridge(&[&inside], &both, "").await,
-        dmz.bridge(&[&inside], &both, "").await,
-    ];
+    let mut bridges =
+        [dmz.bridge(&[&inside], &both, "").await, dmz.bridge(&[&inside], &both, "").await];
     let float_addresses = [floats[0].listening().await, floats[1].listening().await];
     inside.add_peer(&outside);
     outside.add_peer_at(&inside.name, &float_addresses);
@@ -167,9 +165,7 @@ async fn connection_through_float_cancels_backoff() {
     let _bridge = dmz.bridge(&[&inside], &[&float], "").await;
     let float_address = float.listening().await;
     outside.kill().await;
-    inside
-        .enter_backoff(&outside.name, &[outside.address])
-        .await;
+    inside.enter_backoff(&outside.name, &[outside.address]).await;
     outside.restart();
     outside.add_peer_at(&inside.name, &[float_address]);
     outside.send_many(&inside.name, 1);

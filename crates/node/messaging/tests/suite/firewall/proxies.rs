@@ -131,10 +131,7 @@ async fn http(mut tcp: TcpStream) -> ProxiedStreams {
         head.push(tcp.read_u8().await.ok()?);
     }
     let head = String::from_utf8(head).unwrap();
-    let expected = format!(
-        "Proxy-Authorization: Basic {}\r\n",
-        BASE64.encode("proxyuser:secret")
-    );
+    let expected = format!("Proxy-Authorization: Basic {}\r\n", BASE64.encode("proxyuser:secret"));
     if !head.contains(&expected) {
         let response =
             b"HTTP/1.1 407 Proxy Authentication Required\r\nProxy-Authenticate: Basic\r\n\r\n";
@@ -179,16 +176,12 @@ async fn peers_are_reached_through_each_kind_of_proxy() {
         let (_dmz, inside, outside, proxy, firewall) = start_behind_proxy(kind, credentials).await;
         // Uses a host name, which the proxy resolves.
         let by_name = format!("localhost:{}", outside.address.port());
-        inside
-            .handle
-            .set_addresses(&outside.name, vec![by_name.parse().unwrap()]);
+        inside.handle.set_addresses(&outside.name, vec![by_name.parse().unwrap()]);
         inside.deliver(&outside.name, 20).await;
         assert_eq!(outside.inbox.count(), 20, "{kind:?}");
         assert!(proxy.used.load(Ordering::SeqCst) > 0, "{kind:?}");
         let peer = outside.name.to_string();
-        firewall
-            .wait_for_audit("outbound", "connected", &peer)
-            .await;
+        firewall.wait_for_audit("outbound", "connected", &peer).await;
     }
 }
 
@@ -196,26 +189,14 @@ async fn peers_are_reached_through_each_kind_of_proxy() {
 #[ignore = "full tier: waits for each kind of proxy to fail"]
 async fn proxy_auth_error_names_proxy_and_reason() {
     for (kind, credentials, reason) in [
-        (
-            ProxyKind::Socks4,
-            "userName = somebody",
-            "the identd check failed",
-        ),
+        (ProxyKind::Socks4, "userName = somebody", "the identd check failed"),
         (
             ProxyKind::Socks5,
             "userName = proxyuser, password = guess",
             "user name or password was rejected",
         ),
-        (
-            ProxyKind::Socks5,
-            "",
-            "a user name and password are required",
-        ),
-        (
-            ProxyKind::Http,
-            "userName = proxyuser, password = guess",
-            "407",
-        ),
+        (ProxyKind::Socks5, "", "a user name and password are required"),
+        (ProxyKind::Http, "userName = proxyuser, password = guess", "407"),
     ] {
         let (_dmz, inside, outside, proxy, _firewall) = start_behind_proxy(kind, credentials).await;
         inside.add_peer(&outside);
@@ -246,8 +227,5 @@ async fn unreachable_peer_blocks_only_its_queue() {
     inside.add_peer(&outside);
     inside.send_many(&gone.name, 5);
     inside.deliver(&outside.name, 5).await;
-    until("the reason is known", async || {
-        inside.last_error(&gone.name).contains("502")
-    })
-    .await;
+    until("the reason is known", async || inside.last_error(&gone.name).contains("502")).await;
 }

@@ -85,11 +85,7 @@ pub(super) struct Encoder<W> {
 impl<W: Write> Encoder<W> {
     /// Writes everything before the first page.
     pub(super) fn new(output: W, keys: RecordKeys) -> io::Result<Self> {
-        let mut encoder = Self {
-            output,
-            keys,
-            hasher: Hasher::default(),
-        };
+        let mut encoder = Self { output, keys, hasher: Hasher::default() };
         encoder.write(&MAGIC)?;
         encoder.write_frame(&Frame::Start)?;
         Ok(encoder)
@@ -128,13 +124,8 @@ pub(super) struct Decoder<'a, R> {
 impl<'a, R: Read> Decoder<'a, R> {
     /// Reads everything before the first page. Also returns a hash that identifies the file.
     pub(super) fn new(input: R, keys: &'a RecordKeys) -> Result<(Self, SecureHash), FileError> {
-        let mut decoder = Self {
-            input,
-            keys,
-            hasher: Hasher::default(),
-            position: 0,
-            frame_start: 0,
-        };
+        let mut decoder =
+            Self { input, keys, hasher: Hasher::default(), position: 0, frame_start: 0 };
         if decoder.read_up_to(MAGIC.len())? != MAGIC {
             return Err(FileError::UnknownFormat);
         }

@@ -11,13 +11,9 @@ use crate::cluster::record::encode;
 /// Returns the frames of a valid snapshot that follow the first.
 fn frames() -> Vec<Frame<'static>> {
     let (checkpoint, pages) = history();
-    let pages = pages
-        .into_iter()
-        .map(|it| Frame::Page(Cow::Owned(it.spends)));
-    let end = Frame::End {
-        checkpoint: checkpoint.encode(),
-        configuration: Some(b"channel".to_vec()),
-    };
+    let pages = pages.into_iter().map(|it| Frame::Page(Cow::Owned(it.spends)));
+    let end =
+        Frame::End { checkpoint: checkpoint.encode(), configuration: Some(b"channel".to_vec()) };
     pages.chain([end]).collect()
 }
 
@@ -74,9 +70,7 @@ fn mutated_frame_is_rejected_or_canonical() {
 fn false_lengths_allocate_nothing() {
     own_process::run(|| {
         let (keys, frames) = (keys(), frames());
-        check_false_lengths(&[encode_file(&[], &keys)], |it| {
-            drop(decode_file(it, &keys))
-        });
+        check_false_lengths(&[encode_file(&[], &keys)], |it| drop(decode_file(it, &keys)));
         let samples = Vec::from_iter(frames.iter().map(encode));
         check_false_lengths(&samples, |it| drop(borsh::from_slice::<Frame<'static>>(it)));
     });

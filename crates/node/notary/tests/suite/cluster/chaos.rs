@@ -11,10 +11,7 @@ use quorate_testkit::tier;
 use super::fixture::{Cluster, WORKERS};
 use super::workload::{Size, WORKER_FAULTS, Workload};
 
-const SIZE: Size = Size {
-    clients_per_worker: 24,
-    decisions_per_phase: 150,
-};
+const SIZE: Size = Size { clients_per_worker: 24, decisions_per_phase: 150 };
 
 /// Holds a worker's records, and orders them after the worker has restarted.
 async fn hold_records(cluster: &mut Cluster, load: &Workload) {

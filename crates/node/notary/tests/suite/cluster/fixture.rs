@@ -117,11 +117,7 @@ impl OpenDatabase {
     async fn open(database: &TestDatabase) -> Self {
         let (store, fence) = database.acquire("node").await;
         let (writer, service) = store.writer(fence, Relevance::default());
-        Self {
-            store,
-            writer,
-            writer_task: tokio::spawn(async move { drop(service.run().await) }),
-        }
+        Self { store, writer, writer_task: tokio::spawn(async move { drop(service.run().await) }) }
     }
 
     async fn close(self) {
@@ -245,10 +241,7 @@ impl<L: TestLog> Cluster<L> {
             let identity = Identity {
                 party: notary(),
                 key: key("Notary").into(),
-                owner: Owner {
-                    instance: "a".into(),
-                    generation: 1,
-                },
+                owner: Owner { instance: "a".into(), generation: 1 },
             };
             let (service, handle) = Service::new(
                 identity,
@@ -263,12 +256,7 @@ impl<L: TestLog> Cluster<L> {
         });
         let (worker, tasks, handle) = started.await.unwrap();
         self.client.0.lock().unwrap().insert(number, handle);
-        let process = Process {
-            worker,
-            tasks,
-            database,
-            thread,
-        };
+        let process = Process { worker, tasks, database, thread };
         assert!(self.processes.insert(number, process).is_none());
     }
 
@@ -276,12 +264,7 @@ impl<L: TestLog> Cluster<L> {
     pub(super) async fn kill(&mut self, number: usize) {
         // Without a handle, the service would exit before it is stopped.
         let _handle = self.client.0.lock().unwrap().remove(&number);
-        let Process {
-            worker,
-            tasks,
-            database,
-            thread,
-        } = self.processes.remove(&number).unwrap();
+        let Process { worker, tasks, database, thread } = self.processes.remove(&number).unwrap();
         drop(worker);
         let stopped = thread.spawn(async move {
             let report = tasks.stop(Duration::ZERO).await;
@@ -409,8 +392,7 @@ impl Cluster {
     /// Waits until a worker signs and has applied the blocks that exist now.
     pub(super) async fn catch_up(&self, worker: usize) {
         let last = Some(self.log.height() - 1);
-        self.wait_for(worker, |it| it.not_serving.is_none() && it.block >= last)
-            .await;
+        self.wait_for(worker, |it| it.not_serving.is_none() && it.block >= last).await;
     }
 
     /// Waits until all running workers sign and have the same digest.

@@ -95,9 +95,7 @@ async fn unreadable_record_halts_workers_until_its_block_is_skipped() {
     let mut cluster = Cluster::new(Engine::Sqlite).await;
     cluster.start(0).await;
     let is_alone = Some(NotServing::Unconfirmed);
-    cluster
-        .wait_for(0, |it| it.not_serving == is_alone && it.block > Some(0))
-        .await;
+    cluster.wait_for(0, |it| it.not_serving == is_alone && it.block > Some(0)).await;
     let mut modified = cluster.log.records().remove(0);
     *modified.last_mut().unwrap() ^= 1;
     let unreadable = [

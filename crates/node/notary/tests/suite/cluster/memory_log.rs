@@ -145,11 +145,7 @@ impl MemoryLog {
     }
 
     pub(super) fn connect(&self, worker: usize) -> Arc<dyn Log> {
-        Arc::new(Connection {
-            log: self.clone(),
-            worker,
-            known_height: AtomicU64::new(0),
-        })
+        Arc::new(Connection { log: self.clone(), worker, known_height: AtomicU64::new(0) })
     }
 
     pub(super) fn set<T>(&self, change: impl FnOnce(&mut Faults) -> T) {

@@ -44,11 +44,7 @@ async fn request_in_flight_is_not_signed_after_a_divergence() {
 
     cluster.log.set(|faults| faults.missing_records.insert(1));
     cluster.start(1).await;
-    cluster
-        .wait_for(0, |it| {
-            matches!(it.not_serving, Some(NotServing::Diverged(_)))
-        })
-        .await;
+    cluster.wait_for(0, |it| matches!(it.not_serving, Some(NotServing::Diverged(_)))).await;
     cluster.log.release();
     let response = response.await.unwrap().unwrap();
     assert_eq!(Decision::from_response(wire.id(), &response), None);
@@ -72,10 +68,8 @@ async fn worker_halts_after_an_unfinished_restore() {
     let mut cluster = Cluster::new(Sqlite).await;
     let spends = Spends::default();
     let head = HistoryHead::EMPTY.after(&spends);
-    let pages_without_checkpoint = ReplicaUpdate {
-        pages: vec![HistoryPage { head, spends }],
-        ..ReplicaUpdate::default()
-    };
+    let pages_without_checkpoint =
+        ReplicaUpdate { pages: vec![HistoryPage { head, spends }], ..ReplicaUpdate::default() };
     let mut unit = UnitOfWork::new();
     unit.notary_replica = Some(ReplicaCommit {
         version: 0,

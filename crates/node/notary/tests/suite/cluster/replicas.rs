@@ -48,9 +48,7 @@ async fn idle_worker_reports_that_it_cannot_read_the_log() {
     let cluster = Cluster::serving(2).await;
     let problem = "no orderer is running".to_owned();
     let expected = Some(NotServing::NoQuorum(problem.clone()));
-    cluster
-        .log
-        .set(|faults| faults.read_problem = Some(problem));
+    cluster.log.set(|faults| faults.read_problem = Some(problem));
     cluster.wait_for(0, |it| it.not_serving == expected).await;
     cluster.log.set(|faults| faults.read_problem = None);
     cluster.converge().await;
@@ -77,10 +75,7 @@ async fn without_quorum_requests_are_declined_and_status_says_so() {
     let wire = spend(&["a"]).build();
     assert_eq!(cluster.send(0, &wire).await, None);
     let reason = cluster.status(0).not_serving;
-    assert!(
-        matches!(reason, Some(NotServing::NoQuorum(_))),
-        "{reason:?}"
-    );
+    assert!(matches!(reason, Some(NotServing::NoQuorum(_))), "{reason:?}");
     assert_eq!(cluster.worker(0).barrier().await.err(), reason);
     assert_eq!(cluster.status(0).history.pages, 0);
 

@@ -323,11 +323,7 @@ async fn worker_that_is_behind_gets_the_missing_pages() {
     cluster.assert_conflicts(1, &spend(&["a"]).build()).await;
     cluster.assert_conflicts(1, &spend(&["a"]).build()).await;
     cluster.converge().await;
-    let (store, keys, old) = (
-        cluster.store(1),
-        cluster.members[1].record_keys(),
-        old.unwrap(),
-    );
+    let (store, keys, old) = (cluster.store(1), cluster.members[1].record_keys(), old.unwrap());
     let refused = Restore::prepare(store, &keys, None, &old.path, &ignore_progress).await;
     assert!(matches!(refused, Err(SnapshotError::Ahead)));
 

@@ -194,12 +194,7 @@ impl Workload {
             gate: RwLock::default(),
         });
         let client = |number| Arc::clone(&clients).run(number % WORKERS);
-        Self {
-            tasks: (0..clients.count()).map(client).collect(),
-            clients,
-            seed,
-            random,
-        }
+        Self { tasks: (0..clients.count()).map(client).collect(), clients, seed, random }
     }
 
     /// Returns a seeded random number below `bound`.

@@ -93,12 +93,7 @@ pub(in crate::api) struct CodeFlow {
 
 impl CodeFlow {
     pub(super) fn new(client: OidcClient, provider: Arc<Provider>, http: HttpClient) -> Self {
-        Self {
-            client,
-            provider,
-            http,
-            token_requests: Semaphore::new(MAX_TOKEN_REQUESTS),
-        }
+        Self { client, provider, http, token_requests: Semaphore::new(MAX_TOKEN_REQUESTS) }
     }
 
     /// Returns the URL of the provider's login page. The untrusted `Host` header only selects one
@@ -138,9 +133,7 @@ impl CodeFlow {
     ) -> RpcResult<Secret> {
         // RFC 9207 defines `iss`.
         if callback.state.as_ref() != Some(&pending.state)
-            || callback
-                .iss
-                .is_some_and(|issuer| issuer != self.provider.issuer)
+            || callback.iss.is_some_and(|issuer| issuer != self.provider.issuer)
         {
             let message = "the provider's response belongs to another login";
             return Err(
@@ -159,10 +152,7 @@ impl CodeFlow {
         let (http, url) = (self.http.clone(), endpoint.clone());
         let send = move |request: HttpRequest| {
             let (http, url, (head, body)) = (http.clone(), url.clone(), request.into_parts());
-            async move {
-                http.send(head.method, &url, head.headers, body, MAX_RESPONSE_BYTES)
-                    .await
-            }
+            async move { http.send(head.method, &url, head.headers, body, MAX_RESPONSE_BYTES).await }
         };
         let response = self
             .oauth_client(&pending.redirect_url)?
@@ -191,11 +181,8 @@ impl CodeFlow {
     /// Returns the URL at which a user ends the provider's own session (RP-Initiated Logout 1.0).
     pub(in crate::api) async fn logout_url(&self) -> RpcResult<String> {
         let metadata = self.provider.metadata(None).await?;
-        let mut url = required(&metadata.end_session_endpoint, "logout")?
-            .as_url()
-            .clone();
-        url.query_pairs_mut()
-            .append_pair("client_id", &self.client.id);
+        let mut url = required(&metadata.end_session_endpoint, "logout")?.as_url().clone();
+        url.query_pairs_mut().append_pair("client_id", &self.client.id);
         Ok(url.into())
     }
 
@@ -210,10 +197,7 @@ impl CodeFlow {
 
 fn required<'a>(endpoint: &'a Option<HttpUrl>, name: &str) -> RpcResult<&'a HttpUrl> {
     endpoint.as_ref().ok_or_else(|| {
-        RpcError::new(
-            ErrorCode::Unimplemented,
-            format!("the OIDC provider has no {name} endpoint"),
-        )
+        RpcError::new(ErrorCode::Unimplemented, format!("the OIDC provider has no {name} endpoint"))
     })
 }
 

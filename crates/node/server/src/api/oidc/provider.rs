@@ -111,11 +111,7 @@ impl Provider {
         let refreshed = tokio::time::timeout(REFRESH_WAIT, updates.changed()).await;
         let cache = updates.borrow();
         let is_current = refreshed.is_ok() && !cache.has_refresh_failed;
-        cache
-            .metadata
-            .clone()
-            .filter(|_| is_current)
-            .ok_or_else(unavailable)
+        cache.metadata.clone().filter(|_| is_current).ok_or_else(unavailable)
     }
 
     async fn refresh_forever(&self) {
@@ -153,9 +149,7 @@ impl Provider {
     }
 
     async fn discover(&self) -> Result<Metadata, DiscoveryError> {
-        let document = self
-            .get(&self.url.join(".well-known/openid-configuration"))
-            .await?;
+        let document = self.get(&self.url.join(".well-known/openid-configuration")).await?;
         let issuer = document["issuer"].as_str().unwrap_or_default();
         if issuer != self.issuer {
             return Err(DiscoveryError::Issuer(excerpt(issuer.as_bytes())));
@@ -170,13 +164,8 @@ impl Provider {
         };
         let keys_url = endpoint("jwks_uri")?.ok_or(DiscoveryError::Endpoint("jwks_uri"))?;
         let key_set = self.get(&keys_url).await?;
-        let keys = key_set["keys"]
-            .as_array()
-            .filter(|keys| keys.len() <= MAX_KEYS);
-        let keys = keys
-            .ok_or(DiscoveryError::KeySet(keys_url))?
-            .iter()
-            .cloned();
+        let keys = key_set["keys"].as_array().filter(|keys| keys.len() <= MAX_KEYS);
+        let keys = keys.ok_or(DiscoveryError::KeySet(keys_url))?.iter().cloned();
         let methods = document["token_endpoint_auth_methods_supported"].as_array();
         Ok(Metadata {
             authorization_endpoint: endpoint("authorization_endpoint")?,
@@ -185,9 +174,7 @@ impl Provider {
             accepts_basic_auth: methods
                 .is_none_or(|all| all.contains(&"client_secret_basic".into())),
             // RFC 7517, section 5: ignore keys of unsupported types.
-            keys: keys
-                .filter_map(|key| serde_json::from_value(key).ok())
-                .collect(),
+            keys: keys.filter_map(|key| serde_json::from_value(key).ok()).collect(),
             fetched_at: self.clock.monotonic(),
         })
     }

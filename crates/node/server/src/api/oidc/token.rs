@@ -33,11 +33,8 @@ pub(super) fn parse_header(text: &str) -> RpcResult<Header> {
     }
     match jsonwebtoken::decode_header(text) {
         Ok(header) if header.alg.family() != AlgorithmFamily::Hmac => Ok(header),
-        _ => Err(
-            invalid("is not a JWT with a supported asymmetric algorithm").with_remedy(
-                "configure the provider to issue JWTs, for example with RS256 or ES256",
-            ),
-        ),
+        _ => Err(invalid("is not a JWT with a supported asymmetric algorithm")
+            .with_remedy("configure the provider to issue JWTs, for example with RS256 or ES256")),
     }
 }
 
@@ -77,11 +74,7 @@ impl Token {
         {
             return Err(invalid("is not valid yet").with_remedy("check the node's clock"));
         }
-        Ok(Self {
-            header,
-            claims,
-            expires_at,
-        })
+        Ok(Self { header, claims, expires_at })
     }
 
     /// Refuses every kind of token other than a bearer access token.
@@ -92,18 +85,14 @@ impl Token {
     ) -> RpcResult<()> {
         let claims = &self.claims;
         if claims.get("cnf").is_some() {
-            return Err(invalid(
-                "is bound to a client's key, which is not supported",
-            ));
+            return Err(invalid("is bound to a client's key, which is not supported"));
         }
         if self.has_type("at+jwt") {
             return Ok(());
         }
         // Keycloak sets `typ`, and Amazon Cognito sets `token_use`.
         let is_other_kind = !self.has_type("jwt")
-            || ["nonce", "at_hash", "c_hash"]
-                .iter()
-                .any(|name| claims.get(name).is_some())
+            || ["nonce", "at_hash", "c_hash"].iter().any(|name| claims.get(name).is_some())
             || claims["typ"] == "ID"
             || claims["token_use"] == "id"
             || console_client.is_some_and(|client| contains(&claims["aud"], client));
@@ -122,9 +111,7 @@ impl Token {
     pub(super) fn require_id_token(&self, client: &str, nonce: &str) -> RpcResult<()> {
         let is_for_client = match self.claims.get("azp") {
             Some(party) => party == client,
-            None => self.claims["aud"]
-                .as_array()
-                .is_none_or(|all| all.len() == 1),
+            None => self.claims["aud"].as_array().is_none_or(|all| all.len() == 1),
         };
         if !is_for_client || self.has_type("at+jwt") {
             return Err(invalid("is not an ID token for the console"));
@@ -136,12 +123,7 @@ impl Token {
     }
 
     fn has_type(&self, expected: &str) -> bool {
-        let actual = self
-            .header
-            .typ
-            .as_deref()
-            .unwrap_or("jwt")
-            .to_ascii_lowercase();
+        let actual = self.header.typ.as_deref().unwrap_or("jwt").to_ascii_lowercase();
         actual.strip_prefix("application/").unwrap_or(&actual) == expected
     }
 }

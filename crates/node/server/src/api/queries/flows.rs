@@ -66,19 +66,12 @@ pub(super) async fn search(
         flow.status.result = None;
     }
     let cursor = |(time, flow): FlowPosition| format!("{}_{flow}", time.as_micros());
-    Ok(api::FlowPage {
-        flows,
-        remaining: page.remaining,
-        next: page.next.map(cursor),
-    })
+    Ok(api::FlowPage { flows, remaining: page.remaining, next: page.next.map(cursor) })
 }
 
 fn parse_cursor(cursor: &str) -> RpcResult<FlowPosition> {
     let position = cursor.split_once('_').and_then(|(time, flow)| {
-        Some((
-            Timestamp::from_micros(time.parse().ok()?),
-            flow.parse().ok()?,
-        ))
+        Some((Timestamp::from_micros(time.parse().ok()?), flow.parse().ok()?))
     });
     position.ok_or_else(|| RpcError::invalid("after must be the cursor from the previous page"))
 }
@@ -100,9 +93,7 @@ pub(super) fn details(flow: ListedFlow, caller: &Caller) -> api::FlowDetails {
         text: event.text.clone(),
     });
     api::FlowDetails {
-        arguments: serde_json::from_str(&start.arguments)
-            .ok()
-            .filter(|_| may_see),
+        arguments: serde_json::from_str(&start.arguments).ok().filter(|_| may_see),
         timeline: events.collect(),
         timeline_truncated: flow.timeline_truncated,
         flow: entry(flow),
@@ -117,9 +108,7 @@ fn entry(mut flow: ListedFlow) -> api::FlowEntry {
         Origin::Scheduled { state } => format!("state {state}"),
     };
     let is_suspended = flow.record.status == FlowStatus::Suspended;
-    let wait = flow
-        .timeline
-        .pop_if(|last| is_suspended && last.kind == TimelineKind::Waiting);
+    let wait = flow.timeline.pop_if(|last| is_suspended && last.kind == TimelineKind::Waiting);
     let status = status_from_record(flow.record);
     api::FlowEntry {
         status: api::FlowStatus {

@@ -40,11 +40,7 @@ pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
     };
     let pools = node.with_apps(|node| {
         let read = |state: &_| node.applications.read_holding(state);
-        Vec::from_iter(
-            pools
-                .into_iter()
-                .map(|it| (it.sample.as_ref().and_then(read), it)),
-        )
+        Vec::from_iter(pools.into_iter().map(|it| (it.sample.as_ref().and_then(read), it)))
     });
     // An asset has one pool for each notary.
     let mut sums = BTreeMap::new();
@@ -52,13 +48,7 @@ pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
         if let Some(state) = pool.sample
             && let Some(holding) = holding.filter(is_own)
         {
-            let Holding {
-                unit,
-                decimals,
-                issuer,
-                owner,
-                ..
-            } = holding.clone();
+            let Holding { unit, decimals, issuer, owner, .. } = holding.clone();
             let key = (unit, state.state_type, issuer, owner, decimals);
             let (_, quantity, states) = sums.entry(key).or_insert((holding, 0_i128, 0_u64));
             *quantity += pool.quantity;
@@ -68,16 +58,9 @@ pub(super) async fn balances(node: &Queries) -> RpcResult<api::Balances> {
     let mut balances = Vec::new();
     for ((_, state_type, ..), (holding, quantity, states)) in sums {
         let total = to_api_holding(quantity, holding);
-        balances.push(api::Balance {
-            state_type,
-            total,
-            states,
-        });
+        balances.push(api::Balance { state_type, total, states });
     }
-    Ok(api::Balances {
-        balances,
-        incomplete,
-    })
+    Ok(api::Balances { balances, incomplete })
 }
 
 pub(super) async fn details(
@@ -112,17 +95,9 @@ pub(super) async fn details(
     node.cover_reads().await?;
     let read = |node: &Queries| {
         let reader = StateReader::new(&node.applications);
-        states
-            .into_iter()
-            .map(|it| reader.to_api_state(it))
-            .collect()
+        states.into_iter().map(|it| reader.to_api_state(it)).collect()
     };
-    Ok(api::TransactionDetails {
-        status,
-        recorded_at,
-        signed,
-        states: node.with_apps(read).await?,
-    })
+    Ok(api::TransactionDetails { status, recorded_at, signed, states: node.with_apps(read).await? })
 }
 
 pub(super) async fn backchain(node: &Queries, id: TxId) -> RpcResult<Vec<TransactionSummary>> {
@@ -141,9 +116,7 @@ pub(super) async fn backchain(node: &Queries, id: TxId) -> RpcResult<Vec<Transac
 
 pub(super) async fn recent(node: &Queries) -> RpcResult<Vec<TransactionSummary>> {
     let any_time = Timestamp::from_micros(i64::MAX);
-    let in_flight = node
-        .store
-        .transactions_in_flight(any_time, None, MAX_IN_FLIGHT);
+    let in_flight = node.store.transactions_in_flight(any_time, None, MAX_IN_FLIGHT);
     let in_flight = in_flight.await.map_err(store_error)?;
     let recorded = node.store.recent_transactions(MAX_RECENT).await;
     let recorded = recorded.map_err(store_error)?;
@@ -162,10 +135,7 @@ struct Loader<'a> {
 
 impl<'a> Loader<'a> {
     fn new(node: &'a Queries) -> Self {
-        Self {
-            node,
-            budget_bytes: LOAD_BUDGET_BYTES,
-        }
+        Self { node, budget_bytes: LOAD_BUDGET_BYTES }
     }
 
     async fn load(&mut self, ids: &[TxId]) -> RpcResult<BTreeMap<TxId, TransactionEntry>> {

@@ -25,10 +25,7 @@ pub(super) struct StateReader<'a> {
 impl<'a> StateReader<'a> {
     pub(super) fn new(applications: &'a Applications) -> Self {
         let used_bytes = Cell::new(0);
-        Self {
-            applications,
-            used_bytes,
-        }
+        Self { applications, used_bytes }
     }
 
     /// Returns the state's fields, unless no application recognises it or the budget is used up.

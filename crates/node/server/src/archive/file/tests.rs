@@ -34,10 +34,7 @@ fn transaction() -> ArchivedTransaction {
     let notary = Party::new(name, key.public().clone());
     let state = TransactionState {
         state_type: "test.State".to_owned(),
-        contract: ContractRef {
-            name: "test.Contract".to_owned(),
-            code: SecureHash::ALL_ONES,
-        },
+        contract: ContractRef { name: "test.Contract".to_owned(), code: SecureHash::ALL_ONES },
         notary: notary.clone(),
         participants: vec![key.public().clone()],
         data: vec![1],
@@ -122,10 +119,7 @@ async fn forgeries_with_correct_checksums_are_rejected() {
         change(&mut archived);
         record(archived)
     };
-    let other_content = ArchivedAttachment {
-        content: b"other terms".to_vec(),
-        ..attachment()
-    };
+    let other_content = ArchivedAttachment { content: b"other terms".to_vec(), ..attachment() };
     let unsigned = changed(|it| {
         it.transaction = SignedTransaction::unsigned(it.transaction.wire().clone());
     });

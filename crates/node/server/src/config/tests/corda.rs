@@ -25,18 +25,9 @@ fn java_settings_produce_notes() {
          h2Port = 1, dataSourceProperties.leakDetectionThreshold = 6000\n\
          dataSourceProperties.dataSource.tcpKeepAlive = true",
     ));
-    assert_eq!(
-        config.parameters_directory,
-        Path::new(BASE).join("parameters")
-    );
+    assert_eq!(config.parameters_directory, Path::new(BASE).join("parameters"));
     let notes = to_strings(&config.findings.notes);
-    for key in [
-        "jvmArgs",
-        "custom",
-        "h2Port",
-        "leakDetectionThreshold",
-        "tcpKeepAlive",
-    ] {
+    for key in ["jvmArgs", "custom", "h2Port", "leakDetectionThreshold", "tcpKeepAlive"] {
         assert_any_contains(&notes, &format!("{key}`: is not needed"));
     }
 }
@@ -76,10 +67,8 @@ fn sqlite_replaces_h2_only_for_a_development_node() {
         let warnings = to_strings(&config.findings.warnings);
         assert_any_contains(&warnings, "SQLite");
         assert_eq!(warnings.concat().contains("H2"), settings.contains("h2"));
-        for prefix in [
-            format!("{PRODUCTION}\n").as_str(),
-            "notary.validating = false, notary.jpa.",
-        ] {
+        for prefix in [format!("{PRODUCTION}\n").as_str(), "notary.validating = false, notary.jpa."]
+        {
             let found = problems(&minimal_with(&format!("{prefix}{section}")));
             assert_any_contains(&found, "jdbc:postgresql");
         }
@@ -90,10 +79,7 @@ fn sqlite_replaces_h2_only_for_a_development_node() {
 fn passwords_have_defaults_only_in_development_mode() {
     let text = minimal_with("devMode = null");
     assert_any_contains(&problems(&text), "or set devMode = true");
-    let development = LoadOptions {
-        dev_mode: Some(true),
-        ..options(&[])
-    };
+    let development = LoadOptions { dev_mode: Some(true), ..options(&[]) };
     parse_with(&text, &development).unwrap();
 }
 
@@ -106,10 +92,7 @@ fn databases_may_have_several_hosts() {
     ));
     let config =
         parse_config(&text, &[("CORDA_DATASOURCEPROPERTIES_DATASOURCE_URL", url)]).unwrap();
-    for database in [
-        config.database,
-        config.notary.unwrap().shared_database.unwrap(),
-    ] {
+    for database in [config.database, config.notary.unwrap().shared_database.unwrap()] {
         assert!(
             matches!(database.url, DatabaseUrl::Postgres { servers, .. } if servers.len() == 2)
         );

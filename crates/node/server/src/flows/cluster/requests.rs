@@ -243,9 +243,7 @@ impl ClusterFlows {
         if kept != owned && !reply.hospital.is_empty() {
             return Ok(None);
         }
-        reply
-            .waiting_for
-            .retain(|(flow, _)| kept.contains_flow(*flow));
+        reply.waiting_for.retain(|(flow, _)| kept.contains_flow(*flow));
         Ok(Some((kept, reply)))
     }
 

@@ -95,10 +95,7 @@ impl ModuleError {
 
     pub(super) fn is_transient(&self) -> bool {
         use QueryError::{Connection, Timeout, Unavailable};
-        matches!(
-            self,
-            Self::Local(_) | Self::Fetch(Connection(_) | Timeout(_) | Unavailable)
-        )
+        matches!(self, Self::Local(_) | Self::Fetch(Connection(_) | Timeout(_) | Unavailable))
     }
 }
 
@@ -165,11 +162,7 @@ impl FetchedModules {
             return Ok(None);
         };
         let name = &trust.contract.name;
-        let declared = compiled
-            .package
-            .contracts()
-            .iter()
-            .find(|it| it.name == *name);
+        let declared = compiled.package.contracts().iter().find(|it| it.name == *name);
         let predecessors = declared.ok_or(ModuleError::Mismatch)?.predecessors.clone();
         Ok(Some(Arc::new(compiled.module.contract(name, predecessors))))
     }
@@ -209,11 +202,7 @@ impl FetchedModules {
 
     async fn load(&self, trust: &Trust<'_>) -> Result<Option<Arc<Compiled>>, ModuleError> {
         let code = trust.contract.code;
-        let cached = || {
-            lock(&self.cache)
-                .get(code)
-                .filter(|it| trust.check(&it.package).is_ok())
-        };
+        let cached = || lock(&self.cache).get(code).filter(|it| trust.check(&it.package).is_ok());
         if let Some(compiled) = cached() {
             return Ok(Some(compiled));
         }

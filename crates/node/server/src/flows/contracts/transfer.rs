@@ -48,11 +48,7 @@ pub(crate) fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, 
 async fn respond(
     applications: Arc<Applications>,
     store: Store,
-    ModuleChunk {
-        code,
-        signers,
-        index,
-    }: ModuleChunk,
+    ModuleChunk { code, signers, index }: ModuleChunk,
 ) -> Result<Vec<u8>, QueryFailure> {
     let installed = applications
         .packages()
@@ -81,17 +77,7 @@ pub(super) async fn download(
     let mut bytes = Vec::new();
     for index in 0..MAX_CHUNKS as u32 {
         let signers = signers.iter().take(MAX_SIGNERS).copied().collect();
-        let chunk = peers
-            .ask(
-                peer,
-                ModuleChunk {
-                    code,
-                    signers,
-                    index,
-                },
-                timeout,
-            )
-            .await?;
+        let chunk = peers.ask(peer, ModuleChunk { code, signers, index }, timeout).await?;
         bytes.extend(&chunk);
         if chunk.len() < CHUNK_BYTES {
             return Ok(bytes);

@@ -149,13 +149,7 @@ impl DriverHandle {
         start: FlowStart,
         parent: Option<TraceContext>,
     ) -> Result<StartedFlow, StartError> {
-        let command = |reply| {
-            DriverCommand::Start(StartRequest {
-                start,
-                parent,
-                reply,
-            })
-        };
+        let command = |reply| DriverCommand::Start(StartRequest { start, parent, reply });
         self.request(command).await.ok_or(StartError::Stopping)?
     }
 
@@ -176,24 +170,18 @@ impl DriverHandle {
     /// or [expected](Self::expect_flows) before its first message is delivered.
     pub(crate) async fn restore(&self, flows: Vec<Checkpoint>) {
         // Wait for each batch, so that the checkpoints are not all queued in memory at once.
-        self.request(|done| DriverCommand::Restore(flows, done))
-            .await;
+        self.request(|done| DriverCommand::Restore(flows, done)).await;
     }
 
     /// Announces stored flows by their id, class and origin. Each must later be passed to
     /// [`Self::restore`] or [`Self::restore_headers`].
     pub(crate) async fn expect_flows(&self, flows: Vec<(FlowId, String, Origin)>) {
-        self.request(|done| DriverCommand::Expect(flows, done))
-            .await;
+        self.request(|done| DriverCommand::Expect(flows, done)).await;
     }
 
     /// Restores expected flows without their journals, and forgets those that are `missing`.
     pub(crate) async fn restore_headers(&self, headers: Vec<StoredHeader>, missing: Vec<FlowId>) {
-        let command = |done| DriverCommand::RestoreHeaders {
-            headers,
-            missing,
-            done,
-        };
+        let command = |done| DriverCommand::RestoreHeaders { headers, missing, done };
         self.request(command).await;
     }
 
@@ -249,12 +237,7 @@ impl DriverHandle {
         let Ok(_budget_permit) = byte_budget.await else {
             return;
         };
-        let message = DriverCommand::Deliver {
-            inbox,
-            envelope,
-            partitions,
-            _budget_permit,
-        };
+        let message = DriverCommand::Deliver { inbox, envelope, partitions, _budget_permit };
         // If the driver has stopped, the message stays in the inbox.
         self.send(message).await;
     }
@@ -262,11 +245,7 @@ impl DriverHandle {
     /// Kills, pauses or retries a flow. Returns `false` if no such flow is running.
     pub(crate) async fn apply_action(&self, flow: FlowId, action: OperatorAction) -> bool {
         self.wait_until_restored().await;
-        let command = |reply| DriverCommand::OperatorAction {
-            flow,
-            action,
-            reply,
-        };
+        let command = |reply| DriverCommand::OperatorAction { flow, action, reply };
         self.request(command).await.unwrap_or(false)
     }
 
@@ -299,8 +278,7 @@ impl DriverHandle {
 
     /// Replaces the set of notary workers that flows avoid.
     pub(crate) async fn set_unavailable_workers(&self, workers: BTreeSet<X500Name>) {
-        self.send(DriverCommand::SetUnavailableWorkers(workers))
-            .await;
+        self.send(DriverCommand::SetUnavailableWorkers(workers)).await;
     }
 
     /// Returns true if a flow is waiting for one of these notary workers, or to retry one of them.
@@ -324,9 +302,7 @@ impl DriverHandle {
     /// Returns the flows that are hospitalised or are retrying a failed operation.
     pub(crate) async fn hospital_views(&self) -> Vec<FlowView> {
         self.wait_until_restored().await;
-        self.request(DriverCommand::Hospital)
-            .await
-            .unwrap_or_default()
+        self.request(DriverCommand::Hospital).await.unwrap_or_default()
     }
 
     /// Returns the status of each unfinished flow and the time at which it entered that status.
@@ -404,12 +380,7 @@ pub(crate) fn command_channel(clock: &Clock, tasks: &Tasks) -> (DriverHandle, Co
         partitions: partitions.subscribe(),
         tasks: tasks.clone(),
     };
-    let channel = CommandChannel {
-        commands,
-        running,
-        restoration,
-        partitions,
-        flows: flows.clone(),
-    };
+    let channel =
+        CommandChannel { commands, running, restoration, partitions, flows: flows.clone() };
     (flows, channel)
 }

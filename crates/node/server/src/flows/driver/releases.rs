@@ -15,10 +15,7 @@ pub(super) struct Releases {
 
 impl Releases {
     pub(super) fn new() -> Self {
-        Self {
-            outstanding: [0; Partition::COUNT],
-            waiting: Vec::new(),
-        }
+        Self { outstanding: [0; Partition::COUNT], waiting: Vec::new() }
     }
 
     /// Records that a commit, request or read for `partitions` has started.

@@ -108,10 +108,10 @@ impl StartRegistry {
         if let Some(client_id) = &start.client_id {
             self.by_client.insert(client_id.clone(), flow);
         }
-        let tracked = self.flows.entry(flow).or_insert_with(|| TrackedFlow {
-            start: start.clone(),
-            waiting: Vec::new(),
-        });
+        let tracked = self
+            .flows
+            .entry(flow)
+            .or_insert_with(|| TrackedFlow { start: start.clone(), waiting: Vec::new() });
         tracked.waiting.extend(starter);
     }
 
@@ -132,11 +132,7 @@ impl StartRegistry {
     pub(super) fn abandon(&mut self, flow: FlowId) -> Vec<StartRequest> {
         let waiting = self.take_waiting(flow).into_iter();
         let requests = waiting.filter_map(|reply| {
-            Some(StartRequest {
-                start: self.get(flow)?.clone(),
-                parent: None,
-                reply,
-            })
+            Some(StartRequest { start: self.get(flow)?.clone(), parent: None, reply })
         });
         let requests = requests.collect();
         self.remove(flow);
@@ -280,10 +276,7 @@ fn match_existing(
     {
         return Err(StartError::ClientIdTaken { flow, class: None });
     }
-    Ok(StartedFlow {
-        flow,
-        reattached: true,
-    })
+    Ok(StartedFlow { flow, reattached: true })
 }
 
 /// Returns whether `requester` owns the client id of a flow with this origin. `None` stands for an
@@ -294,7 +287,5 @@ pub(crate) fn is_owner(requester: Option<&Origin>, origin: &Origin) -> bool {
 
 /// Returns the origin of flows started by an RPC user.
 pub(crate) fn rpc_origin(user: &str) -> Origin {
-    Origin::Rpc {
-        user: user.to_owned(),
-    }
+    Origin::Rpc { user: user.to_owned() }
 }

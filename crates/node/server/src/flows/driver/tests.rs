@@ -107,8 +107,7 @@ impl Flow for Recorder {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        ctx.record(self.transactions, StatesToRecord::None, Finality::Final)
-            .await
+        ctx.record(self.transactions, StatesToRecord::None, Finality::Final).await
     }
 }
 
@@ -175,37 +174,24 @@ impl TestNode {
         let ca = CertificateAuthority::generate(&network_name, scheme, NOW).unwrap();
         let keys = NodeKeys::generate(&ca, &me, scheme, NOW).unwrap();
         let (clock, _) = Clock::manual(NOW.0 * 1_000_000);
-        let notary = NotaryInfo {
-            identity: notary(),
-            validating: false,
-        };
+        let notary = NotaryInfo { identity: notary(), validating: false };
         let parameters = NetworkParameters::initial(vec![notary], Timestamp::from_seconds(NOW.0));
         let signed = SignedNetworkParameters::sign(&parameters, ca.network_map()).unwrap();
         std::fs::write(path.join("network-parameters"), signed.encode()).unwrap();
         let address = NetworkHostAndPort::new("localhost", 10002).unwrap();
-        let own = LocalNodeInfo {
-            keys: &keys,
-            addresses: &[address],
-            provides_notary_service: false,
-        };
-        let network = NetworkMap::load(path, path, &own, clock.clone())
-            .unwrap()
-            .subscribe();
+        let own =
+            LocalNodeInfo { keys: &keys, addresses: &[address], provides_notary_service: false };
+        let network = NetworkMap::load(path, path, &own, clock.clone()).unwrap().subscribe();
 
         let applications = Applications::install(&[Arc::new(FaultyApp)]).unwrap();
         let url = format!("sqlite:{}", path.join("node.db").display());
         let options: Options = url.parse().unwrap();
-        let store = Store::connect(options, applications.schemas.clone())
-            .await
-            .unwrap();
+        let store = Store::connect(options, applications.schemas.clone()).await.unwrap();
         migrate::execute(&store).await.unwrap();
         let holder = Holder::this_process("test", "/");
         let mut candidate = Candidate::new(&store, "node", holder, policy);
         let fence = candidate.acquire().await.unwrap();
-        let owner = Owner {
-            instance: "test:/".to_owned(),
-            generation: fence.generation(),
-        };
+        let owner = Owner { instance: "test:/".to_owned(), generation: fence.generation() };
         let key = keys.legal_identity().key().clone();
         let (writer, service) = store.writer(fence, Relevance::from_keys([key.public().clone()]));
         let tasks = Tasks::new("test");
@@ -217,9 +203,7 @@ impl TestNode {
             claim.claimed = PartitionSet::ALL;
             writer.commit(claim).await.unwrap();
         }
-        let view = network
-            .borrow()
-            .network_view(BTreeMap::new(), FlowTimeout::default());
+        let view = network.borrow().network_view(BTreeMap::new(), FlowTimeout::default());
         let machine = Machine::new(
             Arc::clone(&applications.registry),
             Arc::new(view),
@@ -233,10 +217,7 @@ impl TestNode {
             RouterContext {
                 store: store.clone(),
                 writer: writer.clone(),
-                consumer: Box::new(InboxDispatcher {
-                    flows: flows.clone(),
-                    notary: None,
-                }),
+                consumer: Box::new(InboxDispatcher { flows: flows.clone(), notary: None }),
                 network: network.clone(),
                 own_names: BTreeSet::from([me.clone()]),
                 metrics: crate::metrics::RouterMetrics::new(&metrics),
@@ -347,10 +328,7 @@ impl TestNode {
     fn stray_message(&self, sequence: u64) -> Envelope {
         let (me, body) = (&self.me.name, quorate_flow::SessionMessage::End);
         let session = (quorate_flow::SessionId::from_bytes([3; 16]), true);
-        let owner = Owner {
-            instance: "test:/".to_owned(),
-            generation: 1,
-        };
+        let owner = Owner { instance: "test:/".to_owned(), generation: 1 };
         Envelope::new(me.clone(), me.clone(), session, sequence, owner, body)
     }
 }
@@ -371,11 +349,7 @@ fn start_unchecked(
     start: FlowStart,
 ) -> oneshot::Receiver<Result<StartedFlow, StartError>> {
     let (reply, response) = oneshot::channel();
-    driver.start(StartRequest {
-        start,
-        parent: None,
-        reply,
-    });
+    driver.start(StartRequest { start, parent: None, reply });
     response
 }
 
@@ -392,10 +366,7 @@ fn notary() -> Party {
 fn transaction(me: &Party, salt: u8) -> SignedTransaction {
     let wire = TransactionBuilder::without_notary()
         .add_output(TransactionState {
-            contract: ContractRef {
-                name: "faulty.Contract".to_owned(),
-                code: SecureHash::ZERO,
-            },
+            contract: ContractRef { name: "faulty.Contract".to_owned(), code: SecureHash::ZERO },
             state_type: "faulty.State".to_owned(),
             data: vec![1],
             participants: vec![me.owning_key.clone()],
@@ -447,9 +418,7 @@ async fn rejected_start_frees_client_id() {
     // The two copies together have more signatures than a transaction may have.
     let signed = || {
         (0..=MAX_SIGNATURES / 2).fold(unsigned.clone(), |signed, _| {
-            signed
-                .sign(&KeyPair::generate(SignatureScheme::Ed25519))
-                .unwrap()
+            signed.sign(&KeyPair::generate(SignatureScheme::Ed25519)).unwrap()
         })
     };
     let mut unit = UnitOfWork::new();
@@ -459,17 +428,12 @@ async fn rejected_start_frees_client_id() {
         finality: Finality::Final,
     });
     node.writer.commit(unit).await.unwrap();
-    let arguments = Recorder {
-        transactions: vec![signed()],
-    };
+    let arguments = Recorder { transactions: vec![signed()] };
     let arguments = serde_json::to_string(&arguments).unwrap();
 
     let before = node.flows.changes().latest();
     let rejected = node.start(Recorder::NAME, &arguments, "order 1").await;
-    assert!(
-        matches!(rejected, Err(StartError::Store(_))),
-        "{rejected:?}"
-    );
+    assert!(matches!(rejected, Err(StartError::Store(_))), "{rejected:?}");
     // A reader that saw the flow in a listing also sees it finish.
     let (_, changes) = node.flows.changes().since(before).unwrap();
     let [(_, Some(final_record))] = &changes[..] else {
@@ -523,10 +487,8 @@ async fn loser_of_client_id_race_reattaches_to_winner() {
 #[tokio::test]
 async fn release_waits_for_commits_and_reports_their_results() {
     let (node, mut driver) = TestNode::with_idle_driver().await;
-    let start = FlowStart {
-        client_id: None,
-        ..flow_start(Recorder::NAME, NO_TRANSACTIONS, "unused")
-    };
+    let start =
+        FlowStart { client_id: None, ..flow_start(Recorder::NAME, NO_TRANSACTIONS, "unused") };
     let mut started = start_unchecked(&mut driver, start);
     let (done, released) = oneshot::channel();
     driver.apply(DriverCommand::Release(PartitionSet::ALL, done));
@@ -554,10 +516,7 @@ async fn release_moves_uncommitted_start_to_another_partition() {
 #[tokio::test]
 async fn hanging_flow_is_released_and_resumes_after_adoption() {
     let node = TestNode::new().await;
-    let (all, flow) = (
-        PartitionSet::ALL,
-        node.perform("hang", "order 1").await.flow,
-    );
+    let (all, flow) = (PartitionSet::ALL, node.perform("hang", "order 1").await.flow);
     // A later commit gives the side effect time to start.
     node.record_nothing("order 2").await;
     let released = tokio::time::timeout(TIMEOUT, node.flows.release(all));
@@ -576,10 +535,7 @@ async fn hanging_flow_is_released_and_resumes_after_adoption() {
 
 #[tokio::test]
 async fn kill_during_release_reaches_the_next_owner() {
-    let policy = Policy::Shared {
-        update_interval: TIMEOUT,
-        wait_interval: 2 * TIMEOUT,
-    };
+    let policy = Policy::Shared { update_interval: TIMEOUT, wait_interval: 2 * TIMEOUT };
     let (node, driver) = TestNode::with_lease(policy).await;
     node.tasks.spawn("flows", driver.run());
     let cluster = node.start_cluster();
@@ -700,8 +656,7 @@ async fn operator_action_cancels_hanging_request() {
     let flow = started.flow;
     let is_waiting = async || {
         let view = node.flows.view(flow).await?;
-        view.waiting_for
-            .filter(|operation| operation.contains("effect"))
+        view.waiting_for.filter(|operation| operation.contains("effect"))
     };
     until("the flow waits for the effect", is_waiting).await;
     assert!(node.flows.apply_action(flow, OperatorAction::Pause).await);
@@ -714,10 +669,7 @@ async fn already_processed_message_is_harmless() {
     let node = TestNode::new().await;
     // The message belongs to no session, so the driver discards it, but it is not in the inbox.
     let envelope = node.stray_message(7);
-    let inbox = InboxId {
-        peer: node.me.name.clone(),
-        sequence: 9,
-    };
+    let inbox = InboxId { peer: node.me.name.clone(), sequence: 9 };
     node.flows.deliver(inbox, envelope, PartitionSet::ALL).await;
     // The discard has completed by the time a later commit completes.
     for id in ["order 1", "order 2"] {
@@ -765,11 +717,7 @@ async fn loopback_messages_wait_for_router_to_open() {
         node.record_nothing(&order.to_string()).await;
     }
     let waiting = node.store.outbox(&node.me.name, 0, 10).await.unwrap();
-    assert_eq!(
-        waiting.messages.len(),
-        1,
-        "the message waits until the inbox is replayed"
-    );
+    assert_eq!(waiting.messages.len(), 1, "the message waits until the inbox is replayed");
     assert_eq!(node.router.adopt(PartitionSet::ALL).await.unwrap(), 0);
 }
 
@@ -780,32 +728,24 @@ async fn transaction_request_respects_byte_limit() {
     let (node, driver) = TestNode::with_idle_driver().await;
     let all: Vec<SignedTransaction> = (1..=20).map(|salt| transaction(&node.me, salt)).collect();
     let mut unit = UnitOfWork::new();
-    unit.recordings
-        .extend(all.iter().map(|transaction| Recording {
-            transaction: transaction.clone(),
-            states: StatesToRecord::None,
-            finality: Finality::Final,
-        }));
+    unit.recordings.extend(all.iter().map(|transaction| Recording {
+        transaction: transaction.clone(),
+        states: StatesToRecord::None,
+        finality: Finality::Final,
+    }));
     node.writer.commit(unit).await.unwrap();
     let mut ids: Vec<TxId> = all.iter().map(SignedTransaction::id).collect();
     // A duplicate id is returned only once.
     ids.push(ids[0]);
     let size = all[0].encode().len();
-    for (max_bytes, expected) in [
-        (0, 1),
-        (2 * size - 1, 1),
-        (2 * size, 2),
-        (18 * size, 18),
-        (usize::MAX, 20),
-    ] {
+    for (max_bytes, expected) in
+        [(0, 1), (2 * size - 1, 1), (2 * size, 2), (18 * size, 18), (usize::MAX, 20)]
+    {
         let ids = ids.clone();
         let request = HostRequest::Transactions { ids, max_bytes };
         let flow = FlowId::from_bytes([1; 16]);
         let host = &driver.context.host;
-        let reply = host
-            .handle_request(flow, FlowCategory::Initiator, 0, request)
-            .await
-            .unwrap();
+        let reply = host.handle_request(flow, FlowCategory::Initiator, 0, request).await.unwrap();
         assert_eq!(reply, Reply::Transactions(all[..expected].to_vec()));
     }
 }
@@ -842,10 +782,7 @@ async fn parameter_mismatch_is_logged_only_for_known_signers() {
             signatures: SignaturePolicy::AllButNotary,
         };
         let rejected = send_request(request).await.unwrap_err().to_string();
-        assert!(
-            rejected.contains("is not a notary of the network"),
-            "{rejected}"
-        );
+        assert!(rejected.contains("is not a notary of the network"), "{rejected}");
     }
     let mut matching = log_capture.take();
     matching.retain(|line| line.contains("uses different network parameters"));
@@ -864,10 +801,7 @@ async fn concurrent_flow_reads_are_limited() {
         let read = move || {
             let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
             async move {
-                peak.fetch_max(
-                    active.fetch_add(1, Ordering::Relaxed) + 1,
-                    Ordering::Relaxed,
-                );
+                peak.fetch_max(active.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
                 // Let every read that can get a permit start.
                 tokio::task::yield_now().await;
                 active.fetch_sub(1, Ordering::Relaxed);
@@ -877,10 +811,8 @@ async fn concurrent_flow_reads_are_limited() {
         };
         driver.spawn_read("test", read, |_, _| DriverCommand::SetDraining(false));
     }
-    until("all reads are done", async || {
-        (done.load(Ordering::Relaxed) == FLOWS).then_some(())
-    })
-    .await;
+    until("all reads are done", async || (done.load(Ordering::Relaxed) == FLOWS).then_some(()))
+        .await;
     let peak = peak.load(Ordering::Relaxed);
     assert!(peak <= MAX_CONCURRENT_READS, "{peak}");
 }

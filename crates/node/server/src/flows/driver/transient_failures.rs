@@ -45,8 +45,7 @@ impl RetryLog {
     /// Decides whether to log a failed flow operation. Returns the number of failures suppressed
     /// since the last logged one, or `None` to suppress this one too.
     fn admit(&mut self, now: Duration, operation: &'static str, reason: &str) -> Option<u64> {
-        self.logged
-            .retain(|(at, ..)| now.saturating_sub(*at) < LOG_WINDOW);
+        self.logged.retain(|(at, ..)| now.saturating_sub(*at) < LOG_WINDOW);
         let mut logged = self.logged.iter();
         let is_duplicate = logged.any(|(_, logged_operation, logged_reason)| {
             *logged_operation == operation && logged_reason == reason

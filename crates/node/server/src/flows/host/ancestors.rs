@@ -49,9 +49,7 @@ impl FlowHost {
                 // Share the remaining read-ahead among the chains that start at `unread`.
                 let depth = (read_ahead / unread.len()).saturating_sub(1) as u32;
                 // What is read here bypasses the cache, which a long backchain would flush.
-                let stored = self
-                    .store
-                    .small_transactions(&unread, depth, MAX_SMALL_BYTES, peer);
+                let stored = self.store.small_transactions(&unread, depth, MAX_SMALL_BYTES, peer);
                 let stored = stored.await.map_err(store_error)?;
                 read_ahead = read_ahead.saturating_sub(stored.len());
                 read.extend(stored);

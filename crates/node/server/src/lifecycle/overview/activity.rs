@@ -83,10 +83,7 @@ impl Reading {
             failed: flows.error.get(),
             flows: Durations::of(&flows.duration),
             unfinished: flows.in_flight.get().unsigned_abs(),
-            outbound: RouterMetrics::new(metrics)
-                .outbound_total
-                .get()
-                .unsigned_abs(),
+            outbound: RouterMetrics::new(metrics).outbound_total.get().unsigned_abs(),
             ..Self::default()
         };
         if is_notary {
@@ -129,11 +126,7 @@ struct Durations {
 impl Durations {
     fn of(collector: &impl Collector) -> Self {
         let mut total = Self::default();
-        for metric in collector
-            .collect()
-            .iter()
-            .flat_map(|family| family.get_metric())
-        {
+        for metric in collector.collect().iter().flat_map(|family| family.get_metric()) {
             let histogram = metric.get_histogram();
             total.count += histogram.get_sample_count() as f64;
             total.sum += histogram.get_sample_sum();

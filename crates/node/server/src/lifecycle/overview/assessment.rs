@@ -49,27 +49,13 @@ impl Assessor {
             ("CA", Some(ca), REQUEST_FROM_CA),
             ("legal identity", renewable(keys.legal_identity()), RENEW),
             ("P2P TLS", renewable(keys.tls()), RENEW),
-            (
-                "notary service",
-                keys.notary_service().map(expiry),
-                REQUEST_FROM_CA,
-            ),
+            ("notary service", keys.notary_service().map(expiry), REQUEST_FROM_CA),
             ("RPC TLS", prepared.rpc_tls_expiry, REPLACE_RPC),
-            (
-                "firewall link",
-                link.map(|it| expiry(it.identity())),
-                REPLACE_LINK,
-            ),
+            ("firewall link", link.map(|it| expiry(it.identity())), REPLACE_LINK),
         ];
-        let certificates = certificates
-            .into_iter()
-            .filter_map(|(purpose, expires, remedy)| {
-                expires.map(|expires| Certificate {
-                    purpose,
-                    expires,
-                    remedy,
-                })
-            });
+        let certificates = certificates.into_iter().filter_map(|(purpose, expires, remedy)| {
+            expires.map(|expires| Certificate { purpose, expires, remedy })
+        });
         let databases = [Database::Own, Database::SharedNotary];
         Self {
             certificates: certificates.collect(),
@@ -107,11 +93,7 @@ impl Assessor {
             let remedy = "Run `quorate explain` with the error code, and check the instance's log.";
             warnings.push(warning("instance-failure", true, message, remedy));
         }
-        warnings.extend(
-            self.certificates
-                .iter()
-                .filter_map(|it| expiry_warning(it, now)),
-        );
+        warnings.extend(self.certificates.iter().filter_map(|it| expiry_warning(it, now)));
         warnings.extend(release_warning(overview));
         if let Some(status) = self.map_service.as_ref().map(MapService::status) {
             if status.unaccepted.is_some() && overview.health == NodeHealth::Healthy {
@@ -126,12 +108,7 @@ impl Assessor {
 }
 
 fn warning(code: &str, critical: bool, message: String, remedy: &str) -> NodeWarning {
-    NodeWarning {
-        code: code.to_owned(),
-        critical,
-        message,
-        remedy: remedy.to_owned(),
-    }
+    NodeWarning { code: code.to_owned(), critical, message, remedy: remedy.to_owned() }
 }
 
 fn database_warning(database: &DatabaseOverview, quarantine_remedy: &str) -> Option<NodeWarning> {
@@ -159,15 +136,8 @@ fn database_warning(database: &DatabaseOverview, quarantine_remedy: &str) -> Opt
 }
 
 fn expiry_warning(certificate: &Certificate, now: Timestamp) -> Option<NodeWarning> {
-    let Certificate {
-        purpose,
-        expires,
-        remedy,
-    } = certificate;
-    let days = expires
-        .0
-        .saturating_sub(now.as_seconds())
-        .div_euclid(UnixTime::DAY);
+    let Certificate { purpose, expires, remedy } = certificate;
+    let days = expires.0.saturating_sub(now.as_seconds()).div_euclid(UnixTime::DAY);
     let when = match days {
         EXPIRY_WARNING_DAYS.. => return None,
         ..0 => "expired".to_owned(),
@@ -184,12 +154,7 @@ fn map_warnings(status: &MapStatus, now: Timestamp) -> Vec<NodeWarning> {
         let message = format!("This instance cannot update the network map: {failure}.");
         let remedy = "Check `networkServices`, and contact the network's operator. The node keeps \
             working, but receives no new members or revocations.";
-        warnings.push(warning(
-            "network-map",
-            now > status.expires_at,
-            message,
-            remedy,
-        ));
+        warnings.push(warning("network-map", now > status.expires_at, message, remedy));
     } else if !status.is_listed {
         let message = "The network map does not list this node.".to_owned();
         let remedy = "Search the active instance's log for `cannot publish the node info`.";
@@ -217,11 +182,7 @@ fn release_warning(overview: &NodeOverview) -> Option<NodeWarning> {
 }
 
 fn count(overview: &NodeOverview, role: &str) -> usize {
-    overview
-        .instances
-        .iter()
-        .filter(|it| it.role == role)
-        .count()
+    overview.instances.iter().filter(|it| it.role == role).count()
 }
 
 /// Returns why the node is unavailable, if it is.
@@ -243,22 +204,13 @@ fn outage(overview: &NodeOverview, has_failed: bool) -> Option<&'static str> {
 
 /// Returns the most important reason why the node is degraded, if it is.
 fn degradation(overview: &NodeOverview, has_failed: bool, is_draining: bool) -> Option<String> {
-    let served: usize = overview
-        .instances
-        .iter()
-        .map(|it| it.partitions.len())
-        .sum();
+    let served: usize = overview.instances.iter().map(|it| it.partitions.len()).sum();
     let all = PartitionSet::ALL.len();
     let is_lost = |worker: &NotaryWorker| {
-        matches!(
-            worker.reachability,
-            Reachability::Down | Reachability::NotSigning
-        )
+        matches!(worker.reachability, Reachability::Down | Reachability::NotSigning)
     };
     let notaries = || overview.notaries.iter();
-    let mut own_workers = notaries()
-        .filter(|it| it.kind.is_some())
-        .flat_map(|it| &it.workers);
+    let mut own_workers = notaries().filter(|it| it.kind.is_some()).flat_map(|it| &it.workers);
     let running = count(overview, "active") + count(overview, "standby");
     // An operator drains an instance before removing it.
     let mut instances = overview.instances.iter();
@@ -279,10 +231,7 @@ fn degradation(overview: &NodeOverview, has_failed: bool, is_draining: bool) -> 
         format!("The notary worker {} is unavailable.", worker.name)
     } else {
         let peer = overview.peers.iter().find(|peer| peer.stalled)?;
-        format!(
-            "Messages to {} are not being delivered.",
-            peer.name.organisation()
-        )
+        format!("Messages to {} are not being delivered.", peer.name.organisation())
     })
 }
 

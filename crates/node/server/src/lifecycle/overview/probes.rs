@@ -76,9 +76,7 @@ impl ReportServer {
 
     fn respond(&self, peer: &X500Name) -> Result<Report, QueryFailure> {
         if !self.network.borrow().can_act_for(peer, &self.notary) {
-            return Err(QueryFailure::refused(
-                "only this notary's workers may read its reports",
-            ));
+            return Err(QueryFailure::refused("only this notary's workers may read its reports"));
         }
         let status = self.worker.as_ref().map(watch::Receiver::borrow);
         Ok(Report {
@@ -118,21 +116,16 @@ impl Probe {
             conflicts: report.conflicts,
             queued: report.queued,
             applied_blocks: report.blocks.map(|(applied, _)| applied),
-            lag_blocks: report
-                .blocks
-                .map(|(applied, height)| height.saturating_sub(applied)),
+            lag_blocks: report.blocks.map(|(applied, height)| height.saturating_sub(applied)),
         });
-        let conflicts = report
-            .recent
-            .into_iter()
-            .map(|conflict| api::NotaryConflict {
-                at: conflict.at,
-                worker: worker.clone(),
-                requester: conflict.requester,
-                tx: conflict.tx,
-                state: conflict.state,
-                state_count: conflict.state_count,
-            });
+        let conflicts = report.recent.into_iter().map(|conflict| api::NotaryConflict {
+            at: conflict.at,
+            worker: worker.clone(),
+            requester: conflict.requester,
+            tx: conflict.tx,
+            state: conflict.state,
+            state_count: conflict.state_count,
+        });
         self.conflicts = conflicts.collect();
     }
 }

@@ -83,12 +83,8 @@ impl StoredReader {
         // Messages are stamped by the database's clock.
         let now = members.first().map(|member| member.lease.database_now);
         for queue in queues {
-            let age = now
-                .zip(queue.oldest_at)
-                .map(|(now, oldest)| now.since(oldest));
-            stored
-                .queues
-                .insert(queue.peer, (queue.waiting, age.unwrap_or_default()));
+            let age = now.zip(queue.oldest_at).map(|(now, oldest)| now.since(oldest));
+            stored.queues.insert(queue.peer, (queue.waiting, age.unwrap_or_default()));
         }
         Ok(())
     }

@@ -78,12 +78,7 @@ pub(super) struct PollTime {
 
 impl NodeInfoDirectory {
     pub(super) fn new(path: PathBuf, trust: TrustStore) -> Self {
-        Self {
-            path,
-            trust,
-            files: BTreeMap::new(),
-            problem: None,
-        }
+        Self { path, trust, files: BTreeMap::new(), problem: None }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -150,10 +145,7 @@ impl NodeInfoDirectory {
         let unchanged = previous.filter(|entry| entry.fingerprint == fingerprint);
         let reported = match unchanged.map(|entry| &entry.status) {
             Some(FileStatus::Valid(_)) => return false,
-            Some(FileStatus::Invalid {
-                validated_at,
-                reported: true,
-            }) => {
+            Some(FileStatus::Invalid { validated_at, reported: true }) => {
                 if now.monotonic.saturating_sub(*validated_at) < REVALIDATE_INTERVAL {
                     return false;
                 }
@@ -188,10 +180,7 @@ impl NodeInfoDirectory {
                 (status, was_valid || is_new)
             }
         };
-        let entry = FileEntry {
-            fingerprint,
-            status,
-        };
+        let entry = FileEntry { fingerprint, status };
         self.files.insert(name, entry);
         changed
     }
@@ -212,12 +201,10 @@ impl NodeInfoDirectory {
 
     /// Returns the verified node infos with their file names, sorted by file name.
     pub(super) fn verified(&self) -> impl Iterator<Item = (&str, &Arc<VerifiedNodeInfo>)> {
-        self.files
-            .iter()
-            .filter_map(|(name, entry)| match &entry.status {
-                FileStatus::Valid(verified) => Some((name.as_str(), verified)),
-                FileStatus::Invalid { .. } => None,
-            })
+        self.files.iter().filter_map(|(name, entry)| match &entry.status {
+            FileStatus::Valid(verified) => Some((name.as_str(), verified)),
+            FileStatus::Invalid { .. } => None,
+        })
     }
 
     /// Returns the paths of the files that contain a valid node info of `node`.

@@ -104,13 +104,7 @@ pub enum NetworkFileError {
 
 /// Returns whether a verification failed because a certificate is revoked.
 pub(crate) fn is_revocation(error: &NetworkError) -> bool {
-    matches!(
-        error,
-        NetworkError::Path {
-            source: PathError::Revoked { .. },
-            ..
-        }
-    )
+    matches!(error, NetworkError::Path { source: PathError::Revoked { .. }, .. })
 }
 
 /// Reads a CRL file and adds it to `trust`.
@@ -121,10 +115,7 @@ pub(crate) fn read_crl(
 ) -> Result<Crl, NetworkFileError> {
     Crl::from_pem(&read(path, "CRL")?)
         .and_then(|crl| trust.add_crl(&crl, now).map(|_| crl))
-        .map_err(|source| NetworkFileError::Crl {
-            path: path.to_owned(),
-            source: Box::new(source),
-        })
+        .map_err(|source| NetworkFileError::Crl { path: path.to_owned(), source: Box::new(source) })
 }
 
 /// Reads and verifies a node info file.
@@ -173,21 +164,12 @@ pub(crate) fn read_signed<S, T>(
 
 /// Reads a regular file of limited size. `expected` describes its content in errors.
 pub(crate) fn read(path: &Path, expected: &'static str) -> Result<Vec<u8>, NetworkFileError> {
-    let read_error = |source| NetworkFileError::Read {
-        path: path.to_owned(),
-        source,
-    };
-    let too_large = |size| NetworkFileError::TooLarge {
-        path: path.to_owned(),
-        expected,
-        size,
-    };
+    let read_error = |source| NetworkFileError::Read { path: path.to_owned(), source };
+    let too_large = |size| NetworkFileError::TooLarge { path: path.to_owned(), expected, size };
     // Check the file type first, because opening a pipe would block until it has a writer.
     let metadata = fs::metadata(path).map_err(read_error)?;
     if !metadata.is_file() {
-        return Err(NetworkFileError::NotAFile {
-            path: path.to_owned(),
-        });
+        return Err(NetworkFileError::NotAFile { path: path.to_owned() });
     }
     let max = MAX_NETWORK_FILE_BYTES as u64;
     if metadata.len() > max {
@@ -230,11 +212,7 @@ pub(crate) enum FileChange<T> {
 impl WatchedFile {
     /// Starts watching a file without reading it. The file need not exist.
     pub(crate) fn new(path: PathBuf) -> Self {
-        Self {
-            path,
-            seen: None,
-            last_failed: None,
-        }
+        Self { path, seen: None, last_failed: None }
     }
 
     /// Reads a file that must exist, and starts watching it.
@@ -313,12 +291,7 @@ impl FileFingerprint {
         Some(Self {
             size: metadata.len(),
             modified: metadata.modified().ok(),
-            identity: (
-                metadata.dev(),
-                metadata.ino(),
-                metadata.ctime(),
-                metadata.ctime_nsec(),
-            ),
+            identity: (metadata.dev(), metadata.ino(), metadata.ctime(), metadata.ctime_nsec()),
         })
     }
 }

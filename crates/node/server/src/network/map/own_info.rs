@@ -64,10 +64,8 @@ pub struct PublishedNodeInfo {
 }
 
 fn write(path: &Path, signed: &SignedNodeInfo) -> Result<(), LocalNodeInfoError> {
-    write_public(path, &signed.encode()).map_err(|source| LocalNodeInfoError::Write {
-        path: path.to_owned(),
-        source,
-    })
+    write_public(path, &signed.encode())
+        .map_err(|source| LocalNodeInfoError::Write { path: path.to_owned(), source })
 }
 
 impl LocalNodeInfo<'_> {
@@ -123,28 +121,15 @@ impl LocalNodeInfo<'_> {
             if written {
                 write(&path, &signed)?;
             }
-            return Ok(PublishedNodeInfo {
-                info,
-                signed,
-                path,
-                written,
-            });
+            return Ok(PublishedNodeInfo { info, signed, path, written });
         }
         let millis = u64::try_from(now.as_micros().div_euclid(1_000)).unwrap_or(0);
         let serial = newest.map_or(millis, |newest| millis.max(newest.saturating_add(1)));
         let info = self.build(serial);
         let keys: Vec<_> = self.identities().into_iter().map(Identity::key).collect();
-        let signed =
-            SignedNodeInfo::sign(&info, &keys).map_err(|source| LocalNodeInfoError::Sign {
-                name: name.clone(),
-                source,
-            })?;
+        let signed = SignedNodeInfo::sign(&info, &keys)
+            .map_err(|source| LocalNodeInfoError::Sign { name: name.clone(), source })?;
         write(&path, &signed)?;
-        Ok(PublishedNodeInfo {
-            info,
-            signed,
-            path,
-            written: true,
-        })
+        Ok(PublishedNodeInfo { info, signed, path, written: true })
     }
 }

@@ -75,11 +75,7 @@ impl ParametersProposal {
         now: UnixTime,
     ) -> Result<Self, NetworkError> {
         let (update, parameters) = signed.verify(trust, now)?;
-        Ok(Self {
-            signed: Some(signed),
-            update,
-            parameters,
-        })
+        Ok(Self { signed: Some(signed), update, parameters })
     }
 }
 
@@ -175,9 +171,7 @@ impl ParametersWatcher {
     /// Polls the `network-parameters` file. Only a later epoch takes effect. Any other content is
     /// logged and ignored.
     fn poll_parameters_file(&mut self, now: UnixTime) -> bool {
-        let change = self
-            .file
-            .poll(|path| read_parameters(path, &self.trust, now));
+        let change = self.file.poll(|path| read_parameters(path, &self.trust, now));
         match change {
             FileChange::Unchanged => false,
             FileChange::Removed => {
@@ -207,9 +201,7 @@ impl ParametersWatcher {
     }
 
     fn poll_proposal_file(&mut self, now: UnixTime) -> bool {
-        let change = self
-            .update_file
-            .poll(|path| ParametersProposal::read(path, &self.trust, now));
+        let change = self.update_file.poll(|path| ParametersProposal::read(path, &self.trust, now));
         let proposal = match change {
             FileChange::Unchanged => return false,
             FileChange::Removed => return self.known.proposed.take().is_some(),
@@ -266,9 +258,7 @@ impl ParametersWatcher {
         self.known.current = Arc::new(parameters);
         self.known.hash = hash;
         let epoch = self.known.current.epoch;
-        self.known
-            .proposed
-            .take_if(|proposal| proposal.parameters.epoch <= epoch);
+        self.known.proposed.take_if(|proposal| proposal.parameters.epoch <= epoch);
     }
 }
 

@@ -108,10 +108,7 @@ impl NetworkSnapshot {
                     notary.identity.owning_key.to_string_short(),
                     party.owning_key.to_string_short()
                 )),
-                None if known
-                    .listing
-                    .as_ref()
-                    .is_some_and(|it| !it.missing.is_empty()) => {}
+                None if known.listing.as_ref().is_some_and(|it| !it.missing.is_empty()) => {}
                 None if known.listing.is_some() => notices.push(format!(
                     "the network map service lists no node that provides the notary {}",
                     notary.identity
@@ -141,8 +138,7 @@ impl NetworkSnapshot {
     #[must_use]
     pub fn own(&self) -> &NodeInfo {
         let own = self.nodes.get(&self.own);
-        &own.expect("every snapshot contains this node's own node info")
-            .info
+        &own.expect("every snapshot contains this node's own node info").info
     }
 
     /// Returns the node infos of all nodes, including this one, sorted by legal name.
@@ -224,10 +220,7 @@ impl NetworkSnapshot {
             .flat_map(|rank| nodes.iter().filter_map(move |node| node.get(rank)))
             .filter(|address| seen.insert((*address).clone()))
             .take(MAX_ADDRESSES_PER_PEER)
-            .map(|address| HostAndPort {
-                host: address.host().to_owned(),
-                port: address.port(),
-            })
+            .map(|address| HostAndPort { host: address.host().to_owned(), port: address.port() })
             .collect()
     }
 

@@ -30,9 +30,7 @@ pub(super) struct Record {
 
 impl Record {
     pub(super) async fn read(store: &Store) -> Result<Self, StoreError> {
-        Ok(Self::decode(
-            store.setting(RECORD_SETTING).await?.as_deref(),
-        ))
+        Ok(Self::decode(store.setting(RECORD_SETTING).await?.as_deref()))
     }
 
     fn decode(stored: Option<&str>) -> Self {
@@ -74,9 +72,7 @@ async fn read_node_infos(
         let name = signed.unverified().ok()?.legal_identity()?.name().clone();
         Some((name, signed))
     };
-    let stored = store
-        .settings(&format!("{prefix}{NODE_INFO_PREFIX}"))
-        .await?;
+    let stored = store.settings(&format!("{prefix}{NODE_INFO_PREFIX}")).await?;
     Ok(stored.iter().filter_map(decode).collect())
 }
 
@@ -87,19 +83,11 @@ pub(crate) async fn clearing_unit(store: &Store) -> Result<(UnitOfWork, usize), 
     // The node infos from peers are stored without a prefix.
     for prefix in [NODE_PREFIX, ""] {
         let infos = read_node_infos(store, prefix).await?;
-        unit.settings.extend(
-            infos
-                .iter()
-                .map(|(name, _)| (node_setting(prefix, name), None)),
-        );
+        unit.settings.extend(infos.iter().map(|(name, _)| (node_setting(prefix, name), None)));
     }
     let count = unit.settings.len();
-    let record = Record {
-        parameters: Record::read(store).await?.parameters,
-        ..Record::default()
-    };
-    unit.settings
-        .push((RECORD_SETTING.to_owned(), Some(to_json(&record))));
+    let record = Record { parameters: Record::read(store).await?.parameters, ..Record::default() };
+    unit.settings.push((RECORD_SETTING.to_owned(), Some(to_json(&record))));
     Ok((unit, count))
 }
 
@@ -110,11 +98,7 @@ pub(super) async fn keep_current(mut service: MapService, writer: Writer) {
     while service.state.changed().await.is_ok() {
         let state = service.state.borrow_and_update().clone();
         let stored = store(&service.context, &state, &writer).await;
-        report(
-            &mut failure,
-            &stored,
-            "cannot store the network map; retrying after the next poll",
-        );
+        report(&mut failure, &stored, "cannot store the network map; retrying after the next poll");
     }
 }
 
@@ -139,10 +123,7 @@ async fn store(
 /// Returns the next step from the stored record towards `state`. No step undoes another instance's.
 fn next_unit(context: &MapContext, state: &MapState, stored: Option<&str>) -> Option<UnitOfWork> {
     let (mut record, map) = (Record::decode(stored), &state.map);
-    if record
-        .map()
-        .is_some_and(|it| it.signed != map.signed && !context.supersedes(map, &it))
-    {
+    if record.map().is_some_and(|it| it.signed != map.signed && !context.supersedes(map, &it)) {
         return None;
     }
     record.map = Some(map.signed.clone());
@@ -151,10 +132,7 @@ fn next_unit(context: &MapContext, state: &MapState, stored: Option<&str>) -> Op
         record.parameters = Some(in_effect.clone());
     }
     let (listed, mut unit) = (&map.content.node_infos, UnitOfWork::new());
-    for (name, _) in record
-        .nodes
-        .extract_if(.., |name, _| !listed.contains_key(name))
-    {
+    for (name, _) in record.nodes.extract_if(.., |name, _| !listed.contains_key(name)) {
         unit.settings.push((node_setting(NODE_PREFIX, &name), None));
     }
     for (name, node) in state.listing.nodes.iter() {
@@ -164,8 +142,7 @@ fn next_unit(context: &MapContext, state: &MapState, stored: Option<&str>) -> Op
             && node.signed.hash() == *hash
         {
             record.nodes.insert(name.clone(), *hash);
-            unit.settings
-                .push((node_setting(NODE_PREFIX, name), Some(to_json(&node.signed))));
+            unit.settings.push((node_setting(NODE_PREFIX, name), Some(to_json(&node.signed))));
         }
     }
     // Compare after decoding, so that the fields of a later release cause no write.
@@ -173,8 +150,7 @@ fn next_unit(context: &MapContext, state: &MapState, stored: Option<&str>) -> Op
     if record == to_json(&Record::decode(stored)) {
         return None;
     }
-    unit.settings
-        .push((RECORD_SETTING.to_owned(), Some(record)));
+    unit.settings.push((RECORD_SETTING.to_owned(), Some(record)));
     unit.expected_settings = vec![(RECORD_SETTING.to_owned(), stored.map(str::to_owned))];
     Some(unit)
 }

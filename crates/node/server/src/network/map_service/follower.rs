@@ -74,10 +74,7 @@ impl MapFollower {
             sleep(MIN_POLL_GAP).await;
         };
         // A node that joins the network accepts the parameters that are in effect at that time.
-        let parameters = record
-            .parameters
-            .as_ref()
-            .unwrap_or(&map.content.parameters);
+        let parameters = record.parameters.as_ref().unwrap_or(&map.content.parameters);
         let mut members = Members::new(context.clone());
         members.set_listed(&map.content.node_infos);
         add_stored(&mut members, cache::node_infos(&context.store).await?).await;
@@ -88,13 +85,7 @@ impl MapFollower {
             proposed: None,
             poll_requests: Arc::default(),
         };
-        let state = MapState {
-            map,
-            listing,
-            awaits_own_info: true,
-            accepted: None,
-            failure: None,
-        };
+        let state = MapState { map, listing, awaits_own_info: true, accepted: None, failure: None };
         Ok(Self {
             context,
             published: watch::Sender::new(state.clone()),
@@ -118,10 +109,8 @@ impl MapFollower {
         self.poll(&map, STARTUP_TIMEOUT).await;
         let _ = timeout(REQUEST_TIMEOUT, self.members.download()).await;
         self.apply(&map).await;
-        let service = MapService {
-            context: self.context.clone(),
-            state: self.published.subscribe(),
-        };
+        let service =
+            MapService { context: self.context.clone(), state: self.published.subscribe() };
         let shutdown = tasks.shutdown().clone();
         tasks.spawn_essential("network map service", async move {
             shutdown.run(Box::pin(self.run(map, started))).await;
@@ -132,12 +121,7 @@ impl MapFollower {
     async fn run(mut self, map: MapHandle, mut last_poll: Instant) {
         let requests = Arc::clone(&self.state.listing.poll_requests);
         loop {
-            let mut period = self
-                .state
-                .map
-                .content
-                .poll_interval()
-                .mul_f64(POLL_FRACTION);
+            let mut period = self.state.map.content.poll_interval().mul_f64(POLL_FRACTION);
             if self.state.failure.is_some() {
                 period = period.min(RETRY_INTERVAL);
             }
@@ -246,16 +230,9 @@ impl MapFollower {
     /// Returns the map's parameters if the node already uses them or its operator has accepted them,
     /// and otherwise those that the node used last.
     fn parameters_in_effect(&self) -> Arc<VerifiedParameters> {
-        let (held, listed) = (
-            &self.state.listing.parameters,
-            &self.state.map.content.parameters,
-        );
+        let (held, listed) = (&self.state.listing.parameters, &self.state.map.content.parameters);
         let stored = self.record.parameters.as_ref().unwrap_or(&held.signed);
-        let agreed = [
-            self.state.accepted,
-            Some(stored.hash()),
-            Some(held.signed.hash()),
-        ];
+        let agreed = [self.state.accepted, Some(stored.hash()), Some(held.signed.hash())];
         let is_agreed = agreed.contains(&Some(listed.hash()));
         usable(if is_agreed { listed } else { stored }).unwrap_or_else(|_| Arc::clone(held))
     }
@@ -282,9 +259,7 @@ impl MapFollower {
                  in the shell"
             );
         }
-        self.metrics
-            .outdated
-            .set(status.unaccepted.is_some().into());
+        self.metrics.outdated.set(status.unaccepted.is_some().into());
         self.metrics.listed.set(status.is_listed.into());
         self.metrics.expiry.set(status.expires_at.as_seconds());
         self.published.send_replace(self.state.clone());
@@ -295,10 +270,7 @@ impl MapFollower {
 }
 
 async fn download(context: &MapContext) -> Result<Arc<HeldMap>, MapServiceError> {
-    let bytes = context
-        .client
-        .get(&context.url, MAX_NETWORK_MAP_BYTES)
-        .await?;
+    let bytes = context.client.get(&context.url, MAX_NETWORK_MAP_BYTES).await?;
     let signed = SignedNetworkMap::decode(&bytes)?;
     let content = signed.verify(context.trust(), context.now())?;
     Ok(Arc::new(HeldMap { signed, content }))

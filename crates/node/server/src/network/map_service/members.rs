@@ -16,11 +16,7 @@ use crate::network::map::files::is_revocation;
 
 const MAX_CONCURRENT_DOWNLOADS: usize = 8;
 
-type Download = (
-    X500Name,
-    SecureHash,
-    Result<SignedNodeInfo, MapServiceError>,
-);
+type Download = (X500Name, SecureHash, Result<SignedNodeInfo, MapServiceError>);
 
 struct Member {
     listed: SecureHash,
@@ -54,10 +50,7 @@ impl Members {
 
     /// Replaces the list of members.
     pub(super) fn set_listed(&mut self, listed: &BTreeMap<X500Name, SecureHash>) {
-        for (name, _) in self
-            .members
-            .extract_if(.., |name, _| !listed.contains_key(name))
-        {
+        for (name, _) in self.members.extract_if(.., |name, _| !listed.contains_key(name)) {
             tracing::info!(node = %name, "the network map no longer lists a node");
         }
         for (name, hash) in listed {
@@ -76,9 +69,7 @@ impl Members {
 
     pub(super) fn nodes(&self) -> BTreeMap<X500Name, Arc<VerifiedNodeInfo>> {
         let members = self.members.iter();
-        members
-            .filter_map(|(name, it)| Some((name.clone(), it.node.clone()?)))
-            .collect()
+        members.filter_map(|(name, it)| Some((name.clone(), it.node.clone()?))).collect()
     }
 
     /// Returns the members that have no usable node info.
@@ -127,9 +118,7 @@ impl Members {
 
     /// Returns whether the first attempt to fetch a member's listed node info has yet to finish.
     pub(super) fn awaits(&self, name: &X500Name) -> bool {
-        self.members
-            .get(name)
-            .is_some_and(|it| !it.is_current && it.failures == 0)
+        self.members.get(name).is_some_and(|it| !it.is_current && it.failures == 0)
     }
 
     pub(super) fn is_downloading(&self) -> bool {
@@ -144,9 +133,8 @@ impl Members {
             {
                 self.downloading.insert(hash);
                 let context = self.context.clone();
-                self.downloads.push(Box::pin(async move {
-                    (name, hash, fetch(&context, hash).await)
-                }));
+                self.downloads
+                    .push(Box::pin(async move { (name, hash, fetch(&context, hash).await) }));
             }
             let Some((name, hash, fetched)) = self.downloads.next().await else {
                 return;

@@ -77,12 +77,7 @@ impl Publisher {
             };
         };
         let serial = listed.info.serial;
-        if listed.info
-            == (NodeInfo {
-                serial,
-                ..self.own.clone()
-            })
-        {
+        if listed.info == (NodeInfo { serial, ..self.own.clone() }) {
             self.has_published = true;
         } else if self.replaces(&listed.info, state) {
             return self.publish_own(state, serial).await;
@@ -121,10 +116,7 @@ impl Publisher {
         state: &MapState,
         listed_serial: u64,
     ) -> Result<(), MapServiceError> {
-        let kept = self
-            .signed
-            .clone()
-            .filter(|_| self.own.serial > listed_serial);
+        let kept = self.signed.clone().filter(|_| self.own.serial > listed_serial);
         let is_new = kept.is_none() || !self.has_published;
         let signed = match kept {
             Some(signed) => signed,
@@ -172,10 +164,7 @@ impl Publisher {
 
     async fn post(&self, path: &str, body: Vec<u8>) -> Result<(), HttpError> {
         let MapContext { client, url, .. } = &self.context;
-        client
-            .post(&url.join(path), body, MAX_RESPONSE_BYTES)
-            .await
-            .map(drop)
+        client.post(&url.join(path), body, MAX_RESPONSE_BYTES).await.map(drop)
     }
 }
 

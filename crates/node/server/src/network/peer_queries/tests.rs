@@ -64,11 +64,8 @@ static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
     let delivery = (1_u32, vec![(transaction, vec![(parent, ticket)])]);
     let evidence = (vec![(tear_off.unwrap(), signature.clone())], Some(1_u128));
     let query = EvidenceQuery { notary, from: 0 };
-    let request = NotaryStatusRequest {
-        nonce: [3; 16],
-        states: vec![state],
-        transactions: vec![id],
-    };
+    let request =
+        NotaryStatusRequest { nonce: [3; 16], states: vec![state], transactions: vec![id] };
     let status = NotaryStatus {
         spent: [(state, HashedTxId::of(&id))].into(),
         signatures: [(id, signature)].into(),
@@ -92,9 +89,7 @@ static CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
                 let _ = transaction.verify_required_signatures();
             }
         }),
-        case(evidence, move |page: EvidencePage| {
-            drop(page.verify(&query))
-        }),
+        case(evidence, move |page: EvidencePage| drop(page.verify(&query))),
         case(status, move |status: SignedNotaryStatus| {
             drop(status.verify(&signer, &request));
         }),

@@ -88,9 +88,7 @@ impl TailCache {
     /// Records the end of a queue to which other instances also add messages. Returns whether it
     /// has messages that the cache did not know of.
     pub(super) fn extend_to(&mut self, head: &OutboxHead) -> bool {
-        self.update(head.peer.clone(), |tail| {
-            tail.extend_to(head.epoch, head.last_sequence)
-        })
+        self.update(head.peer.clone(), |tail| tail.extend_to(head.epoch, head.last_sequence))
     }
 
     fn update<T>(&mut self, peer: X500Name, change: impl FnOnce(&mut QueueTail) -> T) -> T {
@@ -168,11 +166,7 @@ impl QueueTail {
     /// Records that message `sequence` has been queued. Returns whether it is the newest so far.
     fn extend_to(&mut self, epoch: Epoch, sequence: u64) -> bool {
         if self.epoch != epoch {
-            *self = Self {
-                epoch,
-                depth: std::mem::take(&mut self.depth),
-                ..Self::default()
-            };
+            *self = Self { epoch, depth: std::mem::take(&mut self.depth), ..Self::default() };
         }
         self.depth.queued(sequence);
         let is_newest = self.newest < Some(sequence);
@@ -184,8 +178,7 @@ impl QueueTail {
         self.extend_to(epoch, sequence);
         self.bytes += body.len();
         let queued_at = Instant::now();
-        self.messages
-            .insert(sequence, CachedMessage { body, queued_at });
+        self.messages.insert(sequence, CachedMessage { body, queued_at });
         while self.messages.len() > MAX_TAIL_MESSAGES || self.bytes > MAX_TAIL_BYTES {
             match self.messages.pop_first() {
                 Some((_, message)) => self.bytes -= message.body.len(),

@@ -38,12 +38,7 @@ pub(super) struct InboxCursors {
 impl InboxCursors {
     /// Creates cursors for no partitions.
     pub(super) fn new(store: Store, consumer: Box<dyn InboxConsumer>) -> Self {
-        Self {
-            store,
-            consumer,
-            owned: RwLock::new(PartitionSet::EMPTY),
-            cursors: Mutex::default(),
-        }
+        Self { store, consumer, owned: RwLock::new(PartitionSet::EMPTY), cursors: Mutex::default() }
     }
 
     /// Dispatches the stored messages of `partitions`, and returns their number. After an error,
@@ -84,8 +79,7 @@ impl InboxCursors {
         let owned = self.owned.read().await;
         let mut cursor = self.cursor(&first.peer).lock_owned().await;
         let previous = first.sequence.saturating_sub(1);
-        self.read(&first.peer, &mut cursor, previous, *owned)
-            .await?;
+        self.read(&first.peer, &mut cursor, previous, *owned).await?;
         messages.retain_mut(|(id, _, partitions)| {
             *partitions = partitions.intersection(*owned);
             id.sequence > *cursor && !partitions.is_empty()

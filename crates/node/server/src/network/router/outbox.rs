@@ -51,12 +51,7 @@ impl State {
 impl Outboxes {
     /// Creates the outboxes of no partitions. Messages to `own_names` need no connection.
     pub(super) fn new(store: Store, own_names: BTreeSet<X500Name>) -> Self {
-        Self {
-            store,
-            own_names,
-            state: Mutex::default(),
-            loopback: Notify::new(),
-        }
+        Self { store, own_names, state: Mutex::default(), loopback: Notify::new() }
     }
 
     /// Starts sending through `messaging`.

@@ -29,11 +29,7 @@ pub(crate) struct MessageSpans {
 impl MessageSpans {
     /// Creates a recorder of trace spans for P2P messages, which exports them to `traces`.
     pub(crate) fn new(traces: Traces, clock: Clock) -> Self {
-        Self {
-            traces,
-            clock,
-            open_spans: Mutex::default(),
-        }
+        Self { traces, clock, open_spans: Mutex::default() }
     }
 
     /// Starts a trace span for each outgoing message that has been durably queued.
@@ -62,10 +58,8 @@ impl MessageSpans {
             return;
         }
         let range = (peer.clone(), 0)..=(peer.clone(), up_to);
-        let finished = lock(&self.open_spans)
-            .extract_if(range, |_, _| true)
-            .map(|(_, span)| span)
-            .collect();
+        let finished =
+            lock(&self.open_spans).extract_if(range, |_, _| true).map(|(_, span)| span).collect();
         self.finish_spans(finished);
     }
 

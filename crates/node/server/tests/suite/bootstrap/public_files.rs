@@ -10,11 +10,7 @@ use super::*;
 #[test]
 fn member_joins_after_the_others_have_taken_their_keys() {
     let fixture = NetworkDir::new();
-    fixture.add_node(
-        "Notary",
-        10000,
-        &format!("{PRODUCTION}notary.validating = true"),
-    );
+    fixture.add_node("Notary", 10000, &format!("{PRODUCTION}notary.validating = true"));
     let first = fixture.run().unwrap();
     fs::remove_dir_all(fixture.path("Notary/certificates")).unwrap();
     fixture.add_node("PartyA", 10010, PRODUCTION);
@@ -43,12 +39,7 @@ fn node_infos_alone_form_a_network() {
     operator.assert_rejected(&["cannot make O=Absent"]);
     operator.options.notaries = [(name("Notary"), true)].into();
     assert!(operator.run().unwrap().parameters.notaries[0].validating);
-    assert!(
-        operator
-            .path("public/additional-node-infos")
-            .join(&file)
-            .exists()
-    );
+    assert!(operator.path("public/additional-node-infos").join(&file).exists());
     operator.options.notaries.clear();
     let before = operator.files();
     operator.run().unwrap();

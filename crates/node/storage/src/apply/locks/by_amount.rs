@@ -71,8 +71,7 @@ impl<'a> CandidatesByAmount<'a> {
             return Ok(Ok(vec![state.clone()]));
         }
         if !std::mem::replace(&mut self.has_read_largest, true) {
-            self.scan(batch, 1, "DESC", self.page_size + EXTRA_LARGEST_STATES)
-                .await?;
+            self.scan(batch, 1, "DESC", self.page_size + EXTRA_LARGEST_STATES).await?;
         }
         let free = self.candidates.values();
         let mut free = Vec::from_iter(free.filter(|state| !taken.contains(&state.reference)));
@@ -86,10 +85,7 @@ impl<'a> CandidatesByAmount<'a> {
                 return Ok(Ok(chosen));
             }
         }
-        Ok(Err(LockError::Insufficient {
-            available,
-            requested,
-        }))
+        Ok(Err(LockError::Insufficient { available, requested }))
     }
 
     fn best_fit(&self, requested: i64, taken: &BTreeSet<StateRef>) -> Option<&LockableState> {
@@ -124,9 +120,7 @@ impl<'a> CandidatesByAmount<'a> {
             parts.push(format!("SELECT * FROM ({scan} LIMIT {limit}) part"));
         }
         let (operation, sql) = ("scanning for states to lock", parts.join(" UNION ALL "));
-        let rows = batch
-            .connection
-            .fetch_dynamic(operation, sql, filter.into_values());
+        let rows = batch.connection.fetch_dynamic(operation, sql, filter.into_values());
         let rows = rows.await?;
         for row in &rows {
             let reference = row.state_ref(0)?;

@@ -22,11 +22,7 @@ use super::{FIRST, FLOW, SLEEP, finish, issue, open, script};
 /// Returns one call of each kind.
 pub(super) fn calls() -> Vec<Call> {
     let (transaction, alice) = (issue("Alice"), || party("Alice"));
-    let (tx, id, keys) = (
-        || transaction.clone(),
-        transaction.id(),
-        || vec![alice().owning_key],
-    );
+    let (tx, id, keys) = (|| transaction.clone(), transaction.id(), || vec![alice().owning_key]);
     let (refs, states) = (|| vec![StateRef::new(id, 0)], StatesToRecord::OnlyRelevant);
     let attachment = Attachment::new(vec![1]).unwrap().id();
     let selection = SelectionRequest {
@@ -85,11 +81,8 @@ pub(super) fn calls() -> Vec<Call> {
 }
 
 fn line(value: &(impl BorshSerialize + Debug)) -> String {
-    let name = String::from_iter(
-        format!("{value:?}")
-            .chars()
-            .take_while(char::is_ascii_alphabetic),
-    );
+    let name =
+        String::from_iter(format!("{value:?}").chars().take_while(char::is_ascii_alphabetic));
     format!("{} {name}\n", SecureHash::sha256(&encode(value)))
 }
 
@@ -119,10 +112,7 @@ fn encodings_are_stable() {
         Input::ReadHolding(state()),
         Input::MapState(1, state()),
     ];
-    let selected = Selected {
-        states: tx.wire().outputs_with_refs(),
-        ..Selected::default()
-    };
+    let selected = Selected { states: tx.wire().outputs_with_refs(), ..Selected::default() };
     let row = vec![1.into(), "a".into(), vec![1].into(), ColumnValue::Null];
     let outputs = [
         line(&script([]).description),
@@ -131,18 +121,10 @@ fn encodings_are_stable() {
         line(&quorate_cash::CashApp.read_holding(&state()).unwrap()),
         line(&Some(row)),
     ];
-    let actual = String::from_iter(
-        inputs
-            .iter()
-            .map(line)
-            .chain(outputs)
-            .chain(calls().iter().map(line)),
-    );
+    let actual =
+        String::from_iter(inputs.iter().map(line).chain(outputs).chain(calls().iter().map(line)));
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/flow-abi-v1.txt");
-    assert!(
-        std::fs::read_to_string(path).unwrap() == actual,
-        "the ABI is now:\n{actual}"
-    );
+    assert!(std::fs::read_to_string(path).unwrap() == actual, "the ABI is now:\n{actual}");
 }
 
 #[test]

@@ -42,19 +42,10 @@ fn flows_survive_a_crash_at_every_commit() {
     let iou = &run("Alice", "cash.IssueIOU", terms).unwrap()["iou"];
     let offer = json!({ "iou": iou, "amount": "7", "currency": "GBP", "seller": bob });
     run("Carol", "cash.Swap", offer).unwrap();
-    assert_error(
-        run("Carol", "cash.Payment", payment("Bob")),
-        "not enough cash",
-    );
-    assert_eq!(
-        run("Carol", "cash.Balance", json!({})).unwrap()[0]["total"],
-        "3.00"
-    );
+    assert_error(run("Carol", "cash.Payment", payment("Bob")), "not enough cash");
+    assert_eq!(run("Carol", "cash.Balance", json!({})).unwrap()[0]["total"], "3.00");
     assert_eq!(balance(&network, "Bob"), 700);
-    assert_eq!(
-        network.node("Alice").states::<Iou>()[0].lender,
-        party("Carol")
-    );
+    assert_eq!(network.node("Alice").states::<Iou>()[0].lender, party("Carol"));
 }
 
 #[test]
@@ -96,9 +87,7 @@ fn native_flows_finish_after_a_package_replaces_their_app() {
     network.restart("Notary");
     network.settle();
     network.result(&flow).unwrap();
-    network
-        .run_by_name("Bob", "cash.Payment", payment("Alice"))
-        .unwrap();
+    network.run_by_name("Bob", "cash.Payment", payment("Alice")).unwrap();
     assert_eq!(balance(&network, "Alice"), 1_000);
 }
 
@@ -110,18 +99,14 @@ fn large_payment_merges_states_and_changes_their_notary() {
     let bob = party("Bob").name;
     let pay = |network: &mut MockNetwork, amount| {
         let arguments = json!({ "amount": amount, "currency": "GBP", "recipient": bob });
-        network
-            .run_by_name("Alice", "cash.Payment", arguments)
-            .unwrap();
+        network.run_by_name("Alice", "cash.Payment", arguments).unwrap();
     };
     for _ in 0..600 {
         issue(&mut network, "Alice");
     }
     pay(&mut network, "2995");
     let elsewhere = json!({ "amount": "5", "currency": "GBP", "notary": party("Second").name });
-    network
-        .run_by_name("Alice", "cash.Issue", elsewhere)
-        .unwrap();
+    network.run_by_name("Alice", "cash.Issue", elsewhere).unwrap();
     pay(&mut network, "10");
     assert_eq!(balance(&network, "Bob"), 300_500);
 }

@@ -31,24 +31,14 @@ impl Script {
             side_effects: Vec::new(),
             schemas: "[]".to_owned(),
         };
-        Self {
-            description,
-            outputs,
-            at_end: "unreachable",
-            on_step: "",
-            on_query: "",
-        }
+        Self { description, outputs, at_end: "unreachable", on_step: "", on_query: "" }
     }
 
     pub(crate) fn load(&self) -> Result<Arc<WasmApp>, LoadError> {
         // The memory holds the description and the outputs, each after its length, and then the input.
         let mut data = borsh::to_vec(&borsh::to_vec(&self.description).unwrap()).unwrap();
         let first = data.len();
-        data.extend(
-            self.outputs
-                .iter()
-                .flat_map(|it| borsh::to_vec(it).unwrap()),
-        );
+        data.extend(self.outputs.iter().flat_map(|it| borsh::to_vec(it).unwrap()));
         let (end, input, pages) = (data.len(), data.len() + 4, data.len() / 65_536 + 2);
         let data = String::from_iter(data.iter().map(|byte| format!("\\{byte:02x}")));
         let (at_end, on_step, on_query) = (self.at_end, self.on_step, self.on_query);

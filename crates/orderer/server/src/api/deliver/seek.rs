@@ -46,15 +46,11 @@ pub(super) fn resolve(
     oldest: BlockNumber,
     height: BlockNumber,
 ) -> Result<(BlockNumber, BlockNumber), SeekError> {
-    let not_found = |reason: &str| SeekError {
-        status: Status::NotFound,
-        reason: reason.to_owned(),
-    };
+    let not_found =
+        |reason: &str| SeekError { status: Status::NotFound, reason: reason.to_owned() };
     let first = match &start.r#type {
         Some(Type::Oldest(_)) => oldest,
-        Some(Type::Newest(_)) => height
-            .prev()
-            .ok_or_else(|| not_found("the ledger is empty"))?,
+        Some(Type::Newest(_)) => height.prev().ok_or_else(|| not_found("the ledger is empty"))?,
         Some(Type::Specified(specified)) if specified.number > height.0 => {
             return Err(not_found("the start position is above the ledger height"));
         }

@@ -65,9 +65,7 @@ impl AccessSession {
         if let Some(UnixTime(expires_at)) = self.expires_at
             && now > expires_at.saturating_mul(1_000_000)
         {
-            return Err(AccessDeniedError::Expired {
-                seconds: now / 1_000_000 - expires_at,
-            });
+            return Err(AccessDeniedError::Expired { seconds: now / 1_000_000 - expires_at });
         }
         let sequence = config.sequence();
         if self.granted_sequence >= Some(sequence) {
@@ -77,10 +75,8 @@ impl AccessSession {
             return Err(AccessDeniedError::NotOrdererOrganisation);
         }
         let policy_name = readers_policy(config);
-        let policy = config
-            .policies()
-            .get(policy_name)
-            .ok_or(AccessDeniedError::NoPolicy(policy_name))?;
+        let policy =
+            config.policies().get(policy_name).ok_or(AccessDeniedError::NoPolicy(policy_name))?;
         policy
             .evaluate(std::slice::from_ref(&self.signed))
             .map_err(|error| AccessDeniedError::Policy(error.to_string()))?;

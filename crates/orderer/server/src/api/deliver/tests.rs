@@ -72,9 +72,7 @@ impl FakeChannel {
             let number = newest.number() + 1;
             let envelope = Bytes::from(format!("envelope of block {number}"));
             let block = rules::new_block(number, newest.header_hash(), vec![envelope]);
-            self.store
-                .append(&StoredBlock::new(&block).unwrap())
-                .unwrap();
+            self.store.append(&StoredBlock::new(&block).unwrap()).unwrap();
         }
     }
 }
@@ -139,11 +137,7 @@ impl TestNode {
             };
             channels.0.insert((*id).to_owned(), Arc::new(channel));
         }
-        Self {
-            channels: Arc::new(channels),
-            ledgers,
-            _dir: dir,
-        }
+        Self { channels: Arc::new(channels), ledgers, _dir: dir }
     }
 
     fn channel(&self, id: &str) -> &FakeChannel {
@@ -191,10 +185,7 @@ impl TestNode {
 }
 
 fn local_peer(certificate: Option<Arc<PeerCertificate>>) -> Peer {
-    Peer {
-        address: SocketAddr::from((Ipv4Addr::LOCALHOST, 7000)),
-        certificate,
-    }
+    Peer { address: SocketAddr::from((Ipv4Addr::LOCALHOST, 7000)), certificate }
 }
 
 /// The client side of one Deliver call.
@@ -274,10 +265,7 @@ async fn responses_match_fabric_recordings() {
         ("follower", TestNode::new(&[])),
         ("three", TestNode::new(&["fixture"])),
         ("no-leader", TestNode::new(&["fixture"])),
-        (
-            "system-channel",
-            TestNode::new(&["syschannel", "fixturetx"]),
-        ),
+        ("system-channel", TestNode::new(&["syschannel", "fixturetx"])),
         ("mutual-tls", TestNode::new(&["fixture1"])),
     ]);
 
@@ -312,10 +300,7 @@ async fn responses_match_fabric_recordings() {
         }
         let mutual = setup == "mutual-tls";
         let mut call = node.call(
-            DeliverOptions {
-                tls_binding: mutual,
-                ..options()
-            },
+            DeliverOptions { tls_binding: mutual, ..options() },
             Clock::manual(now).0,
             mutual.then_some(
                 "crypto/ordererOrganizations/orderer.test/users/Admin@orderer.test/tls/client.crt",
@@ -370,9 +355,7 @@ async fn responses_match_fabric_recordings() {
             }
         }
         if received != expected {
-            failures.push(format!(
-                "{name}: expected {expected:?}, received {received:?}"
-            ));
+            failures.push(format!("{name}: expected {expected:?}, received {received:?}"));
             continue;
         }
         match text("stream_after") {
@@ -492,10 +475,7 @@ fn seek_request(from: SeekTarget, to: SeekTarget) -> SeekRequest {
 
 /// Returns a request for all present and future blocks.
 fn follow_request(best_effort: bool) -> SeekRequest {
-    SeekRequest {
-        best_effort,
-        ..seek_request(Oldest, SeekTarget::Number(BlockNumber::MAX))
-    }
+    SeekRequest { best_effort, ..seek_request(Oldest, SeekTarget::Number(BlockNumber::MAX)) }
 }
 
 fn signed(request: &SeekRequest, signer: &SigningIdentity) -> RawEnvelope {
@@ -514,11 +494,7 @@ async fn orderers_only_channel_is_hidden_from_other_clients() {
     let dir = "crypto/ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/msp";
     let orderer = identity("OrdererOrgMSP", dir, "orderer3.orderer.test");
     let forged = RawEnvelope::new(signed(&lenient, &orderer).payload(), b"forged");
-    for request in [
-        signed(&lenient, &client()),
-        signed(&strict, &orderer),
-        forged,
-    ] {
+    for request in [signed(&lenient, &client()), signed(&strict, &orderer), forged] {
         let mut call = node.request(request, NOW);
         assert_eq!(call.recv().await, Received::Status(404));
         assert_eq!(call.recv().await, Received::End);
@@ -649,19 +625,14 @@ fn timestamp_outside_window_is_rejected() {
             }),
             data: Vec::new(),
         };
-        let envelope = Envelope {
-            payload: payload.encode_to_vec().into(),
-            signature: Bytes::new(),
-        };
+        let envelope =
+            Envelope { payload: payload.encode_to_vec().into(), signature: Bytes::new() };
         DeliverRequest::parse(&RawEnvelope::from(&envelope)).unwrap()
     };
     let window = Duration::from_secs(900);
     let now = 1_800_000_000;
-    let is_accepted = |seconds, nanos| {
-        request(seconds, nanos)
-            .check_time(now * 1_000_000, window)
-            .is_ok()
-    };
+    let is_accepted =
+        |seconds, nanos| request(seconds, nanos).check_time(now * 1_000_000, window).is_ok();
     assert!(is_accepted(now, 0));
     assert!(is_accepted(now - 900, 0));
     assert!(!is_accepted(now - 901, 999_999_999));
@@ -796,8 +767,5 @@ async fn seek_requests_round_trip_over_grpc() {
     };
     let envelope = signed(&beyond, &signer);
     let mut responses = client.deliver(stream::iter([envelope])).await.unwrap();
-    assert_eq!(
-        responses.message().await.unwrap(),
-        Some(DeliverResponse::Status(Status::NotFound))
-    );
+    assert_eq!(responses.message().await.unwrap(), Some(DeliverResponse::Status(Status::NotFound)));
 }

@@ -49,10 +49,7 @@ pub(super) fn check_content_type(headers: &HeaderMap) -> Result<(), FormError> {
         .iter()
         .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
         .collect();
-    if types
-        .iter()
-        .any(|value| value.contains("multipart/form-data"))
-    {
+    if types.iter().any(|value| value.contains("multipart/form-data")) {
         return Ok(());
     }
     Err(FormError::ContentType(types))
@@ -75,12 +72,10 @@ pub(super) async fn read_file(
     if boundary.is_empty() {
         return Err(unreadable(&"multipart: boundary is empty"));
     }
-    let body = read_body(body, max_bytes)
-        .await
-        .map_err(|error| match error {
-            BodyError::TooLarge => FormError::TooLarge(max_bytes),
-            BodyError::Incomplete => unreadable(&error),
-        })?;
+    let body = read_body(body, max_bytes).await.map_err(|error| match error {
+        BodyError::TooLarge => FormError::TooLarge(max_bytes),
+        BodyError::Incomplete => unreadable(&error),
+    })?;
     let malformed = |_| unreadable(&"multipart: NextPart: EOF");
 
     let mut form = multer::Multipart::new(stream::iter([Ok::<_, Infallible>(body)]), boundary);
@@ -124,9 +119,7 @@ fn boundary(content_type: &str) -> Result<String, FormError> {
         let name = name.trim();
         let is_token = |text: &str| {
             !text.is_empty()
-                && text
-                    .chars()
-                    .all(|c| c.is_ascii_graphic() && !"()<>@,;:\\\"/[]?=".contains(c))
+                && text.chars().all(|c| c.is_ascii_graphic() && !"()<>@,;:\\\"/[]?=".contains(c))
         };
         if !is_token(name) {
             return Err(invalid());
@@ -143,9 +136,7 @@ fn boundary(content_type: &str) -> Result<String, FormError> {
             }
         }
         if name.eq_ignore_ascii_case("boundary")
-            && found
-                .replace(value.to_owned())
-                .is_some_and(|previous| previous != value)
+            && found.replace(value.to_owned()).is_some_and(|previous| previous != value)
         {
             return Err(FormError::MediaType("duplicate parameter name"));
         }

@@ -57,11 +57,9 @@ impl Participation for ScriptedRegistrar {
     ) -> BoxFuture<'a, Result<PruneSummary, PruneError>> {
         Box::pin(async move {
             match channel {
-                "books" => Ok(PruneSummary {
-                    first: below.min(BlockNumber(40)).0,
-                    files: 2,
-                    bytes: 1000,
-                }),
+                "books" => {
+                    Ok(PruneSummary { first: below.min(BlockNumber(40)).0, files: 2, bytes: 1000 })
+                }
                 "broken" => Err(PruneError::Failed("disk failure".to_owned())),
                 _ => Err(PruneError::ChannelNotExist),
             }
@@ -99,10 +97,8 @@ fn scripted_registrar(case: &Value) -> ScriptedRegistrar {
         height: BlockNumber(body["height"].as_u64().unwrap()),
     };
     let error = body["error"].as_str().unwrap_or_default();
-    let (join_reason, remove_reason) = (
-        error.strip_prefix("cannot join: "),
-        error.strip_prefix("cannot remove: "),
-    );
+    let (join_reason, remove_reason) =
+        (error.strip_prefix("cannot join: "), error.strip_prefix("cannot remove: "));
     match case["method"].as_str().unwrap() {
         "GET" if status == 200 && body.get("name").is_some() => registrar.info = Some(info()),
         "GET" if status == 200 => {
@@ -278,15 +274,8 @@ async fn responses_match_fabric_recordings() {
 }
 
 fn enabled_router(max_request_body_size: u32) -> axum::Router {
-    let options = ChannelParticipation {
-        enabled: true,
-        max_request_body_size,
-    };
-    router(
-        &options,
-        Arc::new(ScriptedRegistrar::default()),
-        Entropy::seeded(1),
-    )
+    let options = ChannelParticipation { enabled: true, max_request_body_size };
+    router(&options, Arc::new(ScriptedRegistrar::default()), Entropy::seeded(1))
 }
 
 #[tokio::test]

@@ -38,10 +38,7 @@ pub trait BlockFetcher: Send + Sync + 'static {
 /// The result of asking other orderers for missing blocks or for this orderer's membership.
 pub(super) enum Fetched {
     /// Some or all of the missing blocks up to number `last`.
-    Blocks {
-        blocks: Vec<StoredBlock>,
-        last: BlockNumber,
-    },
+    Blocks { blocks: Vec<StoredBlock>, last: BlockNumber },
     /// Whether this orderer is still a consenter, or `None` if no up-to-date orderer responded.
     Membership(Option<Event>),
 }
@@ -82,8 +79,7 @@ impl Fetcher {
 
     /// Starts to ask other orderers whether this one is still a consenter, unless already asking.
     pub(super) fn check_membership(&mut self) {
-        self.membership
-            .get_or_insert_with(|| self.source.check_membership());
+        self.membership.get_or_insert_with(|| self.source.check_membership());
     }
 
     /// Waits for a block fetch or a membership check to complete. Cancellation-safe.

@@ -189,9 +189,7 @@ impl ChannelHandle {
 
 impl std::fmt::Debug for ChannelHandle {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ChannelHandle")
-            .field("id", &self.id())
-            .finish_non_exhaustive()
+        f.debug_struct("ChannelHandle").field("id", &self.id()).finish_non_exhaustive()
     }
 }
 
@@ -221,8 +219,7 @@ impl Publisher {
     }
 
     pub(super) fn record_leader(&self, previous_end: i64, next: Option<LeaderPeriod>) {
-        self.history
-            .send_modify(|history| history.record(previous_end, next));
+        self.history.send_modify(|history| history.record(previous_end, next));
     }
 
     pub(super) fn set_halted(&self, halt: Halt) {

@@ -37,10 +37,7 @@ pub(super) fn inbox(clock: Clock) -> (InboxSender, Inbox) {
         may_defer: AtomicBool::new(false),
         deferred: Mutex::default(),
     });
-    let inbox = Inbox {
-        receiver,
-        shared: shared.clone(),
-    };
+    let inbox = Inbox { receiver, shared: shared.clone() };
     (InboxSender { sender, shared }, inbox)
 }
 
@@ -54,11 +51,7 @@ pub(super) struct Message {
 
 impl Message {
     fn into_event(self) -> Event {
-        Event::Message {
-            from: self.from,
-            payload: self.payload,
-            metadata: self.metadata,
-        }
+        Event::Message { from: self.from, payload: self.payload, metadata: self.metadata }
     }
 }
 
@@ -81,11 +74,7 @@ pub(super) struct InboxSender {
 impl InboxSender {
     /// Queues or defers a message. Never blocks, and drops the message if the queue is full.
     pub(super) fn send(&self, from: RaftId, payload: Bytes, metadata: Bytes) {
-        let message = Message {
-            from,
-            payload,
-            metadata,
-        };
+        let message = Message { from, payload, metadata };
         if self.try_defer(&message) {
             return;
         }
@@ -146,9 +135,7 @@ impl Inbox {
     /// Takes the Raft heartbeats that were held until the next tick, with their arrival times.
     pub(super) fn take_heartbeats(&self) -> impl Iterator<Item = (Now, Event)> + use<> {
         let deferred = std::mem::take(&mut *lock(&self.shared.deferred));
-        deferred
-            .into_iter()
-            .map(|(arrived, message)| (arrived, message.into_event()))
+        deferred.into_iter().map(|(arrived, message)| (arrived, message.into_event()))
     }
 }
 

@@ -37,11 +37,7 @@ pub(super) struct LedgerWriter {
 
 impl LedgerWriter {
     pub(super) fn new(store: BlockStore) -> Self {
-        Self {
-            store,
-            unsynced_bytes: 0,
-            syncing: None,
-        }
+        Self { store, unsynced_bytes: 0, syncing: None }
     }
 
     pub(super) fn newest(&self) -> Option<Arc<StoredBlock>> {
@@ -89,10 +85,6 @@ impl LedgerWriter {
             return None;
         };
         let stored = *block.header_hash();
-        (stored != committed).then_some(Event::Forked {
-            number,
-            stored,
-            committed,
-        })
+        (stored != committed).then_some(Event::Forked { number, stored, committed })
     }
 }

@@ -78,10 +78,7 @@ impl Submissions {
     /// Waits for messages to order, and gives each a ticket: an ID for routing its response.
     /// Returns `None` once the queue is closed and empty. Cancellation-safe.
     pub(super) async fn receive(&mut self) -> Option<Event> {
-        let count = self
-            .receiver
-            .recv_many(&mut self.received, MAX_SUBMISSION_BATCH)
-            .await;
+        let count = self.receiver.recv_many(&mut self.received, MAX_SUBMISSION_BATCH).await;
         let batch = self.received.drain(..).map(|(submission, response)| {
             self.last_ticket += 1;
             let ticket = Ticket(self.last_ticket);

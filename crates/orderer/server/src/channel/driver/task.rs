@@ -102,14 +102,8 @@ pub fn start(start: ChannelStart, tasks: &Tasks) -> Result<ChannelHandle, SetupE
     let (submission_sender, submissions) = submissions();
     let (inbox_sender, inbox) = inbox(clock.clone());
     let (store, peers) = (start.store.clone(), start.peers.clone());
-    let (handle, publisher, control) = ChannelHandle::new(
-        label.clone(),
-        config,
-        store,
-        peers,
-        submission_sender,
-        inbox_sender,
-    );
+    let (handle, publisher, control) =
+        ChannelHandle::new(label.clone(), config, store, peers, submission_sender, inbox_sender);
     publisher.set_recovering(core.is_recovering());
     let driver = Driver {
         label,
@@ -188,20 +182,12 @@ impl Driver {
             Stop::ShutdownRequested => return None,
             Stop::Halted(halt) => return Some(halt),
             Stop::WalFailed(error) => {
-                log!(
-                    error,
-                    self.label,
-                    "Stopping the channel because a WAL write failed: {error}"
-                );
+                log!(error, self.label, "Stopping the channel because a WAL write failed: {error}");
                 error.to_string()
             }
             Stop::LedgerFailed(error) => {
                 let reason = error_chain(&error);
-                log!(
-                    error,
-                    self.label,
-                    "Stopping the channel: cannot write its blocks: {reason}"
-                );
+                log!(error, self.label, "Stopping the channel: cannot write its blocks: {reason}");
                 reason
             }
             Stop::CreationFailed(name, error) => {
@@ -311,8 +297,7 @@ impl Driver {
 
     fn update_progress(&mut self) {
         let (now, height) = (self.clock.monotonic(), self.core.tip().number + 1);
-        self.fetcher
-            .update_progress(now, height, &self.label, &self.metrics);
+        self.fetcher.update_progress(now, height, &self.label, &self.metrics);
     }
 
     /// Requests a snapshot if the shared WAL is too large and this channel uses more than its share
@@ -359,24 +344,15 @@ impl Driver {
                 }
                 Action::SyncBlocks => self.ledger.sync().await.map_err(Stop::LedgerFailed)?,
                 Action::Persist { number, write } => {
-                    self.raft_state
-                        .persist(number, write, &self.label, &self.metrics);
+                    self.raft_state.persist(number, write, &self.label, &self.metrics);
                 }
                 Action::SaveSnapshot(snapshot) => {
-                    self.raft_state
-                        .save_snapshot(snapshot, &self.label, &self.metrics)
-                        .await;
+                    self.raft_state.save_snapshot(snapshot, &self.label, &self.metrics).await;
                 }
-                Action::Send {
-                    to,
-                    payload,
-                    metadata,
-                } => self.peers.transport().send(to, payload, metadata),
-                Action::Forward {
-                    id,
-                    to,
-                    transaction,
-                } => self.peers.forward(id, to, transaction),
+                Action::Send { to, payload, metadata } => {
+                    self.peers.transport().send(to, payload, metadata)
+                }
+                Action::Forward { id, to, transaction } => self.peers.forward(id, to, transaction),
                 Action::Reply(ticket, result) => self.submissions.reply(ticket, result),
                 Action::PublishLeader(leader) => self.publish_leader(leader),
                 Action::WatchPeer { peer, timeout } => self.peers.watch(peer, timeout),

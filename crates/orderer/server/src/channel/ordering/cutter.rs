@@ -19,11 +19,7 @@ pub(super) struct BlockCutter<T> {
 
 impl<T> BlockCutter<T> {
     pub(super) fn new(limits: BatchSize) -> Self {
-        Self {
-            limits,
-            pending: Vec::new(),
-            pending_bytes: 0,
-        }
+        Self { limits, pending: Vec::new(), pending_bytes: 0 }
     }
 
     /// Replaces the batch size limits. They take effect with the next message.
@@ -69,11 +65,7 @@ mod tests {
     use super::*;
 
     fn limits(max_message_count: u32, preferred_max_bytes: u32) -> BatchSize {
-        BatchSize {
-            max_message_count,
-            absolute_max_bytes: 1000,
-            preferred_max_bytes,
-        }
+        BatchSize { max_message_count, absolute_max_bytes: 1000, preferred_max_bytes }
     }
 
     #[test]

@@ -93,12 +93,7 @@ impl Forwarder {
             // Raft already has a different leader, and the channel is about to process the change.
             return backlog.retry_later(message);
         }
-        log!(
-            debug,
-            cx.label,
-            "Forwarding transaction to the leader {}",
-            cx.leader
-        );
+        log!(debug, cx.label, "Forwarding transaction to the leader {}", cx.leader);
         let transaction = Transaction {
             validated_at: message.validated_at,
             term: retain.then_some(term),
@@ -113,11 +108,7 @@ impl Forwarder {
             retained: None,
         };
         let forward = if retain {
-            waiter.retained = Some(Retained {
-                message,
-                term,
-                grace_deadline: None,
-            });
+            waiter.retained = Some(Retained { message, term, grace_deadline: None });
             PendingForward::Retained(ticket, term)
         } else {
             PendingForward::Normal(message)
@@ -140,11 +131,7 @@ impl Forwarder {
         self.last_id += 1;
         let id = ForwardId(self.last_id);
         self.forwards.insert(id, forward);
-        cx.outbox.push(Action::Forward {
-            id,
-            to: cx.leader,
-            transaction,
-        });
+        cx.outbox.push(Action::Forward { id, to: cx.leader, transaction });
     }
 
     /// Handles the result of forwarding a message to the leader. If a configuration update could
@@ -227,9 +214,7 @@ impl Forwarder {
         if self.waiters.by_ticket.is_empty() {
             return;
         }
-        let committed = envelopes
-            .iter()
-            .filter_map(|envelope| self.waiters.take_ticket(envelope));
+        let committed = envelopes.iter().filter_map(|envelope| self.waiters.take_ticket(envelope));
         outbox.reply(committed, Ok(()));
     }
 
@@ -275,8 +260,7 @@ impl Forwarder {
             });
             grace_expired || waiter.deadline <= now
         });
-        cx.outbox
-            .reply_unavailable(expired.map(|(ticket, _)| ticket), OUTCOME_UNKNOWN);
+        cx.outbox.reply_unavailable(expired.map(|(ticket, _)| ticket), OUTCOME_UNKNOWN);
     }
 
     /// Stops tracking all messages forwarded to the leader, and returns their submitters' tickets.

@@ -24,10 +24,7 @@ impl MembershipProposal {
     pub(super) fn start(change: MembershipChange, cx: &mut Context<'_>) -> Self {
         let removal_deadline = match change {
             MembershipChange::Remove(id) if id != cx.label.raft_id() => {
-                cx.outbox.push(Action::WatchPeer {
-                    peer: Some(id),
-                    timeout: Duration::ZERO,
-                });
+                cx.outbox.push(Action::WatchPeer { peer: Some(id), timeout: Duration::ZERO });
                 Some(cx.now.monotonic + cx.chain.timing().heartbeat_interval())
             }
             _ => {
@@ -35,10 +32,7 @@ impl MembershipProposal {
                 None
             }
         };
-        Self {
-            change: Some(change),
-            removal_deadline,
-        }
+        Self { change: Some(change), removal_deadline }
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -92,17 +86,11 @@ pub(super) fn unfinished_change(cx: &Context<'_>) -> Option<MembershipChange> {
     let desired = cx.chain.consenters().ids();
     let missing = desired.iter().copied().find(|id| !members.contains(id));
     let surplus = members.iter().copied().find(|id| !desired.contains(id));
-    missing
-        .map(MembershipChange::Add)
-        .or(surplus.map(MembershipChange::Remove))
+    missing.map(MembershipChange::Add).or(surplus.map(MembershipChange::Remove))
 }
 
 fn propose(change: MembershipChange, cx: &mut Context<'_>) {
     if let Err(error) = cx.group.propose_membership(change, Bytes::new()) {
-        log!(
-            debug,
-            cx.label,
-            "Failed to propose the membership change, will retry: {error}"
-        );
+        log!(debug, cx.label, "Failed to propose the membership change, will retry: {error}");
     }
 }

@@ -162,8 +162,7 @@ impl Pipeline {
     fn accept_normal(&mut self, ticket: Ticket, submission: Submission, cx: &mut Context<'_>) {
         if submission.is_acknowledged && !self.proposer.is_leading() && self.backlog.can_hold() {
             cx.outbox.reply([ticket], Ok(()));
-            self.backlog
-                .retry([AcceptedMessage::accept(submission, None, cx)]);
+            self.backlog.retry([AcceptedMessage::accept(submission, None, cx)]);
             return self.forward_retries(cx);
         }
         if cx.leader == RaftId::NONE {
@@ -277,12 +276,7 @@ impl Pipeline {
         }
         let tip = cx.chain.tip();
         self.proposer.start_serving(tip);
-        log!(
-            info,
-            cx.label,
-            "Start accepting requests as Raft leader at block [{}]",
-            tip.number
-        );
+        log!(info, cx.label, "Start accepting requests as Raft leader at block [{}]", tip.number);
     }
 
     /// Adds a normal message to the pending batch and proposes any full batches. Requires
@@ -351,9 +345,7 @@ impl Pipeline {
     }
 
     fn propose_batch(&mut self, batch: Vec<AcceptedMessage>, cx: &mut Context<'_>) {
-        let envelopes = batch
-            .iter()
-            .map(|message| message.envelope.encoded().clone());
+        let envelopes = batch.iter().map(|message| message.envelope.encoded().clone());
         let result = self.proposer.propose(envelopes.collect(), batch, cx);
         if let Err(ProposeError::Dropped(dropped)) = result {
             self.backlog.retry(dropped);

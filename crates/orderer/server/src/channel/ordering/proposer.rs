@@ -56,10 +56,7 @@ pub(super) enum ProposeError {
 
 impl Proposer {
     pub(super) fn start_leading(&mut self, term: Term) {
-        self.leading = Some(Leadership {
-            term,
-            ..Leadership::default()
-        });
+        self.leading = Some(Leadership { term, ..Leadership::default() });
     }
 
     pub(super) fn stop_leading(&mut self) {
@@ -175,11 +172,7 @@ impl Proposer {
             }
             Err(error @ GroupError::TooLarge { .. }) => {
                 cx.counters.proposal_failures += 1;
-                log!(
-                    warn,
-                    cx.label,
-                    "Failed to propose block [{number}] to raft: {error}"
-                );
+                log!(warn, cx.label, "Failed to propose block [{number}] to raft: {error}");
                 let reason = error.to_string();
                 cx.outbox.reply_unavailable(tickets(messages), &reason);
                 Err(ProposeError::TooLarge(reason))

@@ -127,14 +127,9 @@ impl ConfigUpdates {
                 };
                 return Some((id, transaction));
             };
-            log!(
-                warn,
-                cx.label,
-                "Failed to order message: bad config message: {rejection}"
-            );
+            log!(warn, cx.label, "Failed to order message: bad config message: {rejection}");
             cx.counters.proposal_failures += 1;
-            cx.outbox
-                .reply(self.pending.remove(&id)?.tickets, Err(rejection.into()));
+            cx.outbox.reply(self.pending.remove(&id)?.tickets, Err(rejection.into()));
         }
     }
 
@@ -248,8 +243,7 @@ impl ConfigUpdates {
         let expired =
             self.remove_if(|update| update.deadline <= now && update.stage != Stage::InFlight);
         cx.outbox.reply_unavailable(expired, OUTCOME_UNKNOWN);
-        self.transfer
-            .take_if(|transfer| !self.pending.contains_key(&transfer.update));
+        self.transfer.take_if(|transfer| !self.pending.contains_key(&transfer.update));
     }
 
     fn continue_transfer(&mut self, cx: &mut Context<'_>) {

@@ -70,12 +70,12 @@ async fn responses_match_fabric_recordings() {
     for case in &cases {
         let name = case["name"].as_str().unwrap();
         let security = match name {
-            _ if name.ends_with("-without-client-certificate") => ConnectionSecurity::Tls {
-                has_client_certificate: false,
-            },
-            _ if name.ends_with("-with-client-certificate") => ConnectionSecurity::Tls {
-                has_client_certificate: true,
-            },
+            _ if name.ends_with("-without-client-certificate") => {
+                ConnectionSecurity::Tls { has_client_certificate: false }
+            }
+            _ if name.ends_with("-with-client-certificate") => {
+                ConnectionSecurity::Tls { has_client_certificate: true }
+            }
             _ => ConnectionSecurity::Plain,
         };
         let body = case["request_body"].as_str().unwrap_or_default();
@@ -126,18 +126,13 @@ async fn responses_match_fabric_recordings() {
 #[tokio::test]
 async fn failed_checks_and_readiness_are_reported() {
     let operations = operations();
-    operations
-        .shared
-        .health
-        .register("disk", || async { Err("full <99%>".into()) });
+    operations.shared.health.register("disk", || async { Err("full <99%>".into()) });
     let readiness = operations.shared.readiness.clone();
     let router = operations.router();
     let get = |path: &str| {
         let request = Request::builder()
             .uri(path)
-            .extension(ConnectionSecurity::Tls {
-                has_client_certificate: false,
-            })
+            .extension(ConnectionSecurity::Tls { has_client_certificate: false })
             .body(Body::empty())
             .unwrap();
         let router = router.clone();
@@ -163,11 +158,7 @@ async fn failed_checks_and_readiness_are_reported() {
 
 #[tokio::test]
 async fn metrics_path_is_absent_without_prometheus() {
-    let router = OperationsApi {
-        metrics: None,
-        ..operations()
-    }
-    .router();
+    let router = OperationsApi { metrics: None, ..operations() }.router();
     let request = Request::builder()
         .uri("/metrics")
         .extension(ConnectionSecurity::Plain)
@@ -210,9 +201,7 @@ async fn tls_requires_client_certificate_on_secured_paths() {
         alpn: Vec::new(),
     };
     let tasks = Tasks::new("test");
-    let endpoint = Listener::bind("operations endpoint", "127.0.0.1:0")
-        .await
-        .unwrap();
+    let endpoint = Listener::bind("operations endpoint", "127.0.0.1:0").await.unwrap();
     let address = endpoint.address();
     https::serve(endpoint, &tasks, Some(server), operations().router());
 
@@ -238,10 +227,7 @@ async fn tls_requires_client_certificate_on_secured_paths() {
             .await
             .unwrap();
         let response = http_get(stream, path).await;
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{path}: {response}"
-        );
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{path}: {response}");
     }
 
     let plain = http_get(TcpStream::connect(address).await.unwrap(), "/healthz").await;
@@ -253,11 +239,7 @@ async fn tls_requires_client_certificate_on_secured_paths() {
     // A client that connects and sends nothing must not delay shutdown.
     let idle = TcpStream::connect(address).await.unwrap();
     let task_name = format!("connection from {}", idle.local_addr().unwrap());
-    while !tasks
-        .running()
-        .iter()
-        .any(|task| task.ends_with(&task_name))
-    {
+    while !tasks.running().iter().any(|task| task.ends_with(&task_name)) {
         tokio::task::yield_now().await;
     }
     let report = tasks.stop(HANDSHAKE_TIMEOUT / 2).await;

@@ -49,11 +49,7 @@ fn verdict(chosen: &str, checks: &[ForkCheck]) -> Result<String, PullError> {
         others.join(" and "),
         if has_majority { "" } else { "not " }
     );
-    if has_majority {
-        Ok(text)
-    } else {
-        Err(PullError::Fork(text))
-    }
+    if has_majority { Ok(text) } else { Err(PullError::Fork(text)) }
 }
 
 impl Puller {
@@ -131,11 +127,7 @@ impl Puller {
                 chosen.endpoint);
             return None;
         }
-        Some(ForkCheck {
-            endpoint,
-            number,
-            same,
-        })
+        Some(ForkCheck { endpoint, number, same })
     }
 
     /// Returns whether the block's signatures satisfy the newest known configuration. Returns
@@ -174,13 +166,9 @@ mod tests {
             verdict("chosen:7050", &checks)
         };
         // The counts exclude the chosen orderer.
-        for (agreeing, others, has_majority) in [
-            (0, 1, false),
-            (1, 1, true),
-            (0, 2, false),
-            (1, 2, false),
-            (2, 2, true),
-        ] {
+        for (agreeing, others, has_majority) in
+            [(0, 1, false), (1, 1, true), (0, 2, false), (1, 2, false), (2, 2, true)]
+        {
             let verdict = decide(agreeing, others);
             assert_eq!(verdict.is_ok(), has_majority, "{verdict:?}");
         }

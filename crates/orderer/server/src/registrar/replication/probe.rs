@@ -101,9 +101,7 @@ fn read_ahead(mut responses: DeliverStream, bytes: usize, tasks: &Tasks) -> Deli
                     _ => 0,
                 };
                 let length = u32::try_from(length).unwrap_or(u32::MAX);
-                let permit = semaphore
-                    .clone()
-                    .acquire_many_owned(length.clamp(1, budget));
+                let permit = semaphore.clone().acquire_many_owned(length.clamp(1, budget));
                 let permit = permit.await.expect("the semaphore is never closed");
                 if sender.send((response, permit)).is_err() {
                     return;
@@ -173,26 +171,18 @@ impl Puller {
             return Ok(found);
         }
         // An orderer that is merely behind was reachable, so do not log a connection failure.
-        let behind = failures
-            .iter()
-            .position(|failure| matches!(failure, PullError::Behind { .. }));
+        let behind =
+            failures.iter().position(|failure| matches!(failure, PullError::Behind { .. }));
         if let Some(behind) = behind {
             return Err(failures.swap_remove(behind));
         }
         let endpoints: Vec<_> = self.sources.iter().map(|source| &source.address).collect();
         tracing::warn!(target: LOG, channel = %self.channel,
             "Could not connect to any endpoint of {endpoints:?}");
-        let by_priority = [
-            PullError::Forbidden,
-            PullError::ServiceUnavailable,
-            PullError::NotFound,
-        ];
-        let most_specific = by_priority
-            .into_iter()
-            .find(|failure| failures.contains(failure));
-        Err(most_specific
-            .or(failures.pop())
-            .unwrap_or(PullError::NoSources))
+        let by_priority =
+            [PullError::Forbidden, PullError::ServiceUnavailable, PullError::NotFound];
+        let most_specific = by_priority.into_iter().find(|failure| failures.contains(failure));
+        Err(most_specific.or(failures.pop()).unwrap_or(PullError::NoSources))
     }
 
     async fn probe_all(
@@ -223,18 +213,9 @@ impl Puller {
         let newest = self.next_block(&mut session).await?.into_stored()?;
         let last = newest.number();
         if last < requested {
-            return Err(PullError::Behind {
-                requested,
-                endpoint: source.address.clone(),
-                last,
-            });
+            return Err(PullError::Behind { requested, endpoint: source.address.clone(), last });
         }
-        Ok(ProbedOrderer {
-            endpoint: source.address.clone(),
-            link,
-            newest,
-            last,
-        })
+        Ok(ProbedOrderer { endpoint: source.address.clone(), link, newest, last })
     }
 
     /// Opens a stream of all blocks from `number` on.
@@ -250,11 +231,7 @@ impl Puller {
         let session = self.seek(&endpoint, link, range, number).await?;
         let (options, tasks) = (&self.context.options, &self.context.tasks);
         let responses = read_ahead(session.responses, options.buffer_bytes, tasks);
-        Ok(PullSession {
-            last,
-            responses,
-            ..session
-        })
+        Ok(PullSession { last, responses, ..session })
     }
 
     /// Fetches one block from an orderer whose height is known. A pruned block is not logged as an
@@ -313,10 +290,7 @@ impl Puller {
         let tls = context.tls.as_ref().map(|tls| {
             let cas = source.tls_cas.iter().chain(&context.extra_roots);
             let pool: Pool = cas.cloned().collect();
-            ClientTls {
-                roots: Roots::from(pool),
-                ..tls.clone()
-            }
+            ClientTls { roots: Roots::from(pool), ..tls.clone() }
         });
         let limit = context.options.dial_timeout;
         let dialling = async {
@@ -427,10 +401,7 @@ impl Puller {
                 let missing = match &block {
                     Block { data: None, .. } => "block data is nil",
                     Block { header: None, .. } => "block header is nil",
-                    Block {
-                        metadata: Some(metadata),
-                        ..
-                    } if !metadata.metadata.is_empty() => {
+                    Block { metadata: Some(metadata), .. } if !metadata.metadata.is_empty() => {
                         return Ok(ReceivedBlock { block, encoded });
                     }
                     _ => "block metadata is empty",

@@ -46,16 +46,11 @@ const SHORT_PULL_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Returns the recorded blocks as Fabric delivered them.
 fn chain() -> Vec<Bytes> {
-    (0..HEIGHT)
-        .map(|number| read_fixture(&format!("chain/{number:02}.block")).into())
-        .collect()
+    (0..HEIGHT).map(|number| read_fixture(&format!("chain/{number:02}.block")).into()).collect()
 }
 
 fn decoded() -> Vec<Block> {
-    chain()
-        .into_iter()
-        .map(|bytes| Block::decode(bytes).unwrap())
-        .collect()
+    chain().into_iter().map(|bytes| Block::decode(bytes).unwrap()).collect()
 }
 
 /// The behaviour of a fake orderer.
@@ -176,10 +171,7 @@ async fn serve(index: u64, behaviour: Behaviour, tasks: &Tasks) -> (String, Arc<
 }
 
 fn serving(blocks: Vec<Bytes>) -> Behaviour {
-    Behaviour {
-        blocks,
-        ..Behaviour::default()
-    }
+    Behaviour { blocks, ..Behaviour::default() }
 }
 
 fn honest() -> Behaviour {
@@ -193,17 +185,11 @@ fn lagging(height: usize) -> Behaviour {
 
 /// Returns an orderer that has pruned the first 20 blocks.
 fn pruned() -> Behaviour {
-    Behaviour {
-        first: 20,
-        ..honest()
-    }
+    Behaviour { first: 20, ..honest() }
 }
 
 fn rejecting(status: Status) -> Behaviour {
-    Behaviour {
-        status: Some(status),
-        ..Behaviour::default()
-    }
+    Behaviour { status: Some(status), ..Behaviour::default() }
 }
 
 impl Behaviour {
@@ -231,10 +217,7 @@ fn sources(addresses: &[&str]) -> Vec<OrdererEndpoint> {
     let cas: Arc<[Certificate]> = [Certificate::from_pem(&ca).unwrap()].into();
     addresses
         .iter()
-        .map(|address| OrdererEndpoint {
-            address: (*address).to_owned(),
-            tls_cas: cas.clone(),
-        })
+        .map(|address| OrdererEndpoint { address: (*address).to_owned(), tls_cas: cas.clone() })
         .collect()
 }
 
@@ -300,11 +283,7 @@ async fn puller_skips_orderer_that_pruned_the_block() {
     assert!(
         matches!(
             &error,
-            PullError::Pruned {
-                requested: BlockNumber::ZERO,
-                last: BlockNumber(31),
-                ..
-            }
+            PullError::Pruned { requested: BlockNumber::ZERO, last: BlockNumber(31), .. }
         ),
         "{error}"
     );
@@ -325,10 +304,7 @@ async fn puller_skips_orderer_that_pruned_the_block() {
 #[tokio::test]
 async fn plaintext_fallback_is_used_only_when_enabled() {
     let tasks = Tasks::new("");
-    let without = Behaviour {
-        plaintext: true,
-        ..honest()
-    };
+    let without = Behaviour { plaintext: true, ..honest() };
     let (without, _) = serve(0, without, &tasks).await;
     let (with, _) = serve(1, honest(), &tasks).await;
     let error = puller(&tasks, &[&without]).heights().await.unwrap_err();
@@ -343,10 +319,7 @@ async fn plaintext_fallback_is_used_only_when_enabled() {
 #[tokio::test]
 async fn puller_switches_away_from_slow_orderer() {
     let tasks = Tasks::new("");
-    let slow = Behaviour {
-        delay: Duration::from_millis(250),
-        ..honest()
-    };
+    let slow = Behaviour { delay: Duration::from_millis(250), ..honest() };
     let (slow, slow_server) = serve(0, slow, &tasks).await;
     let (fast, fast_server) = serve(1, honest(), &tasks).await;
     let mut puller = puller(&tasks, &[&slow, &fast]);
@@ -378,10 +351,7 @@ async fn completed_probe_leaks_no_tasks() {
     for _ in 0..3 {
         puller.heights().await.unwrap();
     }
-    let finished = within(TIMEOUT, "the tasks end", async || {
-        tasks.running().is_empty()
-    })
-    .await;
+    let finished = within(TIMEOUT, "the tasks end", async || tasks.running().is_empty()).await;
     assert!(finished.is_ok(), "{:?}", tasks.running());
 }
 
@@ -420,10 +390,7 @@ fn modified_missing_and_unsigned_blocks_are_rejected() {
         let data = blocks[3].data.as_mut().unwrap();
         data.data[0] = Bytes::from_static(b"another");
     });
-    assert!(
-        error.to_string().contains("doesn't match claimed hash"),
-        "{error}"
-    );
+    assert!(error.to_string().contains("doesn't match claimed hash"), "{error}");
     let error = verify_tampered(&|blocks| drop(blocks.remove(4)));
     assert!(matches!(error, VerifyError::Block(_)), "{error}");
     // A forged last block has consistent hashes but no valid signature.
@@ -467,18 +434,12 @@ async fn whole_chain_is_pulled_over_one_stream() {
     let (address, behaviour) = serve(1, honest(), &tasks).await;
     let puller = puller(&tasks, &[&address]);
     let heights = puller.heights().await.unwrap();
-    assert_eq!(
-        heights,
-        BTreeMap::from([(address.clone(), BlockNumber(HEIGHT))])
-    );
+    assert_eq!(heights, BTreeMap::from([(address.clone(), BlockNumber(HEIGHT))]));
     assert_complete_chain(&pull_all(puller).await);
     assert_eq!(behaviour.streams(), 1);
     // Dropping the puller closes its connections.
     within(TIMEOUT, "the stream ends", async || {
-        !tasks
-            .running()
-            .iter()
-            .any(|task| task.contains("replication"))
+        !tasks.running().iter().any(|task| task.contains("replication"))
     })
     .await
     .unwrap();
@@ -488,22 +449,13 @@ async fn whole_chain_is_pulled_over_one_stream() {
 async fn puller_fails_over_past_faulty_orderers() {
     pace_clock();
     let tasks = Tasks::new("test");
-    let breaking = Behaviour {
-        close_after: 2,
-        ..honest()
-    };
-    let stalling = Behaviour {
-        stall_after: 3,
-        ..honest()
-    };
+    let breaking = Behaviour { close_after: 2, ..honest() };
+    let stalling = Behaviour { stall_after: 3, ..honest() };
     let lying = honest().tampered(20, |block| {
         block.data.as_mut().unwrap().data[0] = Bytes::from_static(b"forged");
     });
     let forbidding = rejecting(Status::Forbidden);
-    let silent = Behaviour {
-        silent: AtomicBool::new(true),
-        ..Behaviour::default()
-    };
+    let silent = Behaviour { silent: AtomicBool::new(true), ..Behaviour::default() };
     let garbage_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let garbage_address = garbage_listener.local_addr().unwrap().to_string();
     tasks.spawn("send garbage", async move {
@@ -511,11 +463,7 @@ async fn puller_fails_over_past_faulty_orderers() {
             let _ = tokio::io::AsyncWriteExt::write_all(&mut tcp, &[0xff; 4096]).await;
         }
     });
-    let mut addresses = vec![
-        "127.0.0.1:1".to_owned(),
-        "nonsense".to_owned(),
-        garbage_address,
-    ];
+    let mut addresses = vec!["127.0.0.1:1".to_owned(), "nonsense".to_owned(), garbage_address];
     let faulty = [lagging(3), breaking, lying, forbidding, silent, stalling];
     for (index, behaviour) in [0, 1, 2, 3, 4, 0].into_iter().zip(faulty) {
         addresses.push(serve(index, behaviour, &tasks).await.0);
@@ -543,11 +491,7 @@ async fn up_to_date_puller_logs_no_errors() {
     let failure = puller.pull(BlockNumber(HEIGHT)).await.unwrap_err();
     assert!(matches!(failure, PullError::Behind { .. }), "{failure}");
     let logged = log.take();
-    assert!(
-        logged
-            .iter()
-            .any(|line| line.starts_with("DEBUG No further"))
-    );
+    assert!(logged.iter().any(|line| line.starts_with("DEBUG No further")));
     let error_line = logged.iter().find(|line| line.starts_with("ERROR"));
     assert_eq!(error_line, None, "{logged:#?}");
 }
@@ -560,10 +504,7 @@ async fn deliver_statuses_map_to_errors() {
         (Status::Forbidden, PullError::Forbidden),
         (Status::NotFound, PullError::NotFound),
         (Status::ServiceUnavailable, PullError::ServiceUnavailable),
-        (
-            Status::BadRequest,
-            PullError::Status("BAD_REQUEST".to_owned()),
-        ),
+        (Status::BadRequest, PullError::Status("BAD_REQUEST".to_owned())),
     ] {
         let (address, _) = serve(1, rejecting(status), &tasks).await;
         // An unreachable orderer must not mask the status that the other one returns.
@@ -587,10 +528,7 @@ async fn deliver_statuses_map_to_errors() {
     }
     let mut no_sources = puller(&tasks, &[]);
     no_sources.context.options.max_retries = 1;
-    assert_eq!(
-        no_sources.pull(BlockNumber::ZERO).await.unwrap_err(),
-        PullError::NoSources
-    );
+    assert_eq!(no_sources.pull(BlockNumber::ZERO).await.unwrap_err(), PullError::NoSources);
     let (address, _) = serve(1, honest(), &tasks).await;
     let mut ahead = puller(&tasks, &[&address]);
     ahead.context.options.max_retries = 1;
@@ -690,9 +628,7 @@ fn forked(first: u64) -> Behaviour {
         block::sign(&mut forged, last_config, &consenters, &[7; 24], &msp(1)).unwrap();
         blocks.push(forged);
     }
-    let encoded = blocks
-        .iter()
-        .map(|block| Bytes::from(block.encode_to_vec()));
+    let encoded = blocks.iter().map(|block| Bytes::from(block.encode_to_vec()));
     serving(encoded.collect())
 }
 
@@ -727,10 +663,7 @@ async fn majority_chain_is_preferred_over_fork() {
         lines.any(|line| parts.iter().all(|part| line.contains(*part)))
     };
     let outvoted = format!("ERROR {fork} does not have block [30] of ");
-    assert!(
-        was_logged([&outvoted, "Its chain is not pulled"]),
-        "{logged:#?}"
-    );
+    assert!(was_logged([&outvoted, "Its chain is not pulled"]), "{logged:#?}");
     let named = format!("does not have block [30] of {fork}: these are two forks");
     assert!(was_logged([&named, "Its chain is pulled"]), "{logged:#?}");
 }
@@ -752,9 +685,7 @@ async fn fork_without_majority_is_not_pulled() {
     // An immediate retry does not log the fork again.
     puller.pull(BlockNumber::ZERO).await.unwrap_err();
     let logged = log.take();
-    let error_lines = logged
-        .iter()
-        .filter(|line| line.contains("Its chain is not pulled"));
+    let error_lines = logged.iter().filter(|line| line.contains("Its chain is not pulled"));
     let error_lines = error_lines.filter(|line| line.starts_with("ERROR"));
     assert_eq!(error_lines.count(), 1, "{logged:#?}");
 
@@ -769,10 +700,7 @@ async fn fork_without_majority_is_not_pulled() {
     let known = sources(&[&server1, &fork]);
     let mut late = Puller::new(context(&tasks), CHANNEL, known, Some(verifier));
     late.tried = BTreeSet::from([fork.clone()]);
-    assert_eq!(
-        late.pull(BlockNumber(31)).await.unwrap().block(),
-        decoded()[31]
-    );
+    assert_eq!(late.pull(BlockNumber(31)).await.unwrap().block(), decoded()[31]);
 
     let (server2, _) = serve(2, honest(), &tasks).await;
     puller.update_sources(sources(&[&server1, &server2, &fork]));

@@ -108,11 +108,7 @@ impl Drop for CallTracker {
     fn drop(&mut self) {
         let is_complete =
             self.has_completed_request && self.pending_requests.load(Ordering::Relaxed) == 0;
-        self.finish(if is_complete {
-            Code::Ok
-        } else {
-            Code::Cancelled
-        });
+        self.finish(if is_complete { Code::Ok } else { Code::Cancelled });
     }
 }
 

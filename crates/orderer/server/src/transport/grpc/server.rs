@@ -91,10 +91,7 @@ impl AtomicBroadcastServer {
     /// response fails with `RESOURCE_EXHAUSTED`.
     #[must_use]
     pub fn max_response_bytes(self, bytes: usize) -> Self {
-        Self {
-            max_response_bytes: bytes,
-            ..self
-        }
+        Self { max_response_bytes: bytes, ..self }
     }
 
     async fn serve<R: WireResponse, B>(
@@ -147,17 +144,13 @@ where
                     let broadcast = server.broadcast.clone();
                     let handler: Handler<_> =
                         Box::new(move |caller, requests| broadcast.broadcast(caller, requests));
-                    server
-                        .serve(request, &server.broadcast_metrics, handler)
-                        .await
+                    server.serve(request, &server.broadcast_metrics, handler).await
                 }
                 "/orderer.AtomicBroadcast/Deliver" => {
                     let deliver = server.deliver.clone();
                     let handler: Handler<_> =
                         Box::new(move |caller, requests| deliver.deliver(caller, requests));
-                    server
-                        .serve(request, &server.deliver_metrics, handler)
-                        .await
+                    server.serve(request, &server.deliver_metrics, handler).await
                 }
                 path => {
                     let method = path.rsplit('/').next().unwrap_or_default();
@@ -194,12 +187,10 @@ impl<R: WireResponse> StreamingService<RawEnvelope> for MethodCall<R> {
         let (address, limit) = (caller.address, self.max_response_bytes);
         let record_request = call.request_recorder();
         let requests = request.into_inner().map(move |request| {
-            request
-                .inspect(|_| record_request())
-                .map_err(|status| match status.code() {
-                    Code::OutOfRange => oversized_message(&status, address),
-                    _ => status,
-                })
+            request.inspect(|_| record_request()).map_err(|status| match status.code() {
+                Code::OutOfRange => oversized_message(&status, address),
+                _ => status,
+            })
         });
         let validate = move |response: R| check_response_size(response, limit, address);
         let responses = handler(caller, requests.boxed());
@@ -228,10 +219,7 @@ fn check_response_size<R: WireResponse>(
 /// Returns a placeholder caller for requests that did not arrive through the orderer's listener,
 /// which happens in tests.
 fn unknown_caller() -> Caller {
-    Peer {
-        address: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
-        certificate: None,
-    }
+    Peer { address: SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0), certificate: None }
 }
 
 /// Applies `validate` to each response, and records the sent messages and the call's final status

@@ -35,10 +35,7 @@ impl Broadcast for RecordingBroadcast {
             .map(move |request| {
                 request.map(|envelope| {
                     accepted.lock().unwrap().push(envelope.encoded().clone());
-                    BroadcastResponse {
-                        status: Status::Success.into(),
-                        info: String::new(),
-                    }
+                    BroadcastResponse { status: Status::Success.into(), info: String::new() }
                 })
             })
             .boxed()
@@ -90,13 +87,8 @@ fn fixture(block: Bytes) -> Fixture {
 
 fn block() -> Block {
     Block {
-        header: Some(BlockHeader {
-            number: 7,
-            ..BlockHeader::default()
-        }),
-        data: Some(BlockData {
-            data: vec![Bytes::from_static(b"an envelope")],
-        }),
+        header: Some(BlockHeader { number: 7, ..BlockHeader::default() }),
+        data: Some(BlockData { data: vec![Bytes::from_static(b"an envelope")] }),
         metadata: None,
     }
 }
@@ -109,13 +101,9 @@ async fn send_raw(
 ) -> Result<Streaming<Bytes>, tonic::Status> {
     let mut grpc = tonic::client::Grpc::new(server.clone());
     grpc.ready().await.unwrap();
-    grpc.streaming(
-        Request::new(stream::iter(messages)),
-        PathAndQuery::from_static(path),
-        RawCodec,
-    )
-    .await
-    .map(tonic::Response::into_inner)
+    grpc.streaming(Request::new(stream::iter(messages)), PathAndQuery::from_static(path), RawCodec)
+        .await
+        .map(tonic::Response::into_inner)
 }
 
 const BROADCAST: &str = "/orderer.AtomicBroadcast/Broadcast";
@@ -124,18 +112,13 @@ const DELIVER: &str = "/orderer.AtomicBroadcast/Deliver";
 #[tokio::test]
 async fn envelope_preserves_unknown_fields() {
     let fixture = fixture(Bytes::new());
-    let mut sent = RawEnvelope::new(b"payload", b"signature")
-        .encoded()
-        .to_vec();
+    let mut sent = RawEnvelope::new(b"payload", b"signature").encoded().to_vec();
     // Append the unknown string field 99.
     sent.extend([0x9a, 0x06, 3, b'n', b'e', b'w']);
     let sent = Bytes::from(sent);
     let mut client = AtomicBroadcastClient::new(fixture.server.clone(), MAX_BYTES);
     let envelope = RawEnvelope::decode(sent.clone()).unwrap();
-    let mut responses = client
-        .broadcast(stream::iter([envelope.clone(), envelope]))
-        .await
-        .unwrap();
+    let mut responses = client.broadcast(stream::iter([envelope.clone(), envelope])).await.unwrap();
     for _ in 0..2 {
         let response = responses.message().await.unwrap().unwrap();
         assert_eq!(response.status(), Status::Success);
@@ -166,39 +149,21 @@ async fn block_bytes_are_sent_unchanged() {
 
     let mut client = AtomicBroadcastClient::new(fixture.server.clone(), MAX_BYTES);
     let request = RawEnvelope::new(b"seek", b"");
-    let mut responses = client
-        .deliver(stream::iter([request.clone()]))
-        .await
-        .unwrap();
-    assert_eq!(
-        responses.message().await.unwrap(),
-        Some(DeliverResponse::Block(bytes))
-    );
-    assert_eq!(
-        responses.message().await.unwrap(),
-        Some(DeliverResponse::Status(Status::Success))
-    );
+    let mut responses = client.deliver(stream::iter([request.clone()])).await.unwrap();
+    assert_eq!(responses.message().await.unwrap(), Some(DeliverResponse::Block(bytes)));
+    assert_eq!(responses.message().await.unwrap(), Some(DeliverResponse::Status(Status::Success)));
     assert!(responses.message().await.unwrap().is_none());
 
     // A client that uses generated protobuf types can decode the responses.
-    let mut responses = send_raw(&fixture.server, DELIVER, vec![request.encoded().clone()])
-        .await
-        .unwrap();
+    let mut responses =
+        send_raw(&fixture.server, DELIVER, vec![request.encoded().clone()]).await.unwrap();
     let mut received = Vec::new();
     while let Some(response) = responses.message().await.unwrap() {
-        received.push(
-            orderer::DeliverResponse::decode(response)
-                .unwrap()
-                .r#type
-                .unwrap(),
-        );
+        received.push(orderer::DeliverResponse::decode(response).unwrap().r#type.unwrap());
     }
     assert_eq!(
         received,
-        [
-            deliver_response::Type::Block(block),
-            deliver_response::Type::Status(200)
-        ]
+        [deliver_response::Type::Block(block), deliver_response::Type::Status(200)]
     );
 }
 
@@ -218,9 +183,7 @@ async fn malformed_message_fails_call_with_go_error() {
         (DELIVER, recorded("d-malformed-envelope.pb")),
     ] {
         let valid = RawEnvelope::new(b"payload", b"").encoded().clone();
-        let mut responses = send_raw(&fixture.server, path, vec![valid, request])
-            .await
-            .unwrap();
+        let mut responses = send_raw(&fixture.server, path, vec![valid, request]).await.unwrap();
         let status = loop {
             match responses.message().await {
                 Ok(Some(_)) => {}
@@ -244,9 +207,7 @@ async fn malformed_message_fails_call_with_go_error() {
 async fn oversized_request_is_rejected() {
     let fixture = fixture(Bytes::new());
     let oversized = RawEnvelope::new(&[1; MAX_BYTES], b"").encoded().clone();
-    let mut responses = send_raw(&fixture.server, BROADCAST, vec![oversized])
-        .await
-        .unwrap();
+    let mut responses = send_raw(&fixture.server, BROADCAST, vec![oversized]).await.unwrap();
     let status = responses.message().await.unwrap_err();
     assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
     assert!(fixture.accepted.lock().unwrap().is_empty());
@@ -259,9 +220,7 @@ async fn oversized_block_fails_call_with_go_error() {
     for (length, fits) in [(MAX_BYTES - 3, true), (MAX_BYTES - 2, false)] {
         let fixture = fixture(Bytes::from(vec![1; length]));
         let request = RawEnvelope::new(b"seek", b"").encoded().clone();
-        let mut responses = send_raw(&fixture.server, DELIVER, vec![request])
-            .await
-            .unwrap();
+        let mut responses = send_raw(&fixture.server, DELIVER, vec![request]).await.unwrap();
         match responses.message().await {
             Ok(Some(response)) => assert!(fits && response.len() == MAX_BYTES),
             Ok(None) => panic!("expected a block or an error"),
@@ -280,18 +239,10 @@ async fn oversized_block_fails_call_with_go_error() {
 #[tokio::test]
 async fn unknown_method_is_unimplemented() {
     let fixture = fixture(Bytes::new());
-    let status = send_raw(
-        &fixture.server,
-        "/orderer.AtomicBroadcast/Shout",
-        Vec::new(),
-    )
-    .await
-    .unwrap_err();
+    let status =
+        send_raw(&fixture.server, "/orderer.AtomicBroadcast/Shout", Vec::new()).await.unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented);
-    assert_eq!(
-        status.message(),
-        "unknown method Shout for service orderer.AtomicBroadcast"
-    );
+    assert_eq!(status.message(), "unknown method Shout for service orderer.AtomicBroadcast");
 }
 
 #[tokio::test]
@@ -376,27 +327,18 @@ proptest! {
 
 #[test]
 fn status_response_encodes_as_protobuf() {
-    for status in [
-        Status::Unknown,
-        Status::Success,
-        Status::NotFound,
-        Status::ServiceUnavailable,
-    ] {
+    for status in [Status::Unknown, Status::Success, Status::NotFound, Status::ServiceUnavailable] {
         let message = encode_response(DeliverResponse::Status(status));
         let expected = orderer::DeliverResponse {
             r#type: Some(deliver_response::Type::Status(status.into())),
         };
         assert_eq!(message, expected.encode_to_vec());
-        assert_eq!(
-            DeliverResponse::read(message).unwrap(),
-            DeliverResponse::Status(status)
-        );
+        assert_eq!(DeliverResponse::read(message).unwrap(), DeliverResponse::Status(status));
     }
     // Unrecognised status codes, including negative ones, and an empty message decode as `Unknown`.
     for number in [1, -1, i32::MIN, i32::MAX] {
-        let message = orderer::DeliverResponse {
-            r#type: Some(deliver_response::Type::Status(number)),
-        };
+        let message =
+            orderer::DeliverResponse { r#type: Some(deliver_response::Type::Status(number)) };
         assert_eq!(
             DeliverResponse::read(message.encode_to_vec().into()).unwrap(),
             DeliverResponse::Status(Status::Unknown)

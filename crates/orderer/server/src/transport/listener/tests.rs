@@ -31,10 +31,7 @@ fn expired_credentials() -> Credentials {
 }
 
 fn tls_options() -> ListenerOptions {
-    ListenerOptions {
-        tls: Some(server_tls(orderer(1))),
-        ..ListenerOptions::default()
-    }
+    ListenerOptions { tls: Some(server_tls(orderer(1))), ..ListenerOptions::default() }
 }
 
 async fn connect(
@@ -43,9 +40,7 @@ async fn connect(
     tasks: &Tasks,
 ) -> Result<Link, ConnectError> {
     let destination = Destination::parse(&address.to_string()).unwrap();
-    let (link, driver) = timeout(TIMEOUT, dial(&destination, tls, tasks))
-        .await
-        .unwrap()?;
+    let (link, driver) = timeout(TIMEOUT, dial(&destination, tls, tasks)).await.unwrap()?;
     tasks.spawn("driver", async move {
         let _ = driver.await;
     });
@@ -61,9 +56,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 async fn wait_for_close(tcp: &mut TcpStream) {
     let mut buffer = [0; 256];
     let reading = async { while let Ok(1..) = tcp.read(&mut buffer).await {} };
-    timeout(TIMEOUT, reading)
-        .await
-        .expect("the server closes the connection");
+    timeout(TIMEOUT, reading).await.expect("the server closes the connection");
 }
 
 #[tokio::test]
@@ -72,17 +65,13 @@ async fn failed_handshakes_are_logged_in_fabric_format() {
     let (address, tasks, _) = start(tls_options()).await;
     // A load balancer's health probe connects and closes immediately.
     drop(TcpStream::connect(address).await.unwrap());
-    log.wait_for("DEBUG connection closed before sending any data")
-        .await;
+    log.wait_for("DEBUG connection closed before sending any data").await;
     // A client sends plain HTTP to the TLS port.
     let mut tcp = TcpStream::connect(address).await.unwrap();
     let from = tcp.local_addr().unwrap();
     tcp.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let line = log.wait_for(&from.to_string()).await;
-    assert!(
-        line.starts_with("ERROR Server TLS handshake failed in "),
-        "{line}"
-    );
+    assert!(line.starts_with("ERROR Server TLS handshake failed in "), "{line}");
     assert!(
         line.ends_with(&format!(
             " with error tls: first record does not look like a TLS handshake server=Orderer remoteaddress={from}"
@@ -92,12 +81,10 @@ async fn failed_handshakes_are_logged_in_fabric_format() {
     // A client presents an expired certificate.
     let expired = client_tls(Some(expired_credentials()));
     let _link = connect(address, Some(&expired), &tasks).await;
-    log.wait_for("tls: failed to verify certificate: x509: certificate has expired")
-        .await;
+    log.wait_for("tls: failed to verify certificate: x509: certificate has expired").await;
     // A client presents no certificate.
     let _link = connect(address, Some(&client_tls(None)), &tasks).await;
-    log.wait_for("tls: client didn't provide a certificate")
-        .await;
+    log.wait_for("tls: client didn't provide a certificate").await;
     let lines = log.take();
     let errors = lines.iter().filter(|line| line.starts_with("ERROR"));
     assert_eq!(errors.count(), 3, "{lines:#?}");
@@ -139,10 +126,7 @@ async fn idle_handshakes_are_evicted_and_time_out() {
     }
     let client = client_tls(Some(orderer(0)));
     connect(address, Some(&client), &tasks).await.unwrap();
-    let options = ListenerOptions {
-        handshake_timeout: Duration::from_millis(50),
-        ..tls_options()
-    };
+    let options = ListenerOptions { handshake_timeout: Duration::from_millis(50), ..tls_options() };
     let (address, _tasks, _) = start(options).await;
     let mut tcp = TcpStream::connect(address).await.unwrap();
     wait_for_close(&mut tcp).await;
@@ -154,10 +138,7 @@ async fn idle_handshakes_are_evicted_and_time_out() {
 
 #[tokio::test]
 async fn connections_are_counted_and_limited() {
-    let options = ListenerOptions {
-        max_connections: 2,
-        ..tls_options()
-    };
+    let options = ListenerOptions { max_connections: 2, ..tls_options() };
     let (address, tasks, metrics) = start(options).await;
     let client = client_tls(Some(orderer(0)));
     let exports = |line: String| metrics.render().contains(&line);
@@ -189,9 +170,7 @@ async fn shutdown_closes_connections_and_frees_port() {
     let report = tasks.stop(TIMEOUT).await;
     assert!(report.is_clean(), "{report}");
     wait_until(|| link.is_closed()).await;
-    let rebound = Listener::bind(&address.to_string(), tls_options())
-        .await
-        .unwrap();
+    let rebound = Listener::bind(&address.to_string(), tls_options()).await.unwrap();
     // Binding the port a second time fails with an error that includes the address.
     let conflict = Listener::bind(&address.to_string(), tls_options()).await;
     assert!(conflict.is_err_and(|error| error.to_string().contains(&address.to_string())));
@@ -206,8 +185,6 @@ async fn listener_without_tls_serves_plain_http2() {
     client.ready().await.unwrap();
     let path = tonic::codegen::http::uri::PathAndQuery::from_static("/no.Such/Method");
     let request = tonic::Request::new(bytes::Bytes::new());
-    let result = client
-        .unary(request, path, crate::transport::raw_codec::RawCodec)
-        .await;
+    let result = client.unary(request, path, crate::transport::raw_codec::RawCodec).await;
     assert_eq!(result.unwrap_err().code(), tonic::Code::Unimplemented);
 }

@@ -33,16 +33,8 @@ async fn restored_orderer_needs_no_join() {
     fs::create_dir(&broken).unwrap();
     fs::write(broken.join("blockfile_000001"), "").unwrap();
     for (arguments, code, good) in [
-        (
-            &["backup", "--ledger", from, "--to", copy][..],
-            1,
-            "channel books: blocks 0 to",
-        ),
-        (
-            &["verify", "--ledger", from][..],
-            2,
-            "channel books: intact",
-        ),
+        (&["backup", "--ledger", from, "--to", copy][..], 1, "channel books: blocks 0 to"),
+        (&["verify", "--ledger", from][..], 2, "channel books: intact"),
     ] {
         let outcome = command(&network.orderers[lost], arguments);
         assert_eq!(outcome.code, code);
@@ -119,8 +111,7 @@ async fn channel_restarts_from_longest_ledger_after_losing_all_wals() {
     network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, last).await;
     // The third orderer counts towards the quorum again.
-    load.assert_progress_without(&mut network, first[0], 50)
-        .await;
+    load.assert_progress_without(&mut network, first[0], 50).await;
     network.wait_for_sync(&ALL).await;
     submissions.extend(load.stop().await);
     check_ledgers(&network, &ALL, &submissions).await;
@@ -200,11 +191,8 @@ async fn forked_backup_is_rejected() {
         command(&network.orderers[0], how).assert_failure(&["fork detected in channel"]);
         assert!(!network.orderers[0].data("ledger/chains/books").exists());
     }
-    command(
-        &network.orderers[0],
-        &["restore", "--from", other, "--compare", other],
-    )
-    .assert_success(&["common blocks are identical"]);
+    command(&network.orderers[0], &["restore", "--from", other, "--compare", other])
+        .assert_success(&["common blocks are identical"]);
     network.run(0).await;
     network.wait_for_sync(&ALL).await;
     check_load(&network, &ALL, load).await;
@@ -235,9 +223,7 @@ async fn forked_orderer_reports_fork_and_rejoins() {
 
     network.run(forked).await;
     let orderer = &network.orderers[forked];
-    orderer
-        .wait_for_status(CHANNEL, "consenter", "failed")
-        .await;
+    orderer.wait_for_status(CHANNEL, "consenter", "failed").await;
     orderer.assert_logged("these are two forks");
     command(orderer, &["status"]).assert_contains(&["these are two forks"]);
 
@@ -247,10 +233,7 @@ async fn forked_orderer_reports_fork_and_rejoins() {
     let genesis = network.path().join("genesis.block");
     fs::write(&genesis, &network.genesis).unwrap();
     channel(orderer, &["remove", "-c", CHANNEL]);
-    until("the channel is gone", async || {
-        orderer.describe().await.is_none()
-    })
-    .await;
+    until("the channel is gone", async || orderer.describe().await.is_none()).await;
     channel(orderer, &["join", "-b", text(&genesis)]);
     network.wait_for_sync(&all).await;
     wait_until_voting(&network, forked).await;

@@ -48,10 +48,8 @@ async fn corrupt_old_block_is_restored_from_backup() {
     let fetched = client.fetch_chain(height, &network.admin).await;
     let rejected = fetched.unwrap_err();
     assert!(rejected.contains("ServiceUnavailable"), "{rejected}");
-    network.orderers[corrupted].assert_logged(&format!(
-        "block file {} is corrupt at offset",
-        file.display()
-    ));
+    network.orderers[corrupted]
+        .assert_logged(&format!("block file {} is corrupt at offset", file.display()));
     load.wait_for_progress(50).await;
 
     // A damaged ledger does not get into a backup.
@@ -112,10 +110,8 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
     flip_last_bit(&file);
     network.run(corrupted).await;
     network.orderers[corrupted].leave(CHANNEL).await;
-    until("the channel is gone", async || {
-        network.orderers[corrupted].describe().await.is_none()
-    })
-    .await;
+    until("the channel is gone", async || network.orderers[corrupted].describe().await.is_none())
+        .await;
     network.orderers[corrupted].join(&network.genesis).await;
     network.wait_for_sync(&ALL).await;
     wait_until_voting(&network, corrupted).await;

@@ -29,10 +29,7 @@ fn kibibytes(file: &Path) -> u64 {
 async fn leader_with_full_wal_steps_down_and_recovers() {
     // The WAL stores each block twice, as an entry and in a snapshot, so it fills up before the
     // ledger.
-    let settings = ChannelSpec {
-        snapshot_bytes: 1,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { snapshot_bytes: 1, ..SETTINGS };
     let mut network = Network::start(3, 3, &settings).await;
     let load = Load::start(&network, &ALL, 4, 41);
     load.wait_for_progress(50).await;
@@ -75,9 +72,8 @@ async fn full_ledger_fails_its_channel() {
     let leader = network.leader(&all).await;
     // Make the ledger larger than any WAL segment will become.
     let client = network.orderers[leader].client();
-    let mut submissions = client
-        .submit_large(0..tier::scale(15, 30), 100_000, &network.admin)
-        .await;
+    let mut submissions =
+        client.submit_large(0..tier::scale(15, 30), 100_000, &network.admin).await;
     network.wait_for_sync(&all).await;
     // A follower also fails, and its metrics report the failure.
     network.orderers[3].program = Program::FileLimit(LIMIT);
@@ -106,9 +102,7 @@ async fn full_ledger_fails_its_channel() {
     let rejection = until("the orderer returns a status", async || {
         let response = client.submit(transaction("here", &network.admin)).await;
         let rejection = response.err()?;
-        rejection
-            .starts_with(|first: char| first.is_ascii_digit())
-            .then_some(rejection)
+        rejection.starts_with(|first: char| first.is_ascii_digit()).then_some(rejection)
     })
     .await;
     assert!(rejection.starts_with("503 "), "{rejection}");

@@ -76,9 +76,7 @@ async fn wiped_orderer_joined_with_genesis_block_does_not_vote() {
     network.orderers[wiped].wipe();
     network.run(lagging).await;
     network.run_and_join(wiped).await;
-    network.orderers[wiped]
-        .wait_for_log("the group is not new")
-        .await;
+    network.orderers[wiped].wait_for_log("the group is not new").await;
     sleep(2 * failover_limit(&SETTINGS)).await;
     command(&network.orderers[lagging], &["status"]).assert_failure(&["NO LEADER"]);
 
@@ -137,11 +135,7 @@ async fn rolled_back_orderer_without_wal_does_not_vote() {
     let before = load.acknowledged();
     let window = tier::scale(2, 4) * failover_limit(&SETTINGS);
     load.at_high_rate(sleep(window)).await;
-    assert_eq!(
-        load.acknowledged(),
-        before,
-        "two outdated consenters formed a quorum"
-    );
+    assert_eq!(load.acknowledged(), before, "two outdated consenters formed a quorum");
     command(&network.orderers[old], &["status"])
         .assert_failure(&["does not vote until a leader", "NO LEADER"]);
 
@@ -187,10 +181,7 @@ async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Submi
 async fn lagging_consenter_fetches_missing_blocks() {
     let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
     // The log keeps the last blocks only.
-    let settings = ChannelSpec {
-        snapshot_bytes: 1,
-        ..STABLE_LEADER
-    };
+    let settings = ChannelSpec { snapshot_bytes: 1, ..STABLE_LEADER };
     let mut network = Network::start(3, 3, &settings).await;
     let leader = network.leader(&ALL).await;
     let away = (leader + 1) % 3;
@@ -209,10 +200,9 @@ async fn lagging_consenter_fetches_missing_blocks() {
         let dir = network.orderers[number].data("snap").join(dir);
         fs::read_dir(dir).unwrap().count()
     };
-    until(
-        "the leader has five snapshot files and the follower has one",
-        async || (count(leader, CHANNEL), count(away, CHANNEL)) == (5, 1),
-    )
+    until("the leader has five snapshot files and the follower has one", async || {
+        (count(leader, CHANNEL), count(away, CHANNEL)) == (5, 1)
+    })
     .await;
     assert_eq!((count(leader, ""), count(away, "")), (1, 1));
     wait_until_voting(&network, away).await;
@@ -251,10 +241,7 @@ async fn replication_resumes_after_kill() {
     .await;
     // Freeze the transfer, so that it cannot finish before the checks below.
     network.switch.isolate([1], Interruption::Silent);
-    assert!(
-        shown.height < expected && shown.target >= expected,
-        "{shown:?} of {expected}"
-    );
+    assert!(shown.height < expected && shown.target >= expected, "{shown:?} of {expected}");
     let metric = "quorate_replication_target_height";
     let target = until("the metric reports the target height", async || {
         joiner.metric(metric, CHANNEL).await

@@ -24,16 +24,11 @@ fn prune(orderer: &Orderer, archive: &Path, options: &[&str]) -> CommandOutput {
 
 /// Starts `count` orderers and fills the first block file of each.
 async fn filled_network(count: usize) -> (Network, Submissions) {
-    let settings = ChannelSpec {
-        snapshot_bytes: 4_000_000,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { snapshot_bytes: 4_000_000, ..SETTINGS };
     let network = Network::start(count, count, &settings).await;
     let all: Vec<usize> = (0..count).collect();
     let client = network.orderers[network.leader(&all).await].client();
-    let submissions = client
-        .submit_large(0..ENVELOPES, 900_000, &network.admin)
-        .await;
+    let submissions = client.submit_large(0..ENVELOPES, 900_000, &network.admin).await;
     network.wait_for_sync(&all).await;
     (network, submissions)
 }
@@ -89,10 +84,7 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
     command(orderer, &["verify"]).assert_success(&["intact"]);
 
     orderer.delete_data("");
-    run_ok(
-        orderer,
-        &["restore", "--offline", "--from", text(archive.path())],
-    );
+    run_ok(orderer, &["restore", "--offline", "--from", text(archive.path())]);
     assert!(block_file(orderer, 0).exists());
 }
 

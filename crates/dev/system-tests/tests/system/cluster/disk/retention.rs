@@ -27,10 +27,7 @@ fn size(dir: &std::path::Path) -> u64 {
 #[ignore = "full tier: fills the WAL of a real cluster"]
 async fn wal_size_limit_overrides_channel_settings() {
     // With this snapshot interval alone, the WAL would keep growing.
-    let settings = ChannelSpec {
-        snapshot_bytes: 1 << 30,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { snapshot_bytes: 1 << 30, ..SETTINGS };
     let mut network = Network::create(1, 1, &settings, |_| ()).await;
     network.orderers[0].set("QUORATE_WALSIZE", "64 MB");
     network.run_and_join(0).await;
@@ -58,8 +55,7 @@ async fn wal_size_limit_overrides_channel_settings() {
     for number in 0..tier::scale(70, 140) {
         let words = format!("{number} {}", "b".repeat(MESSAGE));
         // A loaded host may time out. The final ledger check covers these envelopes.
-        line.submit_recorded(words, &network.admin, &mut books)
-            .await;
+        line.submit_recorded(words, &network.admin, &mut books).await;
         longest = longest.max(size(&log));
     }
     println!("the log had {} MB at most", longest >> 20);

@@ -32,10 +32,7 @@ async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, D
 #[ignore = "full tier: takes several seconds"]
 async fn certificates_rotate_under_load() {
     // With Fabric's tick interval, an election is distinguishable from delays on a loaded host.
-    let settings = ChannelSpec {
-        tick: 500,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { tick: 500, ..SETTINGS };
     let mut network = Network::start(3, 3, &settings).await;
     let leader = network.leader(&ALL).await;
     let load = Load::start(&network, &ALL, 4, 31);
@@ -47,25 +44,19 @@ async fn certificates_rotate_under_load() {
         let next = network.next_tls(number);
         let network = &mut network;
         let rotated = async {
-            operator
-                .rotate(number, &next, &["--wait"])
-                .await
-                .assert_success(&[
-                    &format!("- {address}, "),
-                    &format!("+ {address}, "),
-                    "in effect on all remaining consenters",
-                    "restart it",
-                ]);
+            operator.rotate(number, &next, &["--wait"]).await.assert_success(&[
+                &format!("- {address}, "),
+                &format!("+ {address}, "),
+                "in effect on all remaining consenters",
+                "restart it",
+            ]);
             // Until the orderer restarts with its new certificate, changes to other consenters are
             // rejected, because it would be missing after a restart of the whole cluster.
             let other = operator.address((number + 2) % 3).to_owned();
-            operator
-                .channel(&["consenter", "remove", &other])
-                .await
-                .assert_failure(&[
-                    "would lose its quorum",
-                    &format!("{address}: its TLS certificate differs"),
-                ]);
+            operator.channel(&["consenter", "remove", &other]).await.assert_failure(&[
+                "would lose its quorum",
+                &format!("{address}: its TLS certificate differs"),
+            ]);
             network.orderers[number].stop().await;
             let outcome = operator.channel(&["consenter", "remove", &other]).await;
             outcome.assert_failure(&["would lose its quorum", &address]);
@@ -98,8 +89,7 @@ async fn rotated_consenter_votes_before_restart() {
     outcome.assert_success(&["in effect on all remaining consenters"]);
     // Another orderer fails before the rotated one restarts. The quorum needs the rotated orderer.
     let failing = (rotated + 1) % 3;
-    load.assert_progress_without(&mut network, failing, 100)
-        .await;
+    load.assert_progress_without(&mut network, failing, 100).await;
     load.wait_for_progress(50).await;
     // The restarted orderer still accepts the old certificate, so the third may fail too.
     network.orderers[failing].wait_until_consenter().await;
@@ -112,8 +102,7 @@ async fn rotated_consenter_votes_before_restart() {
     network.orderers[rotated].wait_until_consenter().await;
     network.wait_for_sync(&ALL).await;
     // All orderers accept the new certificate.
-    load.assert_progress_without(&mut network, failing, 50)
-        .await;
+    load.assert_progress_without(&mut network, failing, 50).await;
     check_load(&network, &ALL, load).await;
 }
 
@@ -193,10 +182,8 @@ async fn early_certificate_swap_is_reported() {
     outcome.assert_success(&["orderer0.orderer.test"]);
     network.run(0).await;
     network.orderers[0].wait_until_follower().await;
-    let expected_text = format!(
-        "the channel has another TLS certificate for {}",
-        operator.address(0)
-    );
+    let expected_text =
+        format!("the channel has another TLS certificate for {}", operator.address(0));
     network.orderers[0].assert_logged(&expected_text);
 
     network.orderers[0].stop().await;
@@ -233,9 +220,7 @@ async fn rotation_covers_all_channels_and_is_reversible() {
         ]);
         network.restart_with_certificate(2, tls).await;
         network.orderers[2].wait_until_consenter().await;
-        network.orderers[2]
-            .wait_for_status("next", "consenter", "active")
-            .await;
+        network.orderers[2].wait_for_status("next", "consenter", "active").await;
         network.wait_for_sync(&ALL).await;
         network.leader_in("next", &ALL).await;
         load.wait_for_progress(20).await;

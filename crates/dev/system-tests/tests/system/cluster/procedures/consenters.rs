@@ -64,10 +64,10 @@ async fn channel_grows_and_shrinks_under_load() {
     for leaver in [follower, leader] {
         let operator = Operator::new(&network, leaver);
         let address = operator.address(leaver).to_owned();
-        operator.remove(leaver).await.assert_success(&[
-            &format!("- {address}, "),
-            "in effect on all remaining consenters",
-        ]);
+        operator
+            .remove(leaver)
+            .await
+            .assert_success(&[&format!("- {address}, "), "in effect on all remaining consenters"]);
         network.orderers[leaver].wait_until_follower().await;
         load.wait_for_progress(50).await;
         Operator::new(&network, (leaver + 2) % 5)
@@ -75,10 +75,8 @@ async fn channel_grows_and_shrinks_under_load() {
             .await
             .assert_failure(&[&format!("{address} is not a consenter of channel")]);
     }
-    let rest: Vec<usize> = all
-        .into_iter()
-        .filter(|number| ![leader, follower].contains(number))
-        .collect();
+    let rest: Vec<usize> =
+        all.into_iter().filter(|number| ![leader, follower].contains(number)).collect();
     let (consenters, endpoints) = addresses(&network, rest[0]).await;
     assert_eq!(consenters.len(), 3);
     assert_eq!(endpoints, consenters);
@@ -124,14 +122,11 @@ async fn unsafe_membership_changes_are_rejected() {
         .concat();
     let expected = format!("Orderer:\n  EtcdRaft:\n    Consenters:\n{consenters}");
     fs::write(operator.file("wanted.yaml"), expected).unwrap();
-    operator
-        .channel(&["update", "wanted.yaml"])
-        .await
-        .assert_failure(&[
-            operator.address(0),
-            operator.address(1),
-            "changes several consenters at once",
-        ]);
+    operator.channel(&["update", "wanted.yaml"]).await.assert_failure(&[
+        operator.address(0),
+        operator.address(1),
+        "changes several consenters at once",
+    ]);
 
     let away = (leader + 1) % 3;
     network.orderers[away].kill();
@@ -156,14 +151,7 @@ async fn unsafe_membership_changes_are_rejected() {
         &["remove", &healthy][..],
         &["rotate", &healthy, "--tls-cert", &certificate],
         // Changing only the server certificate is just as unsafe.
-        &[
-            "rotate",
-            &healthy,
-            "--tls-cert",
-            &certificate,
-            "--client-tls-cert",
-            &present,
-        ],
+        &["rotate", &healthy, "--tls-cert", &certificate, "--client-tls-cert", &present],
     ] {
         for force in [&[][..], &["--force"]] {
             let command = [&["consenter"], command, force].concat();
@@ -447,10 +435,10 @@ async fn consenter_removed_while_down_can_be_re_added() {
     assert!(contains_in_order(&log, &lines), "{log}");
     load.wait_for_progress(50).await;
 
-    operator.add(&network, away).await.assert_success(&[
-        "has already joined the channel",
-        "is an active consenter with",
-    ]);
+    operator
+        .add(&network, away)
+        .await
+        .assert_success(&["has already joined the channel", "is an active consenter with"]);
     // The orderer counts towards the quorum again, so another may fail.
     let other = (leader + 2) % 4;
     load.assert_progress_without(&mut network, other, 50).await;
@@ -594,9 +582,7 @@ async fn update_without_leader_fails_with_reason() {
     until("the last one has no leader", async || {
         let outcome = once.remove(1).await;
         assert_eq!(outcome.code, 1, "{}{}", outcome.out, outcome.err);
-        outcome
-            .err
-            .contains("a channel without a leader cannot be changed")
+        outcome.err.contains("a channel without a leader cannot be changed")
     })
     .await;
     network.run(1).await;

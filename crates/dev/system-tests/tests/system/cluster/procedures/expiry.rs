@@ -129,10 +129,7 @@ async fn cluster_recovers_from_expired_tls_certificates() {
     })
     .await;
     let output = status(&operator, orderer).await;
-    assert!(
-        output.contains("server TLS certificate EXPIRES SOON"),
-        "{output}"
-    );
+    assert!(output.contains("server TLS certificate EXPIRES SOON"), "{output}");
     let (_, metrics) = orderer.get("/metrics").await.unwrap();
     let metric = "quorate_certificate_expiration_timestamp{role=\"server TLS\"} ";
     let end = metrics.lines().find_map(|line| line.strip_prefix(metric));
@@ -199,10 +196,7 @@ async fn separate_listeners_recover_from_expired_certificates() {
     const SHIFT: &str = "GENERAL_CLUSTER_TLSHANDSHAKETIMESHIFT";
     // Disable WAL compaction: the channel does not list the client ports, so blocks cannot be
     // fetched.
-    let settings = ChannelSpec {
-        snapshot_bytes: 1 << 30,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { snapshot_bytes: 1 << 30, ..SETTINGS };
     let mut network = Network::create(3, 3, &settings, |crypto| {
         renew_tls(crypto, 0..3, VALIDITY_DAYS);
     })

@@ -21,9 +21,7 @@ async fn v3_0_requires_removing_the_global_addresses() {
     let enable = ["set", "--capability", "channel=V3_0", "--dry-run"];
     let outcome = operator.channel(&enable).await;
     outcome.assert_failure(&["not allowed with V3_0", "--remove-global-addresses"]);
-    let outcome = operator
-        .channel(&["set", "--remove-global-addresses"])
-        .await;
+    let outcome = operator.channel(&["set", "--remove-global-addresses"]).await;
     outcome.assert_success(&["in effect"]);
     operator.channel(&enable).await.assert_success(&["+ V3_0"]);
 }
@@ -50,23 +48,17 @@ async fn settings_change_by_flags_and_by_file() {
         .assert_failure(&["cannot reach the new orderer at its cluster address 127.0.0.1:1"]);
 
     // A dry run changes nothing.
-    set(&[
-        "--batch-timeout",
-        "70ms",
-        "--max-message-count",
-        "20",
-        "--dry-run",
-    ])
-    .await
-    .assert_success(&[
-        "channel books, config sequence 0 -> 1",
-        "BatchTimeout\n      timeout: 50ms -> 70ms",
-        "max_message_count: 10 -> 20",
-        "- /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied",
-        "- /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin",
-        "no signatures yet",
-        "nothing was changed",
-    ]);
+    set(&["--batch-timeout", "70ms", "--max-message-count", "20", "--dry-run"])
+        .await
+        .assert_success(&[
+            "channel books, config sequence 0 -> 1",
+            "BatchTimeout\n      timeout: 50ms -> 70ms",
+            "max_message_count: 10 -> 20",
+            "- /Channel/Orderer/Admins: 1 of 1 required, 0 satisfied",
+            "- /Channel/Orderer/OrdererOrg/Admins: a signature of OrdererOrgMSP.admin",
+            "no signatures yet",
+            "nothing was changed",
+        ]);
     // The first orderer given is unreachable, so the command uses the next.
     set(&[
         "--batch-timeout",
@@ -90,14 +82,9 @@ async fn settings_change_by_flags_and_by_file() {
     // Settings that could leave the channel without a leader are rejected.
     let outcome = set(&["--tick-interval", "1ms"]).await;
     outcome.assert_failure(&["the election timeout is 10ms", "--force"]);
-    set(&[
-        "--tick-interval",
-        "2562047h",
-        "--election-tick",
-        "4294967295",
-    ])
-    .await
-    .assert_failure(&["use at most 60s"]);
+    set(&["--tick-interval", "2562047h", "--election-tick", "4294967295"])
+        .await
+        .assert_failure(&["use at most 60s"]);
     let outcome = set(&["--election-tick", "1"]).await;
     outcome.assert_failure(&["ElectionTick (1) must be greater than HeartbeatTick (1)"]);
     set(&["--tick-interval", "110ms", "--election-tick", "12"])
@@ -116,9 +103,11 @@ async fn settings_change_by_flags_and_by_file() {
     let outcome = set(&["--tick-interval", "110ms"]).await;
     outcome.assert_success(&["in effect"]);
     // An organisation's orderer endpoints.
-    set(&["--endpoint", "OrdererOrg=localhost:7", "--dry-run"])
-        .await
-        .assert_success(&["Endpoints", "localhost:7", "nothing was changed"]);
+    set(&["--endpoint", "OrdererOrg=localhost:7", "--dry-run"]).await.assert_success(&[
+        "Endpoints",
+        "localhost:7",
+        "nothing was changed",
+    ]);
     let outcome = set(&["--preferred-max-bytes", "2 MB"]).await;
     outcome.assert_failure(&["preferred max bytes (2097152) greater than the absolute max bytes"]);
     let outcome = set(&["--max-message-count", "many"]).await;
@@ -140,10 +129,7 @@ async fn settings_change_by_flags_and_by_file() {
     operator
         .channel(&["update", "wanted.yaml", "--wait"])
         .await
-        .assert_success(&[
-            "max_message_count: 10 -> 25",
-            "in effect on all remaining consenters",
-        ]);
+        .assert_success(&["max_message_count: 10 -> 25", "in effect on all remaining consenters"]);
     let outcome = operator.channel(&["update", "wanted.yaml"]).await;
     outcome.assert_success(&["the channel already has this configuration"]);
     fs::write(&expected, "Orderer:\n  BatchSizes: {}\n").unwrap();
@@ -151,11 +137,7 @@ async fn settings_change_by_flags_and_by_file() {
     outcome.assert_failure(&["wanted.yaml", "line 2", "BatchSizes"]);
     // The envelope exceeds the new `SnapshotIntervalSize`, which applies without a restart.
     let afterwards = "afterwards ".repeat(3000);
-    network.orderers[0]
-        .client()
-        .submit(transaction(&afterwards, &network.admin))
-        .await
-        .unwrap();
+    network.orderers[0].client().submit(transaction(&afterwards, &network.admin)).await.unwrap();
     let snapshot = "exceeding size limit (30720 bytes), taking snapshot at block [";
     network.orderers[0].wait_for_log(snapshot).await;
 }
@@ -167,10 +149,7 @@ async fn tick_settings_apply_after_rolling_restart() {
     const FORMER: &str = "In this channel the election timeout is 900ms";
     // Slightly below the recommended minimum, so that a log warning shows which settings an orderer
     // uses.
-    let settings = ChannelSpec {
-        tick: 90,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { tick: 90, ..SETTINGS };
     let mut network = Network::start(3, 3, &settings).await;
     let load = Load::start(&network, &ALL, 4, 42);
     load.wait_for_progress(50).await;
@@ -201,11 +180,7 @@ async fn tick_override_recovers_leaderless_channel() {
     const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
     const DANGER: &str = "In this channel the election timeout is";
     // A small `ElectionTick` keeps the election under the override short.
-    let settings = ChannelSpec {
-        tick: 200,
-        election_tick: 5,
-        ..SETTINGS
-    };
+    let settings = ChannelSpec { tick: 200, election_tick: 5, ..SETTINGS };
     let mut network = Network::start(3, 3, &settings).await;
     let load = Load::start(&network, &ALL, 4, 43);
     load.wait_for_progress(50).await;
@@ -284,22 +259,16 @@ async fn update_collects_signatures_from_several_organisations() {
     // The submitter adds its own signature, which completes only the other organisation's copy.
     let outcome = operator.channel(&["update", "update.pb"]).await;
     outcome.assert_failure(&["signatures are missing"]);
-    operator
-        .channel_as_org1(&["update", "org1.pb", "--dry-run"])
-        .await
-        .assert_success(&[
-            "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
-            "OrdererOrgMSP: ",
-            "Org1MSP: ",
-            "nothing was changed",
-        ]);
-    operator
-        .channel(&["update", "update.pb", "org1.pb", "--wait"])
-        .await
-        .assert_success(&[
-            "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
-            "in effect since block",
-        ]);
+    operator.channel_as_org1(&["update", "org1.pb", "--dry-run"]).await.assert_success(&[
+        "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
+        "OrdererOrgMSP: ",
+        "Org1MSP: ",
+        "nothing was changed",
+    ]);
+    operator.channel(&["update", "update.pb", "org1.pb", "--wait"]).await.assert_success(&[
+        "+ /Channel/Admins: 2 of 2 required, 2 satisfied",
+        "in effect since block",
+    ]);
     // The same update cannot be applied twice.
     let outcome = operator.channel(&["update", "org1.pb"]).await;
     outcome.assert_failure(&["create the update again", "but key is at version 1"]);
@@ -326,11 +295,7 @@ async fn update_collects_signatures_from_several_organisations() {
         .assert_success(&["+ Org9", "peer0.org9.test:7051", "in effect"]);
     // A majority now needs both organisations. Org9 reuses the administrator of Org1.
     let as_org9 = format!("Org9MSP={}", operator.file(ORG1_ADMIN[3]).display());
-    let acl = [
-        "set",
-        "--acl",
-        "qscc/GetChainInfo=/Channel/Application/Admins",
-    ];
+    let acl = ["set", "--acl", "qscc/GetChainInfo=/Channel/Application/Admins"];
     let outcome = operator.channel_as_org1(&acl).await;
     outcome.assert_failure(&["- /Channel/Application/Org9/Admins"]);
     operator

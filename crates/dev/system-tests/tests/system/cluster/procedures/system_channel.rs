@@ -23,10 +23,8 @@ async fn old_network(total: usize, participation: bool) -> Network {
     let profile = fs::read_to_string(here.join("configtx.yaml")).unwrap();
     let (orderers, applications) = profile.split_once("    Application:\n").unwrap();
     let (_, organizations) = applications.split_once("      Organizations:\n").unwrap();
-    let organizations: String = organizations
-        .lines()
-        .map(|client| format!("    {client}\n"))
-        .collect();
+    let organizations: String =
+        organizations.lines().map(|client| format!("    {client}\n")).collect();
     let orderers = orderers.replace("Profiles:\n  Local:", "  System:");
     let both = format!(
         "{profile}{orderers}    Consortiums:\n      FixtureConsortium:\n        Organizations:\n{organizations}"
@@ -72,9 +70,7 @@ async fn admin(
 ) -> CommandOutput {
     let options = network.orderers[number].admin_options();
     let options: Vec<&str> = options.iter().map(String::as_str).collect();
-    operator
-        .run(&[&["channel"], arguments, &options].concat())
-        .await
+    operator.run(&[&["channel"], arguments, &options].concat()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,17 +87,14 @@ async fn system_channel_consenter_joins_channels_automatically() {
         "run the same command to continue",
     ]);
     network.restart(3).await;
-    system.add(&network, 3).await.assert_success(&[
-        "has already joined the channel",
-        "is an active consenter with",
-    ]);
+    system
+        .add(&network, 3)
+        .await
+        .assert_success(&["has already joined the channel", "is an active consenter with"]);
     Operator::new(&network, 0)
         .add(&network, 3)
         .await
-        .assert_success(&[
-            "will join this channel automatically",
-            "is an active consenter with",
-        ]);
+        .assert_success(&["will join this channel automatically", "is an active consenter with"]);
     load.wait_for_progress(20).await;
     check_load(&network, &[0, 1, 2, 3], load).await;
 }
@@ -119,9 +112,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
     let both = format!("{SYSTEM},{CHANNEL}");
     let leaves_both = async |network: &Network| {
         for channel in [SYSTEM, CHANNEL] {
-            network.orderers[leaver]
-                .wait_for_status(channel, "config-tracker", "inactive")
-                .await;
+            network.orderers[leaver].wait_for_status(channel, "config-tracker", "inactive").await;
         }
     };
     let operator = Operator::new(&network, leaver).for_channel(&both);
@@ -149,9 +140,7 @@ async fn removed_orderer_is_inactive_until_re_added() {
         "will join this channel automatically",
         "is an active consenter with",
     ]);
-    network.orderers[leaver]
-        .wait_for_status("next", "config-tracker", "inactive")
-        .await;
+    network.orderers[leaver].wait_for_status("next", "config-tracker", "inactive").await;
     load.wait_for_progress(20).await;
 
     // The orderer detects a removal that happened while it was down.
@@ -182,9 +171,7 @@ async fn restart_with_old_certificate_is_reported() {
     }
     network.restart(2).await;
     for channel in [SYSTEM, CHANNEL] {
-        network.orderers[2]
-            .wait_for_status(channel, "config-tracker", "inactive")
-            .await;
+        network.orderers[2].wait_for_status(channel, "config-tracker", "inactive").await;
     }
     let (_, status) = network.orderers[2].get("/healthz/detailed").await.unwrap();
     let expected_text = format!("the channel has another TLS certificate for {address}");
@@ -192,9 +179,7 @@ async fn restart_with_old_certificate_is_reported() {
 
     network.restart_with_certificate(2, &next).await;
     for channel in [SYSTEM, CHANNEL] {
-        network.orderers[2]
-            .wait_for_status(channel, "consenter", "active")
-            .await;
+        network.orderers[2].wait_for_status(channel, "consenter", "active").await;
     }
 }
 

@@ -57,9 +57,7 @@ impl Operator {
                 .clone()
                 .map(|orderer| format!("127.0.0.1:{}", orderer.advertised_port))
                 .collect(),
-            admins: orderers
-                .map(|orderer| format!("127.0.0.1:{}", orderer.ports.admin))
-                .collect(),
+            admins: orderers.map(|orderer| format!("127.0.0.1:{}", orderer.ports.admin)).collect(),
             first,
             channel: CHANNEL.to_owned(),
             clock: None,
@@ -69,26 +67,17 @@ impl Operator {
 
     /// Runs commands with the clock shifted by the given offset.
     pub(crate) fn with_clock_offset(self, ahead: &'static str) -> Self {
-        Self {
-            clock: Some(ahead),
-            ..self
-        }
+        Self { clock: Some(ahead), ..self }
     }
 
     /// Selects the channel that commands apply to.
     pub(crate) fn for_channel(self, channel: &str) -> Self {
-        Self {
-            channel: channel.to_owned(),
-            ..self
-        }
+        Self { channel: channel.to_owned(), ..self }
     }
 
     /// Runs each command once. For tests that expect the channel to have no leader.
     pub(crate) fn without_retries(self) -> Self {
-        Self {
-            waits_for_leader: false,
-            ..self
-        }
+        Self { waits_for_leader: false, ..self }
     }
 
     /// Returns the cluster address of an orderer.
@@ -127,8 +116,7 @@ impl Operator {
         identity: [&str; 4],
         options: &[&str],
     ) -> CommandOutput {
-        self.run(&[&["channel", "sign", file][..], &identity, options].concat())
-            .await
+        self.run(&[&["channel", "sign", file][..], &identity, options].concat()).await
     }
 
     /// Runs a `quorate channel` command as the orderer administrator.
@@ -212,7 +200,6 @@ impl Operator {
 
     /// Removes an orderer.
     pub(crate) async fn remove(&self, number: usize) -> CommandOutput {
-        self.channel(&["consenter", "remove", self.address(number), "--wait"])
-            .await
+        self.channel(&["consenter", "remove", self.address(number), "--wait"]).await
     }
 }

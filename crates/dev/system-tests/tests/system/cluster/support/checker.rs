@@ -109,21 +109,12 @@ fn check_submissions(chain: &[StoredBlock], submissions: &Submissions) {
             *outcome == SubmitOutcome::Acknowledged && !ordered.contains_key(name)
         })
         .collect();
-    assert!(
-        lost.is_empty(),
-        "{} acknowledged and lost: {lost:?}",
-        lost.len()
-    );
+    assert!(lost.is_empty(), "{} acknowledged and lost: {lost:?}", lost.len());
     let sent: BTreeSet<&String> = submissions.iter().map(|(name, _)| name).collect();
     let invented: Vec<_> = ordered.keys().filter(|name| !sent.contains(name)).collect();
-    assert!(
-        invented.is_empty(),
-        "ordered but never submitted: {invented:?}"
-    );
-    let acknowledged = submissions
-        .iter()
-        .filter(|(_, outcome)| *outcome == SubmitOutcome::Acknowledged)
-        .count();
+    assert!(invented.is_empty(), "ordered but never submitted: {invented:?}");
+    let acknowledged =
+        submissions.iter().filter(|(_, outcome)| *outcome == SubmitOutcome::Acknowledged).count();
     println!(
         "{} blocks, {acknowledged} envelopes acknowledged and ordered, {} of {} \
          unacknowledged envelopes also ordered",

@@ -53,10 +53,8 @@ impl Load {
         let rate = watch::Sender::new(tier::scale(Rate::Low, Rate::High));
         let acknowledged = watch::Sender::new(Vec::new());
         let errors = Arc::new(Mutex::new(Vec::new()));
-        let connections: Vec<OrdererClient> = among
-            .iter()
-            .map(|number| network.orderers[*number].client())
-            .collect();
+        let connections: Vec<OrdererClient> =
+            among.iter().map(|number| network.orderers[*number].client()).collect();
         let start = |client: usize| {
             let (mut rate, acknowledged) = (rate.subscribe(), acknowledged.clone());
             let errors = errors.clone();
@@ -94,12 +92,7 @@ impl Load {
                 submissions
             })
         };
-        Self {
-            clients: (0..clients).map(start).collect(),
-            rate,
-            acknowledged,
-            errors,
-        }
+        Self { clients: (0..clients).map(start).collect(), rate, acknowledged, errors }
     }
 
     /// Returns the number of acknowledged envelopes.
@@ -118,8 +111,7 @@ impl Load {
     /// Checks that the channel orders: waits for `count` new envelopes in the full tier, and for a
     /// few in the default tier.
     pub(crate) async fn wait_for_progress(&self, count: usize) -> Duration {
-        self.wait_for_acks(tier::scale(count.min(self.clients.len()), count))
-            .await
+        self.wait_for_acks(tier::scale(count.min(self.clients.len()), count)).await
     }
 
     /// Waits until `count` envelopes that were submitted after this call are acknowledged, in
@@ -159,8 +151,7 @@ impl Load {
     pub(crate) async fn compact_logs(&self) {
         // A block has at most one envelope per client. The log keeps four entries before a
         // snapshot.
-        self.wait_for_acks(tier::scale(10 * self.clients.len(), 200))
-            .await;
+        self.wait_for_acks(tier::scale(10 * self.clients.len(), 200)).await;
     }
 
     /// Stops the clients and returns their submissions.

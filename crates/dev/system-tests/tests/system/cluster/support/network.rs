@@ -33,10 +33,7 @@ pub(crate) const SETTINGS: ChannelSpec = ChannelSpec {
 /// An election timeout that a loaded machine does not reach. A leader that is killed or stopped is
 /// still replaced at once, but an election after a pause, a partition or a restart of all orderers
 /// takes 5 to 10 seconds.
-pub(crate) const STABLE_LEADER: ChannelSpec = ChannelSpec {
-    election_tick: 50,
-    ..SETTINGS
-};
+pub(crate) const STABLE_LEADER: ChannelSpec = ChannelSpec { election_tick: 50, ..SETTINGS };
 
 /// Returns the time within which a new leader must serve.
 pub(crate) fn failover_limit(settings: &ChannelSpec) -> Duration {
@@ -123,8 +120,7 @@ impl Network {
     pub(crate) fn next_tls(&self, number: usize) -> PathBuf {
         let spare = number + self.orderers.len();
         let orderers = "crypto/ordererOrganizations/orderer.test/orderers";
-        self.path()
-            .join(format!("{orderers}/orderer{spare}.orderer.test/tls"))
+        self.path().join(format!("{orderers}/orderer{spare}.orderer.test/tls"))
     }
 
     /// Starts an orderer and waits until it accepts connections.
@@ -194,10 +190,7 @@ impl Network {
 
     /// Stops all running orderers concurrently.
     pub(crate) async fn stop_all(&mut self) {
-        let running = self
-            .orderers
-            .iter_mut()
-            .filter(|orderer| orderer.is_running());
+        let running = self.orderers.iter_mut().filter(|orderer| orderer.is_running());
         futures::future::join_all(running.map(Orderer::stop)).await;
     }
 

@@ -56,11 +56,7 @@ impl Drop for Switch {
 
 impl Switch {
     pub(crate) fn new() -> Self {
-        Self {
-            partition: watch::Sender::default(),
-            processes: Arc::default(),
-            tasks: Vec::new(),
-        }
+        Self { partition: watch::Sender::default(), processes: Arc::default(), tasks: Vec::new() }
     }
 
     /// Opens a proxy port that forwards to `target`, the port of orderer `to`.
@@ -98,10 +94,8 @@ impl Switch {
 
     /// Separates these orderers from the others, not from each other.
     pub(crate) fn isolate(&self, isolated: impl IntoIterator<Item = usize>, kind: Interruption) {
-        self.partition.send_replace(Partition {
-            isolated: isolated.into_iter().collect(),
-            kind: Some(kind),
-        });
+        self.partition
+            .send_replace(Partition { isolated: isolated.into_iter().collect(), kind: Some(kind) });
     }
 
     /// Ends the current fault.

@@ -61,10 +61,7 @@ fn hash(row: &AnyRow, column: usize) -> Result<SecureHash> {
 }
 
 fn reference(row: &AnyRow) -> Result<StateRef> {
-    Ok(StateRef {
-        tx: TxId::from(hash(row, 0)?),
-        index: u32::try_from(row.try_get::<i64, _>(1)?)?,
-    })
+    Ok(StateRef { tx: TxId::from(hash(row, 0)?), index: u32::try_from(row.try_get::<i64, _>(1)?)? })
 }
 
 impl NodeDatabase {
@@ -123,10 +120,7 @@ impl NodeDatabase {
             "INSERT INTO transactions (tx_id, bytes, status, visibility, recorded_at, generation)
                    VALUES ($1, $2, 1, 0, 0, 1)";
         let insert = sqlx::query(sql).bind(rival.id().as_bytes().to_vec());
-        insert
-            .bind(rival.encode().to_vec())
-            .execute(&mut self.connection)
-            .await?;
+        insert.bind(rival.encode().to_vec()).execute(&mut self.connection).await?;
         Ok(())
     }
 
@@ -147,8 +141,7 @@ impl NodeDatabase {
     }
 
     pub(crate) async fn generation(&mut self) -> Result<i64> {
-        self.query_integer("SELECT MAX(generation) FROM leases WHERE resource = 'node'")
-            .await
+        self.query_integer("SELECT MAX(generation) FROM leases WHERE resource = 'node'").await
     }
 
     pub(crate) async fn is_quarantined(&mut self) -> Result<bool> {
@@ -239,18 +232,12 @@ impl NodeDatabase {
     /// Describes the node's unfinished work. Returns an empty string if the node is idle.
     pub(crate) async fn pending_work(&mut self) -> Result<String> {
         let counts = [
-            (
-                "flows",
-                "SELECT COUNT(*) FROM flows WHERE finished_at IS NULL",
-            ),
+            ("flows", "SELECT COUNT(*) FROM flows WHERE finished_at IS NULL"),
             ("journal rows", "SELECT COUNT(*) FROM journal"),
             ("messages to send", "SELECT COUNT(*) FROM outbox"),
             ("messages to read", "SELECT COUNT(*) FROM inbox"),
             ("locked states", "SELECT COUNT(*) FROM vault_locks"),
-            (
-                "transactions in flight",
-                "SELECT COUNT(*) FROM transactions WHERE status <> 1",
-            ),
+            ("transactions in flight", "SELECT COUNT(*) FROM transactions WHERE status <> 1"),
         ];
         let mut pending_work = Vec::new();
         for (label, sql) in counts {
@@ -294,21 +281,14 @@ impl NodeDatabase {
                 consumed.insert(reference(&row)?, TxId::from(hash(&row, 3)?));
             }
         }
-        Ok(Ledger {
-            organisation,
-            transactions,
-            unconsumed,
-            consumed,
-        })
+        Ok(Ledger { organisation, transactions, unconsumed, consumed })
     }
 
     /// Returns the states that the notary recorded as spent, each with its consuming transaction.
     async fn notarised(&mut self) -> Result<BTreeMap<StateRef, TxId>> {
         let sql = "SELECT tx_id, idx, consumed_by FROM notary_states";
         let rows = self.rows(sql).await?;
-        rows.iter()
-            .map(|row| Ok((reference(row)?, TxId::from(hash(row, 2)?))))
-            .collect()
+        rows.iter().map(|row| Ok((reference(row)?, TxId::from(hash(row, 2)?)))).collect()
     }
 }
 
@@ -355,10 +335,7 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
         .values()
         .filter(|transaction| !transaction.wire().inputs().is_empty() && !is_merge(transaction))
         .count();
-    ensure!(
-        moves == settled,
-        "{moves} transactions moved cash, for {settled} payments"
-    );
+    ensure!(moves == settled, "{moves} transactions moved cash, for {settled} payments");
     Ok(())
 }
 
@@ -376,13 +353,9 @@ pub(crate) async fn audit_after_losses(network: &Network, payments: &Payments<'_
     let consistent = within(IDLE_TIMEOUT, "the ledgers agree", async || {
         for node in &network.nodes {
             let mut database = NodeDatabase::open(&node.database).await?;
-            let (work, flows) = (
-                database.pending_work().await?,
-                database.unfinished_flows().await?,
-            );
-            let is_idle = work
-                .split_terminator(", ")
-                .all(|item| item.ends_with("in flight"));
+            let (work, flows) =
+                (database.pending_work().await?, database.unfinished_flows().await?);
+            let is_idle = work.split_terminator(", ").all(|item| item.ends_with("in flight"));
             ensure!(is_idle, "{} has {work} {flows:?}", node.organisation);
         }
         let ledgers = check_ledgers(network).await?;
@@ -394,10 +367,7 @@ pub(crate) async fn audit_after_losses(network: &Network, payments: &Payments<'_
 }
 
 fn all_transactions(ledgers: &[Ledger]) -> BTreeMap<&TxId, &SignedTransaction> {
-    ledgers
-        .iter()
-        .flat_map(|ledger| &ledger.transactions)
-        .collect()
+    ledgers.iter().flat_map(|ledger| &ledger.transactions).collect()
 }
 
 /// Reads the parties' ledgers. Checks that no state is consumed twice, and that the vaults and the
@@ -423,10 +393,7 @@ pub(crate) async fn check_ledgers(network: &Network) -> Result<Vec<Ledger>> {
         for (id, transaction) in &ledger.transactions {
             for input in transaction.wire().inputs() {
                 let other = spent.insert(*input, *id).filter(|other| other != id);
-                ensure!(
-                    other.is_none(),
-                    "{input} was consumed by {id} and by {other:?}"
-                );
+                ensure!(other.is_none(), "{input} was consumed by {id} and by {other:?}");
             }
         }
     }
@@ -465,10 +432,7 @@ fn check_payments(ledgers: &[Ledger], payments: &Payments<'_>) -> Result<usize> 
     for (payer, settled) in payments {
         for Settled { tx, client_id, .. } in *settled {
             let is_new = seen.insert(*tx);
-            ensure!(
-                is_new,
-                "{tx} settled two payments, one of them '{client_id}'"
-            );
+            ensure!(is_new, "{tx} settled two payments, one of them '{client_id}'");
             for party in [payer.organisation, payer.recipient.organisation()] {
                 let ledger = ledgers.iter().find(|ledger| ledger.organisation == party);
                 let known = ledger.is_some_and(|ledger| ledger.transactions.contains_key(tx));
@@ -528,10 +492,7 @@ fn check_balances(
             }
         }
         let owns = owned.get(name).copied().unwrap_or_default();
-        ensure!(
-            owns == expected,
-            "{name} owns {owns} and should own {expected}"
-        );
+        ensure!(owns == expected, "{name} owns {owns} and should own {expected}");
     }
     Ok(())
 }

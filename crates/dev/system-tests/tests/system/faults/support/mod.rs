@@ -19,11 +19,7 @@ pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 /// Chooses one of `count` victims for fault number `round`: first each of them in turn, then at
 /// random.
 pub(crate) fn choose_victim(rng: &mut Xoshiro256PlusPlus, round: usize, count: usize) -> usize {
-    if round < count {
-        round
-    } else {
-        rng.random_range(0..count)
-    }
+    if round < count { round } else { rng.random_range(0..count) }
 }
 
 pub(crate) fn ensure_contains(text: &str, fragments: &[&str]) -> Result<()> {

@@ -28,11 +28,7 @@ pub(crate) fn party_b_pair() -> NodeSpec {
 
 /// A notary, PartyA and the given PartyB.
 pub(crate) fn with_peers(party_b: NodeSpec) -> [NodeSpec; 3] {
-    [
-        NodeSpec::single("Notary"),
-        NodeSpec::single("PartyA"),
-        party_b,
-    ]
+    [NodeSpec::single("Notary"), NodeSpec::single("PartyA"), party_b]
 }
 
 /// A [`LocalNetwork`] in a test directory.
@@ -75,11 +71,7 @@ impl Network {
             durable: false,
             nodes: nodes.to_vec(),
         })?;
-        Ok(Self {
-            local,
-            database_proxies: BTreeMap::new(),
-            directory,
-        })
+        Ok(Self { local, database_proxies: BTreeMap::new(), directory })
     }
 
     /// Creates a network and starts all its instances.

@@ -138,12 +138,7 @@ impl Payer {
             "payment '{client_id}' was of {}, not {quantity}",
             paid.amount
         );
-        Ok(Settled {
-            client_id,
-            tx: paid.tx,
-            quantity,
-            elapsed: started_at.elapsed(),
-        })
+        Ok(Settled { client_id, tx: paid.tx, quantity, elapsed: started_at.elapsed() })
     }
 
     /// Like [`Self::pay`], but returns `None` if the payment `may_fail` and does so in time.
@@ -165,8 +160,7 @@ impl Payer {
         loop {
             let id = ClientId::new(id)?;
             let started =
-                self.client
-                    .start_flow_with_client_id(id, Payment::NAME, arguments.clone());
+                self.client.start_flow_with_client_id(id, Payment::NAME, arguments.clone());
             match started.await {
                 Ok(flow) => return Ok(flow),
                 Err(error) => wait_before_retry(error, started_at).await?,
@@ -286,11 +280,7 @@ impl Load {
                 }
             }
         });
-        Self {
-            stop,
-            progress,
-            task,
-        }
+        Self { stop, progress, task }
     }
 
     /// Returns the number of payments settled so far.

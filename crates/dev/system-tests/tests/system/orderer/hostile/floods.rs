@@ -98,10 +98,7 @@ async fn frame_floods_do_not_block_clients() {
         frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 255, 255]).repeat(100)
     })
     .await;
-    flood_while_serving(&victim, "pings", 2_000, |_| {
-        frame(PING, 0, 0, &[7; 8]).repeat(100)
-    })
-    .await;
+    flood_while_serving(&victim, "pings", 2_000, |_| frame(PING, 0, 0, &[7; 8]).repeat(100)).await;
     flood_while_serving(&victim, "empty frames", 2_000, |round| match round {
         0 => open_call(1, BROADCAST),
         _ => frame(DATA, 0, 1, &[]).repeat(100),

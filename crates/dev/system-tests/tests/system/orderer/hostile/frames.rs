@@ -55,8 +55,5 @@ pub(crate) fn message_head(length: u32) -> Vec<u8> {
 pub(crate) fn message(stream: u32, content: &[u8]) -> Vec<u8> {
     let length = u32::try_from(content.len()).unwrap();
     let whole = [&message_head(length)[..], content].concat();
-    whole
-        .chunks(16_384)
-        .flat_map(|chunk| frame(DATA, 0, stream, chunk))
-        .collect()
+    whole.chunks(16_384).flat_map(|chunk| frame(DATA, 0, stream, chunk)).collect()
 }

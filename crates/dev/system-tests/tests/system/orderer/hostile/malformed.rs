@@ -71,9 +71,7 @@ async fn fuzzed_input_on_every_port_is_harmless() {
         for identity in [None, Some(Identity::orderer(1))] {
             let input = forger.next_input();
             let connection = victim.connect(identity.as_ref()).await.unwrap();
-            tasks.push(tokio::spawn(async move {
-                send_and_read(connection, &input).await
-            }));
+            tasks.push(tokio::spawn(async move { send_and_read(connection, &input).await }));
         }
         for task in tasks {
             task.await.unwrap();
@@ -100,9 +98,8 @@ async fn fuzzed_step_requests_are_harmless() {
     let mut forger = Mutator::new(tier::seed() + 2, InputFormat::Protobuf, &samples);
     for number in 0..tier::scale(10, 40) {
         let identity = Identity::orderer(1 + number % 2);
-        let line = GrpcConnection::open(victim.orderer.ports.general, Some(&identity))
-            .await
-            .unwrap();
+        let line =
+            GrpcConnection::open(victim.orderer.ports.general, Some(&identity)).await.unwrap();
         for _ in 0..8 {
             if let Ok(call) = line.step().await {
                 for _ in 0..10 {

@@ -105,9 +105,7 @@ async fn slow_senders_do_not_block_clients() {
             let byte = if number % 3 == 2 { b'G' } else { 22 };
             let _ = connection.write_all(&[byte]).await;
         }
-        victim
-            .assert_serving("400 clients send a byte a second")
-            .await;
+        victim.assert_serving("400 clients send a byte a second").await;
         sleep(Duration::from_secs(1)).await;
     }
     victim.assert_healthy(200 * 1024);
@@ -125,9 +123,7 @@ async fn stalled_handshakes_do_not_block_clients() {
             let _ = connection.write_all(&hello).await;
             held.push(connection);
         }
-        victim
-            .assert_serving("many handshakes are incomplete")
-            .await;
+        victim.assert_serving("many handshakes are incomplete").await;
     }
     victim.assert_healthy(200 * 1024);
     victim.stop().await;

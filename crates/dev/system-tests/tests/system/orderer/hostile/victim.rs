@@ -20,9 +20,7 @@ impl Victim {
     pub(crate) async fn start() -> Self {
         // The tests open many connections.
         raise_open_file_limit();
-        let node = Node::on_free_ports(0)
-            .for_replay()
-            .with("GENERAL_MAXRECVMSGSIZE", "1048576");
+        let node = Node::on_free_ports(0).for_replay().with("GENERAL_MAXRECVMSGSIZE", "1048576");
         let orderer = node.start().await;
         orderer.join_recorded("fixture1").await;
         orderer.wait_until_leader("fixture1").await;
@@ -59,10 +57,7 @@ impl Victim {
         assert!(operator.is_ok(), "{attack}: no operator is served");
         let health = HttpClient::plain(self.orderer.ports.operations);
         let health = timeout(TIMEOUT, health.get("/healthz")).await;
-        assert!(
-            health.is_ok_and(|response| response.status == 200),
-            "{attack}: health"
-        );
+        assert!(health.is_ok_and(|response| response.status == 200), "{attack}: health");
         eprintln!(
             "{attack}: others are served in {:?}; {} KiB",
             started.elapsed(),
@@ -87,10 +82,7 @@ impl Victim {
 /// own limit.
 pub(crate) fn raise_open_file_limit() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        ..limit
-    };
+    let raised = Rlimit { current: limit.maximum, ..limit };
     setrlimit(Resource::Nofile, raised).unwrap();
     limit.maximum.unwrap_or(u64::MAX)
 }

@@ -45,10 +45,7 @@ impl Identity {
     /// Reads `<name>.crt` and `<name>.key` from the fixture directory `dir`.
     pub(crate) fn read(dir: &str, name: &str) -> Self {
         let read = |kind: &str| fs::read(fixture(&format!("{dir}/{name}.{kind}"))).unwrap();
-        Self {
-            certificate: read("crt"),
-            key: read("key"),
-        }
+        Self { certificate: read("crt"), key: read("key") }
     }
 
     /// The orderer organisation's admin.
@@ -106,9 +103,7 @@ impl GrpcConnection {
         identity: Option<&Identity>,
     ) -> Result<Self, tonic::transport::Error> {
         let roots = Certificate::from_pem(fs::read(fixture(ROOTS)).unwrap());
-        let mut tls = ClientTlsConfig::new()
-            .ca_certificate(roots)
-            .domain_name("localhost");
+        let mut tls = ClientTlsConfig::new().ca_certificate(roots).domain_name("localhost");
         if let Some(own) = identity {
             let identity = tonic::transport::Identity::from_pem(&own.certificate, &own.key);
             tls = tls.identity(identity);
@@ -145,10 +140,7 @@ impl GrpcConnection {
             .await
             .expect("the call starts in time")
             .map_err(CallStatus::from)?;
-        Ok(Call {
-            sender,
-            responses: responses.into_inner(),
-        })
+        Ok(Call { sender, responses: responses.into_inner() })
     }
 
     /// Broadcasts one envelope and returns the response's status and info.
@@ -203,9 +195,7 @@ impl Call {
 
     /// Waits for the next event.
     pub(crate) async fn next(&mut self) -> CallEvent {
-        self.next_within(TIMEOUT)
-            .await
-            .expect("the call responds or ends in time")
+        self.next_within(TIMEOUT).await.expect("the call responds or ends in time")
     }
 
     /// Returns the next event, or `None` if there is none within `limit`.

@@ -51,9 +51,8 @@ pub(crate) fn connector(identity: Option<&Identity>, protocols: &[&[u8]]) -> Tls
     let mut config = match identity {
         None => config.with_no_client_auth(),
         Some(own) => {
-            let chain = CertificateDer::pem_slice_iter(&own.certificate)
-                .map(Result::unwrap)
-                .collect();
+            let chain =
+                CertificateDer::pem_slice_iter(&own.certificate).map(Result::unwrap).collect();
             let key = PrivateKeyDer::from_pem_slice(&own.key).unwrap();
             config.with_client_auth_cert(chain, key).unwrap()
         }
@@ -71,10 +70,7 @@ pub(crate) struct HttpClient {
 impl HttpClient {
     /// Creates an HTTPS client.
     pub(crate) fn new(port: u16, identity: Option<Identity>) -> Self {
-        Self {
-            port,
-            tls: Some(connector(identity.as_ref(), &[])),
-        }
+        Self { port, tls: Some(connector(identity.as_ref(), &[])) }
     }
 
     pub(crate) fn plain(port: u16) -> Self {
@@ -111,9 +107,7 @@ impl HttpClient {
                 }
             }
         };
-        timeout(TIMEOUT, work)
-            .await
-            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        timeout(TIMEOUT, work).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 
     pub(crate) async fn get(&self, path: &str) -> HttpResponse {
@@ -137,8 +131,7 @@ impl HttpClient {
     }
 
     pub(crate) async fn fetch(&self, channel: &str, block: &str) -> HttpResponse {
-        self.get(&format!("{CHANNELS}/{channel}/blocks/{block}"))
-            .await
+        self.get(&format!("{CHANNELS}/{channel}/blocks/{block}")).await
     }
 
     /// Joins a channel with this block.
@@ -201,12 +194,7 @@ fn read(received: &[u8]) -> Option<HttpResponse> {
         Some("chunked") => unchunk(body)?,
         _ => body.to_owned(),
     };
-    Some(HttpResponse {
-        status,
-        headers,
-        body,
-        raw_body: received.get(head.len() + 4..)?.to_vec(),
-    })
+    Some(HttpResponse { status, headers, body, raw_body: received.get(head.len() + 4..)?.to_vec() })
 }
 
 fn unchunk(mut body: &str) -> Option<String> {

@@ -45,11 +45,7 @@ impl Node {
     /// `RecordedPorts`.
     pub(crate) fn recorded(number: usize) -> Self {
         let general = FIRST_PORT + PORTS_PER_ORDERER * u16::try_from(number).unwrap();
-        let ports = Ports {
-            general,
-            admin: general + 4,
-            operations: general + 3,
-        };
+        let ports = Ports { general, admin: general + 4, operations: general + 3 };
         Self::at(number, ports)
     }
 
@@ -59,10 +55,7 @@ impl Node {
         orderer.program = Program::ByName;
         orderer.configuration["General"]["Authentication"]["TimeWindow"] = "15m".into();
         orderer.configuration["Consensus"]["EvictionSuspicion"] = "5s".into();
-        Self {
-            orderer,
-            _directory: directory,
-        }
+        Self { orderer, _directory: directory }
     }
 
     /// Sets the environment variable `ORDERER_<key>`.
@@ -144,7 +137,6 @@ impl Node {
             self.reported_leader(channel).await == Some(0)
         })
         .await;
-        self.wait_for_log(&format!("Raft leader changed: {leader} -> 0"))
-            .await;
+        self.wait_for_log(&format!("Raft leader changed: {leader} -> 0")).await;
     }
 }

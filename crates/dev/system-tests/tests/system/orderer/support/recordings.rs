@@ -10,9 +10,7 @@ use crate::orderer_harness::fixture;
 /// The bytes of a fixture.
 pub(crate) fn bytes(path: &str) -> Bytes {
     let file = fixture(path);
-    fs::read(&file)
-        .unwrap_or_else(|error| panic!("{}: {error}", file.display()))
-        .into()
+    fs::read(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display())).into()
 }
 
 pub(crate) fn json_fixture(path: &str) -> Value {
@@ -26,15 +24,7 @@ pub(crate) fn text<'a>(case: &'a Value, key: &str) -> &'a str {
 
 /// Compares a message with the recorded one, ignoring any suffix that comes from a Go library.
 pub(crate) fn same_text(got: &str, recorded: &str) -> bool {
-    const FOREIGN: &[&str] = &[
-        "proto:",
-        "x509:",
-        "time:",
-        "multipart:",
-        "mime:",
-        "http:",
-        "json:",
-    ];
+    const FOREIGN: &[&str] = &["proto:", "x509:", "time:", "multipart:", "mime:", "http:", "json:"];
     match FOREIGN.iter().filter_map(|mark| recorded.find(mark)).min() {
         Some(end) => got.starts_with(&recorded[..end]),
         None => got == recorded,

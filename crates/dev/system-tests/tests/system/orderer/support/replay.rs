@@ -12,19 +12,13 @@ pub(crate) type Differences = Vec<String>;
 /// The requests of a case of `statuses.json`.
 pub(crate) fn requests(case: &Value) -> Vec<Bytes> {
     let files = case["requests"].as_array().unwrap();
-    files
-        .iter()
-        .map(|file| bytes(&format!("statuses/{}", file.as_str().unwrap())))
-        .collect()
+    files.iter().map(|file| bytes(&format!("statuses/{}", file.as_str().unwrap()))).collect()
 }
 
 /// The cases of one kind that were recorded in one setup, in their order.
 pub(crate) fn cases<'a>(recorded: &'a Value, kind: &str, setup: &str) -> Vec<&'a Value> {
     let all = recorded[kind].as_array().unwrap();
-    let cases: Vec<_> = all
-        .iter()
-        .filter(|case| text(case, "setup") == setup)
-        .collect();
+    let cases: Vec<_> = all.iter().filter(|case| text(case, "setup") == setup).collect();
     assert!(!cases.is_empty(), "there are cases of {setup}");
     cases
 }
@@ -85,10 +79,7 @@ pub(crate) async fn deliver(
     let mut statuses = Vec::new();
     let blocks_expected: Vec<u64> = numbers(&case["blocks"]);
     let height = case["height_before"].as_u64().unwrap_or(0);
-    let stored = blocks_expected
-        .iter()
-        .filter(|number| **number < height)
-        .count();
+    let stored = blocks_expected.iter().filter(|number| **number < height).count();
     let statuses_expected: Vec<i64> = case["statuses"]
         .as_array()
         .unwrap()

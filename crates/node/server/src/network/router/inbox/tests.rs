@@ -58,12 +58,7 @@ impl Database {
         tasks.spawn("writer", async move {
             service.run().await;
         });
-        Self {
-            store,
-            writer,
-            _tasks: tasks,
-            _directory: directory,
-        }
+        Self { store, writer, _tasks: tasks, _directory: directory }
     }
 
     async fn instance(&self, partitions: PartitionSet) -> (InboxCursors, Dispatched) {
@@ -76,10 +71,7 @@ impl Database {
     /// Stores a message without dispatching it.
     async fn store(&self, sequence: u64, partitions: PartitionSet) -> Message {
         let peer = X500Name::new("PartyB", "London", "GB").unwrap();
-        let owner = Owner {
-            instance: "test:/".to_owned(),
-            generation: 1,
-        };
+        let owner = Owner { instance: "test:/".to_owned(), generation: 1 };
         let (session, body) = ((SessionId::from_bytes([3; 16]), true), SessionMessage::End);
         let envelope = Envelope::new(peer.clone(), peer.clone(), session, 0, owner, body);
         let unit = UnitOfWork::receive(vec![Received {
@@ -121,10 +113,7 @@ async fn owner_dispatches_each_message_once_and_in_order() {
     high.catch_up(turn).await.unwrap();
     high.dispatch(vec![fourth]).await.unwrap();
     low.catch_up(0).await.unwrap();
-    assert_eq!(
-        (by_low.take(), by_high.take()),
-        (vec![], vec![(4, only(40))])
-    );
+    assert_eq!((by_low.take(), by_high.take()), (vec![], vec![(4, only(40))]));
 }
 
 #[tokio::test]
