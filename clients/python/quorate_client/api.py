@@ -628,12 +628,15 @@ class NotaryWorker(TypedDict):
     problem: NotRequired[str | None]
     roundTripMicros: NotRequired[int | None]
 
+NotaryKind: TypeAlias = Literal["single", "sharedDatabase", "cluster"]
+"""How a notary stores spent states."""
+
 class NotaryOverview(TypedDict):
     """A notary and the nodes that provide it."""
     name: Name
     validating: bool
     workers: list[NotaryWorker]
-    kind: NotRequired[str | None]
+    kind: NotRequired[NotaryKind | None]
 
 class PeerOverview(TypedDict):
     """Another node, and the messages that wait for it."""

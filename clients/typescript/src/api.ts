@@ -608,12 +608,15 @@ export interface NotaryInfo {
   validating: boolean;
 }
 
+/** How a notary stores spent states. */
+export type NotaryKind = "single" | "sharedDatabase" | "cluster";
+
 /** A notary and the nodes that provide it. */
 export interface NotaryOverview {
   name: Name;
   validating: boolean;
   workers: Array<NotaryWorker>;
-  kind?: string | null;
+  kind?: NotaryKind | null;
 }
 
 /** The notaries of the network, and the recent conflicts of the one that this node provides. */

@@ -3,7 +3,7 @@
 use askama::Template;
 use axum::Router;
 use axum::routing::get;
-use quorate_rpc::api::{NotaryOverview, NotaryStatus, NotaryWorker, Reachability};
+use quorate_rpc::api::{NotaryKind, NotaryOverview, NotaryStatus, NotaryWorker, Reachability};
 use quorate_rpc::methods;
 
 use super::session::Session;
@@ -38,12 +38,14 @@ impl NotaryPage {
 
     /// Returns the headings of the counters that this node knows for a notary's workers.
     fn headings(notary: &NotaryOverview) -> &'static [&'static str] {
-        match notary.kind.as_deref() {
+        match notary.kind {
             None => &[],
-            Some("cluster") => {
+            Some(NotaryKind::Cluster) => {
                 &["Signed", "Conflicts", "Queued", "Blocks applied", "Lag in blocks"]
             }
-            Some(_) => &["Signed", "Conflicts", "Queued"],
+            Some(NotaryKind::Single | NotaryKind::SharedDatabase) => {
+                &["Signed", "Conflicts", "Queued"]
+            }
         }
     }
 
@@ -57,15 +59,23 @@ impl NotaryPage {
         texts.take(Self::headings(notary).len()).collect()
     }
 
+    fn kind(notary: &NotaryOverview) -> Option<&'static str> {
+        notary.kind.map(|kind| match kind {
+            NotaryKind::Single => "single",
+            NotaryKind::SharedDatabase => "shared-database",
+            NotaryKind::Cluster => "cluster",
+        })
+    }
+
     fn storage(notary: &NotaryOverview) -> &'static str {
-        match notary.kind.as_deref() {
-            Some("cluster") => {
+        match notary.kind {
+            Some(NotaryKind::Cluster) => {
                 "Each worker applies the blocks of an ordering channel to its own database."
             }
-            Some("shared-database") => {
+            Some(NotaryKind::SharedDatabase) => {
                 "The workers share one database of spent states, so none can lag."
             }
-            _ => "The spent states are in this node's database.",
+            Some(NotaryKind::Single) | None => "The spent states are in this node's database.",
         }
     }
 }

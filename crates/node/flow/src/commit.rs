@@ -7,8 +7,8 @@ use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::doubt::UnknownOutcome;
 use crate::ids::{ClientId, ClientTag, FlowId};
+use crate::in_doubt::UnknownOutcome;
 use crate::message::Envelope;
 use crate::transfer::StagedWrites;
 pub(crate) use crate::values::{Finality, StatesToRecord};

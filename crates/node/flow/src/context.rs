@@ -16,9 +16,9 @@ use quorate_ledger::{
 
 use crate::availability::Backoff;
 use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord, TimelineKind};
-use crate::doubt::Stage;
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
+use crate::in_doubt::Stage;
 use crate::journal::{
     FailoverWait, HostRequest, LockQuery, LockTarget, Reply, Request, Selection, SelectionRequest,
     SignaturePolicy,
@@ -298,7 +298,7 @@ impl Context {
         let message = Box::new(message);
         let request = HostRequest::Notarise { requester, message, invalid };
         let reply = self.host_request(request).await?;
-        expect_reply!(reply, Reply::NotaryAnswer, "a notarisation response")
+        expect_reply!(reply, Reply::NotaryResponse, "a notarisation response")
     }
 
     /// Verifies a transaction together with `dependencies`, the part of its backchain that is not

@@ -8,8 +8,8 @@ use quorate_ledger::{Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
 use crate::commit::FlowOutcome;
-use crate::doubt::{Commitments, Stage, UnknownOutcome};
 use crate::ids::{ClientTag, SessionId};
+use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
 use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
 use crate::trace::FlowTrace;
 

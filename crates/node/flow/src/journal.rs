@@ -60,7 +60,7 @@ pub enum HostRequest {
         request: NotarisationRequest,
     },
     /// Validates a notarisation request and records its inputs as spent. Only a notary can do this.
-    /// The reply is [`Reply::NotaryAnswer`].
+    /// The reply is [`Reply::NotaryResponse`].
     Notarise {
         /// The party that requests notarisation.
         requester: Party,
@@ -255,7 +255,7 @@ pub enum Reply {
     /// A signature over a notarisation request.
     RequestSignature(RequestSignature),
     /// The notary's response to a notarisation request.
-    NotaryAnswer(NotarisationResponse),
+    NotaryResponse(NotarisationResponse),
     /// Signatures over a transaction.
     Signatures(#[serde(with = "borsh_base64")] Vec<TransactionSignature>),
     /// The IDs of transactions that are missing from the store.
@@ -300,7 +300,7 @@ impl Reply {
             Self::Hash(_) => "a hash",
             Self::Contract(_) => "a contract",
             Self::RequestSignature(_) => "a request signature",
-            Self::NotaryAnswer(_) => "a notarisation response",
+            Self::NotaryResponse(_) => "a notarisation response",
             Self::Signatures(_) => "signatures",
             Self::TxIds(_) => "transaction ids",
             Self::Transactions(_) => "transactions",

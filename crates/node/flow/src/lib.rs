@@ -42,9 +42,9 @@ mod availability;
 #[cfg(not(target_family = "wasm"))]
 mod commit;
 #[cfg(not(target_family = "wasm"))]
-mod doubt;
-#[cfg(not(target_family = "wasm"))]
 mod header;
+#[cfg(not(target_family = "wasm"))]
+mod in_doubt;
 #[cfg(not(target_family = "wasm"))]
 mod journal;
 #[cfg(not(target_family = "wasm"))]
@@ -89,8 +89,8 @@ pub use {
         Recording, StepCommit, TimelineEvent, TimelineKind,
     },
     context::supervisor::Supervisor,
-    doubt::{Commitments, UnknownOutcome},
     header::{API_VERSION, pinned_package},
+    in_doubt::{Commitments, UnknownOutcome},
     journal::{ENTRY_VERSION, HostRequest, LockQuery, Reply, describe_entry},
     machine::{
         Action, Event, FlowStartError, FlowView, Limits, Machine, RetryPolicy, SigningRetries,

@@ -65,6 +65,13 @@ fn join_short_keys(keys: &BTreeSet<PublicKey>) -> String {
 }
 
 impl SignedTransaction {
+    /// The offset in [`encode`](Self::encode), from 0, of the 32-byte ID of the transaction that
+    /// produced the first input. A database uses it to follow a backchain without decoding. If the
+    /// transaction has no inputs, other data is at this offset.
+    // The version, the length and version of the wire transaction, its salt, the number of groups,
+    // the kind and size of the first group, and the length of its first component.
+    pub const FIRST_INPUT_OFFSET: usize = 1 + 4 + 1 + 32 + 4 + 1 + 4 + 4;
+
     /// Wraps a transaction with no signatures.
     pub fn unsigned(wire: impl Into<Arc<WireTransaction>>) -> Self {
         Self { wire: wire.into(), signatures: Arc::new([]) }

@@ -41,8 +41,8 @@ pub use self::ledger::{
 };
 pub use self::overview::{
     ActivitySample, DatabaseOverview, InstanceOverview, NodeHealth, NodeOverview, NodeWarning,
-    NotaryConflict, NotaryCounters, NotaryOverview, NotaryStatus, NotaryWorker, PeerOverview,
-    Reachability,
+    NotaryConflict, NotaryCounters, NotaryKind, NotaryOverview, NotaryStatus, NotaryWorker,
+    PeerOverview, Reachability,
 };
 
 /// The maximum length of a client id (the idempotency key of a flow start), in bytes.

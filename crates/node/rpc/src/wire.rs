@@ -543,6 +543,7 @@ message!(api::DatabaseOverview => DatabaseOverview {
 });
 enumeration!(Reachability { Unknown, Up, NotSigning, Down });
 message!(api::PeerOverview => PeerOverview { name, reachability, queued, stalled });
+enumeration!(NotaryKind { Single, SharedDatabase, Cluster });
 message!(api::NotaryOverview => NotaryOverview { name, validating, kind, workers });
 message!(api::NotaryWorker => NotaryWorker {
     name, reachability, round_trip_micros, problem, counters,

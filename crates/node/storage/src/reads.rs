@@ -476,7 +476,7 @@ impl Store {
         retry_if_disconnected(|| async {
             let mut reader = self.database().reader().await?;
             let page = read_outbox(&mut reader, peer, after, limit).await?;
-            self.cover_reads_on(reader).await?;
+            self.advance_high_water_mark_on(reader).await?;
             Ok(page)
         })
         .await

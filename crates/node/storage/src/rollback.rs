@@ -205,17 +205,20 @@ impl Store {
     /// commit is visible to readers shortly before the writer raises the mark, so call this before
     /// data that was read from the database leaves the process. Under an exclusive lease, it runs
     /// no query while the writer is idle.
-    pub async fn cover_reads(&self) -> Result<(), Error> {
+    pub async fn advance_high_water_mark(&self) -> Result<(), Error> {
         if self.guard().and_then(Guard::needed_for_reads).is_none() {
             return Ok(());
         }
         // Use a reader, so that heavy query load cannot delay a lease renewal.
-        self.cover_reads_on(self.database().reader().await?).await
+        self.advance_high_water_mark_on(self.database().reader().await?).await
     }
 
-    /// Like [`cover_reads`](Self::cover_reads), for the reads that were made on `connection`.
+    /// Like [`advance_high_water_mark`](Self::advance_high_water_mark), for the reads that were made on `connection`.
     /// Another connection could lead to a new primary that lacks what they have seen.
-    pub(crate) async fn cover_reads_on(&self, mut connection: Connection) -> Result<(), Error> {
+    pub(crate) async fn advance_high_water_mark_on(
+        &self,
+        mut connection: Connection,
+    ) -> Result<(), Error> {
         let Some(guard) = &self.guard else {
             return Ok(());
         };

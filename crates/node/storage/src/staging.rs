@@ -18,21 +18,20 @@ use crate::sql::{Row, batch, values};
 use crate::unit::{Cleanup, Outdated};
 
 // Follows first inputs in SQL, because a query per level would cost more than verifying the level.
-// In an encoded transaction with inputs, the 32 bytes from position 52 are the id of the first
-// input's transaction. In any other transaction they match no id. $1 is the size limit, $2 the peer
-// whose transactions are skipped, and $3 the depth.
+// In a transaction without inputs, the bytes at the offset match no id. $1 is the size limit, $2
+// the peer whose transactions are skipped, and $3 the depth.
 batch!(READ_ANCESTORS, 3, [tx: Bytes],
-    "WITH RECURSIVE chain (tx_id, content, depth) AS (
+    &format!("WITH RECURSIVE chain (tx_id, content, depth) AS (
         SELECT t.tx_id, CASE WHEN LENGTH(t.bytes) <= $1 THEN t.bytes END, 0
-        FROM {rows} JOIN transactions t ON t.tx_id = d.tx
+        FROM {{rows}} JOIN transactions t ON t.tx_id = d.tx
         WHERE t.status > 0 AND
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $2) IS NULL
         UNION ALL
         SELECT t.tx_id, CASE WHEN LENGTH(t.bytes) <= $1 THEN t.bytes END, chain.depth + 1
-        FROM chain JOIN transactions t ON t.tx_id = SUBSTR(chain.content, 52, 32)
+        FROM chain JOIN transactions t ON t.tx_id = SUBSTR(chain.content, {offset} + 1, 32)
         WHERE chain.depth < $3 AND t.status > 0 AND
             (SELECT r.sent FROM distributions r WHERE r.tx_id = t.tx_id AND r.peer = $2) IS NULL)
-     SELECT tx_id, content FROM chain");
+     SELECT tx_id, content FROM chain", offset = SignedTransaction::FIRST_INPUT_OFFSET));
 batch!(READ_STAGED, 0, [id: Bytes, name: Bytes],
     "SELECT s.name, s.content
      FROM {rows} JOIN backchain_staging s ON s.transfer_id = d.id AND s.name = d.name");

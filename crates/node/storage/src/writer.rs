@@ -136,7 +136,7 @@ impl Writer {
     /// [recovery writer](Store::recovery_writer), it is always `None`.
     ///
     /// Under a shared lease on a [protected](Store::protect) store, it is the position of the
-    /// high-water mark, so it also follows [`Store::verify`] and [`Store::cover_reads`].
+    /// high-water mark, so it also follows [`Store::verify`] and [`Store::advance_high_water_mark`].
     pub fn position(&self) -> watch::Receiver<Option<Position>> {
         self.position.clone()
     }

@@ -9,9 +9,9 @@ use serde::Serialize;
 
 use super::takeover::StoredHeader;
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
-use crate::doubt::Commitments;
 use crate::error::HostError;
 use crate::ids::{ClientId, FlowId, PartitionSet};
+use crate::in_doubt::Commitments;
 use crate::journal::{HostRequest, Reply};
 use crate::message::Envelope;
 use crate::network::MAX_BACKOFF_STEPS;

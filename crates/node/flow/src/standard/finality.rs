@@ -14,8 +14,8 @@ use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId,
 
 use crate::commit::{Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
-use crate::doubt::Stage;
 use crate::error::FlowError;
+use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept_keeping, offer, receive_and_verify};
 use crate::standard::notarise::notarise;

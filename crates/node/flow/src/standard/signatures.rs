@@ -4,8 +4,8 @@ use quorate_ledger::{SignedTransaction, TransactionSignature, canonical};
 
 use crate::commit::StatesToRecord;
 use crate::context::{Context, Session};
-use crate::doubt::Stage;
 use crate::error::FlowError;
+use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept, offer, receive_and_verify};
 

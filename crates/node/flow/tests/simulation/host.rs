@@ -80,10 +80,10 @@ pub(crate) fn handle_request(
         }
         HostRequest::Notarise { requester, message, invalid: Some(reason) } => {
             let error = NotaryError::TransactionInvalid(reason.clone());
-            Reply::NotaryAnswer(refuse(requester, message, error))
+            Reply::NotaryResponse(refuse(requester, message, error))
         }
         HostRequest::Notarise { requester, message, .. } => {
-            Reply::NotaryAnswer(notarise(store, requester, message))
+            Reply::NotaryResponse(notarise(store, requester, message))
         }
         HostRequest::Verify {
             transaction,

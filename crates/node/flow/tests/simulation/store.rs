@@ -38,7 +38,7 @@ pub(crate) struct Outbox {
 #[derive(Default)]
 pub(crate) struct Store {
     pub(crate) outbox: BTreeMap<X500Name, Outbox>,
-    marks: BTreeMap<X500Name, u64>,
+    last_sequences: BTreeMap<X500Name, u64>,
     pub(crate) inbox: BTreeMap<InboxId, Envelope>,
     /// The partitions that have consumed each session reset.
     consumed_in: BTreeMap<InboxId, PartitionSet>,
@@ -223,24 +223,24 @@ impl Store {
         peer: &X500Name,
         batch: &[(u64, Vec<u8>)],
     ) -> Option<(Vec<InboxId>, u64)> {
-        let mark = self.marks.entry(peer.clone()).or_default();
-        if batch.first().is_some_and(|(first, _)| *first > *mark + 1) {
+        let last_sequence = self.last_sequences.entry(peer.clone()).or_default();
+        if batch.first().is_some_and(|(first, _)| *first > *last_sequence + 1) {
             return None;
         }
         let mut taken = Vec::new();
         for (sequence, bytes) in batch {
-            if *sequence <= *mark {
+            if *sequence <= *last_sequence {
                 continue;
             }
-            assert_eq!(*sequence, *mark + 1, "a batch has no gaps");
-            *mark = *sequence;
+            assert_eq!(*sequence, *last_sequence + 1, "a batch has no gaps");
+            *last_sequence = *sequence;
             let id = InboxId { peer: peer.clone(), sequence: *sequence };
             let envelope = Envelope::decode(bytes).expect("a node sends envelopes");
             assert_eq!(envelope.encode(), *bytes);
             self.inbox.insert(id.clone(), envelope);
             taken.push(id);
         }
-        Some((taken, *mark))
+        Some((taken, *last_sequence))
     }
 
     pub(crate) fn settled(&mut self, peer: &X500Name, up_to: u64) {

@@ -918,14 +918,14 @@ impl World {
             return;
         };
         let peer = self.name(from);
-        let Some((new, mark)) = self.nodes[to].store.receive(peer, batch) else {
+        let Some((new, last_sequence)) = self.nodes[to].store.receive(peer, batch) else {
             self.gaps += 1;
             self.trace_line(receiver, || format!("rejects message {}: sequence gap", batch[0].0));
             return;
         };
         if !self.should_inject(self.faults.loss) {
             let wait = self.network_delay() / 4;
-            self.schedule(wait, SimEvent::Settle(from, to, mark));
+            self.schedule(wait, SimEvent::Settle(from, to, last_sequence));
         }
         for id in new {
             for on in self.running(to) {

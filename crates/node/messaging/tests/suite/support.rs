@@ -217,7 +217,7 @@ pub(crate) struct ReceivedMessage {
 pub(crate) struct Inbox {
     /// The accepted messages, without duplicates.
     seen: Mutex<Vec<ReceivedMessage>>,
-    marks: Mutex<BTreeMap<(X500Name, Epoch), u64>>,
+    last_sequences: Mutex<BTreeMap<(X500Name, Epoch), u64>>,
     pub(crate) duplicates: Mutex<u64>,
     rejection: Mutex<Option<DeliveryError>>,
     /// The inbox rejects every batch that contains this sequence number.
@@ -285,15 +285,19 @@ impl Inbound for Inbox {
             if batch.iter().any(|message| Some(message.sequence) == bad_sequence) {
                 return Err(DeliveryError::permanent("the message is invalid"));
             }
-            let mut marks = self.marks.lock().unwrap();
-            let mark = marks.entry((from.clone(), epoch)).or_default();
+            let mut last_sequences = self.last_sequences.lock().unwrap();
+            let last_sequence = last_sequences.entry((from.clone(), epoch)).or_default();
             for Incoming { sequence, body, .. } in batch {
-                if sequence <= *mark {
+                if sequence <= *last_sequence {
                     *self.duplicates.lock().unwrap() += 1;
                     continue;
                 }
-                assert_eq!(sequence, *mark + 1, "a message from {from} was lost or reordered");
-                *mark = sequence;
+                assert_eq!(
+                    sequence,
+                    *last_sequence + 1,
+                    "a message from {from} was lost or reordered"
+                );
+                *last_sequence = sequence;
                 self.seen.lock().unwrap().push(ReceivedMessage {
                     from: from.clone(),
                     epoch,
@@ -301,7 +305,7 @@ impl Inbound for Inbox {
                     body,
                 });
             }
-            let last = *mark;
+            let last = *last_sequence;
             let durable = async move {
                 let mut limit = self.durable_limit.subscribe();
                 let is_durable = |limit: &Option<u64>| limit.is_none_or(|limit| last <= limit);

@@ -132,6 +132,18 @@ pub struct PeerOverview {
     pub stalled: bool,
 }
 
+/// How a notary stores spent states.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum NotaryKind {
+    /// One node keeps the spent states in its own database.
+    Single,
+    /// Several workers share one database of spent states.
+    SharedDatabase,
+    /// Each worker applies the blocks of an ordering channel to its own database.
+    Cluster,
+}
+
 /// A notary and the nodes that provide it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase")]
@@ -140,9 +152,8 @@ pub struct NotaryOverview {
     pub name: X500Name,
     /// Whether the notary verifies whole transactions.
     pub validating: bool,
-    /// `single`, `shared-database` or `cluster` if this node provides the notary. Other nodes do
-    /// not know how it stores spent states.
-    pub kind: Option<String>,
+    /// How the notary stores spent states. Only a node that provides the notary knows this.
+    pub kind: Option<NotaryKind>,
     /// The nodes that provide the notary, sorted by name.
     pub workers: Vec<NotaryWorker>,
 }

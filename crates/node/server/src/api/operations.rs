@@ -24,9 +24,9 @@ use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
 use super::{AuditedCall, Caller, NodeOperations};
 use crate::flows::catalog::Catalog;
-use crate::flows::cluster::{ClusterError, ClusterFlows, FoundFlow, Request};
 use crate::flows::driver::{DriverHandle, StartError, is_owner, rpc_origin};
 use crate::flows::host::FlowHost;
+use crate::flows::node_flows::{FoundFlow, NodeFlows, NodeFlowsError, Request};
 use crate::network::agreement::ParametersAcceptor;
 
 /// The advice returned to a client whose flow was rejected because the node is draining.
@@ -40,7 +40,7 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct ActiveOperations {
     pub(crate) flows: DriverHandle,
-    pub(crate) cluster: Arc<ClusterFlows>,
+    pub(crate) node_flows: Arc<NodeFlows>,
     pub(crate) queries: Queries,
     pub(crate) restored_ids: RestoredIds,
     pub(crate) acceptor: Arc<ParametersAcceptor>,
@@ -103,7 +103,7 @@ impl ActiveOperations {
     /// Fills in the status of the connections, which only the owner of each queue has.
     async fn add_links(&self, queues: &mut [api::PeerQueue]) {
         let peers = queues.iter().map(|queue| queue.peer.clone()).collect();
-        let links = self.cluster.ask_briefly(Request::PeerLinks(peers)).await;
+        let links = self.node_flows.ask_briefly(Request::PeerLinks(peers)).await;
         for link in links.links {
             if let Some(queue) = queues.iter_mut().find(|queue| queue.peer == link.peer) {
                 queue.connected = link.connected;
@@ -134,8 +134,8 @@ impl ActiveOperations {
 
     /// Sends an operator's command to the flows' owners. Returns the number of flows affected.
     async fn control(&self, request: Request) -> RpcResult<u64> {
-        let reply = self.cluster.ask(request).await;
-        Ok(reply.map_err(cluster_error)?.applied)
+        let reply = self.node_flows.ask(request).await;
+        Ok(reply.map_err(node_flows_error)?.applied)
     }
 
     /// Returns the status of a flow once it has finished, or after `wait` at the latest.
@@ -148,14 +148,14 @@ impl ActiveOperations {
         let deadline = Instant::now() + wait;
         let flow = self.find_flow(user, &key).await?;
         loop {
-            let finished = self.cluster.possible_finish(flow);
-            let found = self.cluster.find(flow).await.map_err(store_error)?;
+            let finished = self.node_flows.possible_finish(flow);
+            let found = self.node_flows.find(flow).await.map_err(store_error)?;
             let is_local = matches!(found, Some(FoundFlow::Local(_)));
             let status = self.status(found.ok_or_else(|| flow_not_found(&key))?);
             if status.state.is_finished() || Instant::now() >= deadline {
                 return Ok(status);
             }
-            let _updates = (!is_local).then(|| self.cluster.follow_promptly());
+            let _updates = (!is_local).then(|| self.node_flows.follow_promptly());
             let _ = timeout_at(deadline, finished).await;
         }
     }
@@ -180,17 +180,17 @@ impl ActiveOperations {
     /// Returns the number of the node's unfinished flows, or `None` if the database cannot be read.
     async fn remaining_flows(&self) -> Option<u64> {
         let local = *self.flows.running().borrow() as u64;
-        if !self.cluster.is_shared() {
+        if !self.node_flows.is_shared() {
             return Some(local);
         }
-        let counts = self.cluster.counts().await.ok()?;
+        let counts = self.node_flows.counts().await.ok()?;
         Some(local.max(counts.values().sum()))
     }
 
     /// Shuts this instance down once the flows of all instances have finished, unless draining mode
     /// is turned off first.
     pub(crate) async fn stop_when_drained(self) {
-        let (mut draining, mut logged) = (self.cluster.draining(), None);
+        let (mut draining, mut logged) = (self.node_flows.draining(), None);
         let mut is_cancelled = false;
         loop {
             // Count the flows before acting on a cancellation. Another instance that waits for the
@@ -220,7 +220,7 @@ impl ActiveOperations {
             }
         }
         // Clear draining mode, so that the node accepts flows after a restart.
-        if let Err(error) = self.cluster.clear_stored_draining().await {
+        if let Err(error) = self.node_flows.clear_stored_draining().await {
             tracing::warn!(
                 error = %error_chain(&error),
                 "cannot clear draining mode, so it stays on after a restart"
@@ -249,13 +249,13 @@ impl ActiveOperations {
     }
 }
 
-fn cluster_error(error: ClusterError) -> RpcError {
+fn node_flows_error(error: NodeFlowsError) -> RpcError {
     match error {
-        ClusterError::Read(error) => store_error(error),
-        ClusterError::Commit(error) => commit_error(error),
-        ClusterError::Stopping => stopping_error(),
-        ClusterError::Json(_) => RpcError::new(ErrorCode::Internal, error_chain(&error)),
-        ClusterError::NoResponse(_) => RpcError::new(ErrorCode::Overloaded, error.to_string()),
+        NodeFlowsError::Read(error) => store_error(error),
+        NodeFlowsError::Commit(error) => commit_error(error),
+        NodeFlowsError::Stopping => stopping_error(),
+        NodeFlowsError::Json(_) => RpcError::new(ErrorCode::Internal, error_chain(&error)),
+        NodeFlowsError::NoResponse(_) => RpcError::new(ErrorCode::Overloaded, error.to_string()),
     }
 }
 
@@ -382,7 +382,7 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn flows(&self, _: &Caller) -> RpcResult<Vec<api::FlowStatus>> {
-        Ok(self.statuses(self.cluster.list().await.map_err(cluster_error)?))
+        Ok(self.statuses(self.node_flows.list().await.map_err(node_flows_error)?))
     }
 
     async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
@@ -390,7 +390,7 @@ impl Operations<Caller> for ActiveOperations {
         let mut details = match self.queries.flow_details(caller, id).await {
             // The result of a flow without a client id is only in memory.
             Err(error) if error.code == ErrorCode::NotFound => {
-                let found = self.cluster.find(flow).await.map_err(store_error)?;
+                let found = self.node_flows.find(flow).await.map_err(store_error)?;
                 let status = self.status(found.ok_or(error)?);
                 api::FlowDetails {
                     timeline_truncated: status.state.is_finished(),
@@ -430,16 +430,16 @@ impl Operations<Caller> for ActiveOperations {
         wait: api::WaitMillis,
     ) -> RpcResult<api::FlowUpdates> {
         let deadline = Instant::now() + wait.duration();
-        let changes = self.cluster.changes().await.map_err(store_error)?;
-        let _updates = self.cluster.follow_promptly();
+        let changes = self.node_flows.changes().await.map_err(store_error)?;
+        let _updates = self.node_flows.follow_promptly();
         loop {
             let Some((cursor, changed)) = changes.since(after) else {
                 // The cursor is too old or from another log, so return all flows.
-                let (cursor, flows) = self.cluster.snapshot().await.map_err(cluster_error)?;
+                let (cursor, flows) = self.node_flows.snapshot().await.map_err(node_flows_error)?;
                 return Ok(api::FlowUpdates { cursor, all: true, flows: self.statuses(flows) });
             };
             if !changed.is_empty() || Instant::now() >= deadline {
-                let flows = self.cluster.changed(changed).await.map_err(store_error)?;
+                let flows = self.node_flows.changed(changed).await.map_err(store_error)?;
                 return Ok(api::FlowUpdates { cursor, all: false, flows: self.statuses(flows) });
             }
             let _ = timeout_at(deadline, changes.wait_for_change(cursor)).await;
@@ -447,8 +447,8 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn kill_flow(&self, _: &Caller, flow: api::FlowId) -> RpcResult<bool> {
-        let reply = self.cluster.ask(Request::Kill(flow_id(&flow)?)).await;
-        let reply = reply.map_err(cluster_error)?;
+        let reply = self.node_flows.ask(Request::Kill(flow_id(&flow)?)).await;
+        let reply = reply.map_err(node_flows_error)?;
         let Some(commitments) = reply.commitments else {
             return Ok(reply.applied > 0);
         };
@@ -489,8 +489,8 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn hospital(&self, _: &Caller) -> RpcResult<Vec<api::HospitalRecord>> {
-        let reply = self.cluster.ask(Request::Hospital).await;
-        Ok(reply.map_err(cluster_error)?.hospital)
+        let reply = self.node_flows.ask(Request::Hospital).await;
+        Ok(reply.map_err(node_flows_error)?.hospital)
     }
 
     async fn vault_updates(
@@ -552,7 +552,7 @@ impl Operations<Caller> for ActiveOperations {
     async fn diagnostics(&self, _: &Caller) -> RpcResult<api::Diagnostics> {
         let mut diagnostics = self.queries.stored_diagnostics(api::Role::Active).await?;
         diagnostics.stops_when_drained = *self.stop_when_drained.borrow();
-        let counts = self.cluster.counts().await.map_err(store_error)?;
+        let counts = self.node_flows.counts().await.map_err(store_error)?;
         for (status, count) in counts {
             let state = to_api_flow_state(status);
             diagnostics.flows_by_state.insert(state, count);
@@ -575,9 +575,9 @@ impl Operations<Caller> for ActiveOperations {
     }
 
     async fn set_flows_draining_mode(&self, _: &Caller, enabled: bool) -> RpcResult<()> {
-        let cluster = Arc::clone(&self.cluster);
+        let node_flows = Arc::clone(&self.node_flows);
         self.run_to_completion("set draining mode", async move {
-            cluster.set_draining(enabled).await.map_err(commit_error)
+            node_flows.set_draining(enabled).await.map_err(commit_error)
         })
         .await
     }

@@ -22,8 +22,8 @@ use tokio::sync::watch;
 use self::state_reader::StateReader;
 use super::Caller;
 use crate::flows::applications::Applications;
-use crate::flows::cluster::is_draining;
 use crate::flows::driver::{failure_message, is_owner, rpc_origin};
+use crate::flows::node_flows::is_draining;
 use crate::network::agreement::{AgreementFollower, accepted_hash};
 use crate::network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
 
@@ -94,14 +94,14 @@ impl Queries {
     /// Returns the status of a flow as stored in the database.
     pub(crate) async fn stored_flow(&self, flow: FlowId) -> RpcResult<Option<api::FlowStatus>> {
         let record = self.store.flow(flow).await.map_err(store_error)?;
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         Ok(record.map(status_from_record))
     }
 
     /// Must be awaited between reading the ledger or a flow's result and returning it, so that a
     /// client never sees a commit whose loss the node could not detect.
-    async fn cover_reads(&self) -> RpcResult<()> {
-        self.store.cover_reads().await.map_err(store_error)
+    async fn advance_high_water_mark(&self) -> RpcResult<()> {
+        self.store.advance_high_water_mark().await.map_err(store_error)
     }
 
     fn to_api_update(
@@ -129,7 +129,7 @@ impl Queries {
         let limit = u32::try_from(limit).unwrap_or(u32::MAX);
         let updates = self.store.vault_updates_since(Cursor(after.position), limit);
         let updates = updates.await.map_err(store_error)?.into_iter();
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         // Read the incarnation last, because a read-only node keeps running through a restore.
         let incarnation = self.incarnation().await?;
         check_cursor(after, incarnation)?;
@@ -160,7 +160,7 @@ impl Queries {
                 .finished_flows_with_client_ids(origin.as_ref(), last.as_ref(), FINISHED_PAGE_SIZE)
                 .await
                 .map_err(store_error)?;
-            self.cover_reads().await?;
+            self.advance_high_water_mark().await?;
             let complete = (page.len() as u32) < FINISHED_PAGE_SIZE;
             records.extend(page);
             if complete || records.len() >= MAX_FINISHED_FLOWS {
@@ -372,21 +372,21 @@ impl Operations<Caller> for Queries {
         query: api::FlowQuery,
     ) -> RpcResult<api::FlowPage> {
         let page = flows::search(&self.store, caller, query).await?;
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         Ok(page)
     }
 
     async fn flow_details(&self, caller: &Caller, id: api::FlowId) -> RpcResult<api::FlowDetails> {
         let flow = self.store.listed_flow(flow_id(&id)?).await;
         let flow = flow.map_err(store_error)?;
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         let flow = flow.ok_or_else(|| flow_not_found(&api::FlowKey::Flow(id)))?;
         Ok(flows::details(flow, caller))
     }
 
     async fn vault_query(&self, _: &Caller, query: VaultQuery) -> RpcResult<api::VaultPage> {
         let page = self.store.vault_query(&query).await.map_err(query_error)?;
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         let states = self.with_apps(|node| {
             let reader = StateReader::new(&node.applications);
             let states = Vec::from_iter(page.states.into_iter().map(|row| {
@@ -411,13 +411,13 @@ impl Operations<Caller> for Queries {
     async fn vault_aggregate(&self, _: &Caller, query: AggregateQuery) -> RpcResult<Vec<Group>> {
         let groups = self.store.vault_aggregate(&query).await;
         let groups = groups.map_err(query_error)?;
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         Ok(groups)
     }
 
     async fn transaction(&self, _: &Caller, id: TxId) -> RpcResult<api::Transaction> {
         let mut stored = self.store.transactions(&[id]).await.map_err(store_error)?;
-        self.cover_reads().await?;
+        self.advance_high_water_mark().await?;
         let stored = stored.remove(&id).ok_or_else(|| {
             RpcError::not_found(format!("transaction {id} is not in this node's database"))
         })?;

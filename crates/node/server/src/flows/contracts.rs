@@ -32,7 +32,7 @@ use crate::network::peer_queries::PeerClient;
 
 /// Whether a transaction can be older than the current rules.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Age {
+pub(crate) enum VerificationMode {
     /// One of this node's flows is creating the transaction.
     Created,
     /// A peer asks this node to sign, accept or notarise the transaction.
@@ -132,14 +132,14 @@ impl Contracts {
         &self,
         transaction: &SignedTransaction,
         resolved: &ResolvedReferences,
-        age: Age,
+        mode: VerificationMode,
     ) -> Result<(), HostError> {
         let invalid = |error: InvalidTransaction| error.into_flow_error(transaction.id());
         let ledger = resolve(transaction, resolved).map_err(|error| invalid(error.into()))?;
-        let is_new = age != Age::History;
+        let is_new = mode != VerificationMode::History;
         if let Err(error) = self.check_policy(&ledger, is_new) {
             // A transaction that this node signed before a retirement must be able to complete.
-            if age != Age::Offered || !self.is_in_flight(transaction).await? {
+            if mode != VerificationMode::Offered || !self.is_in_flight(transaction).await? {
                 return Err(invalid(error).into());
             }
             self.check_policy(&ledger, false).map_err(invalid)?;

@@ -29,7 +29,7 @@ use quorate_storage::{
 };
 use tokio::sync::{broadcast, watch};
 
-use super::contracts::{Age, Contracts};
+use super::contracts::{Contracts, VerificationMode};
 use super::load_budget::{LoadBudget, MAX_LOAD_BYTES};
 use super::permits::CategoryPermits;
 use super::verification::{ResolvedReferences, check_network_rules, verify_signatures};
@@ -279,7 +279,7 @@ impl FlowHost {
                     Some(reason) => notary.refuse(requester, *message, reason).await,
                 };
                 match response {
-                    Some(response) => Ok(Reply::NotaryAnswer(response)),
+                    Some(response) => Ok(Reply::NotaryResponse(response)),
                     None => Err(HostError::Transient("the notary is stopping".to_owned())),
                 }
             }
@@ -291,12 +291,12 @@ impl FlowHost {
                 signatures,
                 sender,
             } => {
-                let age = match (&signatures, sender) {
-                    (SignaturePolicy::All, _) => Age::History,
-                    (_, Some(_)) => Age::Offered,
-                    (_, None) => Age::Created,
+                let mode = match (&signatures, sender) {
+                    (SignaturePolicy::All, _) => VerificationMode::History,
+                    (_, Some(_)) => VerificationMode::Offered,
+                    (_, None) => VerificationMode::Created,
                 };
-                self.verify(&transaction, &dependencies, attachments, recorded, &signatures, age)
+                self.verify(&transaction, &dependencies, attachments, recorded, &signatures, mode)
                     .await?;
                 Ok(Reply::Done)
             }
@@ -623,7 +623,7 @@ impl FlowHost {
         attachments: Vec<Attachment>,
         recorded: Vec<SignedTransaction>,
         signatures: &SignaturePolicy,
-        age: Age,
+        mode: VerificationMode,
     ) -> Result<(), HostError> {
         let tx = transaction.id();
         let attachments = attachments.into_iter().map(|item| (item.id(), item));
@@ -686,8 +686,8 @@ impl FlowHost {
                     resolved.states.insert(*reference, state);
                 }
             }
-            let age = if item.id() == tx { age } else { Age::History };
-            self.contracts.verify(item, &resolved, age).await?;
+            let mode = if item.id() == tx { mode } else { VerificationMode::History };
+            self.contracts.verify(item, &resolved, mode).await?;
             known.insert(item.id(), item.clone());
             // Yield, so that a long backchain does not block other tasks on this thread.
             tokio::task::yield_now().await;

@@ -26,8 +26,8 @@ use quorate_storage::{CommitError, InFlightTransaction, Store, UnitOfWork, Write
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use super::cluster::ClusterFlows;
 use super::host::FlowHost;
+use super::node_flows::NodeFlows;
 use super::notary_status::{NotaryStatus, ask_notary};
 use crate::network::map::NetworkSnapshot;
 use crate::network::peer_queries::PeerClient;
@@ -72,7 +72,7 @@ enum ResolveError {
 pub(crate) struct InFlightResolver {
     pub(crate) store: Store,
     pub(crate) writer: Writer,
-    pub(crate) flows: Arc<ClusterFlows>,
+    pub(crate) flows: Arc<NodeFlows>,
     pub(crate) host: Arc<FlowHost>,
     pub(crate) peers: PeerClient,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,

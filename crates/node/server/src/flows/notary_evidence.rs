@@ -105,7 +105,7 @@ async fn respond(
     }
     let message_limit = usize::try_from(network.parameters().max_message_size);
     let page = read_page(&store, &query, message_limit.unwrap_or(usize::MAX)).await?;
-    store.cover_reads().await?;
+    store.advance_high_water_mark().await?;
     Ok(page)
 }
 

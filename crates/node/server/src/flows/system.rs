@@ -16,8 +16,8 @@ use quorate_runtime::{Clock, Shutdown};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
-use crate::flows::cluster::{ClusterFlows, FoundFlow};
 use crate::flows::driver::{StartError, failure_message};
+use crate::flows::node_flows::{FoundFlow, NodeFlows};
 use crate::metrics::NotaryCheckMetrics;
 use crate::network::map::NetworkSnapshot;
 
@@ -54,7 +54,7 @@ pub(crate) enum SystemFlowError {
 
 /// Starts a flow on behalf of the node and waits for its result.
 pub(crate) async fn run_flow<F: Flow>(
-    flows: &ClusterFlows,
+    flows: &NodeFlows,
     clock: &Clock,
     flow: &F,
 ) -> Result<F::Output, SystemFlowError> {
@@ -79,7 +79,7 @@ pub(crate) async fn run_flow<F: Flow>(
 /// Follows a flow to its end, even if its partition moves to another instance. Returns `None` if
 /// the flow is unknown.
 async fn wait_for_outcome(
-    flows: &ClusterFlows,
+    flows: &NodeFlows,
     flow: FlowId,
 ) -> Result<Option<FlowOutcome>, quorate_storage::Error> {
     loop {
@@ -96,7 +96,7 @@ async fn wait_for_outcome(
 
 /// Starts the node's periodic flows.
 pub(crate) struct SystemFlows {
-    pub(crate) flows: Arc<ClusterFlows>,
+    pub(crate) flows: Arc<NodeFlows>,
     pub(crate) clock: Clock,
     pub(crate) shutdown: Shutdown,
 }

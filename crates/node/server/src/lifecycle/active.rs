@@ -29,8 +29,8 @@ use crate::api::operations::ActiveOperations;
 use crate::api::restored_ids::RestoredIds;
 use crate::api::rpc_audit::RpcAudit;
 use crate::error::NodeError;
-use crate::flows::cluster::{ClusterContext, ClusterFlows, is_draining};
 use crate::flows::driver::DriverHandle;
+use crate::flows::node_flows::{NodeFlows, NodeFlowsContext, is_draining};
 use crate::network::agreement::ParametersAcceptor;
 use crate::network::router::MessageRouter;
 
@@ -104,7 +104,7 @@ pub(super) struct ActiveNode<'a> {
 pub(super) struct ServiceStatus {
     services: ServiceTasks,
     pub(super) flows: DriverHandle,
-    pub(super) cluster: Arc<ClusterFlows>,
+    pub(super) node_flows: Arc<NodeFlows>,
     pub(super) pinger: Pinger,
     /// Shows whether the database accepts writes.
     pub(super) writes: WriteHealth,
@@ -189,7 +189,7 @@ impl<'a> ActiveNode<'a> {
             let audit = RpcAudit::new(writer.clone(), clock, entropy, &prepared.metrics);
             Arc::new(audit)
         });
-        let cluster = ClusterContext {
+        let node_flows = NodeFlowsContext {
             flows: flows.clone(),
             store: prepared.store.clone(),
             writer: writer.clone(),
@@ -206,7 +206,7 @@ impl<'a> ActiveNode<'a> {
         (services.core).spawn("network parameter activation", activation);
         let operations = Arc::new(ActiveOperations {
             flows: flows.clone(),
-            cluster: ClusterFlows::start(cluster, &services.core),
+            node_flows: NodeFlows::start(node_flows, &services.core),
             queries: prepared.queries(),
             restored_ids: RestoredIds::load(&prepared.store).await?,
             acceptor,
@@ -221,9 +221,9 @@ impl<'a> ActiveNode<'a> {
             (prepared.stop_when_drained.borrow()).then(|| ActiveOperations::clone(&operations));
         let status = ServiceStatus {
             services: services.clone(),
-            cluster: Arc::clone(&operations.cluster),
+            node_flows: Arc::clone(&operations.node_flows),
             pinger: Pinger {
-                flows: Arc::clone(&operations.cluster),
+                flows: Arc::clone(&operations.node_flows),
                 peers: startup.peers.clone(),
                 network: prepared.network.clone(),
             },

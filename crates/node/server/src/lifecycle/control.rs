@@ -34,8 +34,8 @@ use super::ping::Pinger;
 use crate::config::Mode;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
-use crate::flows::cluster::ClusterFlows;
 use crate::flows::driver::StartError;
+use crate::flows::node_flows::NodeFlows;
 use crate::flows::system::{SystemFlowError, run_flow};
 use crate::network::peer_queries::PeerClient;
 
@@ -275,7 +275,7 @@ struct Inner {
     promotion: Mutex<Option<Promotion>>,
     promoted: Notify,
     handover: Notify,
-    serving: Mutex<Option<(Arc<ClusterFlows>, WriteHealth)>>,
+    serving: Mutex<Option<(Arc<NodeFlows>, WriteHealth)>>,
     report: watch::Sender<ReadinessReport>,
     pinger: Mutex<Option<Pinger>>,
     notary_worker: Mutex<Option<watch::Receiver<WorkerStatus>>>,
@@ -324,7 +324,7 @@ impl NodeControl {
 
     /// Marks this instance as active. Discards any handover request left from the last time it was
     /// active.
-    pub(crate) fn set_serving(&self, flows: Arc<ClusterFlows>, writes: WriteHealth) {
+    pub(crate) fn set_serving(&self, flows: Arc<NodeFlows>, writes: WriteHealth) {
         use futures::FutureExt as _;
         let _ = self.inner.handover.notified().now_or_never();
         *lock(&self.inner.serving) = Some((flows, writes));

@@ -49,7 +49,7 @@ pub(super) struct Overview {
     clock: Clock,
     mode: &'static str,
     /// The name and the kind of the notary that this node provides.
-    notary: Option<(X500Name, &'static str)>,
+    notary: Option<(X500Name, api::NotaryKind)>,
     stored: StoredReader,
     assessor: Assessor,
     prober: Arc<Prober>,
@@ -66,9 +66,9 @@ impl Overview {
     ) -> Self {
         let configuration = &prepared.configuration;
         let kind = match &configuration.notary {
-            Some(notary) if notary.ordering.is_some() => "cluster",
-            Some(notary) if notary.shared_database.is_some() => "shared-database",
-            _ => "single",
+            Some(notary) if notary.ordering.is_some() => api::NotaryKind::Cluster,
+            Some(notary) if notary.shared_database.is_some() => api::NotaryKind::SharedDatabase,
+            _ => api::NotaryKind::Single,
         };
         let notary = prepared.spent_states().map(|it| it.notary.name().clone());
         let assessor = Assessor::new(prepared);
@@ -199,7 +199,7 @@ impl Overview {
             notaries.push(api::NotaryOverview {
                 name: name.clone(),
                 validating: notary.validating,
-                kind: own.map(|(_, kind)| (*kind).to_owned()),
+                kind: own.map(|(_, kind)| *kind),
                 workers,
             });
         }

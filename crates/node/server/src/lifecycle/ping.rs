@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use crate::flows::cluster::ClusterFlows;
+use crate::flows::node_flows::NodeFlows;
 use crate::flows::system::{notary_workers, run_flow};
 use crate::network::map::NetworkSnapshot;
 use crate::network::peer_queries::{PeerClient, Ping};
@@ -42,7 +42,7 @@ pub struct PingResult {
 /// The services of the active instance that the checks use.
 #[derive(Clone)]
 pub(crate) struct Pinger {
-    pub(crate) flows: Arc<ClusterFlows>,
+    pub(crate) flows: Arc<NodeFlows>,
     pub(crate) peers: PeerClient,
     pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
 }

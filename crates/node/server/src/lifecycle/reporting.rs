@@ -192,7 +192,7 @@ impl Reporter {
 
     /// Connects the control socket and the health checks to the services of an active instance.
     pub(super) fn attach(&self, prepared: &PreparedNode, status: &ServiceStatus) {
-        self.control.set_serving(Arc::clone(&status.cluster), status.writes.clone());
+        self.control.set_serving(Arc::clone(&status.node_flows), status.writes.clone());
         self.control.set_pinger(status.pinger.clone());
         let (store, writes) = (prepared.store.clone(), status.writes.clone());
         self.health.register("database", move || {

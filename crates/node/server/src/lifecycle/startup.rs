@@ -25,13 +25,13 @@ use super::overview::ReportServer;
 use super::prepared::{PreparedNode, unrecorded_identities};
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
-use crate::flows::cluster::ClusterFlows;
 use crate::flows::contracts::transfer;
 use crate::flows::dispatch::InboxDispatcher;
 use crate::flows::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use crate::flows::host::FlowHost;
 use crate::flows::in_flight::InFlightResolver;
 use crate::flows::monitor::FlowMonitor;
+use crate::flows::node_flows::NodeFlows;
 use crate::flows::node_info_exchange::NodeInfoExchange;
 use crate::flows::notary_availability::{self, FailureDetector};
 use crate::flows::notary_evidence;
@@ -461,7 +461,7 @@ impl<'a> Startup<'a> {
     pub(super) fn start_singleton_jobs(&self, operations: &ActiveOperations) -> Tasks {
         let jobs = self.core.child("singletons");
         self.start_maintenance(&jobs);
-        self.start_system_flows(&operations.cluster, &jobs);
+        self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
         self.start_scheduler(&operations.flows, &jobs);
         jobs
@@ -526,7 +526,7 @@ impl<'a> Startup<'a> {
         });
     }
 
-    fn start_system_flows(&self, flows: &Arc<ClusterFlows>, jobs: &Tasks) {
+    fn start_system_flows(&self, flows: &Arc<NodeFlows>, jobs: &Tasks) {
         let prepared = self.prepared;
         let system_flows = SystemFlows {
             flows: flows.clone(),
@@ -566,7 +566,7 @@ impl<'a> Startup<'a> {
         let resolver = InFlightResolver {
             store: self.prepared.store.clone(),
             writer: self.writer.clone(),
-            flows: Arc::clone(&operations.cluster),
+            flows: Arc::clone(&operations.node_flows),
             host: Arc::clone(&operations.host),
             peers: self.peers.clone(),
             network: self.prepared.network.clone(),

@@ -204,7 +204,7 @@ impl LedgerServer {
             server_states: stored.states,
             client_tag: stored.distribution.client_tag,
         });
-        self.store.cover_reads().await?;
+        self.store.advance_high_water_mark().await?;
         Ok(exchanges.collect())
     }
 
@@ -258,7 +258,7 @@ impl LedgerServer {
                 }
             }
         }
-        self.store.cover_reads().await?;
+        self.store.advance_high_water_mark().await?;
         Ok(delivery)
     }
 
@@ -280,7 +280,7 @@ impl LedgerServer {
             return Ok(None);
         }
         let attachment = self.store.attachment(&query.attachment).await?;
-        self.store.cover_reads().await?;
+        self.store.advance_high_water_mark().await?;
         Ok(attachment.map(|stored| stored.bytes))
     }
 

@@ -12,7 +12,7 @@ use quorate_identity::X500Name;
 use quorate_ledger::{Attachment, SignedTransaction, TxId};
 use quorate_storage::{NewAttachment, UnitOfWork, Writer};
 
-use crate::flows::contracts::{Age, Contracts};
+use crate::flows::contracts::{Contracts, VerificationMode};
 use crate::flows::verification::{
     InvalidTransaction, ResolvedReferences, check_network_rules, verify_signatures,
 };
@@ -177,7 +177,7 @@ impl<'a> Recorder<'a> {
         }
         let verified = async {
             self.contracts.fetch_missing(transaction, &self.member).await?;
-            self.contracts.verify(transaction, &resolved, Age::History).await
+            self.contracts.verify(transaction, &resolved, VerificationMode::History).await
         };
         Ok(Box::pin(verified).await.map_err(|error| match error {
             HostError::Failed(FlowError::Verification { reason, .. }) => {

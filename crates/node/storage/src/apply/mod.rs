@@ -247,12 +247,12 @@ pub(crate) async fn apply(
     partitions::apply(batch, units, &mut committed).await?;
     notary_repair::apply(batch, units).await?;
     schedules::apply(batch, units).await?;
-    let marks = queues::read_marks(batch, units);
+    let sequences = queues::read_sequences(batch, units);
     let recording_reads = recordings::queue_reads(batch, units)?;
     notary::apply(batch, units, &mut committed, &mut responses).await?;
     let outbox_numbers = queues::reserve_numbers(batch, units, &responses)?;
     let mut consumed = queues::consumed_ids(units)?;
-    queues::receive(batch, units, marks, &mut consumed, &mut committed).await?;
+    queues::receive(batch, units, sequences, &mut consumed, &mut committed).await?;
     let inbox_deletion = queues::consume(batch, units, consumed).await?;
     recordings::apply(batch, units, recording_reads, &mut committed).await?;
     let steps = flows::apply(batch, units)?;

@@ -17,11 +17,11 @@ use crate::unit::{Committed, Epoch, Queued, ReceiveOutcome, Received, RejectionE
 /// only when its database is restored, so only a hostile peer resends messages of an older one.
 const MAX_EPOCHS_PER_PEER: u32 = 16;
 
-batch!(READ_MARKS, 0, [peer: Text, epoch: Bytes],
+batch!(READ_SEQUENCES, 0, [peer: Text, epoch: Bytes],
     "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
             COALESCE((SELECT p.last_number FROM inbound_peers p WHERE p.peer = d.peer), 0)
      FROM {rows} LEFT JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch");
-batch!(WRITE_MARKS, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
+batch!(WRITE_SEQUENCES, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
     "INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at)
      SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
      ON CONFLICT (peer, epoch)
@@ -60,7 +60,7 @@ batch!(DELETE_OUTBOX, 0, [peer: Text, up_to: Int],
 
 /// The highest sequence number received in one epoch (incarnation) of a peer's message queue.
 #[derive(Default)]
-struct ReceiveMark {
+struct InboundQueue {
     /// The last sequence number received in this epoch of the peer's queue, or 0 if there is none.
     last: u64,
     /// The offset that converts the sender's sequence number into the inbox sequence number. Inbox
@@ -99,47 +99,47 @@ fn incoming_queues(units: &[Arc<PreparedUnit>]) -> BTreeSet<(&X500Name, &Epoch)>
     queues.collect()
 }
 
-/// Queues the read of the deduplication marks that [`receive`] needs.
-pub(super) fn read_marks(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> ReadHandle {
+/// Queues the read of the last sequence numbers that [`receive`] needs.
+pub(super) fn read_sequences(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> ReadHandle {
     let queues = incoming_queues(units).into_iter();
     let keys = queues.flat_map(|(peer, epoch)| values![peer.as_str(), epoch]);
-    batch.defer_read(&READ_MARKS, &[], keys.collect())
+    batch.defer_read(&READ_SEQUENCES, &[], keys.collect())
 }
 
-/// Advances the peers' marks, and adds the new messages to the inbox. A new message that is in
-/// `consumed` gets no row, and is removed from that set.
+/// Advances the peers' last sequence numbers, and adds the new messages to the inbox. A new message
+/// that is in `consumed` gets no row, and is removed from that set.
 pub(super) async fn receive(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
-    read_marks: ReadHandle,
+    read_sequences: ReadHandle,
     consumed: &mut BTreeSet<&InboxId>,
     committed: &mut [Committed],
 ) -> Result<(), BatchError> {
-    let queues = incoming_queues(units).into_iter();
-    let mut marks: BTreeMap<_, _> = queues.map(|key| (key, ReceiveMark::default())).collect();
-    for row in batch.rows(read_marks).await? {
+    let keys = incoming_queues(units).into_iter();
+    let mut queues: BTreeMap<_, _> = keys.map(|key| (key, InboundQueue::default())).collect();
+    for row in batch.rows(read_sequences).await? {
         let (peer, epoch) = (row.text(0)?, row.bytes(1)?);
-        let found = marks.iter_mut().find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
-        if let Some((_, mark)) = found {
-            mark.last = row.count(2)?;
-            mark.allows_gap = row.opt_int(3)?.is_some();
-            mark.base = row.count(4)?.saturating_sub(mark.last);
+        let found = queues.iter_mut().find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
+        if let Some((_, queue)) = found {
+            queue.last = row.count(2)?;
+            queue.allows_gap = row.opt_int(3)?.is_some();
+            queue.base = row.count(4)?.saturating_sub(queue.last);
         }
     }
     let mut rows = Vec::new();
     for (index, unit) in units.iter().enumerate() {
         for (message, predicted) in incoming(unit) {
-            let Some(mark) = marks.get_mut(&(&message.peer, &message.epoch)) else {
+            let Some(queue) = queues.get_mut(&(&message.peer, &message.epoch)) else {
                 continue;
             };
-            let number = mark.base.saturating_add(message.sequence);
+            let number = queue.base.saturating_add(message.sequence);
             if predicted.is_some_and(|predicted| predicted != number) {
                 let (peer, sequence) = (message.peer.clone(), message.sequence);
                 let rejection = RejectionError::Mispredicted { peer, sequence };
                 return Err(BatchError::Unit(index, rejection));
             }
             // An earlier unit may have stored a buffered message. Consuming it then needs its row.
-            if message.sequence <= mark.last {
+            if message.sequence <= queue.last {
                 if predicted.is_none() {
                     committed[index].received.push(ReceiveOutcome::Duplicate);
                 }
@@ -148,13 +148,13 @@ pub(super) async fn receive(
             // The first message seen in an epoch may have any sequence number, because earlier
             // messages went to a predecessor of this database. The same applies to messages
             // received between a backup and its restore.
-            let may_skip = mark.last == 0 || mark.allows_gap;
-            if !may_skip && message.sequence != mark.last + 1 {
-                let (peer, last, found) = (message.peer.clone(), mark.last, message.sequence);
+            let may_skip = queue.last == 0 || queue.allows_gap;
+            if !may_skip && message.sequence != queue.last + 1 {
+                let (peer, last, found) = (message.peer.clone(), queue.last, message.sequence);
                 let gap = RejectionError::SequenceGap { peer, last, found };
                 return Err(BatchError::Unit(index, gap));
             }
-            if mark.last == 0 && mark.base > 0 {
+            if queue.last == 0 && queue.base > 0 {
                 tracing::warn!(
                     peer = %message.peer,
                     "the peer's message queue has a new epoch because its database was \
@@ -165,8 +165,8 @@ pub(super) async fn receive(
             }
             let stored = int(number)
                 .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
-            mark.last = message.sequence;
-            (mark.allows_gap, mark.changed) = (false, true);
+            queue.last = message.sequence;
+            (queue.allows_gap, queue.changed) = (false, true);
             let id = InboxId { peer: message.peer.clone(), sequence: number };
             if !consumed.remove(&id) {
                 let (envelope, partitions) = (&*message.envelope, mask(message.partitions));
@@ -177,12 +177,12 @@ pub(super) async fn receive(
             }
         }
     }
-    let mut mark_rows = Vec::new();
+    let mut sequence_rows = Vec::new();
     let mut last_numbers: BTreeMap<&X500Name, u64> = BTreeMap::new();
-    for ((peer, epoch), mark) in marks.iter().filter(|(_, mark)| mark.changed) {
-        mark_rows.extend(values![*peer, *epoch, int(mark.last)?, int(mark.base)?]);
+    for ((peer, epoch), queue) in queues.iter().filter(|(_, queue)| queue.changed) {
+        sequence_rows.extend(values![*peer, *epoch, int(queue.last)?, int(queue.base)?]);
         let last_number = last_numbers.entry(*peer).or_default();
-        *last_number = (*last_number).max(mark.base + mark.last);
+        *last_number = (*last_number).max(queue.base + queue.last);
     }
     let mut witnesses: BTreeMap<&X500Name, &[u8]> = BTreeMap::new();
     for (peer, witness) in units.iter().flat_map(|unit| &unit.witnesses) {
@@ -196,7 +196,7 @@ pub(super) async fn receive(
     let turn = values![int(batch.turn)?];
     batch.defer_write(&WRITE_PEERS, &turn, peer_rows);
     let now = [batch.now()];
-    batch.defer_write(&WRITE_MARKS, &now, mark_rows);
+    batch.defer_write(&WRITE_SEQUENCES, &now, sequence_rows);
     batch.defer_write(&INSERT_INBOX, &now, rows);
     Ok(())
 }
@@ -382,8 +382,8 @@ pub(super) fn settle(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) {
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
     vec![
-        &READ_MARKS,
-        &WRITE_MARKS,
+        &READ_SEQUENCES,
+        &WRITE_SEQUENCES,
         &WRITE_PEERS,
         &INSERT_INBOX,
         &DELETE_INBOX,

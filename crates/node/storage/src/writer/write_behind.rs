@@ -3,9 +3,9 @@
 //!
 //! A *buffered* message has been received, but is neither stored nor acknowledged. A unit that
 //! consumes it also carries it and the peer's earlier buffered messages. The database transaction
-//! then advances the peer's mark, and adds only the unconsumed messages to the inbox. A message
-//! stays buffered until a unit that carries it has committed. Several units may therefore carry it,
-//! and any of them may fail or be retried.
+//! then advances the peer's last sequence number, and adds only the unconsumed messages to the
+//! inbox. A message stays buffered until a unit that carries it has committed. Several units may
+//! therefore carry it, and any of them may fail or be retried.
 //!
 //! A buffered message needs its inbox id before it is stored. Only a writer with an exclusive lease
 //! can predict the id, and rule out a duplicate, from the peer's previous message. The database

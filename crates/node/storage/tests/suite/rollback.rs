@@ -312,7 +312,7 @@ async fn fork_cannot_erase_evidence_of_other_instance(#[values(Sqlite, Postgres)
     survivor.set("name", "kept").await;
     back_up(&db).await;
     dead.set("name", "lost").await;
-    survivor.store.cover_reads().await.unwrap();
+    survivor.store.advance_high_water_mark().await.unwrap();
     restore(&db).await;
     for _ in 0..3 {
         unaware.set("name", "forked").await;

@@ -100,7 +100,7 @@ async fn competing_units_consume_each_message_once(#[values(Sqlite, Postgres)] e
 #[tokio::test(flavor = "multi_thread")]
 async fn only_the_next_messages_are_buffered() {
     let node = new_node(Sqlite).await;
-    assert!(buffer(&node, &[1]).is_none(), "the mark is unknown");
+    assert!(buffer(&node, &[1]).is_none(), "the last sequence number is unknown");
     node.receive(1, &[1]).await;
     buffer(&node, &[2]).unwrap();
     let mut large = received(1, 3);
@@ -185,7 +185,7 @@ async fn successor_receives_a_buffered_message_again(#[values(Sqlite, Postgres)]
 
 /// The database transaction does not rely on the writer's memory.
 #[tokio::test(flavor = "multi_thread")]
-async fn message_that_contradicts_the_marks_has_no_effect() {
+async fn message_that_contradicts_the_sequence_numbers_has_no_effect() {
     for (change, is_duplicate) in [
         ("UPDATE inbound_peers SET last_number = 7", false),
         ("UPDATE inbound_peers SET last_number = 2; UPDATE inbound_marks SET sequence = 2", true),

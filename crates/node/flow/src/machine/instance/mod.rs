@@ -28,10 +28,10 @@ use crate::commit::{
     Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit, TimelineEvent,
     TimelineKind,
 };
-use crate::doubt::{Commitments, Stage, UnknownOutcome};
 use crate::error::{FlowError, HostError};
 use crate::header::{FlowHeader, HospitalRecord, SessionState};
 use crate::ids::{FlowId, SessionId};
+use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
 use crate::journal::{Entry, HostRequest, Reply, decode_journal};
 use crate::mailbox::{EnqueueResult, Mailboxes};
 use crate::message::{Envelope, SessionMessage, truncate_reason};

@@ -193,7 +193,9 @@ impl StartRegistry {
             let store = self.store.clone();
             self.lookups.push(Box::pin(async move {
                 let stored = match store.flow_by_client_id(&client_id).await {
-                    Ok(Some(record)) => store.cover_reads().await.map(|()| Some(record)),
+                    Ok(Some(record)) => {
+                        store.advance_high_water_mark().await.map(|()| Some(record))
+                    }
                     other => other,
                 };
                 (client_id, stored)

@@ -27,8 +27,10 @@ use serde::{Deserialize, Serialize};
 
 use super::*;
 use crate::flows::applications::Applications;
-use crate::flows::cluster::{ClusterContext, ClusterError, ClusterFlows, Request, hospital_record};
 use crate::flows::dispatch::InboxDispatcher;
+use crate::flows::node_flows::{
+    NodeFlows, NodeFlowsContext, NodeFlowsError, Request, hospital_record,
+};
 use crate::network::map::{LocalNodeInfo, NetworkMap};
 use crate::network::router::RouterContext;
 use crate::network::router::spans::MessageSpans;
@@ -303,8 +305,8 @@ impl TestNode {
         self.flows.finish_adoption(all).await;
     }
 
-    fn start_cluster(&self) -> Arc<ClusterFlows> {
-        let context = ClusterContext {
+    fn start_node_flows(&self) -> Arc<NodeFlows> {
+        let context = NodeFlowsContext {
             flows: self.flows.clone(),
             store: self.store.clone(),
             writer: self.writer.clone(),
@@ -313,7 +315,7 @@ impl TestNode {
             shares_changes: true,
             draining: tokio::sync::watch::Sender::new(false),
         };
-        ClusterFlows::start(context, &self.tasks)
+        NodeFlows::start(context, &self.tasks)
     }
 
     async fn final_status(&self, flow: FlowId) -> FlowStatus {
@@ -538,7 +540,7 @@ async fn kill_during_release_reaches_the_next_owner() {
     let policy = Policy::Shared { update_interval: TIMEOUT, wait_interval: 2 * TIMEOUT };
     let (node, driver) = TestNode::with_lease(policy).await;
     node.tasks.spawn("flows", driver.run());
-    let cluster = node.start_cluster();
+    let node_flows = node.start_node_flows();
     let flow = node.perform("away", "order 1").await.flow;
     let move_partitions = async {
         node.flows.release(PartitionSet::ALL).await;
@@ -546,7 +548,7 @@ async fn kill_during_release_reaches_the_next_owner() {
     };
     // The runtime has one thread, so the kill is queued behind the release while the partition
     // still counts as owned.
-    let ((), reply) = tokio::join!(move_partitions, cluster.ask(Request::Kill(flow)));
+    let ((), reply) = tokio::join!(move_partitions, node_flows.ask(Request::Kill(flow)));
     assert_eq!(reply.unwrap().applied, 1);
     assert_eq!(node.final_status(flow).await, FlowStatus::Killed);
 }
@@ -554,10 +556,10 @@ async fn kill_during_release_reaches_the_next_owner() {
 #[tokio::test]
 async fn pause_is_committed_before_the_response() {
     let node = TestNode::new().await;
-    let cluster = node.start_cluster();
+    let node_flows = node.start_node_flows();
     for id in ["a", "b", "c", "d", "e"] {
         let flow = node.perform("away", id).await.flow;
-        assert_eq!(cluster.ask(Request::Pause(flow)).await.unwrap().applied, 1);
+        assert_eq!(node_flows.ask(Request::Pause(flow)).await.unwrap().applied, 1);
         let stored = node.store.flow(flow).await.unwrap().unwrap();
         assert_eq!(stored.status, FlowStatus::Paused);
     }
@@ -566,10 +568,10 @@ async fn pause_is_committed_before_the_response() {
 #[tokio::test]
 async fn kill_is_committed_before_the_response() {
     let node = TestNode::new().await;
-    let cluster = node.start_cluster();
+    let node_flows = node.start_node_flows();
     for (request, id) in [Request::Kill, Request::ForceKill].iter().zip(["a", "b"]) {
         let flow = node.perform("away", id).await.flow;
-        assert_eq!(cluster.ask(request(flow)).await.unwrap().applied, 1);
+        assert_eq!(node_flows.ask(request(flow)).await.unwrap().applied, 1);
         assert!(node.flows.view(flow).await.is_none());
         let stored = node.store.flow(flow).await.unwrap().unwrap();
         assert_eq!(stored.status, FlowStatus::Killed);
@@ -579,12 +581,12 @@ async fn kill_is_committed_before_the_response() {
 #[tokio::test]
 async fn stopped_driver_does_not_report_a_flow_as_missing() {
     let node = TestNode::new().await;
-    let cluster = node.start_cluster();
+    let node_flows = node.start_node_flows();
     let flow = node.perform("away", "order 1").await.flow;
     node.tasks.shutdown().request("the lease is lost");
     for request in [Request::Kill(flow), Request::Pause(flow)] {
-        let reply = cluster.ask(request).await;
-        assert!(matches!(reply, Err(ClusterError::Stopping)), "{reply:?}");
+        let reply = node_flows.ask(request).await;
+        assert!(matches!(reply, Err(NodeFlowsError::Stopping)), "{reply:?}");
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_storage::{Engine, Error as StoreError, Store};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::flows::cluster::is_draining;
+use crate::flows::node_flows::is_draining;
 use crate::lifecycle::instances::Instances;
 use crate::lifecycle::membership::{Profile, state_of};
 use crate::lifecycle::placement::State;

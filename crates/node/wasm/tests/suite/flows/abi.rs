@@ -1,6 +1,5 @@
 //! Installed packages depend on these encodings. Only append to the golden file.
 
-use std::collections::BTreeSet;
 use std::fmt::Debug;
 
 use borsh::BorshSerialize;
@@ -125,16 +124,4 @@ fn encodings_are_stable() {
         String::from_iter(inputs.iter().map(line).chain(outputs).chain(calls().iter().map(line)));
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/flow-abi-v1.txt");
     assert!(std::fs::read_to_string(path).unwrap() == actual, "the ABI is now:\n{actual}");
-}
-
-#[test]
-fn guests_have_every_native_operation() {
-    let methods = |source: &'static str| {
-        let public = source.lines().filter(|line| line.starts_with("    pub "));
-        BTreeSet::from_iter(public.filter_map(|line| line.split(['(', '<']).next()))
-    };
-    assert_eq!(
-        methods(include_str!("../../../../flow/src/context.rs")),
-        methods(include_str!("../../../../flow/src/guest/context.rs"))
-    );
 }

@@ -43,7 +43,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The reason why flows could not be read or controlled.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ClusterError {
+pub(crate) enum NodeFlowsError {
     #[error(transparent)]
     Read(#[from] StoreError),
     #[error(transparent)]
@@ -84,8 +84,8 @@ impl From<Arc<FlowRecord>> for FoundFlow {
     }
 }
 
-/// The services from which [`ClusterFlows`] is built.
-pub(crate) struct ClusterContext {
+/// The services from which [`NodeFlows`] is built.
+pub(crate) struct NodeFlowsContext {
     pub(crate) flows: DriverHandle,
     pub(crate) store: Store,
     pub(crate) writer: Writer,
@@ -98,8 +98,8 @@ pub(crate) struct ClusterContext {
 }
 
 /// Reads and controls the flows of all instances of the node.
-pub(crate) struct ClusterFlows {
-    context: ClusterContext,
+pub(crate) struct NodeFlows {
+    context: NodeFlowsContext,
     shared_log: Option<SharedLog>,
     /// Held while draining mode changes, so that the database and the driver apply concurrent
     /// changes in the same order.
@@ -112,27 +112,27 @@ pub(crate) async fn is_draining(store: &Store) -> Result<bool, StoreError> {
     Ok(store.setting(DRAINING_SETTING).await?.as_deref() == Some("true"))
 }
 
-impl ClusterFlows {
+impl NodeFlows {
     /// Spawns the tasks that follow and serve the other instances, if there can be any.
-    pub(crate) fn start(context: ClusterContext, tasks: &Tasks) -> Arc<Self> {
+    pub(crate) fn start(context: NodeFlowsContext, tasks: &Tasks) -> Arc<Self> {
         let store = context.store.clone();
-        let cluster = Arc::new(Self {
+        let node_flows = Arc::new(Self {
             shared_log: context.shares_changes.then(|| SharedLog::new(store)),
             context,
             draining_change: Mutex::new(()),
             request_permits: Semaphore::new(requests::MAX_CONCURRENT_REQUESTS),
         });
-        if cluster.shared_log.is_some() {
-            let (cluster, shutdown) = (Arc::clone(&cluster), tasks.shutdown().clone());
+        if node_flows.shared_log.is_some() {
+            let (node_flows, shutdown) = (Arc::clone(&node_flows), tasks.shutdown().clone());
             tasks.spawn_essential("flows of other instances", async move {
-                shutdown.run(cluster.run()).await;
+                shutdown.run(node_flows.run()).await;
             });
         }
-        cluster
+        node_flows
     }
 
     async fn run(&self) {
-        let ClusterContext { flows, writer, .. } = &self.context;
+        let NodeFlowsContext { flows, writer, .. } = &self.context;
         let follow_log = async {
             if let Some(log) = &self.shared_log {
                 log.follow(flows.changes(), writer).await;
@@ -158,7 +158,7 @@ impl ClusterFlows {
 
     /// Returns a flow that is running, recently finished or stored in the database.
     pub(crate) async fn find(&self, flow: FlowId) -> Result<Option<FoundFlow>, StoreError> {
-        let ClusterContext { flows, store, .. } = &self.context;
+        let NodeFlowsContext { flows, store, .. } = &self.context;
         if let Some(view) = flows.view(flow).await {
             return Ok(Some(FoundFlow::Local(view)));
         }
@@ -171,7 +171,7 @@ impl ClusterFlows {
             shared.catch_up().await?;
             found = shared.log().recently_finished(flow).map(Into::into);
         }
-        store.cover_reads().await?;
+        store.advance_high_water_mark().await?;
         Ok(found)
     }
 
@@ -199,7 +199,7 @@ impl ClusterFlows {
     }
 
     /// Returns all unfinished flows.
-    pub(crate) async fn list(&self) -> Result<Vec<FoundFlow>, ClusterError> {
+    pub(crate) async fn list(&self) -> Result<Vec<FoundFlow>, NodeFlowsError> {
         if !self.is_shared() {
             return Ok(self.local_snapshot().await?.1);
         }
@@ -219,7 +219,7 @@ impl ClusterFlows {
 
     /// Returns all unfinished flows, and a position in [`Self::changes`]. When one of these flows
     /// finishes, the log records that after this position.
-    pub(crate) async fn snapshot(&self) -> Result<(u64, Vec<FoundFlow>), ClusterError> {
+    pub(crate) async fn snapshot(&self) -> Result<(u64, Vec<FoundFlow>), NodeFlowsError> {
         if self.shared_log.is_none() {
             return self.local_snapshot().await;
         }
@@ -227,9 +227,9 @@ impl ClusterFlows {
         Ok((position, self.stored_list().await?))
     }
 
-    async fn local_snapshot(&self) -> Result<(u64, Vec<FoundFlow>), ClusterError> {
+    async fn local_snapshot(&self) -> Result<(u64, Vec<FoundFlow>), NodeFlowsError> {
         let snapshot = self.context.flows.snapshot().await;
-        let (position, views) = snapshot.ok_or(ClusterError::Stopping)?;
+        let (position, views) = snapshot.ok_or(NodeFlowsError::Stopping)?;
         Ok((position, views.into_iter().map(FoundFlow::Local).collect()))
     }
 
@@ -278,7 +278,7 @@ impl ClusterFlows {
             }
         }
         if self.shared_log.is_some() && !flows.is_empty() {
-            self.context.store.cover_reads().await?;
+            self.context.store.advance_high_water_mark().await?;
         }
         if !running.is_empty() {
             let ids = running.iter().copied().collect();
@@ -370,13 +370,13 @@ impl ClusterFlows {
 
     /// Keeps the shared log within its limits while this instance runs the singleton jobs.
     async fn delete_outdated_changes(&self) {
-        let ClusterContext { store, writer, .. } = &self.context;
+        let NodeFlowsContext { store, writer, .. } = &self.context;
         let delete = async || {
             let outdated = store.outdated_flow_changes(CHANGE_RETENTION).await?;
             if !outdated.is_empty() {
                 writer.commit(UnitOfWork::cleanup(outdated)).await?;
             }
-            Ok::<(), ClusterError>(())
+            Ok::<(), NodeFlowsError>(())
         };
         loop {
             sleep(CLEANUP_INTERVAL).await;

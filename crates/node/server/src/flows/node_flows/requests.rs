@@ -16,7 +16,7 @@ use quorate_storage::{InstanceRequest, PendingRequest, Topic, UnitOfWork};
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{ClusterError, ClusterFlows, RETRY_DELAY};
+use super::{NodeFlows, NodeFlowsError, RETRY_DELAY};
 use crate::flows::driver::OperatorAction;
 
 /// How long a request waits for its responses. It outlasts a failover at the default intervals.
@@ -104,9 +104,9 @@ impl Reply {
     }
 }
 
-impl ClusterFlows {
+impl NodeFlows {
     /// Executes a request on every instance that it concerns, and returns the sum of the responses.
-    pub(crate) async fn ask(&self, request: Request) -> Result<Reply, ClusterError> {
+    pub(crate) async fn ask(&self, request: Request) -> Result<Reply, NodeFlowsError> {
         let mut reply = Reply::default();
         self.gather(&request, REQUEST_TIMEOUT, &mut reply).await?;
         Ok(reply)
@@ -124,7 +124,7 @@ impl ClusterFlows {
         request: &Request,
         limit: Duration,
         reply: &mut Reply,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<(), NodeFlowsError> {
         let mut missing = request.partitions();
         if let Some((covered, own)) = self.execute_owned(request, missing).await? {
             missing = missing.difference(covered);
@@ -135,10 +135,10 @@ impl ClusterFlows {
         }
         if !self.is_shared() {
             // The driver has stopped, so the client must ask the next active instance.
-            return Err(ClusterError::Stopping);
+            return Err(NodeFlowsError::Stopping);
         }
         let asked = timeout(limit, self.ask_owners(request, limit, &mut missing, reply)).await;
-        asked.unwrap_or(Err(ClusterError::NoResponse(missing)))
+        asked.unwrap_or(Err(NodeFlowsError::NoResponse(missing)))
     }
 
     /// Adds the responses to `reply` as they arrive, and removes their partitions from `missing`.
@@ -148,7 +148,7 @@ impl ClusterFlows {
         limit: Duration,
         missing: &mut PartitionSet,
         reply: &mut Reply,
-    ) -> Result<(), ClusterError> {
+    ) -> Result<(), NodeFlowsError> {
         let _permit = self.request_permits.acquire().await;
         let (store, writer) = (&self.context.store, &self.context.writer);
         let mut foreign = writer.changes(Topic::Requests);
@@ -175,7 +175,7 @@ impl ClusterFlows {
         Ok(())
     }
 
-    async fn write(&self, request: InstanceRequest) -> Result<(), ClusterError> {
+    async fn write(&self, request: InstanceRequest) -> Result<(), NodeFlowsError> {
         let mut unit = UnitOfWork::new();
         unit.instance_requests.push(request);
         self.context.writer.commit(unit).await?;
@@ -205,7 +205,7 @@ impl ClusterFlows {
         }
     }
 
-    async fn respond(&self, pending: PendingRequest) -> Result<(), ClusterError> {
+    async fn respond(&self, pending: PendingRequest) -> Result<(), NodeFlowsError> {
         let request = serde_json::from_slice(&pending.body)?;
         let executed = self.execute_owned(&request, pending.partitions).await?;
         let Some((partitions, mut reply)) = executed else {
@@ -227,7 +227,7 @@ impl ClusterFlows {
         &self,
         request: &Request,
         wanted: PartitionSet,
-    ) -> Result<Option<(PartitionSet, Reply)>, ClusterError> {
+    ) -> Result<Option<(PartitionSet, Reply)>, NodeFlowsError> {
         let owned = wanted.intersection(self.owned());
         if owned.is_empty() {
             return Ok(None);
@@ -251,7 +251,7 @@ impl ClusterFlows {
         &self,
         request: &Request,
         within: PartitionSet,
-    ) -> Result<Reply, ClusterError> {
+    ) -> Result<Reply, NodeFlowsError> {
         use FlowStatus::{Hospitalised, Paused};
         use OperatorAction::{Kill, Pause, Retry};
         let flows = &self.context.flows;
@@ -345,7 +345,7 @@ impl ClusterFlows {
 
     /// Waits until the pause of `flow` is committed, or the flow has finished. A crash before then
     /// lets the flow continue.
-    async fn wait_until_paused(&self, flow: FlowId) -> Result<(), ClusterError> {
+    async fn wait_until_paused(&self, flow: FlowId) -> Result<(), NodeFlowsError> {
         let settled = timeout(REQUEST_TIMEOUT, async {
             loop {
                 let view = self.context.flows.view(flow).await?;
@@ -358,13 +358,13 @@ impl ClusterFlows {
         match settled.await {
             Ok(Some(FlowStatus::Paused)) => Ok(()),
             Ok(None) => self.wait_until_ended(flow).await,
-            _ => Err(ClusterError::NoResponse(Partition::of_flow(flow).into())),
+            _ => Err(NodeFlowsError::NoResponse(Partition::of_flow(flow).into())),
         }
     }
 
     /// Waits until the kill of `flow` is committed. A crash before then lets the flow continue, so
     /// an operator who repeated a payment after an earlier response would pay twice.
-    async fn wait_until_ended(&self, flow: FlowId) -> Result<(), ClusterError> {
+    async fn wait_until_ended(&self, flow: FlowId) -> Result<(), NodeFlowsError> {
         let flows = &self.context.flows;
         let removed = timeout(REQUEST_TIMEOUT, async {
             loop {
@@ -383,7 +383,7 @@ impl ClusterFlows {
                 return Ok(());
             }
         }
-        Err(ClusterError::NoResponse(Partition::of_flow(flow).into()))
+        Err(NodeFlowsError::NoResponse(Partition::of_flow(flow).into()))
     }
 
     fn peer_link(&self, peer: &X500Name) -> Option<PeerLink> {
