@@ -38,7 +38,7 @@ networkServices:
 network:
   # The URL of the network services.
   url: ""
-  # A ConfigMap with the bootstrapper's network-parameters, network.crl and nodeInfo-* files.
+  # A ConfigMap with the bootstrapper's network-parameters and nodeInfo-* files.
   configMap: ""
 
 # Required for a node and the network services.

@@ -15,22 +15,16 @@ use quorate_runtime::{Clock, Entropy};
 
 #[derive(Args)]
 pub(super) struct Arguments {
-    /// Directory that contains the `*_node.conf` files, and the `*.csr` and `nodeInfo-*` files of
-    /// members that keep their own keys
+    /// Directory that contains the `*_node.conf` files, and the `nodeInfo-*` files of nodes whose
+    /// keys are elsewhere
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Create a private CA for members that keep their own keys, even in an empty directory
-    #[arg(long)]
-    production: bool,
     /// Make this identity in a `nodeInfo-*` file a non-validating notary
     #[arg(long, value_name = "NAME")]
     notary: Vec<X500Name>,
     /// Make this identity in a `nodeInfo-*` file a validating notary
     #[arg(long, value_name = "NAME")]
     validating_notary: Vec<X500Name>,
-    /// Revoke all certificates of this member permanently, by adding them to `network.crl`
-    #[arg(long, value_name = "NAME")]
-    revoke: Vec<X500Name>,
     /// Minimum platform version that a node needs to participate
     #[arg(long)]
     minimum_platform_version: Option<u32>,
@@ -65,9 +59,7 @@ pub(super) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result
     let notaries = arguments.notary.into_iter().map(|name| (name, false));
     let validating = arguments.validating_notary.into_iter().map(|name| (name, true));
     let options = BootstrapOptions {
-        production: arguments.production,
         notaries: notaries.chain(validating).collect(),
-        revoked: arguments.revoke,
         directory: arguments.dir,
         minimum_platform_version: arguments.minimum_platform_version,
         max_message_size: arguments.max_message_size,

@@ -2,7 +2,8 @@
 //! from a set of node configurations.
 //!
 //! It generates the keys of each node whose configuration it is given, which suits development. A
-//! member that keeps its own keys supplies a CSR file and then its node info instead.
+//! node whose keys are elsewhere takes part through its node info. Certifying a member's own key
+//! and revoking a member are left to the network services.
 //!
 //! The bootstrapper can be run again after a configuration is added or changed. Existing identities
 //! are kept, unchanged files stay byte-identical, and the epoch of the network parameters increases
@@ -15,7 +16,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_identity::{Crl, Identity, NodeKeys, PublicKey, UnixTime, X500Name};
+use quorate_identity::{Identity, NodeKeys, PublicKey, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::contract_policy::ContractPolicy;
 use quorate_ledger::network::{NotaryInfo, SignedNodeInfo};
@@ -23,12 +24,10 @@ use quorate_runtime::{Clock, Entropy};
 
 use crate::config::{FILE_NAME, LoadOptions};
 use crate::cordapps::{CORDAPPS_DIRECTORY, list_packages};
-use crate::keys::{
-    CertificatesDirectory, DirectoryContents, IDENTITY_SCHEME, NodeKeysError, open_lock,
-};
+use crate::keys::{CertificatesDirectory, DirectoryContents, NodeKeysError, open_lock};
 use crate::network::map::files::{read_signed, write_public};
 use crate::network::map::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, CRL_FILE, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE,
+    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE,
     PublishedNodeInfo, node_info_file,
 };
 
@@ -38,7 +37,6 @@ mod members;
 mod migration;
 mod parameters;
 mod plan;
-mod registry;
 mod report;
 
 use authority::NetworkCa;
@@ -46,12 +44,17 @@ pub use error::BootstrapError;
 use members::Members;
 pub use parameters::replace_notaries;
 use parameters::{ExistingParameters, FinalParameters, sign};
-pub use plan::{CONFIGURATION_SUFFIX, MAX_NODES};
 use plan::{ConfigSource, NetworkPlan, PlannedNode, ROOT_FILE};
-use registry::Registry;
 pub use report::{
     BootstrapReport, BootstrappedNode, ConfigurationChange, KeysChange, ParametersChange,
 };
+
+/// The file name suffix of a node configuration that the bootstrapper has not yet moved into a node
+/// directory. The rest of the file name becomes the directory name.
+pub const CONFIGURATION_SUFFIX: &str = "_node.conf";
+
+/// The maximum number of nodes in one bootstrapper run.
+pub const MAX_NODES: usize = 1_000;
 
 /// The name of the directory in which the network bootstrapper keeps its state between runs.
 const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
@@ -59,14 +62,10 @@ const BOOTSTRAPPER_DIRECTORY: &str = ".bootstrapper";
 /// Options for the network bootstrapper.
 #[derive(Debug, Clone, Default)]
 pub struct BootstrapOptions {
-    /// The directory that contains `*_node.conf` files, node directories, node infos and CSRs.
+    /// The directory that contains `*_node.conf` files, node directories and node infos.
     pub directory: PathBuf,
-    /// Whether a new network gets a private CA even if no configuration has `devMode = false`.
-    pub production: bool,
     /// The identities in node infos that become notaries, and whether each is validating.
     pub notaries: BTreeMap<X500Name, bool>,
-    /// The members whose certificates are revoked, permanently.
-    pub revoked: Vec<X500Name>,
     /// The lowest platform version that may join the network.
     pub minimum_platform_version: Option<u32>,
     /// The network's maximum message size in bytes. If this or another network parameter option is
@@ -126,15 +125,7 @@ pub fn bootstrap(
     let members = Members::read(&mut plan)?;
     let existing = read_existing_keys(&plan, now.into())?;
     let roots = existing.iter().filter_map(|(name, found)| Some((*name, found.root()?)));
-    let ca = NetworkCa::select(
-        &plan,
-        roots,
-        &members,
-        options.production,
-        &work_dir,
-        now.into(),
-        entropy,
-    )?;
+    let ca = NetworkCa::select(&plan, roots, members.roots(), &work_dir, now.into(), entropy)?;
     members.verify(&ca.trust(), now.into())?;
     let mut warnings = ca.warnings();
     let mut services = services(&plan, &existing)?;
@@ -142,19 +133,7 @@ pub fn bootstrap(
     let parameters = ExistingParameters::read(&plan, &ca, now.into(), &mut warnings)?;
     check_no_identity_lost(&plan, &existing, &services, &parameters)?;
     let member_notaries = members.notaries(options, &plan, &parameters)?;
-    let mut registry = Registry::read(&plan, ca.certificate_authority(), &work_dir, now.into())?;
-    for keys in existing.values().filter_map(DirectoryContents::keys) {
-        registry.record_generated(keys);
-    }
-    for identity in members.0.values().flat_map(|it| &it.info.identities) {
-        registry.record_requested(identity.path());
-    }
-    for name in &options.revoked {
-        registry.revoke(name)?;
-    }
-    let certified = plan.csr_files.iter().map(|file| registry.certify(file));
-    let certified = certified.collect::<Result<_, _>>()?;
-    check_new_identities(&plan, &existing, &services, &registry)?;
+    check_new_identities(&plan, &existing, &services, &members)?;
     // Validate the options with the existing notaries, because new notaries may not have keys yet.
     let previous_notaries = parameters.notaries().to_vec();
     let trial = parameters.apply_options(options, previous_notaries, now);
@@ -187,7 +166,6 @@ pub fn bootstrap(
         let service = node.service_name();
         let had_service = service.is_some_and(|name| generator.services.contains_key(name));
         let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;
-        registry.record_generated(&keys);
         let info = publish_node_info(node, &keys, now)?;
         let notary = node.notary_info(&keys);
         let is_new_notary = (notary.as_ref())
@@ -231,7 +209,7 @@ pub fn bootstrap(
     if let Some(public) = &plan.public {
         write_if_changed(&public.join(ROOT_FILE), ca.root().to_pem().as_bytes())?;
     }
-    distribute(&nodes, &members, &plan, &parameters, &registry.save()?)?;
+    distribute(&nodes, &members, &plan, &parameters)?;
     for node in plan.nodes.iter().chain(&plan.keyless) {
         for (file, bytes) in &packages {
             write_if_changed(&node.directory.join(CORDAPPS_DIRECTORY).join(file), bytes)?;
@@ -243,8 +221,6 @@ pub fn bootstrap(
     Ok(BootstrapReport {
         nodes,
         members: Vec::from_iter(members.0.into_iter().map(|(name, it)| (name, it.file))),
-        certified,
-        revoked: options.revoked.clone(),
         public_directory: plan.public.clone(),
         root: ca.root().clone(),
         development: ca.is_development(),
@@ -394,14 +370,14 @@ fn check_new_identities(
     plan: &NetworkPlan,
     existing: &ExistingKeys<'_>,
     services: &BTreeMap<X500Name, Identity>,
-    registry: &Registry<'_>,
+    members: &Members,
 ) -> Result<(), BootstrapError> {
     for node in &plan.nodes {
         if let Some(service) = node.service_name().filter(|it| !services.contains_key(*it)) {
-            registry.check_not_requested(service)?;
+            members.check_not_held(service)?;
         }
         if existing[node.name()].keys().is_none() {
-            registry.check_not_requested(node.name())?;
+            members.check_not_held(node.name())?;
             // An HSM may still hold the published key, which is compared once it has been loaded.
             if node.configuration.crypto_services.identity.is_none() {
                 check_identity_not_replaced(plan, node, None)?;
@@ -526,14 +502,13 @@ fn publish_node_info(
     })
 }
 
-/// Writes the CRL, the network parameters and all node infos for every node. Running nodes pick
+/// Writes the network parameters and all node infos for every node. Running nodes pick
 /// up the files. The node infos of retired nodes are empty, which revokes them.
 fn distribute(
     nodes: &[BootstrappedNode],
     members: &Members,
     plan: &NetworkPlan,
     parameters: &FinalParameters,
-    crl: &Crl,
 ) -> Result<(), BootstrapError> {
     let infos: Vec<_> = nodes
         .iter()
@@ -544,7 +519,6 @@ fn distribute(
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();
     for (base, parameters_directory) in plan.destinations() {
-        write_if_changed(&parameters_directory.join(CRL_FILE), crl.to_pem().as_bytes())?;
         let dir = base.join(ADDITIONAL_NODE_INFOS_DIRECTORY);
         fs::create_dir_all(&dir).map_err(BootstrapError::io(&dir, "write"))?;
         for (file, bytes) in &infos {

@@ -13,7 +13,7 @@ use super::error::{BackupError, FileContext as _};
 use crate::config::{DatabaseConfiguration, NodeConfiguration, RpcTls};
 use crate::keys::{describe_subject, stored};
 use crate::network::map::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, CRL_FILE, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX,
+    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX,
     PARAMETERS_UPDATE_FILE,
 };
 
@@ -92,7 +92,7 @@ pub(super) fn key_stores(configuration: &NodeConfiguration) -> Vec<(String, Path
 /// Returns the location of the file with this name below [`NETWORK`], or `None` if the network map
 /// reads no such file.
 pub(super) fn network_path(configuration: &NodeConfiguration, name: &str) -> Option<PathBuf> {
-    if [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE, CRL_FILE].contains(&name) {
+    if [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE].contains(&name) {
         return Some(configuration.parameters_directory.join(name));
     }
     is_node_info(name).then(|| configuration.base_directory.join(name))
@@ -140,7 +140,7 @@ pub(super) fn sources(configuration: &NodeConfiguration) -> Result<Vec<Source>, 
             }
         }
     }
-    for name in [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE, CRL_FILE] {
+    for name in [NETWORK_PARAMETERS_FILE, PARAMETERS_UPDATE_FILE] {
         let path = configuration.parameters_directory.join(name);
         if path.is_file() {
             sources.push(Source::new(format!("{NETWORK}{name}"), path, true));

@@ -12,9 +12,9 @@ use quorate_identity::{
 };
 use quorate_runtime::{Entropy, Secret};
 
-use super::members::Members;
+use super::BootstrapError;
 use super::plan::{NetworkPlan, ROOT_FILE};
-use super::{BootstrapError, IDENTITY_SCHEME};
+use crate::keys::IDENTITY_SCHEME;
 use crate::network::map::files::read;
 
 /// The name of the file that holds the keys of a network's private CA.
@@ -41,11 +41,12 @@ enum CaKind {
 impl NetworkCa {
     /// Returns the CA that certified the existing nodes. A new network gets the development CA if
     /// all nodes are in development mode, and a private CA otherwise. Writes nothing.
+    ///
+    /// `roots` come from the nodes' trust stores, and `claimed_roots` from node infos.
     pub(super) fn select<'a>(
         plan: &NetworkPlan,
         roots: impl Iterator<Item = (&'a X500Name, &'a Certificate)>,
-        members: &'a Members,
-        production: bool,
+        claimed_roots: impl Iterator<Item = (&'a X500Name, &'a Certificate)>,
         work_dir: &Path,
         now: UnixTime,
         entropy: &Entropy,
@@ -54,7 +55,7 @@ impl NetworkCa {
         let has_no_ca = matches!(file.try_exists(), Ok(false));
         let published = published_root(plan)?;
         // Node infos are not verified yet, so they must not override the operator's own files.
-        let claimed = members.roots().filter(|_| has_no_ca && published.is_none());
+        let claimed = claimed_roots.filter(|_| has_no_ca && published.is_none());
         let mut roots = roots.chain(claimed);
         let first = roots.next();
         if let Some((first, root)) = first
@@ -71,16 +72,11 @@ impl NetworkCa {
         let production_node = plan.nodes.iter().find(|node| !node.configuration.dev_mode);
         let development = match first {
             Some(root) => CertificateAuthority::is_development_root(root),
-            None => {
-                production_node.is_none() && !production && plan.csr_files.is_empty() && has_no_ca
-            }
+            None => production_node.is_none() && has_no_ca,
         };
         if development {
             if let Some(node) = production_node {
                 return Err(BootstrapError::DevelopmentNetwork { node: node.name().clone() });
-            }
-            if production {
-                return Err(BootstrapError::NotProduction);
             }
             return Ok(Self { ca: CertificateAuthority::development(), kind: CaKind::Development });
         }

@@ -8,7 +8,7 @@ use quorate_identity::{CertificateName, IssueError, KeyStoreError, SecureHash, X
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::NetworkError;
 
-use super::plan::{CONFIGURATION_SUFFIX, MAX_NODES};
+use super::{CONFIGURATION_SUFFIX, MAX_NODES};
 use crate::config::{ConfigurationError, FILE_NAME};
 use crate::keys::NodeKeysError;
 use crate::network::map::{LocalNodeInfoError, NetworkFileError};
@@ -20,8 +20,7 @@ pub enum BootstrapError {
     /// The network bootstrapper's directory contains no node configurations.
     #[error(
         "{} contains neither *{CONFIGURATION_SUFFIX} files nor node directories with a \
-         {FILE_NAME}; add one *{CONFIGURATION_SUFFIX} file for each node, or pass --production \
-         to create a CA for members that generate their own keys",
+         {FILE_NAME}; add one *{CONFIGURATION_SUFFIX} file for each node",
         .directory.display()
     )]
     NoConfigurations {
@@ -301,12 +300,6 @@ pub enum BootstrapError {
         /// The legal name of the node with `devMode = false`.
         node: X500Name,
     },
-    /// A private CA was requested for a network that uses development keys.
-    #[error(
-        "--production was given, but this directory has nodes under the INSECURE development \
-         root; bootstrap a new network in another directory"
-    )]
-    NotProduction,
     /// The bootstrapper's options produce invalid network parameters.
     #[error("cannot create the network parameters; check the options")]
     Parameters(#[source] Box<NetworkError>),
@@ -330,10 +323,10 @@ pub enum BootstrapError {
         /// The underlying signing or I/O error.
         source: Box<LocalNodeInfoError>,
     },
-    /// A node info, CRL or other public file is unreadable or fails verification.
+    /// A node info or another public file is unreadable or fails verification.
     #[error(transparent)]
     File(Box<NetworkFileError>),
-    /// A CSR or a recorded certificate cannot be parsed, or has a bad signature.
+    /// The published root certificate cannot be parsed.
     #[error("the file {} is invalid; replace or remove it", .path.display())]
     Malformed {
         /// The path of the invalid file.
@@ -347,28 +340,18 @@ pub enum BootstrapError {
         /// The path of the node info.
         path: PathBuf,
     },
-    /// A valid CSR cannot be granted.
-    #[error("the request of {name} is refused, because {reason}; remove {}", .path.display())]
-    RequestRefused {
-        /// The path of the CSR.
-        path: PathBuf,
-        /// The requested legal name.
+    /// A configuration needs a new key for a name that already has one in a member's node info.
+    #[error(
+        "{name} already has a key that the bootstrapper does not hold, as {} shows; use another \
+         name, or put the directory of a node with that key in the network directory",
+        .info.display()
+    )]
+    NameTaken {
+        /// The legal name of the node or notary service.
         name: X500Name,
-        /// The rule that the request violates.
-        reason: &'static str,
+        /// The path of the node info that lists the name.
+        info: PathBuf,
     },
-    /// A configuration needs keys for a name whose member has generated its own.
-    #[error(
-        "{0} already has keys that the bootstrapper does not hold; put its nodeInfo file in the \
-         network directory instead of its configuration, or revoke it with --revoke first"
-    )]
-    NameTaken(X500Name),
-    /// No certificate is known for a name that is to be revoked.
-    #[error(
-        "cannot revoke {0}: no certificate has that name; check the name, or put the member's \
-         nodeInfo file in the network directory"
-    )]
-    UnknownMember(X500Name),
     /// The node infos do not determine the key of a notary.
     #[error(
         "cannot make {0} a notary: put the nodeInfo files of its nodes in the network directory; \
@@ -380,7 +363,7 @@ pub enum BootstrapError {
     Io {
         /// The path of the file or directory that the bootstrapper could not access.
         path: PathBuf,
-        /// The operation that failed: `read`, `write`, `move` or `remove`.
+        /// The operation that failed: `read`, `write` or `move`.
         action: &'static str,
         /// The underlying I/O error.
         source: io::Error,

@@ -89,6 +89,17 @@ impl Members {
         Ok(())
     }
 
+    /// Fails if a member has a key for `name`, so that no second key is generated for that name.
+    pub(super) fn check_not_held(&self, name: &X500Name) -> Result<(), BootstrapError> {
+        let holds = |member: &&Member| member.info.identities.iter().any(|it| it.name() == name);
+        match self.0.values().find(holds) {
+            Some(member) => {
+                Err(BootstrapError::NameTaken { name: name.clone(), info: member.file.clone() })
+            }
+            None => Ok(()),
+        }
+    }
+
     /// Returns the notaries that the members provide. A node info does not show whether its node is
     /// a notary, so that comes from the options, a configuration or the existing parameters.
     pub(super) fn notaries(

@@ -12,56 +12,7 @@ use quorate_identity::{Identity, SecureHash, UnixTime, X500Name};
 use super::authority::NetworkCa;
 use super::plan::{NetworkPlan, PlannedNode};
 use super::{BootstrapError, ExistingKeys};
-use crate::config::{FILE_NAME, LoadOptions, NodeConfiguration, OrderingConfiguration};
-use crate::lifecycle::seal::SealFile;
-
-impl PlannedNode {
-    /// Returns the name of the notary that the node provides, if any.
-    pub(super) fn notary_name(&self) -> Option<&X500Name> {
-        let notary = self.configuration.notary.as_ref()?;
-        Some(notary.service_legal_name.as_ref().unwrap_or(self.name()))
-    }
-
-    pub(super) fn ordering(&self) -> Option<&OrderingConfiguration> {
-        self.configuration.notary_ordering()
-    }
-}
-
-/// Splits `nodes` into those that stay in the network and those that a cluster replaces.
-pub(super) fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapError> {
-    let workers = nodes.iter().filter(|node| node.ordering().is_some());
-    let clusters: Vec<X500Name> = workers.flat_map(PlannedNode::notary_name).cloned().collect();
-    let (retired, nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| {
-        node.ordering().is_none() && node.notary_name().is_some_and(|it| clusters.contains(it))
-    });
-    let mut missing_digests = BTreeMap::new();
-    for worker in &nodes {
-        let (Some(notary), Some(ordering)) = (worker.notary_name(), worker.ordering()) else {
-            continue;
-        };
-        let is_same_notary = |node: &&PlannedNode| node.notary_name() == Some(notary);
-        let replaced = || retired.iter().filter(is_same_notary);
-        let sealed = || replaced().filter_map(|old| SealFile::of(&old.directory).digest());
-        if let (Some(old), None) = (replaced().next(), sealed().next()) {
-            return Err(BootstrapError::NotaryNotSealed {
-                notary: notary.clone(),
-                directory: old.directory.clone(),
-            });
-        }
-        // Once the retired directories are deleted, the other workers still have the digest.
-        let peers = nodes.iter().filter(is_same_notary);
-        let configured = peers.filter_map(|peer| peer.ordering()?.initial_digest);
-        let expected = sealed().chain(configured).next();
-        if let Some(digest) = expected.filter(|_| expected != ordering.initial_digest) {
-            let worker = worker.name().clone();
-            if ordering.initial_digest.is_some() {
-                return Err(BootstrapError::InitialDigestMismatch { worker, digest });
-            }
-            missing_digests.insert(worker, digest);
-        }
-    }
-    Ok(NetworkPlan { nodes, retired, missing_digests, ..NetworkPlan::default() })
-}
+use crate::config::{FILE_NAME, LoadOptions, NodeConfiguration};
 
 /// Appends the initial digest to a worker's installed `node.conf`. Call it before the worker gets
 /// the notary's key.

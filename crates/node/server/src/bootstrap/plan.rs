@@ -9,21 +9,15 @@ use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_storage::DatabaseUrl;
 
-use super::{BootstrapError, BootstrapOptions};
-use crate::config::{FILE_NAME, NodeConfiguration};
+use super::{BootstrapError, BootstrapOptions, CONFIGURATION_SUFFIX, MAX_NODES};
+use crate::config::{FILE_NAME, NodeConfiguration, OrderingConfiguration};
+use crate::lifecycle::seal::SealFile;
 use crate::network::map::NODE_INFO_PREFIX;
 
 /// The directory with the files that the operator sends to members.
 const PUBLIC_DIRECTORY: &str = "public";
 /// The root certificate in that directory.
 pub(super) const ROOT_FILE: &str = "network-root.pem";
-
-/// The file name suffix of a node configuration that the bootstrapper has not yet moved into a node
-/// directory. The rest of the file name becomes the directory name.
-pub const CONFIGURATION_SUFFIX: &str = "_node.conf";
-
-/// The maximum number of nodes in one bootstrapper run.
-pub const MAX_NODES: usize = 1_000;
 
 /// The nodes found in the network directory, checked for conflicts and sorted by legal name.
 #[derive(Default)]
@@ -32,7 +26,6 @@ pub(super) struct NetworkPlan {
     /// The nodes that have a directory here but keep their keys elsewhere.
     pub(super) keyless: Vec<PlannedNode>,
     pub(super) node_info_files: Vec<PathBuf>,
-    pub(super) csr_files: Vec<PathBuf>,
     /// The directory with the files for members that have no directory here, if it is needed.
     pub(super) public: Option<PathBuf>,
     /// The nodes of sealed database notaries that a cluster replaces. They are only read.
@@ -67,6 +60,16 @@ impl PlannedNode {
         notary.service_legal_name.as_ref()
     }
 
+    /// Returns the name of the notary that the node provides, if any.
+    pub(super) fn notary_name(&self) -> Option<&X500Name> {
+        let notary = self.configuration.notary.as_ref()?;
+        Some(notary.service_legal_name.as_ref().unwrap_or(self.name()))
+    }
+
+    fn ordering(&self) -> Option<&OrderingConfiguration> {
+        self.configuration.notary_ordering()
+    }
+
     /// Returns the path of the node's SQLite database, if that file exists and is not empty.
     pub(super) fn database_file(&self) -> Option<&Path> {
         let DatabaseUrl::Sqlite { path } = &self.configuration.database.url else {
@@ -91,7 +94,6 @@ struct ConfigSources {
     files: Vec<(PathBuf, PathBuf)>,
     directories: Vec<PathBuf>,
     node_infos: Vec<PathBuf>,
-    csrs: Vec<PathBuf>,
     public: Option<PathBuf>,
 }
 
@@ -116,17 +118,13 @@ impl ConfigSources {
                 sources.files.push((path, directory));
             } else if name.starts_with(NODE_INFO_PREFIX) {
                 sources.node_infos.push(path);
-            } else if path.extension().is_some_and(|it| it == "csr") {
-                sources.csrs.push(path);
             } else if path.join(FILE_NAME).is_file() {
                 sources.directories.push(path);
             }
         }
-        let public_inputs = sources.node_infos.len() + sources.csrs.len();
-        sources.public = Some(dir.join(PUBLIC_DIRECTORY)).filter(|public| {
-            options.production || public_inputs > 0 || public.join(ROOT_FILE).exists()
-        });
-        let count = public_inputs + sources.files.len() + sources.directories.len();
+        sources.public = Some(dir.join(PUBLIC_DIRECTORY))
+            .filter(|public| !sources.node_infos.is_empty() || public.join(ROOT_FILE).exists());
+        let count = sources.node_infos.len() + sources.files.len() + sources.directories.len();
         let directory = dir.to_owned();
         if count == 0 && sources.public.is_none() {
             return Err(BootstrapError::NoConfigurations { directory });
@@ -135,7 +133,6 @@ impl ConfigSources {
             return Err(BootstrapError::TooManyNodes { directory, count });
         }
         sources.node_infos.sort();
-        sources.csrs.sort();
         sources.files.sort();
         sources.directories.sort();
         Ok(sources)
@@ -187,9 +184,8 @@ impl NetworkPlan {
         }
         let plan = Self {
             node_info_files: sources.node_infos,
-            csr_files: sources.csrs,
             public: sources.public,
-            ..super::migration::retire(nodes.into_values().collect())?
+            ..retire(nodes.into_values().collect())?
         };
         plan.check_ports()?;
         plan.check_notaries()?;
@@ -203,7 +199,7 @@ impl NetworkPlan {
         nodes.chain(self.public.as_deref().map(|public| (public, public)))
     }
 
-    /// Returns the directories in which earlier runs have left network parameters and CRLs.
+    /// Returns the directories in which earlier runs have left network parameters.
     pub(super) fn parameters_directories(&self) -> impl Iterator<Item = &Path> {
         let retired = self.retired.iter();
         let retired = retired.map(|it| &*it.configuration.parameters_directory);
@@ -289,6 +285,42 @@ impl NetworkPlan {
         }
         Ok(())
     }
+}
+
+/// Splits `nodes` into those that stay in the network and those that a cluster replaces.
+fn retire(nodes: Vec<PlannedNode>) -> Result<NetworkPlan, BootstrapError> {
+    let workers = nodes.iter().filter(|node| node.ordering().is_some());
+    let clusters: Vec<X500Name> = workers.flat_map(PlannedNode::notary_name).cloned().collect();
+    let (retired, nodes): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| {
+        node.ordering().is_none() && node.notary_name().is_some_and(|it| clusters.contains(it))
+    });
+    let mut missing_digests = BTreeMap::new();
+    for worker in &nodes {
+        let (Some(notary), Some(ordering)) = (worker.notary_name(), worker.ordering()) else {
+            continue;
+        };
+        let is_same_notary = |node: &&PlannedNode| node.notary_name() == Some(notary);
+        let replaced = || retired.iter().filter(is_same_notary);
+        let sealed = || replaced().filter_map(|old| SealFile::of(&old.directory).digest());
+        if let (Some(old), None) = (replaced().next(), sealed().next()) {
+            return Err(BootstrapError::NotaryNotSealed {
+                notary: notary.clone(),
+                directory: old.directory.clone(),
+            });
+        }
+        // Once the retired directories are deleted, the other workers still have the digest.
+        let peers = nodes.iter().filter(is_same_notary);
+        let configured = peers.filter_map(|peer| peer.ordering()?.initial_digest);
+        let expected = sealed().chain(configured).next();
+        if let Some(digest) = expected.filter(|_| expected != ordering.initial_digest) {
+            let worker = worker.name().clone();
+            if ordering.initial_digest.is_some() {
+                return Err(BootstrapError::InitialDigestMismatch { worker, digest });
+            }
+            missing_digests.insert(worker, digest);
+        }
+    }
+    Ok(NetworkPlan { nodes, retired, missing_digests, ..NetworkPlan::default() })
 }
 
 fn insert(

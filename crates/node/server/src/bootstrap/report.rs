@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use quorate_identity::{Certificate, SecureHash, X500Name};
 use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 
-use crate::network::map::{CRL_FILE, PublishedNodeInfo};
+use crate::network::map::PublishedNodeInfo;
 
 /// The result of creating or updating a network. Its [`fmt::Display`] output is a human-readable
 /// summary.
@@ -16,10 +16,6 @@ pub struct BootstrapReport {
     pub nodes: Vec<BootstrappedNode>,
     /// The members whose keys the bootstrapper does not have, each with its node info file.
     pub members: Vec<(X500Name, PathBuf)>,
-    /// The names in this run's CSRs, each with the file that holds its new certificates.
-    pub certified: Vec<(X500Name, PathBuf)>,
-    /// The names that this run revoked.
-    pub revoked: Vec<X500Name>,
     /// The directory with the files for members that have no node directory, if it was written.
     pub public_directory: Option<PathBuf>,
     /// The root certificate that all nodes trust.
@@ -123,15 +119,8 @@ impl fmt::Display for BootstrapReport {
         for (name, file) in &self.members {
             writeln!(f, "{name}: {} (node info only)", file.display())?;
         }
-        for (name, file) in &self.certified {
-            writeln!(f, "{name}: certified; send it {}", file.display())?;
-        }
-        for name in &self.revoked {
-            writeln!(f, "{name}: revoked; copy {CRL_FILE} to every node")?;
-        }
         if let Some(directory) = &self.public_directory {
             writeln!(f, "files for all members: {}", directory.display())?;
-            writeln!(f, "root fingerprint: {}", self.root.fingerprint())?;
         }
         for notary in &self.parameters.notaries {
             let kind = if notary.validating { "validating" } else { "non-validating" };

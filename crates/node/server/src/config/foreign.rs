@@ -14,7 +14,7 @@ const UNNEEDED: &[(&[&str], &str)] = &[
     ),
     (
         &["tlsCertCrlDistPoint", "tlsCertCrlIssuer"],
-        "CRLs arrive with the network map or as a file, and revoke a node's CA",
+        "CRLs arrive with the network map, and revoke a node's CA",
     ),
     (&["crlCheckArtemisServer"], "inbound connections are always checked against the CRLs"),
     (&["verifierType"], "contracts are verified in this process"),

@@ -44,8 +44,8 @@ pub use directory::MAX_NODE_INFOS;
 pub(crate) use directory::VerifiedNodeInfo;
 use directory::{KnownKeys, NodeInfoDirectory, PollTime, select_node_infos};
 pub use files::{
-    ADDITIONAL_NODE_INFOS_DIRECTORY, CRL_FILE, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX,
-    NetworkFileError, PARAMETERS_UPDATE_FILE, node_info_file,
+    ADDITIONAL_NODE_INFOS_DIRECTORY, NETWORK_PARAMETERS_FILE, NODE_INFO_PREFIX, NetworkFileError,
+    PARAMETERS_UPDATE_FILE, node_info_file,
 };
 pub(crate) use listing::{MapListing, look_up};
 pub use own_info::{LocalNodeInfo, LocalNodeInfoError, PublishedNodeInfo};
@@ -232,7 +232,7 @@ impl NetworkMap {
                 "wrote a new node info for this node; distribute it to the other nodes of \
                  the network");
         }
-        let revocations = Revocations::new(parameters_directory, own.keys.trust(), now.wall);
+        let revocations = Revocations::new(own.keys.trust(), now.wall);
         let mut known_keys = KnownKeys::default();
         let mut notices = BTreeSet::new();
         let snapshot = build_snapshot(
@@ -263,7 +263,7 @@ impl NetworkMap {
             interval: POLL_INTERVAL,
             published: watch::Sender::new(Arc::new(snapshot)),
         };
-        // Read the CRL file after the node infos, which supply the names of revoked members.
+        // Take note of the CRLs that the trust store already has.
         map.add_crls(&[]);
         Ok(map)
     }
@@ -325,8 +325,8 @@ impl NetworkMap {
         true
     }
 
-    /// Adds `crls` and the CRL file to the node's trust store, and removes the members that they
-    /// revoke. Skips CRLs of untrusted CAs. Returns whether a new snapshot was published. Blocks.
+    /// Adds `crls` to the node's trust store, and removes the members that its CRLs revoke.
+    /// Skips CRLs of untrusted CAs. Returns whether a new snapshot was published. Blocks.
     fn add_crls(&mut self, crls: &[Crl]) -> bool {
         let (network, now) = (self.snapshot(), poll_time(&self.clock).wall);
         let changed = self.revocations.update(crls, &network, now);

@@ -33,7 +33,7 @@ fn other_ca() -> CertificateAuthority {
     CertificateAuthority::generate(&name("Other"), SCHEME, now()).unwrap()
 }
 
-fn keys_in(directory: &Path) -> NodeKeys {
+pub(crate) fn keys_in(directory: &Path) -> NodeKeys {
     load_or_create(&load_configuration(directory).key_options(), now()).unwrap()
 }
 
@@ -57,17 +57,17 @@ fn list(server: &MapServer, organisation: &str) -> String {
     path
 }
 
-fn crl(issuer: &Identity, revoked: &Identity) -> Vec<u8> {
+pub(crate) fn crl(issuer: &Identity, revoked: &Identity) -> Vec<u8> {
     let (serial, time) = (revoked.path().leaf().serial().clone(), now());
     let crl = Crl::issue(issuer, &[Revocation { serial, time }], 1, time, time.plus_days(1));
     canonical::encode(&crl.unwrap())
 }
 
-async fn knows(client: &Client, organisation: &str) -> bool {
+pub(crate) async fn knows(client: &Client, organisation: &str) -> bool {
     client.party_from_name(name(organisation)).await.unwrap().is_some()
 }
 
-async fn wait_until_known(client: &Client, organisation: &str, expected: bool) {
+pub(crate) async fn wait_until_known(client: &Client, organisation: &str, expected: bool) {
     let description = format!("{organisation} is known: {expected}");
     until(&description, async || knows(client, organisation).await == expected).await;
 }

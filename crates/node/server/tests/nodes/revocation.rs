@@ -1,12 +1,11 @@
 //! Tests the effects of a CRL on running nodes.
 
-use std::fs;
-
-use quorate_node::bootstrap::BootstrapOptions;
-use quorate_node::network::map::CRL_FILE;
+use quorate_identity::CertificateAuthority;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 
+use crate::map_server::MapServer;
+use crate::map_service::{crl, keys_in, knows, wait_until_known};
 use crate::notary_recovery::{recover, resume};
 use crate::world::*;
 
@@ -23,20 +22,23 @@ async fn wait_for_response(node: &ActiveNode, path: &str, status: u16, text: &st
 async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("PartyC").with("crlCheckSoftFail = false"));
-    let world = TestNetwork::new(specs).await;
-    let remove_crl = |node| fs::remove_file(world.directory(node).join(CRL_FILE)).unwrap();
-    remove_crl("PartyC");
+    let (server, world) = MapServer::start(specs).await;
     let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
     wait_for_response(&c, "/healthz", 503, "crlCheckSoftFail").await;
     let (client_a, client_b) = (a.client().await, b.client().await);
+    for organisation in ["PartyA", "PartyB", "PartyC", "Notary"] {
+        wait_until_known(&client_a, organisation, true).await;
+        wait_until_known(&client_b, organisation, true).await;
+    }
     issue(&client_a, "10").await;
     pay(&client_a, "10", "PartyB").await.unwrap();
     until("PartyB is paid", async || balance(&client_b).await == 1000).await;
     let signed_by_b = pay(&client_b, "10", "PartyA").await.unwrap();
     until("PartyA is paid", async || balance(&client_a).await == 1000).await;
 
-    let revoked = vec![name("PartyB")];
-    world.bootstrap(BootstrapOptions { revoked, ..BootstrapOptions::default() }).await;
+    let ca = CertificateAuthority::development();
+    let revocation = crl(ca.doorman(), keys_in(&world.directory("PartyB")).node_ca());
+    server.change(|it| it.map.crls.push(revocation));
     wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
     wait_for_response(&b, "/metrics", 200, "\nquorate_own_certificate_revoked 1").await;
     wait_for_response(&a, "/metrics", 200, "\nquorate_revoked_certificates 1").await;
@@ -49,10 +51,11 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
 
     // The database keeps the CRL.
     stop_all([a, b]).await;
-    remove_crl("PartyA");
+    server.change(|it| it.map.crls.clear());
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let refused = pay(&a.client().await, "1", "PartyB").await;
-    assert_contains(&refused.unwrap_err(), "revoked");
+    let client_a = a.client().await;
+    assert!(!knows(&client_a, "PartyB").await);
+    pay(&client_a, "1", "PartyB").await.unwrap_err();
     wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
     stop_all([b, notary]).await;
 

@@ -141,6 +141,10 @@ impl NetworkDir {
 
     /// Loads a node's keys and network map, as node startup does.
     fn start(&self, directory: &str) -> NetworkMap {
+        self.start_with_keys(directory).0
+    }
+
+    fn start_with_keys(&self, directory: &str) -> (NetworkMap, NodeKeys) {
         let directory = self.path(directory);
         let configuration =
             NodeConfiguration::load(&directory, None, &LoadOptions::default()).unwrap();
@@ -155,7 +159,7 @@ impl NetworkDir {
         )
         .unwrap();
         assert!(!map.own().written, "the bootstrapper must already have written the node info");
-        map
+        (map, keys)
     }
 
     fn parameters_hash(&self, directory: &str) -> SecureHash {

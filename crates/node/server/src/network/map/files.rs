@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use quorate_identity::{Crl, CrlError, PathError, SecureHash, TrustStore, UnixTime, X500Name};
+use quorate_identity::{PathError, SecureHash, TrustStore, UnixTime, X500Name};
 use quorate_ledger::DecodeError;
 use quorate_ledger::limits::MAX_NETWORK_FILE_BYTES;
 use quorate_ledger::network::{
@@ -24,9 +24,6 @@ pub const NETWORK_PARAMETERS_FILE: &str = "network-parameters";
 
 /// The name of the file with proposed network parameters in a node's base directory.
 pub const PARAMETERS_UPDATE_FILE: &str = "network-parameters-update";
-
-/// The name of the file with the bootstrapper's CRL, next to the network parameters.
-pub const CRL_FILE: &str = "network.crl";
 
 /// The file mode for node infos and other public files: readable by all users.
 const PUBLIC_MODE: u32 = 0o644;
@@ -91,31 +88,11 @@ pub enum NetworkFileError {
         /// The reason why the node info or network parameters failed verification.
         source: NetworkError,
     },
-    /// A CRL file is malformed, or was not signed by a CA of this network.
-    #[error("the file {} is not a CRL of this network; get it again from the network's operator",
-        .path.display())]
-    Crl {
-        /// The path of the rejected file.
-        path: PathBuf,
-        /// The reason why the CRL was rejected.
-        source: Box<CrlError>,
-    },
 }
 
 /// Returns whether a verification failed because a certificate is revoked.
 pub(crate) fn is_revocation(error: &NetworkError) -> bool {
     matches!(error, NetworkError::Path { source: PathError::Revoked { .. }, .. })
-}
-
-/// Reads a CRL file and adds it to `trust`.
-pub(crate) fn read_crl(
-    path: &Path,
-    trust: &TrustStore,
-    now: UnixTime,
-) -> Result<Crl, NetworkFileError> {
-    Crl::from_pem(&read(path, "CRL")?)
-        .and_then(|crl| trust.add_crl(&crl, now).map(|_| crl))
-        .map_err(|source| NetworkFileError::Crl { path: path.to_owned(), source: Box::new(source) })
 }
 
 /// Reads and verifies a node info file.

@@ -4,19 +4,16 @@
 //! the CRLs in the database.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 
 use quorate_identity::{Crl, CrlError, PathError, TrustStore, UnixTime, X500Name};
 use quorate_ledger::network::{NodeInfo, PartyAndCertificate};
 use quorate_runtime::tasks::error_chain;
 
-use super::files::{CRL_FILE, FileChange, WatchedFile, read_crl};
 use super::snapshot::NetworkSnapshot;
 
-/// The CRL file, and the members that CRLs have removed from the network map.
+/// The members that CRLs have removed from the network map.
 pub(super) struct Revocations {
     trust: TrustStore,
-    file: WatchedFile,
     now: UnixTime,
     /// The trust store's CRL version and number of revoked certificates at the last update.
     seen: (u64, usize),
@@ -24,18 +21,12 @@ pub(super) struct Revocations {
 }
 
 impl Revocations {
-    pub(super) fn new(directory: &Path, trust: &TrustStore, now: UnixTime) -> Self {
-        Self {
-            trust: trust.clone(),
-            file: WatchedFile::new(directory.join(CRL_FILE)),
-            now,
-            seen: (0, 0),
-            names: BTreeSet::new(),
-        }
+    pub(super) fn new(trust: &TrustStore, now: UnixTime) -> Self {
+        Self { trust: trust.clone(), now, seen: (0, 0), names: BTreeSet::new() }
     }
 
-    /// Adds `crls`, and the CRL file if it has changed. Returns whether the snapshot must be
-    /// rebuilt. `network` supplies the names for the log, because a CRL has only serial numbers.
+    /// Adds `crls`. Returns whether the trust store's CRLs have changed, so that the snapshot must
+    /// be rebuilt. `network` supplies the names for the log, because a CRL has only serial numbers.
     pub(super) fn update(
         &mut self,
         crls: &[Crl],
@@ -50,9 +41,6 @@ impl Revocations {
                 Err(CrlError::Issuer(error)) => tracing::debug!(%error, "ignoring a CRL"),
                 Err(error) => tracing::error!(error = error_chain(&error), "cannot apply a CRL"),
             }
-        }
-        if let FileChange::Rejected(error) = self.file.poll(|it| read_crl(it, &self.trust, now)) {
-            tracing::warn!(error = error_chain(&error), "ignoring the CRL file");
         }
         // A name that is in the network again has a new certificate.
         self.names.retain(|name| network.party(name).is_none());

@@ -1,8 +1,9 @@
-//! Tests the bootstrapper with members whose keys it does not have, and its CRL.
+//! Tests the bootstrapper with members whose keys it does not have, and the effect of a CRL on
+//! node info files.
 
 use std::fs;
 
-use quorate_identity::{CertRole, CertificatePath, Csr, KeyPair, SignatureScheme};
+use quorate_identity::{Crl, Revocation};
 use quorate_testkit::log_capture::LogCapture;
 
 use super::*;
@@ -46,76 +47,48 @@ fn node_infos_alone_form_a_network() {
     assert_eq!(operator.files(), before);
 
     // A development node info cannot turn a private network into a development network.
-    let mut private = NetworkDir::new();
-    private.options.production = true;
+    let private = NetworkDir::new();
+    private.add_node("PartyA", 10010, PRODUCTION);
     private.run().unwrap();
-    private.options.production = false;
+    fs::remove_dir_all(private.path("PartyA")).unwrap();
     submit(&private).unwrap();
     private.assert_rejected(&[&file, "same network"]);
 }
 
 #[test]
-fn requests_cannot_take_a_name_or_reuse_a_revoked_key() {
-    let mut fixture = NetworkDir::new();
-    fixture.add_node("Notary", 10000, DEVELOPMENT);
-    fixture.run().unwrap();
-    let [first, second] = [SignatureScheme::Ed25519; 2].map(KeyPair::generate);
-    let file = fixture.path("a.csr");
-    let request = |organisation, role, key: &KeyPair| {
-        let csr = Csr::create(&name(organisation), None, role, &key.clone().into());
-        fs::write(&file, csr.unwrap().to_pem()).unwrap();
-    };
-    let assert_certified = |fixture: &NetworkDir, key: &KeyPair| {
-        request("PartyA", CertRole::NodeCa, key);
-        fixture.run().unwrap();
-        let path = CertificatePath::from_pem(&fs::read(fixture.path("a.pem")).unwrap());
-        assert_eq!(path.unwrap().public_key(), key.public());
-    };
-    request("PartyA", CertRole::DoormanCa, &first);
-    fixture.assert_rejected(&["a.csr", "its role"]);
-    assert_certified(&fixture, &first);
-    for taken in ["PartyA", "Notary"] {
-        request(taken, CertRole::NodeCa, &second);
-        fixture.assert_rejected(&["the name is taken"]);
-    }
-    request("PartyB", CertRole::NodeCa, &first);
-    fixture.assert_rejected(&["certified under another name"]);
-    let ca = quorate_identity::CertificateAuthority::development();
-    for own in [ca.root_identity(), ca.doorman(), ca.network_map()] {
-        let csr = Csr::create(own.name(), None, CertRole::NodeCa, &second.clone().into());
-        fs::write(&file, csr.unwrap().to_pem()).unwrap();
-        fixture.assert_rejected(&["taken by the network's CA"]);
-    }
-    assert_certified(&fixture, &first);
-    fixture.add_node("PartyA", 10010, DEVELOPMENT);
-    fixture.assert_rejected(&["already has keys"]);
-    fs::remove_file(fixture.path("PartyA_node.conf")).unwrap();
-
-    fixture.options.revoked = vec![name("PartyA")];
-    request("PartyA", CertRole::NodeCa, &first);
-    fixture.assert_rejected(&["its key is revoked"]);
-    assert_certified(&fixture, &second);
+fn service_of_a_member_gets_no_second_key() {
+    let notary = format!(
+        "{DEVELOPMENT}notary {{ validating = false, serviceLegalName = \"{}\" }}",
+        name("Service")
+    );
+    let member = NetworkDir::new();
+    member.add_node("First", 10000, &notary);
+    member.run().unwrap();
+    let operator = NetworkDir::new();
+    let file = node_info_file(&name("First"));
+    fs::copy(member.path("First").join(&file), operator.path(&file)).unwrap();
+    operator.add_node("Second", 10010, &notary);
+    operator.assert_rejected(&["O=Service", "already has a key", &file]);
 }
 
 #[test]
-fn revocation_is_logged_once_and_reaches_later_members() {
-    let mut fixture = NetworkDir::new();
+fn revocation_is_logged_once_and_overrides_node_infos() {
+    let fixture = NetworkDir::new();
     fixture.add_node("PartyA", 10000, DEVELOPMENT);
     fixture.add_node("PartyB", 10010, DEVELOPMENT);
     fixture.run().unwrap();
-    let (mut map, party_b) = (fixture.start("PartyA"), name("PartyB"));
+    let (mut map, keys) = fixture.start_with_keys("PartyA");
+    let (_, revoked) = fixture.start_with_keys("PartyB");
+    let party_b = name("PartyB");
     let info = map.snapshot().signed_node(&party_b).unwrap().clone();
-    let crl_file = fixture.path("PartyA/network.crl");
-    let old_crl = fs::read(&crl_file).unwrap();
-    fs::remove_dir_all(fixture.path("PartyB")).unwrap();
-    fixture.options.revoked = vec![name("Absent")];
-    fixture.assert_rejected(&["cannot revoke O=Absent"]);
-    fixture.options.revoked = vec![party_b.clone()];
-    fixture.run().unwrap();
+    let time = UnixTime(fixture.clock.now_seconds());
+    let serial = revoked.node_ca().path().leaf().serial().clone();
+    let ca = CertificateAuthority::development();
+    let crl = Crl::issue(ca.doorman(), &[Revocation { serial, time }], 1, time, time.plus_days(1));
+    keys.trust().add_crl(&crl.unwrap(), time).unwrap();
 
     let log = LogCapture::start(|event| *event.level() <= tracing::Level::INFO);
     assert!(map.poll());
-    fs::write(&crl_file, old_crl).unwrap();
     let copy = fixture.path("PartyA/additional-node-infos/nodeInfo-copy");
     fs::write(copy, info.encode()).unwrap();
     map.poll();
@@ -125,9 +98,6 @@ fn revocation_is_logged_once_and_reaches_later_members() {
     assert_eq!(lines.len(), 1, "{lines:?}");
     assert_contains(&lines[0], &format!("{party_b} is revoked"));
 
-    fixture.options.revoked.clear();
-    fixture.add_node("PartyC", 10020, DEVELOPMENT);
-    fixture.run().unwrap();
-    let imported = fixture.start("PartyC").import(&[info]);
+    let imported = map.import(&[info]);
     assert!(matches!(imported[..], [Ok(None)]), "{imported:?}");
 }
