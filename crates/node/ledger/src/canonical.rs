@@ -28,7 +28,7 @@ pub enum DecodeError {
     },
     /// The input is truncated, declares an impossible length, has an unknown version or contains an
     /// invalid field.
-    #[error("{what}: malformed encoding; the data is corrupt or was written by a newer version")]
+    #[error("{what}: malformed encoding; the data is corrupt, or another release wrote it")]
     Malformed {
         /// The name of the type of value that could not be decoded, e.g. "transaction".
         what: &'static str,

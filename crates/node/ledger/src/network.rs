@@ -468,22 +468,11 @@ pub struct NetworkParameters {
     pub event_horizon_days: u32,
     /// Parties that used to be notaries. Their past signatures remain valid, but new transactions
     /// cannot use them.
-    #[borsh(skip)]
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub former_notaries: BTreeSet<Party>,
     /// The contract code that all nodes trust, and the code that is retired on all nodes.
-    #[borsh(skip)]
     #[serde(default, skip_serializing_if = "ContractPolicy::is_empty")]
     pub contracts: ContractPolicy,
-}
-
-/// The versioned encoding of network parameters. Version 2 adds the former notaries, and version 3
-/// the contract policy. The lowest possible version is used, so that parameters keep their hash.
-#[derive(BorshSerialize, BorshDeserialize)]
-enum VersionedParameters<P, F, C> {
-    V1(P),
-    V2(P, F),
-    V3(P, F, C),
 }
 
 impl NetworkParameters {
@@ -532,35 +521,13 @@ impl NetworkParameters {
 
     /// Returns the versioned canonical encoding of the parameters, which is signed and hashed.
     pub fn encode(&self) -> Vec<u8> {
-        let versioned = match self.former_notaries.is_empty() {
-            _ if !self.contracts.is_empty() => {
-                VersionedParameters::V3(self, &self.former_notaries, &self.contracts)
-            }
-            true => VersionedParameters::V1(self),
-            false => VersionedParameters::V2(self, &self.former_notaries),
-        };
-        canonical::encode(&versioned)
+        canonical::encode_v1(self)
     }
 
     /// Decodes and validates network parameters.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const WHAT: &str = "network parameters";
-        type Stored = VersionedParameters<NetworkParameters, BTreeSet<Party>, ContractPolicy>;
-        let parameters = match canonical::decode::<Stored>(WHAT, bytes, MAX_NETWORK_FILE_BYTES)? {
-            VersionedParameters::V1(parameters) => parameters,
-            VersionedParameters::V2(_, former) if former.is_empty() => {
-                return Err(DecodeError::NotCanonical { what: WHAT });
-            }
-            VersionedParameters::V2(parameters, former_notaries) => {
-                Self { former_notaries, ..parameters }
-            }
-            VersionedParameters::V3(.., contracts) if contracts.is_empty() => {
-                return Err(DecodeError::NotCanonical { what: WHAT });
-            }
-            VersionedParameters::V3(parameters, former_notaries, contracts) => {
-                Self { former_notaries, contracts, ..parameters }
-            }
-        };
+        let parameters: Self = canonical::decode_v1(WHAT, bytes, MAX_NETWORK_FILE_BYTES)?;
         parameters.validate_fields().map_err(|reason| DecodeError::invalid(WHAT, reason))?;
         Ok(parameters)
     }

@@ -21,7 +21,6 @@ use crate::{
 pub struct ConsumingTx {
     /// The hashed ID of the transaction that consumed the state. The ID itself would let the
     /// requester follow the state's successors.
-    #[serde(alias = "tx")]
     pub tx_hash: HashedTxId,
     /// True if the rejected transaction used the state as a reference state and not as an input.
     pub as_reference: bool,

@@ -114,6 +114,14 @@ fn parameters() -> NetworkParameters {
 }
 
 #[test]
+fn parameters_of_an_unknown_version_are_refused() {
+    let mut bytes = parameters().encode();
+    bytes[0] = 1;
+    let error = NetworkParameters::decode(&bytes).unwrap_err();
+    assert!(error.to_string().contains("another release wrote it"), "{error}");
+}
+
+#[test]
 fn parameters_are_signed_by_the_network() {
     let network = test_ca("Network");
     let signed = SignedNetworkParameters::sign(&parameters(), network.network_map()).unwrap();
@@ -123,16 +131,10 @@ fn parameters_are_signed_by_the_network() {
     assert!(parameters().is_notary(&party("Notary")) && !parameters().is_notary(&party("Alice")));
     assert_json_round_trip(&parameters());
 
-    // Former notaries need version 2 of the format, which is invalid without any, so each value has
-    // one encoding.
     let later = NetworkParameters { former_notaries: [party("Alice")].into(), ..parameters() };
     assert!(!later.is_notary(&party("Alice")) && later.is_or_was_notary(&party("Alice")));
     assert!(later.is_or_was_notary(&party("Notary")) && !later.is_or_was_notary(&party("Bob")));
     assert_eq!(NetworkParameters::decode(&later.encode()).unwrap(), later);
-    let mut no_former_notaries = parameters().encode();
-    no_former_notaries[0] = 1;
-    no_former_notaries.extend([0; 4]);
-    assert!(NetworkParameters::decode(&no_former_notaries).is_err());
 
     let node = node(&network, "PartyA");
     let wrongly_signed =

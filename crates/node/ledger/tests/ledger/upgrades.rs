@@ -150,13 +150,10 @@ fn retirement_keeps_history_and_timely_upgrades() {
 }
 
 #[test]
-fn parameters_with_a_contract_policy_use_version_3() {
+fn encoding_of_the_contract_policy_is_stable() {
     let mut parameters = NetworkParameters::initial(Vec::new(), Timestamp::from_seconds(0));
-    // The version tag, the fields of version 1, and no former notaries.
-    let start = [&[2], &parameters.encode()[1..], &[0; 4]].concat();
-    let empty_policy = [&start[..], &[0; 8]].concat();
-    let error = NetworkParameters::decode(&empty_policy).unwrap_err();
-    assert!(error.to_string().contains("canonical"), "{error}");
+    // The two lists of the policy come last.
+    let start = parameters.encode().strip_suffix(&[0; 8]).unwrap().to_vec();
 
     let policy = |app: &str| -> ContractPolicy {
         let retired = json!({ "code": code(), "upgradeDeadline": Timestamp::from_micros(7) });
