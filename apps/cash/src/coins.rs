@@ -94,9 +94,6 @@ impl Coins {
     ) -> Result<Self, FlowError> {
         ctx.progress("Selecting cash.");
         let notaries = notaries(ctx, filter.notary).await?;
-        if ctx.api_version() < 2 {
-            return Self::select_in_version_1(ctx, amount, filter, notaries).await;
-        }
         let shortages = match Self::try_select(ctx, amount, filter, &notaries, wait).await? {
             Ok(coins) => return Ok(coins),
             Err(shortages) => shortages,
@@ -140,32 +137,6 @@ impl Coins {
             dust: selected.dust,
             ..Self::from_states(notary.clone(), selected.states)?
         }))
-    }
-
-    /// Selects cash with the operations that the journals of API version 1 record.
-    async fn select_in_version_1(
-        ctx: &Context,
-        amount: Amount,
-        filter: CoinFilter<'_>,
-        notaries: Vec<Party>,
-    ) -> Result<Self, FlowError> {
-        let mut shortage = Shortage::default();
-        for notary in notaries {
-            let criteria = filter.criteria(&ctx.me(), amount, std::slice::from_ref(&notary));
-            let target = LockTarget::Sum {
-                schema: cash::SCHEMA.to_owned(),
-                column: cash::AMOUNT.to_owned(),
-                at_least: amount.quantity,
-            };
-            match ctx.lock_states(criteria, target, MAX_COINS).await {
-                Ok(states) => return Self::from_states(notary, states),
-                Err(FlowError::Insufficient { available, .. }) => {
-                    shortage.available = shortage.available.max(available);
-                }
-                Err(error) => return Err(error),
-            }
-        }
-        Err(filter.insufficient_error(amount, &shortage))
     }
 
     /// Returns the minor units by which the selected states fall short of `amount`. The result is

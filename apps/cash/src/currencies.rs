@@ -59,9 +59,8 @@ pub(crate) async fn check_spendable(ctx: &Context, currency: Currency) -> Result
 }
 
 async fn is_listed(ctx: &Context, currency: Currency) -> Result<bool, FlowError> {
-    // Flows of API version 1 accepted every code. A currency has three letters, so it can only match
-    // a whole entry.
-    if ctx.api_version() < 2 || ISO_4217.contains(currency.as_str()) {
+    // A currency has three letters, so it can only match a whole entry.
+    if ISO_4217.contains(currency.as_str()) {
         return Ok(true);
     }
     let settings: Settings = ctx.settings(APP_NAME).await?;

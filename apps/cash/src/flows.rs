@@ -320,15 +320,10 @@ impl Flow for IssueAndPay {
             notary: Some(notary.name.clone()),
         };
         let issued = ctx.sub_flow(issue).await?;
-        // The new state is locked before it is committed. Only a flow that an earlier build started
-        // can have lost it to another payment. In that case, use any other cash.
-        let coins = match Coins::lock_exact(&ctx, &notary, vec![issued.state]).await? {
-            Some(coins) => coins,
-            None => {
-                let filter = CoinFilter { notary: Some(&notary.name), ..CoinFilter::default() };
-                Coins::select(&ctx, amount, filter).await?
-            }
-        };
+        // The new state is locked before it is committed, so no other flow can select it.
+        let coins = Coins::lock_exact(&ctx, &notary, vec![issued.state]).await?;
+        let coins = coins
+            .ok_or_else(|| failed(format!("cannot lock the issued state {}", issued.state)))?;
         let paid = pay(&ctx, amount, &recipient, &coins).await?;
         Ok(IssueAndPayResult { issued, paid })
     }

@@ -36,7 +36,7 @@ pub const SETTLE: &str = "iou.Settle";
 const COMMAND_PREFIX: &str = "iou.";
 
 /// The name of the IOU table's schema, by which vault queries that look up an IOU refer to it.
-pub(crate) const SCHEMA: &str = "iou";
+pub(crate) const SCHEMA: &str = "cash_iou";
 pub(crate) const ID: &str = "linear_id";
 pub(crate) const LENDER_KEY: &str = "lender_key";
 pub(crate) const BORROWER_KEY: &str = "borrower_key";
@@ -326,13 +326,13 @@ impl SettlementTotals {
     }
 }
 
-/// Returns the schema of the `iou_states` table, which has one row for each IOU state in the vault.
+/// Returns the schema of the `cash_iou_states` table, which has a row for each IOU in the vault.
 pub fn schema() -> MappedSchema {
     let text = |name| Column::required(name, ColumnKind::Text);
     let number = |name| Column::required(name, ColumnKind::BigInt);
     MappedSchema {
         name: SCHEMA,
-        table: "iou_states",
+        table: "cash_iou_states",
         versions: vec![
             SchemaChange::AddTable {
                 columns: vec![

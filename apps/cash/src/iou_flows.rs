@@ -186,7 +186,7 @@ impl Flow for SettleIou {
         if outstanding.quantity > 0 {
             let paid = iou.paid.checked_add(amount).map_err(failed)?;
             let rest = Iou { paid, ..iou.clone() };
-            builder = builder.add_output(successor(&ctx, &input, &rest).await?);
+            builder = builder.add_output(successor(&input, &rest));
         }
         let signed = sign_with_payment(&ctx, builder, &iou, amount, &lender, &input).await?;
         let sessions = [ctx.session(&lender.name).await?];
@@ -301,7 +301,7 @@ impl Flow for Swap {
         let bought = iou.with_lender(&me);
         let builder = TransactionBuilder::new(input.state.notary.clone())
             .add_input(&input)
-            .add_output(successor(&ctx, &input, &bought).await?)
+            .add_output(successor(&input, &bought))
             .add_command(iou::transfer_command(&iou));
         let signed = sign_with_payment(&ctx, builder, &iou, price, &seller, &input).await?;
         let mut sessions = vec![to_seller];
@@ -478,16 +478,10 @@ async fn lock_iou(
 }
 
 /// Creates the output state for `iou`, with the notary and the code of the `input` that it replaces.
-async fn successor(
-    ctx: &Context,
-    input: &StateAndRef,
-    iou: &Iou,
-) -> Result<TransactionState, FlowError> {
-    // The journals of running flows contain this lookup.
-    coins::contract_code::<Iou>(ctx).await?;
+fn successor(input: &StateAndRef, iou: &Iou) -> TransactionState {
     let code = input.state.contract.code;
     let notary = input.state.notary.clone();
-    Ok(TransactionState::new(iou, code, notary))
+    TransactionState::new(iou, code, notary)
 }
 
 /// Adds a payment of `amount` to `lender` in cash from the IOU's issuer, and builds and signs

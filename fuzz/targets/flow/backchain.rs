@@ -5,7 +5,6 @@
 //!
 //! * `o`: an offer, and the ancestors that come with it;
 //! * `d`: a page;
-//! * `q`: a request of API version 1;
 //! * `p`: a request for a page, after one byte for its length and one for the peer's limits;
 //! * `a`: a request for the attachment of the history.
 //!
@@ -82,13 +81,12 @@ fn payload(part: &[u8]) -> Vec<u8> {
     let transactions = |bytes: &[u8]| Vec::from_iter(bytes.iter().take(LENGTH).map(transaction));
     let ids = |bytes: &[u8]| Vec::from_iter(transactions(bytes).iter().map(SignedTransaction::id));
     match part {
-        [b'q', rest @ ..] => encode(&(1_u8, ids(rest))),
         [b'd', rest @ ..] => encode(&(2_u8, transactions(rest))),
         [b'a'] => encode(&(3_u8, AttachmentId::of(ATTACHMENT))),
-        [b'o', offered, rest @ ..] => encode(&(7_u8, transaction(offered), transactions(rest))),
+        [b'o', offered, rest @ ..] => encode(&(0_u8, transaction(offered), transactions(rest))),
         [b'p', length, limit, rest @ ..] => {
             let (ids, limit) = (BTreeSet::from_iter(ids(rest)), u64::from(*limit));
-            encode(&(8_u8, ids, u32::from(*length), limit, limit << 16))
+            encode(&(1_u8, ids, u32::from(*length), limit, limit << 16))
         }
         _ => part.to_vec(),
     }
@@ -130,9 +128,6 @@ impl Host {
                     self.verified.insert(transaction.id());
                 }
                 Reply::Done
-            }
-            HostRequest::Transactions { ids, .. } => {
-                Reply::Transactions(ids.into_iter().map(ancestor).collect())
             }
             HostRequest::Ancestors(query) => {
                 let mut walk = AncestorWalk::new(&query);

@@ -92,8 +92,9 @@ impl Coins {
 
     /// Returns the code for the outputs of a transaction that spends these coins.
     pub(crate) async fn output_code(&self, ctx: &Context) -> Result<SecureHash, FlowError> {
-        // The journals of running flows contain this lookup.
-        let installed = contract_code::<Cash>(ctx).await?;
-        Ok(self.states.first().map_or(installed, |coin| coin.code))
+        match self.states.first() {
+            Some(coin) => Ok(coin.code),
+            None => contract_code::<Cash>(ctx).await,
+        }
     }
 }

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use quorate_app_test::{MockNetwork, key, party};
 use quorate_cash::{CashContract, IssuanceReference, IssueAndPay, Payment, Token, cash};
-use quorate_flow::{
-    App, Context, Flow, FlowError, FlowRegistry, FlowStatus, StatesToRecord, StepCommit,
-};
+use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, StatesToRecord};
 use quorate_identity::SecureHash;
 use quorate_ledger::{
     Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId,
@@ -202,43 +200,6 @@ fn third_long_transfer_from_a_peer_waits_for_the_others() {
     assert_eq!(traffic(&mut net).0, 3);
 }
 
-/// Makes a flow look as if a release with API version 1 had started it and done nothing else yet.
-fn as_version_1(step: &mut StepCommit) {
-    let mut header: serde_json::Value = serde_json::from_slice(&step.checkpoint).unwrap();
-    let fields = header.as_object_mut().unwrap();
-    fields.remove("api_version").unwrap();
-    fields.remove("transactions");
-    (header["next_session"], header["deadline"]) = (0.into(), serde_json::Value::Null);
-    let sessions = header["sessions"].as_object_mut().unwrap();
-    sessions.retain(|_, session| session["initiator"] == false);
-    for session in sessions.values_mut() {
-        (session["sent"], session["received"]) = (0.into(), 0.into());
-        session["opened"] = false.into();
-    }
-    step.checkpoint = header.to_string().into_bytes();
-    step.status = FlowStatus::Runnable;
-    (step.entries, step.consumed, step.outgoing, step.recordings) = Default::default();
-}
-
-/// A flow of API version 1 sends no ancestors with its offer, and requests one level at a time.
-#[test]
-fn flows_of_both_api_versions_understand_each_other() {
-    let history = history(1, 28);
-    let mut counts = Vec::new();
-    for old in [&["Alice"][..], &["Bob"], &["Alice", "Bob"]] {
-        let mut net = crashing_net();
-        give(&mut net, &history);
-        for node in old {
-            net.rewrite_first_commits(node, as_version_1);
-        }
-        pay(&mut net, "Alice", "1", "Bob");
-        assert_eq!(balance(&net, "Bob"), "1.00 GBP");
-        counts.push(traffic(&mut net).0);
-    }
-    // Three pages, one page, or a level at a time. A restored responder also confirms its session.
-    assert_eq!(counts, [4 + 6, 5 + 2, 5 + 2 * history.len()]);
-}
-
 struct HostileApp;
 
 impl App for HostileApp {
@@ -274,16 +235,18 @@ impl Flow for RawOffer {
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let session = ctx.session_for(&party("Bob").name, Payment::NAME).await?;
         let transaction = ctx.transactions(vec![self.transaction]).await?.remove(0);
-        let (offer_with_ancestors, deliver) = (7_u8, 2_u8);
+        // The numbers of the variants of the transaction exchange message.
+        const OFFER: u8 = 0;
+        const DELIVER: u8 = 2;
         let ancestors = ctx.transactions(self.ancestors).await?;
-        let offer = borsh::to_vec(&(offer_with_ancestors, transaction, ancestors));
+        let offer = borsh::to_vec(&(OFFER, transaction, ancestors));
         session.send_bytes(offer.unwrap()).await?;
         for page in self.pages {
             session.receive_bytes().await?;
             // The node loads a repeated transaction only once.
             let distinct = ctx.transactions(page.clone()).await?;
             let find = |id: &TxId| distinct.iter().find(|it| it.id() == *id).unwrap();
-            let page = borsh::to_vec(&(deliver, Vec::from_iter(page.iter().map(find))));
+            let page = borsh::to_vec(&(DELIVER, Vec::from_iter(page.iter().map(find))));
             session.send_bytes(page.unwrap()).await?;
         }
         session.receive_bytes().await.map(drop)

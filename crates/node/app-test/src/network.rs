@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_flow::standard::StandardApp;
 use quorate_flow::{
     App, Envelope, Event, Flow, FlowError, FlowId, FlowStart, FlowView, HTTP_EFFECT_SUFFIX,
-    HostError, HttpRequest, HttpResponse, NetworkView, Origin, StatesToRecord, StepCommit,
+    HostError, HttpRequest, HttpResponse, NetworkView, Origin, StatesToRecord,
 };
 use quorate_ledger::network::NotaryInfo;
 use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, StateRef, Timestamp};
@@ -324,13 +324,6 @@ impl MockNetwork {
     #[track_caller]
     pub fn restore_vault(&mut self, node: &str, backup: VaultBackup) {
         self.parts(node).0.store.vault = backup.0;
-    }
-
-    /// Edits the first checkpoint of each new flow, and then restarts the node. Quorate's own tests
-    /// use it to imitate the checkpoints of earlier releases.
-    #[doc(hidden)]
-    pub fn rewrite_first_commits(&mut self, node: &str, rewrite: fn(&mut StepCommit)) {
-        self.parts(node).0.rewrite_first_commit = Some(rewrite);
     }
 }
 

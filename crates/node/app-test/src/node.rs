@@ -90,7 +90,6 @@ pub struct MockNode {
     process: Option<Process>,
     /// The flows whose current step an injected crash has already discarded once.
     interrupted: BTreeSet<FlowId>,
-    pub(crate) rewrite_first_commit: Option<fn(&mut StepCommit)>,
 }
 
 /// The state that a crash loses.
@@ -194,7 +193,6 @@ impl MockNode {
             store: Store::default(),
             process: None,
             interrupted: BTreeSet::new(),
-            rewrite_first_commit: None,
         }
     }
 
@@ -397,7 +395,7 @@ impl MockNode {
         }
     }
 
-    fn commit(&mut self, mut step: StepCommit, env: &mut Environment) -> Option<Event> {
+    fn commit(&mut self, step: StepCommit, env: &mut Environment) -> Option<Event> {
         let flow = step.flow;
         // A restart retries a hospitalised flow, so crashes at its admission would never end.
         let may_crash = step.status != FlowStatus::Hospitalised;
@@ -409,15 +407,11 @@ impl MockNode {
             return None;
         }
         self.interrupted.remove(&flow);
-        let rewrite = self.rewrite_first_commit.filter(|_| step.start.is_some());
-        if let Some(rewrite) = rewrite {
-            rewrite(&mut step);
-        }
         if step.outcome.is_some() {
             self.process().waiting.retain(|it| it.flow != flow);
         }
         env.send(self.store.commit(step, self.key.public(), env.now()));
-        if (env.crash_after_commits && may_crash) || rewrite.is_some() {
+        if env.crash_after_commits && may_crash {
             self.crash(env);
             return None;
         }

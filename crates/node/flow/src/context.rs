@@ -90,7 +90,7 @@ impl Context {
     /// Returns the [`API_VERSION`](crate::API_VERSION) of the release that started this flow.
     ///
     /// A replay must request the operations that the journal records. Code whose operations have
-    /// changed in a later version therefore keeps the old ones for flows with an earlier version.
+    /// changed in a later version must keep the old ones for flows with an earlier version.
     pub fn api_version(&self) -> u32 {
         self.state.lock().sessions().header().api_version
     }
@@ -253,8 +253,6 @@ impl Context {
 
     /// Records a transaction as in flight, in the commit that sends this node's signature to a
     /// peer. The peer can then have it notarised alone, and the node must be able to find that out.
-    ///
-    /// This is not a flow operation, so the journals of earlier releases still replay.
     pub(crate) fn keep_signed(&self, transaction: &SignedTransaction, stage: Stage) {
         if !transaction.wire().needs_notary() {
             return;

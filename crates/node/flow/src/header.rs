@@ -15,14 +15,7 @@ use crate::trace::FlowTrace;
 
 /// The API version with which this release starts flows. See
 /// [`Context::api_version`](crate::Context::api_version).
-///
-/// Version 1 requests a backchain level by level. Version 2 sends ancestors with an offer and the
-/// rest in pages. Version 3 allows for a notary worker that signs after reporting an overload.
-pub const API_VERSION: u32 = 3;
-
-fn first_api_version() -> u32 {
-    1
-}
+pub const API_VERSION: u32 = 1;
 
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct FlowHeader {
@@ -43,12 +36,7 @@ pub(crate) struct FlowHeader {
     /// The tag of this flow's client ID, which is sent with the first message of each session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) client_tag: Option<ClientTag>,
-    /// Whether the IDs of the sessions that the flow opens contain its partition. False if the flow
-    /// was started by a release without partitions.
-    #[serde(default)]
-    pub(crate) partitioned: bool,
     /// The [`API_VERSION`] of the release that started the flow.
-    #[serde(default = "first_api_version")]
     pub(crate) api_version: u32,
     /// The hash of the package whose code runs the flow, or `None` for a built-in application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -73,7 +61,6 @@ impl FlowHeader {
             trace,
             transactions: BTreeMap::new(),
             client_tag: None,
-            partitioned: true,
             api_version: API_VERSION,
             package: None,
         }
@@ -85,6 +72,15 @@ impl FlowHeader {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, FormatError> {
         decode_versioned(bytes, |header: &Self| header.version)
+    }
+
+    /// Fails if this release lacks the code with which the flow was started, for example because
+    /// a later release started it during a rolling upgrade.
+    pub(crate) fn check_api_version(&self) -> Result<(), FormatError> {
+        match self.api_version {
+            API_VERSION => Ok(()),
+            found => Err(FormatError::ApiVersion { found, supported: API_VERSION }),
+        }
     }
 
     pub(crate) fn commitments(&self) -> Commitments {

@@ -140,18 +140,13 @@ impl SessionId {
     /// Derives the ID of session number `index` that `flow` opens on behalf of the party `me`. The
     /// ID contains the flow's partition, so that replies reach the instance that runs the flow.
     pub fn opened_by(me: &X500Name, flow: FlowId, index: u32) -> Self {
-        let hashed = Self::unpartitioned(me, flow, index);
-        Self(Partition::of_flow(flow).embed(hashed.0))
-    }
-
-    /// Like [`Self::opened_by`], for a flow that was started by a release without partitions.
-    pub(crate) fn unpartitioned(me: &X500Name, flow: FlowId, index: u32) -> Self {
-        Self::from_hash(&SecureHash::sha256_parts(&[
+        let hashed = Self::from_hash(&SecureHash::sha256_parts(&[
             b"quorate session",
             me.to_string().as_bytes(),
             flow.as_bytes(),
             &index.to_le_bytes(),
-        ]))
+        ]));
+        Self(Partition::of_flow(flow).embed(hashed.0))
     }
 }
 

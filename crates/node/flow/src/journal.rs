@@ -197,8 +197,8 @@ impl HostRequest {
             Self::Ancestors(_) => "ancestors",
             Self::Staged { .. } => "staged",
             Self::StagingUsage { .. } => "staging-usage",
-            Self::InFlight { .. } => "in flight",
-            Self::MarkConsumed { .. } => "note-consumed",
+            Self::InFlight { .. } => "in-flight",
+            Self::MarkConsumed { .. } => "mark-consumed",
             Self::States { .. } => "states",
             Self::Query(_) => "query",
             Self::Aggregate(_) => "aggregate",
@@ -347,7 +347,6 @@ pub(crate) enum Request {
     },
     Close(SessionId),
     Sleep(Duration),
-    /// The journal records it as a sleep for the delay that the notary has requested.
     Backoff(Backoff),
     Now,
     Entropy,
@@ -381,7 +380,8 @@ impl Request {
             Self::Send { .. } => "send",
             Self::Receive { .. } => "receive",
             Self::Close(_) => "close",
-            Self::Sleep(_) | Self::Backoff(_) => "sleep",
+            Self::Sleep(_) => "sleep",
+            Self::Backoff(_) => "backoff",
             Self::Now => "now",
             Self::Entropy => "entropy",
             Self::EnterSubFlow(_) => "enter",
@@ -390,7 +390,7 @@ impl Request {
             Self::PartyOfKey(_) => "party-of-key",
             Self::Members => "members",
             Self::Notaries => "notaries",
-            Self::NodesOf(_) => "answering",
+            Self::NodesOf(_) => "nodes-of",
             Self::Services => "services",
             Self::Parameters => "parameters",
             Self::Contract(_) => "contract",
@@ -576,6 +576,11 @@ pub(crate) enum FormatError {
     Fingerprint(#[from] ParseIntError),
     #[error("unsupported format version {0}; this release reads version {ENTRY_VERSION}")]
     Version(u32),
+    #[error(
+        "the flow has API version {found}, but this release supports version {supported}; retry \
+         it on an instance of the release that started it"
+    )]
+    ApiVersion { found: u32, supported: u32 },
     #[error("journal entry {0} is missing from the flow's checkpoint")]
     MissingEntry(usize),
     #[error("cannot decode journal entry {0}: {1}")]

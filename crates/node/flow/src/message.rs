@@ -6,6 +6,9 @@ use quorate_identity::{SecureHash, X500Name};
 use crate::ids::{ClientTag, FlowId, Partition, PartitionSet, SessionId};
 use crate::trace::TraceContext;
 
+/// The first byte of an encoded envelope.
+const VERSION: u8 = 1;
+
 /// Maximum size of an encoded envelope that is accepted, in bytes.
 const MAX_ENVELOPE_BYTES: usize = quorate_ledger::MAX_MESSAGE_BYTES;
 
@@ -86,18 +89,13 @@ pub struct Envelope {
     pub sequence: u64,
     /// The deduplication ID, which is the same in every delivery of this message.
     pub dedup: SecureHash,
-    /// The first bytes of the session ID. The recipient ignores it, because a peer can send any
-    /// value. See [`Envelope::partitions`].
-    pub shard_key: u64,
     /// The node instance that wrote the message.
     pub owner: Owner,
     /// The session message that the envelope carries.
     pub body: SessionMessage,
     /// The distributed tracing span that sent the message, if tracing is enabled.
-    #[borsh(skip)]
     pub trace: Option<TraceContext>,
     /// The tag of the sending flow's client ID. Only the first message of a session carries it.
-    #[borsh(skip)]
     pub client_tag: Option<ClientTag>,
 }
 
@@ -122,20 +120,15 @@ pub enum MessageError {
         /// The size of the encoded envelope, in bytes.
         size: usize,
     },
-    /// The bytes are not an encoded flow message, or have an unsupported format version.
+    /// The envelope has a format version that this release does not know.
     #[error(
-        "cannot decode a flow message: it is not a valid envelope of a supported version (1 to 3)"
+        "a flow message has format version {0}, but this release reads version {VERSION}; run \
+         releases that can communicate on both nodes"
     )]
+    Version(u8),
+    /// The bytes are not an encoded flow message.
+    #[error("cannot decode a flow message: it is not a valid envelope")]
     Malformed(#[source] std::io::Error),
-}
-
-#[derive(BorshSerialize, BorshDeserialize)]
-enum Versioned<E> {
-    V1(E),
-    /// Version 2 of the envelope format, which adds a trace context. Used only when tracing is on.
-    V2(E, TraceContext),
-    /// Version 3 of the envelope format, which adds a client tag. Used only when there is one.
-    V3(E, Option<TraceContext>, ClientTag),
 }
 
 impl Envelope {
@@ -155,8 +148,6 @@ impl Envelope {
             &[u8::from(from_initiator)],
             &sequence.to_le_bytes(),
         ]);
-        let mut shard = [0; 8];
-        shard.copy_from_slice(&session.as_bytes()[..8]);
         Self {
             sender,
             recipient,
@@ -164,7 +155,6 @@ impl Envelope {
             from_initiator,
             sequence,
             dedup,
-            shard_key: u64::from_le_bytes(shard),
             owner,
             body,
             trace: None,
@@ -212,12 +202,7 @@ impl Envelope {
 
     /// Encodes the envelope in its versioned wire format.
     pub fn encode(&self) -> Vec<u8> {
-        let versioned = match (self.trace, self.client_tag) {
-            (None, None) => Versioned::V1(self),
-            (Some(trace), None) => Versioned::V2(self, trace),
-            (trace, Some(tag)) => Versioned::V3(self, trace, tag),
-        };
-        borsh::to_vec(&versioned).expect("writing to memory cannot fail")
+        borsh::to_vec(&(VERSION, self)).expect("writing to memory cannot fail")
     }
 
     /// Decodes an envelope. Rejects input that is too large, has an unknown version or has trailing
@@ -226,14 +211,11 @@ impl Envelope {
         if bytes.len() > MAX_ENVELOPE_BYTES {
             return Err(MessageError::TooLarge { size: bytes.len() });
         }
-        let versioned: Versioned<Self> =
-            borsh::from_slice(bytes).map_err(MessageError::Malformed)?;
-        let (envelope, trace, client_tag) = match versioned {
-            Versioned::V1(envelope) => (envelope, None, None),
-            Versioned::V2(envelope, trace) => (envelope, Some(trace), None),
-            Versioned::V3(envelope, trace, tag) => (envelope, trace, Some(tag)),
-        };
-        Ok(Self { trace, client_tag, ..envelope })
+        match bytes {
+            [VERSION, rest @ ..] => borsh::from_slice(rest).map_err(MessageError::Malformed),
+            [other, ..] => Err(MessageError::Version(*other)),
+            [] => Err(MessageError::Malformed(std::io::ErrorKind::UnexpectedEof.into())),
+        }
     }
 }
 

@@ -74,10 +74,7 @@ impl SessionTable {
             previous.filter(|session| session.initiator && nodes.contains(&session.peer));
         // The first byte is not evenly distributed on one instance, because it holds the partition.
         let chosen = (usize::from(flow.as_bytes()[1]) + previous.count()) % nodes.len();
-        let id = match header.partitioned {
-            true => SessionId::opened_by(&header.me.name, flow, header.next_session),
-            false => SessionId::unpartitioned(&header.me.name, flow, header.next_session),
-        };
+        let id = SessionId::opened_by(&header.me.name, flow, header.next_session);
         header.next_session += 1;
         let session = SessionState::new(nodes[chosen].clone(), class, true);
         header.sessions.insert(id, session);

@@ -256,12 +256,6 @@ pub enum NodeError {
          running them; remove --pause-all-flows, or stop all instances and start one in hot-cold"
     )]
     PauseInHotHot,
-    /// The database has flows or messages of a release that had no partitions.
-    #[error(
-        "the database has flows or messages from an earlier release, which hot-hot cannot divide \
-         among instances; run the node in hot-cold or hot-warm until those flows have finished"
-    )]
-    UnpartitionedWork,
     /// Another process is running in the same base directory. The two would share a log file and a
     /// control socket.
     #[error(
@@ -410,7 +404,7 @@ impl NodeError {
             }
             // Loading the configuration normally reports this error first.
             Self::Users(_) => FailureReason::CONFIGURATION,
-            Self::PauseInHotHot | Self::UnpartitionedWork => FailureReason::CONFIGURATION,
+            Self::PauseInHotHot => FailureReason::CONFIGURATION,
             Self::Oidc(_) | Self::HttpEndpoint(_) => FailureReason::CONFIGURATION,
             Self::RpcTls(_) => FailureReason::permanent("rpc-tls"),
             Self::Link(_) | Self::BrokerTls(_) => FailureReason::permanent("firewall-keys"),

@@ -325,15 +325,6 @@ impl Store {
         page.await
     }
 
-    /// Returns true if there is an unfinished flow or an inbox message that was stored by a release
-    /// without partitions. Only an instance that owns all partitions can process such work.
-    pub async fn has_unpartitioned_work(&self) -> Result<bool, Error> {
-        let sql = "SELECT 1 FROM flows WHERE finished_at IS NULL AND partition_id IS NULL
-                   UNION ALL SELECT 1 FROM inbox WHERE partitions IS NULL LIMIT 1";
-        let rows = self.fetch_rows("checking for work of an earlier release", sql, values![]);
-        Ok(!rows.await?.is_empty())
-    }
-
     /// Returns summaries of up to `limit` unfinished flows, oldest first.
     pub async fn flow_summaries(&self, limit: u32) -> Result<Vec<FlowSummary>, Error> {
         let sql = "SELECT flow_id, class, status, started_at FROM flows

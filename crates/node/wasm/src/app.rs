@@ -314,9 +314,7 @@ fn check_names(
 }
 
 fn check_schema(app: &str, schema: &MappedSchema) -> Result<(), LoadError> {
-    // Existing databases have the cash application's second schema under this name.
-    let is_legacy = (app, schema.name) == ("cash", "iou");
-    if schema.name.split('_').next() != Some(app) && !is_legacy {
+    if schema.name.split('_').next() != Some(app) {
         return Err(LoadError::ForeignName {
             kind: "schema",
             name: sanitise(schema.name),

@@ -11,7 +11,6 @@
 //! recorded.
 
 mod download;
-mod legacy;
 mod pages;
 mod receive;
 mod send;
@@ -32,17 +31,13 @@ pub use send::send_transaction;
 pub(super) use send::{ServedBackchain, offer};
 pub use walk::AncestorWalk;
 
-/// Maximum number of backchain transactions that ledger recovery, or a flow of API version 1, holds
-/// in memory for one transaction. [`BackchainLimits`](crate::BackchainLimits) applies to other
-/// flows.
+/// Maximum number of backchain transactions that ledger recovery holds in memory for one
+/// transaction. [`BackchainLimits`](crate::BackchainLimits) applies to flows.
 pub const MAX_DEPENDENCIES: usize = 20_000;
 
 /// Maximum number of bytes that are held in memory for one transaction. The limit applies
 /// separately to backchain transactions and to attachments.
 pub const MAX_DEPENDENCY_BYTES: usize = 64 * 1024 * 1024;
-
-/// Maximum number of transaction IDs in one [`ExchangeMessage::Request`].
-const MAX_IDS_PER_REQUEST: usize = 200;
 
 /// Maximum number of transactions in a page, and of IDs in the request for one.
 const MAX_PAGE_TRANSACTIONS: usize = 500;
@@ -60,9 +55,9 @@ type Origins = BTreeMap<TxId, TxId>;
 /// variants is part of the wire format.
 #[derive(BorshSerialize, BorshDeserialize)]
 enum ExchangeMessage {
-    Offer(SignedTransaction),
-    /// Requests exactly these transactions. Only flows of API version 1 send it.
-    Request(Vec<TxId>),
+    /// A transaction, with ancestors as if the receiver had requested a page of its parents.
+    Offer(SignedTransaction, Vec<SignedTransaction>),
+    RequestPage(PageRequest),
     /// Each transaction was requested, or is a parent of an earlier one in the message.
     Deliver(Vec<SignedTransaction>),
     RequestAttachment(AttachmentId),
@@ -70,9 +65,6 @@ enum ExchangeMessage {
     Accepted,
     /// Like `Accepted`, from a receiver that keeps all outputs in its vault.
     AcceptedAsObserver,
-    /// Like `Offer`, with ancestors as if the receiver had requested a page of the parents.
-    OfferWithAncestors(SignedTransaction, Vec<SignedTransaction>),
-    RequestPage(PageRequest),
 }
 
 /// Requests transactions and their nearest ancestors.

@@ -122,7 +122,7 @@ async fn request_until_decided(
             // the request earlier may still sign, so the transaction stays in flight until a probe
             // shows its outcome. A worker that reported an overload may have logged the request.
             Err(error)
-                if (attempt > 0 || (workers.len() > 1 && ctx.api_version() >= 3))
+                if (attempt > 0 || workers.len() > 1)
                     && error.is_final()
                     && !matches!(error, NotaryError::Conflict { .. }) =>
             {

@@ -113,7 +113,7 @@ proptest! {
     #[test]
     fn random_bytes_are_no_envelope(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = Envelope::decode(&bytes);
-        let _ = Envelope::decode(&[&[0], bytes.as_slice()].concat());
+        let _ = Envelope::decode(&[&[1], bytes.as_slice()].concat());
         let _ = describe_entry(&bytes);
     }
 

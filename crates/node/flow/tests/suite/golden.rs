@@ -1,9 +1,9 @@
 //! Golden tests for version 1 of the journal, checkpoint and envelope formats.
 //!
 //! The expected bytes are in `tests/golden`. A difference means that running flows could not resume
-//! after an upgrade, or that nodes of different versions could not communicate. Give the new format
-//! a new version and keep reading the old one. `TEST_WRITE_GOLDEN=1 cargo test -p quorate-flow
-//! --test suite golden` regenerates the files. Do that only for a format that no node has stored.
+//! after an upgrade, or that nodes of different versions could not communicate. Once a format is
+//! released, a change needs a new version. `TEST_WRITE_GOLDEN=1 cargo test -p quorate-flow --test
+//! suite golden` regenerates the files.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,6 +21,7 @@ use quorate_ledger::{
     AttachmentId, ConsumingTx, ContractRef, NotarisationRequest, NotarisationResponse, NotaryError,
     SignedTransaction, StateAndRef, StateRef, Timestamp, UniqueId, sign_transaction,
 };
+use quorate_testkit::assert_contains;
 use serde::{Deserialize, Serialize};
 
 fn golden_path(file: &str) -> PathBuf {
@@ -217,7 +218,13 @@ fn envelope_encoding_is_stable() {
     for (sequence, body) in bodies.into_iter().enumerate() {
         let owner = owner("host:/opt/quorate", 4);
         let ends = (SessionId::from_bytes([5; 16]), sequence % 2 == 0);
-        let envelope = Envelope::new(name("Me"), name("You"), ends, sequence as u64, owner, body);
+        let mut envelope =
+            Envelope::new(name("Me"), name("You"), ends, sequence as u64, owner, body);
+        if sequence == 0 {
+            let context = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
+            envelope.trace = Some(context.parse().expect("a trace context"));
+            envelope.client_tag = Some(ClientTag::from_bytes([7; 16]));
+        }
         let bytes = envelope.encode();
         assert_eq!(Envelope::decode(&bytes).expect("an envelope"), envelope);
         text += &hex::encode(bytes);
@@ -226,17 +233,14 @@ fn envelope_encoding_is_stable() {
     golden("envelopes-v1.hex", &text);
 }
 
-/// Version 3 is version 1 followed by an optional trace context and the client tag.
 #[test]
-fn envelope_encoding_with_client_tag_is_stable() {
-    let ends = (SessionId::from_bytes([5; 16]), true);
-    let owner = owner("host:/opt/quorate", 4);
-    let mut envelope = Envelope::new(name("Me"), name("You"), ends, 0, owner, SessionMessage::End);
-    let version_1 = envelope.encode();
-    envelope.client_tag = Some(ClientTag::from_bytes([7; 16]));
-    let bytes = envelope.encode();
-    assert_eq!(bytes, [&[2], &version_1[1..], &[0], &[7; 16]].concat());
-    assert_eq!(Envelope::decode(&bytes).expect("an envelope"), envelope);
+fn envelope_of_an_unknown_version_is_refused() {
+    let mut bytes = Envelope::reset(name("Me"), name("You")).encode();
+    for version in [0, 2] {
+        bytes[0] = version;
+        let error = Envelope::decode(&bytes).unwrap_err().to_string();
+        assert_contains(&error, &format!("has format version {version}"));
+    }
 }
 
 /// The checkpoint of a flow, as stored in the golden file.
@@ -276,16 +280,8 @@ fn checkpoint_format_is_stable_and_resumes() {
     };
     let mut file = serde_json::to_string_pretty(&stored).expect("plain data");
     file.push('\n');
-    golden("checkpoint-v1-api-3.json", &file);
-
-    let second = SessionId::opened_by(&name("Me"), flow, 1);
-    assert_resumes("checkpoint-v1-api-3.json", flow, second);
-    assert_resumes("checkpoint-v1-api-2.json", flow, second);
-    // A release without API versions wrote this file.
-    assert_resumes("checkpoint-v1-partitioned.json", flow, second);
-    // A release without partitions wrote this file.
-    let second = "50f44bc1-c0e6-0de9-21e0-e5825700be63".parse().expect("an id");
-    assert_resumes("checkpoint-v1.json", flow, second);
+    golden("checkpoint-v1.json", &file);
+    assert_resumes("checkpoint-v1.json", flow, SessionId::opened_by(&name("Me"), flow, 1));
 }
 
 /// Resumes [`wait_and_listen`] from a golden file. `id` is the flow's second session.
@@ -326,23 +322,4 @@ fn assert_resumes(file: &str, flow: FlowId, id: SessionId) {
     };
     assert_eq!((payload.as_slice(), *last), (b"\"bye\"".as_slice(), true));
     assert_eq!(Duration::from_secs(90), due.since(harness.now));
-}
-
-/// Messages without a trace context keep version 1, so that older releases can read them. Messages
-/// with one use version 2.
-#[test]
-fn trace_context_selects_envelope_version_2() {
-    let owner = owner("host:/opt/quorate", 7);
-    let ends = (SessionId::from_bytes([9; 16]), true);
-    let plain = Envelope::new(name("Me"), name("You"), ends, 0, owner, SessionMessage::End);
-    let mut traced = plain.clone();
-    let context = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    traced.trace = Some(context.parse().unwrap());
-    let (old, new) = (plain.encode(), traced.encode());
-    assert_eq!((old[0], new[0]), (0, 1));
-    assert_eq!(new.len(), old.len() + 16 + 8);
-    assert_eq!(new[1..old.len()], old[1..], "the other fields are equal");
-    assert_eq!(Envelope::decode(&old).unwrap(), plain);
-    assert_eq!(Envelope::decode(&new).unwrap(), traced);
-    assert!(Envelope::decode(&new[..new.len() - 1]).is_err());
 }

@@ -163,6 +163,23 @@ fn stale_checkpoint_is_ignored() {
 }
 
 #[test]
+fn flow_of_an_unknown_api_version_is_hospitalised() {
+    let (harness, flow, _) = start_chat();
+    let mut harness = harness.restarted();
+    let header = &mut harness.stored.get_mut(&flow).unwrap().header;
+    let mut fields: serde_json::Value = serde_json::from_slice(header).unwrap();
+    fields["api_version"] = 2.into();
+    *header = serde_json::to_vec(&fields).unwrap();
+    let actions = harness.restore(flow);
+    let step = only_commit(&actions);
+    assert_eq!(step.status, FlowStatus::Hospitalised);
+    assert_contains(&harness.hospital_reason(flow), "the flow has API version 2");
+    // The release that started the flow must still be able to resume it.
+    let stored: serde_json::Value = serde_json::from_slice(&step.checkpoint).unwrap();
+    assert_eq!(stored["api_version"], 2);
+}
+
+#[test]
 fn unreadable_flow_keeps_its_messages() {
     let (mut harness, flow, id) = start_chat();
     let whole = harness.stored[&flow].clone();
@@ -324,7 +341,7 @@ fn start_offer(harness: &mut Harness) -> FlowId {
 
 /// Returns the request for a page that starts at `ids`, encoded by hand.
 fn page_request(ids: Vec<quorate_ledger::TxId>) -> SessionMessage {
-    data(borsh::to_vec(&(8_u8, ids, u32::MAX, u64::MAX, u64::MAX)).unwrap())
+    data(borsh::to_vec(&(1_u8, ids, u32::MAX, u64::MAX, u64::MAX)).unwrap())
 }
 
 #[test]
@@ -359,39 +376,16 @@ fn pages_are_limited_and_start_only_at_unsent_ancestors() {
 
 /// Otherwise a peer could grow a flow's journal without limit by repeating its requests.
 #[test]
-fn backchain_and_attachments_are_sent_once() {
-    // The second and fourth variants of the transaction exchange message, encoded by hand.
-    let backchain = borsh::to_vec(&(1_u8, vec![transaction().id()]));
-    let file = borsh::to_vec(&(3_u8, AttachmentId::of(b"file")));
-    for (request, response) in [
-        (backchain, Reply::Transactions(vec![transaction()])),
-        (file, Reply::Payload(b"file".to_vec())),
-    ] {
-        let request = data(request.unwrap());
-        let mut harness = Harness::new();
-        let flow = start_offer(&mut harness);
-        let actions = harness.run_delivery("You", session(flow), false, 0, request.clone());
-        assert_eq!(harness.run_reply(&actions, Ok(response)), []);
-        let actions = harness.run_delivery("You", session(flow), false, 1, request);
-        assert_eq!(actions, []);
-        assert_contains(&harness.result(flow)[1], "was already delivered");
-    }
-}
-
-/// Everything that a flow reads is journaled. Without the limit, each delivery would journal the
-/// rest of a long backchain again.
-#[test]
-fn backchain_read_is_limited_to_one_message() {
+fn attachment_is_sent_once() {
+    // The fourth variant of the transaction exchange message, encoded by hand.
+    let request = data(borsh::to_vec(&(3_u8, AttachmentId::of(b"file"))).unwrap());
     let mut harness = Harness::new();
     let flow = start_offer(&mut harness);
-    // The second variant of the transaction exchange message, encoded by hand.
-    let request = data(borsh::to_vec(&(1_u8, vec![transaction().id()])).unwrap());
-    let actions = harness.run_delivery("You", session(flow), false, 0, request);
-    let (_, request) = only_request(&actions);
-    let HostRequest::Transactions { max_bytes, .. } = request else {
-        panic!("{request:?}");
-    };
-    assert!(*max_bytes <= quorate_ledger::MAX_MESSAGE_BYTES);
+    let actions = harness.run_delivery("You", session(flow), false, 0, request.clone());
+    assert_eq!(harness.run_reply(&actions, Ok(Reply::Payload(b"file".to_vec()))), []);
+    let actions = harness.run_delivery("You", session(flow), false, 1, request);
+    assert_eq!(actions, []);
+    assert_contains(&harness.result(flow)[1], "was already delivered");
 }
 
 /// A flood must not block messages from a flow's other counterparties, such as the notary.

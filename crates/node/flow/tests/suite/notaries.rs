@@ -354,38 +354,17 @@ fn recovery_of_the_notary_ends_and_restarts_the_backoff() {
     complete(&mut harness, flow, &request);
 }
 
-/// Earlier releases slept for the requested delay, so their journals contain that operation.
-#[test]
-fn backoff_is_journalled_as_a_sleep_for_the_requested_delay() {
-    let mut sleeper = Harness::new();
-    let flow = sleeper.run_flow(1, &[Op::Sleep(RETRY_AFTER), Op::Sleep(RETRY_AFTER)]);
-    expire_timeout(&mut sleeper);
-    let sleep = &sleeper.stored[&flow].entries[0].1;
-
-    let (mut harness, flow) = start_notarisation(&WORKERS);
-    stay_overloaded(&mut harness, Duration::from_secs(60));
-    let entries = harness.stored[&flow].entries.iter();
-    let sleeps = entries.filter(|(_, entry)| entry == sleep).count();
-    assert_eq!(sleeps, all_notary_requests(&harness).len() - 1);
-}
-
 /// A worker of a cluster also reports an overload if its request is in the log but not yet decided.
 #[test]
 fn refusal_after_another_workers_overload_is_not_final() {
     let refusal = signed_refusal("Notary", "Me", NotaryError::TransactionInvalid("no".into()));
-    for (workers, api_version, expected) in [
-        (&WORKERS[..], 3, "may sign"),
-        (&WORKERS[..], 2, "error: TransactionInvalid"),
-        (&WORKERS[..1], 3, "error: TransactionInvalid"),
-    ] {
+    for (workers, expected) in
+        [(&WORKERS[..], "may sign"), (&WORKERS[..1], "error: TransactionInvalid")]
+    {
         let (mut harness, flow) = start_notarisation(workers);
         report_overload(&mut harness);
         let mut harness = harness.restarted();
         set_notary_workers(&mut harness, workers);
-        let header = &mut harness.stored.get_mut(&flow).unwrap().header;
-        let mut fields: serde_json::Value = serde_json::from_slice(header).unwrap();
-        fields["api_version"] = api_version.into();
-        *header = serde_json::to_vec(&fields).unwrap();
         harness.run_restore(flow);
         expire_timeout(&mut harness);
         respond(&mut harness, &refusal);

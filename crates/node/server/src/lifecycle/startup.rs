@@ -155,9 +155,6 @@ impl<'a> Startup<'a> {
     /// vault states.
     pub(super) async fn update_database(&self) -> Result<(), NodeError> {
         let PreparedNode { store, keys, .. } = self.prepared;
-        if self.writer.fence().is_shared() && store.has_unpartitioned_work().await? {
-            return Err(NodeError::UnpartitionedWork);
-        }
         // An instance that stepped down on a full disk must not report itself as ready again.
         self.writer.health().check_space(store).await;
         for (setting, identity) in unrecorded_identities(store, keys).await? {

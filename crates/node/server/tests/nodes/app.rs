@@ -452,8 +452,9 @@ impl Flow for Smuggle {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let session = ctx.session_for(&self.peer, Share::NAME).await?;
-        // The first message of `send_transaction`: variant 0, then the length-prefixed transaction.
-        let offer = borsh::to_vec(&(0u8, self.transaction)).unwrap();
+        // The first message of `send_transaction`: variant 0, the length-prefixed transaction, and
+        // an empty list of ancestors.
+        let offer = borsh::to_vec(&(0u8, self.transaction, 0u32)).unwrap();
         session.send_bytes(offer).await?;
         session.receive_bytes().await?;
         Ok(())

@@ -166,13 +166,7 @@ async fn unfinished_flows_are_read_by_partition(#[values(Sqlite, Postgres)] engi
     };
     let outer = PartitionSet::from_iter([partitions[0], partitions[2]]);
     assert_eq!(read(outer).await, [flows[0], flows[2]]);
-    assert!(!node.store.has_unpartitioned_work().await.unwrap());
-
-    // An earlier release stored no partition.
-    db.run_sql("UPDATE flows SET partition_id = NULL WHERE partition_id = 0").await;
-    assert_eq!(read(outer).await, [flows[2]]);
     assert_eq!(read(PartitionSet::ALL).await, flows);
-    assert!(node.store.has_unpartitioned_work().await.unwrap());
 }
 
 #[rstest]

@@ -116,7 +116,10 @@ impl FlowInstance {
     ) -> Self {
         let (id, entries) = (checkpoint.flow, &checkpoint.entries);
         let (header, replay) = match FlowHeader::decode(&checkpoint.header) {
-            Ok(header) => (DurableHeader::Decoded(Box::new(header)), decode_journal(entries)),
+            Ok(header) => {
+                let replay = header.check_api_version().and_then(|()| decode_journal(entries));
+                (DurableHeader::Decoded(Box::new(header)), replay)
+            }
             Err(error) => {
                 let bytes = checkpoint.header.clone();
                 let sessions = possible_sessions(&env.network, id, entries.len());
@@ -912,14 +915,12 @@ pub(super) fn charged_peer<'a>(class: &str, origin: &'a Origin) -> Option<&'a X5
 }
 
 /// Returns the IDs of all sessions that a local flow could have opened in the given number of
-/// operations. Both derivations are included, because only the header shows which one applies.
+/// operations.
 fn possible_sessions(network: &NetworkView, flow: FlowId, operations: usize) -> Vec<SessionId> {
     let operations = u32::try_from(operations).unwrap_or(u32::MAX);
     iter::once(&network.me)
         .chain(&network.services)
         .flat_map(|party| (0..operations).map(move |index| (&party.name, index)))
-        .flat_map(|(me, index)| {
-            [SessionId::opened_by, SessionId::unpartitioned].map(|derive| derive(me, flow, index))
-        })
+        .map(|(me, index)| SessionId::opened_by(me, flow, index))
         .collect()
 }

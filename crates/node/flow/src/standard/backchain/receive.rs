@@ -6,8 +6,8 @@ use quorate_ledger::{SignedTransaction, TxId};
 
 use super::download::{Download, Page, fetch_attachments};
 use super::{
-    ExchangeMessage, WRONG_TYPE, attachments_of, dependencies_of, legacy, receive_message,
-    send_message, topological_sort,
+    ExchangeMessage, WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
+    topological_sort,
 };
 use crate::commit::{Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
@@ -51,10 +51,8 @@ pub(in crate::standard) async fn receive_and_verify(
     session: &Session,
     signatures: impl FnOnce(&SignedTransaction) -> SignaturePolicy,
 ) -> Result<ResolvedOffer, FlowError> {
-    let (transaction, ancestors) = match receive_message(session).await? {
-        ExchangeMessage::Offer(transaction) => (transaction, Vec::new()),
-        ExchangeMessage::OfferWithAncestors(transaction, ancestors) => (transaction, ancestors),
-        _ => return Err(session.malformed("a transaction", WRONG_TYPE)),
+    let ExchangeMessage::Offer(transaction, ancestors) = receive_message(session).await? else {
+        return Err(session.malformed("a transaction", WRONG_TYPE));
     };
     let mut received = resolve_backchain(ctx, session, transaction, ancestors).await?;
     let policy = signatures(&received.transaction);
@@ -70,30 +68,23 @@ pub(in crate::standard) async fn resolve_backchain(
     transaction: SignedTransaction,
     ancestors: Vec<SignedTransaction>,
 ) -> Result<ResolvedOffer, FlowError> {
-    // A flow of API version 1 must replay its old operations. If the offer has ancestors, it
-    // arrived after the upgrade, so the journal has no such operations.
-    let backchain = if ctx.api_version() < 2 && ancestors.is_empty() {
-        let resolved = Box::pin(legacy::resolve_backchain(ctx, session, &transaction));
-        Backchain::Held(resolved.await?)
+    let mut page = Page::new(session, dependencies_of(&transaction), ancestors)?;
+    let mut missing = Vec::from_iter(page.named.iter().copied());
+    if !missing.is_empty() {
+        missing = ctx.missing_transactions(missing).await?;
+    }
+    let wanted = page.keep_needed(missing.into_iter().collect());
+    let all = page.transactions.iter().chain([&transaction]);
+    let attachments: BTreeSet<_> = all.flat_map(attachments_of).collect();
+    let mut attachment_bytes = 0;
+    fetch_attachments(ctx, session, attachments, &mut attachment_bytes).await?;
+    let backchain = if wanted.is_empty() {
+        let by_id = page.transactions.into_iter().map(|it| (it.id(), it));
+        Backchain::Held(topological_sort(by_id.collect()))
     } else {
-        let mut page = Page::new(session, dependencies_of(&transaction), ancestors)?;
-        let mut missing = Vec::from_iter(page.named.iter().copied());
-        if !missing.is_empty() {
-            missing = ctx.missing_transactions(missing).await?;
-        }
-        let wanted = page.keep_needed(missing.into_iter().collect());
-        let all = page.transactions.iter().chain([&transaction]);
-        let attachments: BTreeSet<_> = all.flat_map(attachments_of).collect();
-        let mut attachment_bytes = 0;
-        fetch_attachments(ctx, session, attachments, &mut attachment_bytes).await?;
-        if wanted.is_empty() {
-            let by_id = page.transactions.into_iter().map(|it| (it.id(), it));
-            Backchain::Held(topological_sort(by_id.collect()))
-        } else {
-            let mut download = Box::new(Download::new(ctx, session, &transaction));
-            Box::pin(download.fetch(page.transactions, wanted, attachment_bytes)).await?;
-            Backchain::Staged(download)
-        }
+        let mut download = Box::new(Download::new(ctx, session, &transaction));
+        Box::pin(download.fetch(page.transactions, wanted, attachment_bytes)).await?;
+        Backchain::Staged(download)
     };
     Ok(ResolvedOffer { transaction, backchain })
 }

@@ -6,8 +6,8 @@ use quorate_ledger::{AttachmentId, SignedTransaction, TxId};
 
 use super::pages::PageServer;
 use super::{
-    ExchangeMessage, MAX_DEPENDENCIES, MAX_DEPENDENCY_BYTES, MAX_IDS_PER_REQUEST, Origins,
-    WRONG_TYPE, attachments_of, dependencies_of, receive_message, send_message,
+    ExchangeMessage, MAX_DEPENDENCY_BYTES, Origins, WRONG_TYPE, attachments_of, dependencies_of,
+    receive_message, send_message,
 };
 use crate::commit::{Direction, StatesToRecord};
 use crate::context::{Context, Session};
@@ -18,10 +18,6 @@ use crate::transfer::AncestorQuery;
 /// already have them, so they must cost less than the round trip that they save.
 const MAX_OFFERED_ANCESTORS: usize = 16;
 const MAX_OFFERED_BYTES: usize = 16 * 1024;
-
-/// Maximum size of the response to an [`ExchangeMessage::Request`], in bytes. The sender lowers it
-/// if the network's message size limit is smaller. The receiver requests the remainder again.
-const MAX_DELIVERY_BYTES: usize = 4 * 1024 * 1024;
 
 /// Sends a transaction to the peer and serves its backchain until the peer has verified and
 /// accepted it.
@@ -43,7 +39,7 @@ pub(in crate::standard) async fn offer(
 ) -> Result<ServedBackchain, FlowError> {
     let mut served = ServedBackchain::new(transaction);
     let mut ancestors = Vec::new();
-    if ctx.api_version() >= 2 && !served.transactions.is_empty() {
+    if !served.transactions.is_empty() {
         let query = AncestorQuery {
             ids: served.transactions.keys().copied().collect(),
             max_transactions: MAX_OFFERED_ANCESTORS,
@@ -55,21 +51,21 @@ pub(in crate::standard) async fn offer(
     }
     if !ancestors.is_empty() {
         for ancestor in &ancestors {
-            served.add_transaction(ancestor)?;
+            served.add_ancestor(ancestor);
         }
-        let message = ExchangeMessage::OfferWithAncestors(transaction.clone(), ancestors);
+        let message = ExchangeMessage::Offer(transaction.clone(), ancestors);
         match send_message(session, &message).await {
             // The transaction may still fit into a message without its ancestors.
             Err(FlowError::TooLarge { .. }) => {}
             sent => return sent.map(|()| served),
         }
     }
-    send_message(session, &ExchangeMessage::Offer(transaction.clone())).await?;
+    send_message(session, &ExchangeMessage::Offer(transaction.clone(), Vec::new())).await?;
     Ok(served)
 }
 
-/// The part of an offered transaction's backchain that the peer may request, and the size of what
-/// it has requested so far. Pages are left to [`PageServer`].
+/// The part of an offered transaction's backchain that the peer may request, and the size of the
+/// attachments that it has requested so far. Pages are left to [`PageServer`].
 ///
 /// The sender applies the receiver's limits too, because only the sender's flow can choose other
 /// inputs, and needs to know which input is to blame.
@@ -79,11 +75,8 @@ pub(in crate::standard) struct ServedBackchain {
     transactions: Origins,
     /// The attachments that the peer may request, each with its origin.
     attachments: BTreeMap<AttachmentId, TxId>,
-    /// The transactions that count against the limits. One that is loaded again counts once.
-    counted: BTreeSet<TxId>,
-    transaction_bytes: usize,
     attachment_bytes: usize,
-    /// The share of the limits that each parent and its backchain have used, in bytes.
+    /// The size of the delivered attachments of each origin, in bytes.
     shares: BTreeMap<TxId, usize>,
 }
 
@@ -96,43 +89,28 @@ impl ServedBackchain {
             offered,
             transactions: parents.map(|parent| (parent, parent)).collect(),
             attachments: attachments.map(|id| (id, offered)).collect(),
-            counted: BTreeSet::new(),
-            transaction_bytes: 0,
             attachment_bytes: 0,
             shares: BTreeMap::new(),
         }
     }
 
-    /// Counts a requested transaction once, and allows the peer to request what it refers to.
-    fn add_transaction(&mut self, transaction: &SignedTransaction) -> Result<(), FlowError> {
+    /// Allows the peer to request what an ancestor in the offer refers to.
+    fn add_ancestor(&mut self, transaction: &SignedTransaction) {
         let id = transaction.id();
         let parent = self.transactions.get(&id).copied().unwrap_or(id);
-        if !self.counted.insert(id) {
-            return Ok(());
-        }
         for dependency in dependencies_of(transaction) {
             self.transactions.entry(dependency).or_insert(parent);
         }
         for attachment in attachments_of(transaction) {
             self.attachments.entry(attachment).or_insert(parent);
         }
-        let bytes = transaction.encoded_len();
-        self.transaction_bytes += bytes;
-        // A small transaction still uses its part of the limit on the number of transactions.
-        self.charge(parent, bytes.max(MAX_DEPENDENCY_BYTES / MAX_DEPENDENCIES))
     }
 
+    /// Adds to the share of `parent`, and fails if the attachments now exceed their limit.
     fn add_attachment(&mut self, parent: TxId, bytes: usize) -> Result<(), FlowError> {
         self.attachment_bytes += bytes;
-        self.charge(parent, bytes)
-    }
-
-    /// Adds to the share of `parent`, and fails if the transfer now exceeds a limit.
-    fn charge(&mut self, parent: TxId, bytes: usize) -> Result<(), FlowError> {
         *self.shares.entry(parent).or_default() += bytes;
-        if self.counted.len() <= MAX_DEPENDENCIES
-            && self.transaction_bytes.max(self.attachment_bytes) <= MAX_DEPENDENCY_BYTES
-        {
+        if self.attachment_bytes <= MAX_DEPENDENCY_BYTES {
             return Ok(());
         }
         let largest = self.shares.iter().max_by_key(|(_, share)| **share);
@@ -164,10 +142,8 @@ impl ServedBackchain {
         session: &Session,
     ) -> Result<Option<StatesToRecord>, FlowError> {
         let mut pages: Option<Box<PageServer>> = None;
-        // Except for pages, everything served stays in the journal, so serve each item only once.
-        let mut delivered: BTreeSet<TxId> = BTreeSet::new();
-        let mut delivered_attachments: BTreeSet<AttachmentId> = BTreeSet::new();
-        let mut byte_limit = MAX_DELIVERY_BYTES;
+        // A delivered attachment stays in the journal, so serve each only once.
+        let mut delivered: BTreeSet<AttachmentId> = BTreeSet::new();
         loop {
             let mut message = receive_message(session).await?;
             if let ExchangeMessage::RequestPage(request) = message {
@@ -178,9 +154,6 @@ impl ServedBackchain {
             match message {
                 ExchangeMessage::Accepted => return Ok(None),
                 ExchangeMessage::AcceptedAsObserver => return Ok(Some(StatesToRecord::AllVisible)),
-                ExchangeMessage::Request(ids) => {
-                    self.deliver(ctx, session, ids, &mut delivered, &mut byte_limit).await?;
-                }
                 ExchangeMessage::RequestAttachment(id) => {
                     let mut parent = self.attachments.get(&id).copied();
                     if let (None, Some(pages)) = (parent, &mut pages) {
@@ -191,7 +164,7 @@ impl ServedBackchain {
                              or its backchain";
                         return Err(session.malformed("an attachment request", reason));
                     };
-                    if !delivered_attachments.insert(id) {
+                    if !delivered.insert(id) {
                         let reason = "the attachment was already delivered";
                         return Err(session.malformed("an attachment request", reason));
                     }
@@ -202,56 +175,6 @@ impl ServedBackchain {
                 _ => return Err(session.malformed("a backchain request", WRONG_TYPE)),
             }
         }
-    }
-
-    /// Responds to an [`ExchangeMessage::Request`].
-    async fn deliver(
-        &mut self,
-        ctx: &Context,
-        session: &Session,
-        ids: Vec<TxId>,
-        delivered: &mut BTreeSet<TxId>,
-        byte_limit: &mut usize,
-    ) -> Result<(), FlowError> {
-        if ids.len() > MAX_IDS_PER_REQUEST {
-            let reason = "the request contains too many transaction ids";
-            return Err(session.malformed("a backchain request", reason));
-        }
-        // Serving arbitrary IDs would disclose unrelated transactions to the peer.
-        if let Some(id) = ids.iter().find(|id| !self.transactions.contains_key(id)) {
-            let reason =
-                format!("transaction {id} is not in the backchain of the offered transaction");
-            return Err(session.malformed("a backchain request", reason));
-        }
-        if let Some(id) = ids.iter().find(|id| delivered.contains(id)) {
-            let reason = format!("transaction {id} was already delivered");
-            return Err(session.malformed("a backchain request", reason));
-        }
-        // Loaded transactions stay in the journal, so load only as many as fit in one response.
-        let delivery = ctx.transactions_within(ids, *byte_limit).await?;
-        let mut bytes = 0;
-        for transaction in &delivery {
-            bytes += transaction.encoded_len();
-            self.add_transaction(transaction)?;
-        }
-        let mut message = ExchangeMessage::Deliver(delivery);
-        // The message size limit may change, but replay stays deterministic because each attempt's
-        // result is journalled.
-        while let Err(error) = send_message(session, &message).await {
-            let too_large = matches!(error, FlowError::TooLarge { .. });
-            match &mut message {
-                ExchangeMessage::Deliver(batch) if too_large && batch.len() > 1 => {
-                    batch.truncate(batch.len() / 2);
-                    bytes /= 2;
-                    *byte_limit = bytes;
-                }
-                _ => return Err(error),
-            }
-        }
-        if let ExchangeMessage::Deliver(batch) = message {
-            delivered.extend(batch.iter().map(SignedTransaction::id));
-        }
-        Ok(())
     }
 }
 
@@ -268,8 +191,6 @@ mod tests {
             offered: tx,
             transactions: BTreeMap::new(),
             attachments: BTreeMap::new(),
-            counted: BTreeSet::new(),
-            transaction_bytes: 0,
             attachment_bytes: 0,
             shares: BTreeMap::new(),
         };

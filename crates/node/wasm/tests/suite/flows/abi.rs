@@ -93,7 +93,7 @@ fn encodings_are_stable() {
         flow: FLOW.into(),
         id: FlowId::from_bytes([1; 16]),
         me: party("Alice"),
-        api_version: 3,
+        api_version: 1,
         arguments: "{}".into(),
         initiator: Some(party("Bob").name),
     };
