@@ -412,7 +412,7 @@ pub struct RegisteredFlow {
     pub app: String,
     /// The names of the flow's arguments that take a party's legal name or a list of legal names.
     pub parties: Vec<String>,
-    /// The JSON Schema of the flow's arguments. Older releases do not send it.
+    /// The JSON Schema of the flow's arguments. Absent if its package provides none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schema: Option<Value>,
 }

@@ -36,18 +36,8 @@ impl From<Partitions> for Vec<u32> {
 
 impl<'de> Deserialize<'de> for Partitions {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(untagged)]
-        enum Encoded {
-            List(Vec<u32>),
-            /// Earlier releases send this form on the control socket.
-            Mask(u64),
-        }
         let add = |mask: u64, bit| Some(mask | 1_u64.checked_shl(bit)?);
-        let mask = match Encoded::deserialize(deserializer)? {
-            Encoded::List(list) => list.into_iter().try_fold(0, add),
-            Encoded::Mask(mask) => Some(mask),
-        };
+        let mask = Vec::<u32>::deserialize(deserializer)?.into_iter().try_fold(0, add);
         mask.map(Self).ok_or_else(|| serde::de::Error::custom("a partition must be below 64"))
     }
 }

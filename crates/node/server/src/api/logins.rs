@@ -27,7 +27,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for recording a revocation.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first part of every authenticated message. A new token format gets a new value.
-const TOKEN_FORMAT: &str = "quorate login 2";
+const TOKEN_FORMAT: &str = "quorate login 1";
 /// Like [`TOKEN_FORMAT`], for an OIDC login that is in progress.
 const PENDING_FORMAT: &str = "quorate pending login 1";
 /// How long a user may take to log in at the OIDC provider.

@@ -64,8 +64,6 @@ pub(crate) enum Refusal {
         "the node's database user needs SELECT, INSERT and DELETE on the table {0}; grant them"
     )]
     NoPrivilege(&'static str),
-    #[error("the instance {0} runs a release that cannot load packages; upgrade or stop it")]
-    OldInstance(String),
 }
 
 impl Refusal {
@@ -77,7 +75,7 @@ impl Refusal {
                 matches!(error, Locked { .. } | NotAllowed { .. } | NotCurrent { .. })
             }
             Self::Database(error) => error.is_transient(),
-            other => matches!(other, Self::NoPrivilege(_) | Self::OldInstance(_)),
+            other => matches!(other, Self::NoPrivilege(_)),
         }
     }
 }

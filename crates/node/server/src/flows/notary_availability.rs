@@ -93,8 +93,7 @@ impl Probes {
                 continue;
             }
             let reason = match result {
-                // A worker of an earlier release does not know the query.
-                Ok(true) | Err(QueryError::Unsupported(_)) => {
+                Ok(true) => {
                     if self.unavailable.remove(&worker) {
                         tracing::info!(%worker, "a notary worker is available again");
                     }
@@ -225,7 +224,7 @@ mod tests {
             (Ok(true), true),
             (Err(quorate_messaging::QueryError::not_running().into()), true),
             (Err(QueryError::Refused("unknown node".to_owned())), false),
-            (Err(QueryError::Unsupported(IsServing::NAME)), true),
+            (Err(QueryError::Unsupported(IsServing::NAME)), false),
         ] {
             probes.start(worker(), ready(result));
             probes.run_round().await;

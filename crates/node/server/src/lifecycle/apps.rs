@@ -9,13 +9,12 @@ use std::sync::Arc;
 
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
-use quorate_storage::{CommitError, Error as StoreError, Store, Topic, Writer, lease, migrate};
+use quorate_storage::{CommitError, Error as StoreError, Store, Topic, Writer, migrate};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
-use super::membership::Profile;
 use super::notary::retry_while_locked;
-use super::prepared::{LEASE_RESOURCE, PreparedNode};
+use super::prepared::PreparedNode;
 use crate::config::NodeConfiguration;
 use crate::cordapps::{AppLoader, Refusal};
 use crate::error::NodeError;
@@ -174,12 +173,6 @@ impl AppWatcher {
 
     /// Makes the database ready for a new package, whose schemas `store` has.
     async fn prepare_database(&self, store: Store) -> Result<(), Refusal> {
-        for lease in lease::all(&store, LEASE_RESOURCE).await? {
-            let is_old = Profile::of(&lease).is_some_and(|it| it.apps_revision.is_none());
-            if is_old && lease.is_valid_for_holder() {
-                return Err(Refusal::OldInstance(lease.holder.instance()));
-            }
-        }
         match migrate::check_current(&store).await {
             Err(_) if self.runs_migrations => {
                 retry_while_locked(|| migrate::execute_without_backfill(&store)).await?;

@@ -28,8 +28,8 @@ pub(super) struct Profile {
     /// The URLs of the instance's console on its web port and on its operations port.
     pub(super) web_url: Option<String>,
     pub(super) operations_url: Option<String>,
-    /// The revision of the list of packages, or `None` if the release cannot load packages.
-    pub(super) apps_revision: Option<usize>,
+    /// The revision of the list of packages.
+    pub(super) apps_revision: usize,
 }
 
 impl Profile {
@@ -93,7 +93,7 @@ impl Membership {
         let profile = Profile {
             compatibility: Compatibility::of(prepared),
             ready: settings.mode != Mode::HotHot,
-            apps_revision: Some(prepared.applications.catalog.revision()),
+            apps_revision: prepared.applications.catalog.revision(),
             web_url: console_url(prepared, prepared.configuration.web_address.as_ref()),
             operations_url: console_url(
                 prepared,
@@ -119,7 +119,7 @@ impl Membership {
     pub(super) fn switch_apps(&mut self, prepared: &PreparedNode) {
         self.store = prepared.store.clone();
         self.profile.compatibility = Compatibility::of(prepared);
-        self.profile.apps_revision = Some(prepared.applications.catalog.revision());
+        self.profile.apps_revision = prepared.applications.catalog.revision();
         self.candidate.set_store(&self.store);
         self.candidate.set_profile(self.profile.encode());
     }
@@ -136,7 +136,7 @@ impl Membership {
         let active = members.iter().filter(|member| !member.lease.released);
         let has_older = active
             .filter_map(|member| Profile::of(&member.lease))
-            .any(|other| other.apps_revision.unwrap_or(0) < ours.unwrap_or(0));
+            .any(|other| other.apps_revision < ours);
         if has_older {
             self.revoke_lapsed(&members).await?;
         }

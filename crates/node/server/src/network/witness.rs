@@ -14,7 +14,6 @@
 //! Comparing a position with the database, and the quarantine, are left to `quorate-storage`.
 
 use std::collections::BTreeSet;
-use std::num::NonZeroU64;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -42,7 +41,6 @@ use super::router::MessageRouter;
 /// The prefixes of the signed messages, which no other use of these keys shares.
 const KEY_DOMAIN: &[u8] = b"Quorate witness key v1\0";
 const POSITIONS_DOMAIN: &[u8] = b"Quorate witness positions v1\0";
-const PAGES_DOMAIN: &[u8] = b"Quorate witness positions v2\0";
 
 /// How long an instance waits for members, and for its HSM, before it starts to send.
 const SURVEY_WAIT: Duration = Duration::from_secs(1);
@@ -69,17 +67,7 @@ struct Positions {
     /// The position of the database that a notary's workers share.
     shared: Option<Position>,
     /// The number of pages that the history of the node's notary cluster has reached, or 0.
-    #[borsh(skip)]
     pages: u64,
-}
-
-impl Positions {
-    fn signed_bytes(&self) -> Vec<u8> {
-        match self.pages {
-            0 => encode(POSITIONS_DOMAIN, self),
-            pages => encode(PAGES_DOMAIN, &(self, pages)),
-        }
-    }
 }
 
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -96,8 +84,6 @@ struct SignedPositions {
 #[derive(BorshSerialize, BorshDeserialize)]
 enum Witness {
     V1(SignedPositions),
-    /// Adds [`Positions::pages`].
-    V2(SignedPositions, NonZeroU64),
 }
 
 fn encode(domain: &[u8], value: &impl BorshSerialize) -> Vec<u8> {
@@ -125,28 +111,19 @@ impl TermKey {
         let signed = SignedPositions {
             key: self.pair.public().clone(),
             certificate: self.certificate.clone(),
-            signature: self.pair.sign(&positions.signed_bytes()),
+            signature: self.pair.sign(&encode(POSITIONS_DOMAIN, positions)),
             positions: positions.clone(),
         };
-        let witness = match NonZeroU64::new(positions.pages) {
-            None => Witness::V1(signed),
-            Some(pages) => Witness::V2(signed, pages),
-        };
-        encode(&[], &witness)
+        encode(&[], &Witness::V1(signed))
     }
 }
 
 /// Returns the positions in a witness, if the holder of `identity` has signed it.
 fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
-    let (signed, pages) = match borsh::from_slice::<Witness>(witness).ok()? {
-        Witness::V1(signed) => (signed, 0),
-        Witness::V2(signed, pages) => (signed, pages.get()),
-    };
-    let (key, mut positions) = (signed.key, signed.positions);
-    positions.pages = pages;
-    let certified = encode(KEY_DOMAIN, &key);
-    identity.verify(&certified, &signed.certificate).ok()?;
-    key.verify(&positions.signed_bytes(), &signed.signature).ok()?;
+    let Witness::V1(signed) = borsh::from_slice(witness).ok()?;
+    let SignedPositions { key, certificate, positions, signature } = signed;
+    identity.verify(&encode(KEY_DOMAIN, &key), &certificate).ok()?;
+    key.verify(&encode(POSITIONS_DOMAIN, &positions), &signature).ok()?;
     Some(positions)
 }
 
@@ -550,11 +527,6 @@ mod tests {
 
     #[test]
     fn only_unchanged_witness_of_own_identity_is_authentic() {
-        check_authentication(0);
-        check_authentication(7);
-    }
-
-    fn check_authentication(pages: u64) {
         let [ours, theirs] =
             [1, 2].map(|seed| SigningKey::from(KeyPair::ed25519_from_seed(&[seed; 32])));
         let position = Position {
@@ -565,7 +537,7 @@ mod tests {
             started: Timestamp::from_seconds(4),
             batch: 5,
         };
-        let positions = Positions { own: Some(position), shared: None, pages };
+        let positions = Positions { own: Some(position), shared: None, pages: 7 };
         let witness = TermKey::certify(&ours).unwrap().sign(&positions);
         assert_eq!(authenticate(&witness, ours.public()), Some(positions));
         assert_eq!(authenticate(&witness, theirs.public()), None);

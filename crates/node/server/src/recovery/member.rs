@@ -346,11 +346,7 @@ impl<'a> MemberRecovery<'a> {
             return Ok(Vec::new());
         }
         let query = || FindArchived { transactions: exchanges.iter().map(|it| it.tx).collect() };
-        match self.ask(query).await {
-            // Earlier releases do not archive.
-            Err(QueryError::Unsupported(_)) => Ok(Vec::new()),
-            result => result,
-        }
+        self.ask(query).await
     }
 
     /// Fetches as many of `wanted` as fit in one response, and the part of their backchain that
