@@ -282,7 +282,9 @@ pub enum WalError {
     },
     /// A segment has a format version that this binary cannot read.
     #[error(
-        "{file} has log format version {version}, but this program reads only version {}",
+        "{file} has log format version {version}, but this program reads only version {}. Run the \
+         binary that wrote it, or restart with an empty WAL so that this member recovers from the \
+         others",
         record::VERSION
     )]
     UnsupportedVersion {

@@ -47,7 +47,7 @@ pub(super) const MAX_BODY_LENGTH: u64 = (300 << 20) as u64;
 const MAX_NUMBER: u64 = 1 << 62;
 
 pub(crate) const MAGIC: &[u8; 8] = b"quorate\n";
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 1;
 const FLAG_LAST: u8 = 1;
 
 const KIND_START: u8 = 1;

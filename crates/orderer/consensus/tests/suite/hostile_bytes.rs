@@ -160,7 +160,7 @@ const SEGMENT: &str = "0000000000000001.segment";
 #[test]
 fn other_format_versions_are_rejected() {
     let sample = sample();
-    for version in [1, 2, 4] {
+    for version in [0, 2, 3] {
         let mut bodies = bodies(&sample);
         bodies[0][26] = version;
         let mut bytes = segment(1, &bodies);
@@ -171,13 +171,32 @@ fn other_format_versions_are_rejected() {
             let path = dir.path().join(SEGMENT);
             fs::write(&path, &bytes).unwrap();
             let expected = format!(
-                "{} has log format version {version}, but this program reads only version 3",
+                "{} has log format version {version}, but this program reads only version 1. Run \
+                 the binary that wrote it, or restart with an empty WAL so that this member \
+                 recovers from the others",
                 path.display()
             );
             assert_eq!(open(dir.path()).err().unwrap().to_string(), expected);
             assert_eq!(fs::read(&path).unwrap(), bytes);
         }
     }
+}
+
+/// An early development build wrote version 1 too, with a shorter record for a joining member.
+#[test]
+fn intact_record_with_another_layout_is_not_a_torn_write() {
+    let mut bodies = bodies(&sample());
+    let is_joining = |body: &Vec<u8>| body[0] == 3 && body[18] == 1;
+    let joining = bodies.iter().rposition(is_joining).unwrap();
+    bodies.truncate(joining + 1);
+    bodies[joining].truncate(19);
+    let bytes = segment(1, &bodies);
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join(SEGMENT);
+    fs::write(&path, &bytes).unwrap();
+    let error = open(dir.path()).err().unwrap().to_string();
+    assert!(error.contains("this is not an interrupted write"), "{error}");
+    assert_eq!(fs::read(&path).unwrap(), bytes);
 }
 
 #[test]
