@@ -44,7 +44,7 @@ enum Failure {
     TooLarge(usize),
     #[error(transparent)]
     Dial(#[from] DialError),
-    #[error("{0} does not accept queries; it may be stopping, or run an older release")]
+    #[error("{0} does not accept queries; it may be stopping, or run an incompatible release")]
     NotAccepted(HostAndPort),
     #[error("the connection failed during the query")]
     Exchange(#[source] io::Error),

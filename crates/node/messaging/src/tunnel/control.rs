@@ -18,7 +18,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
-use super::frame::{ControlFrame, MAX_ANNOUNCEMENTS, Service, read_frame, write_frame};
+use super::frame::{ControlFrame, MAX_ANNOUNCED_ROOTS, Service, read_frame, write_frame};
 use super::{HEARTBEAT_INTERVAL, HEARTBEAT_TIMEOUT};
 use crate::transport::{Stream, sanitise};
 
@@ -106,14 +106,16 @@ impl Control {
     }
 
     /// Sends the remote bridge or float the list of node TLS identities that this process serves.
-    pub(crate) async fn announce(&self, services: Vec<Service>) {
-        let mut services: Vec<_> = services.iter().flat_map(Service::announcements).collect();
-        if services.len() > MAX_ANNOUNCEMENTS {
+    pub(crate) async fn announce(&self, mut services: Vec<Service>) {
+        let mut roots = 0;
+        services.retain(|service| {
+            roots += service.roots.len();
+            roots <= MAX_ANNOUNCED_ROOTS
+        });
+        if roots > MAX_ANNOUNCED_ROOTS {
             tracing::error!(
-                "only {MAX_ANNOUNCEMENTS} of {} pairs of identity and root can be announced",
-                services.len()
+                "only {MAX_ANNOUNCED_ROOTS} of {roots} pairs of identity and root can be announced"
             );
-            services.truncate(MAX_ANNOUNCEMENTS);
         }
         // The send fails only if the connection has closed.
         let _ = self.frames.send(ControlFrame::Announce(services)).await;
@@ -209,10 +211,7 @@ impl Control {
                     }
                     frame = frames.recv() => match frame {
                         Some(ControlFrame::Heartbeat) => {}
-                        Some(ControlFrame::Announce(announced)) => {
-                            let services = announced.into_iter().map(Service::from);
-                            handler.set_services(Service::merge(services));
-                        }
+                        Some(ControlFrame::Announce(services)) => handler.set_services(services),
                         Some(ControlFrame::Sign { id, .. })
                             if signing.len() >= MAX_PENDING_SIGNATURES =>
                         {

@@ -16,11 +16,11 @@ use super::STEP_TIMEOUT;
 const VERSION: u16 = 1;
 /// The magic bytes at the start of a bridge's connection, which let other protocols be rejected
 /// early.
-const MAGIC: [u8; 4] = *b"QRTN";
+const MAGIC: [u8; 4] = *b"QTUN";
 /// Maximum size of a firewall tunnel frame in bytes. It fits the certificates of many nodes.
 const MAX_FRAME_BYTES: u32 = 1024 * 1024;
-/// Maximum number of announcements from one bridge or node.
-pub(crate) const MAX_ANNOUNCEMENTS: usize = 256;
+/// Maximum number of roots in all services that a bridge or node announces. They fit in one frame.
+pub(crate) const MAX_ANNOUNCED_ROOTS: usize = 256;
 /// The reason with which a node rejects a revoked peer that the firewall has forwarded.
 pub(crate) const PEER_REVOKED: &str = "the peer's certificate is revoked";
 
@@ -107,26 +107,16 @@ pub(crate) enum ControlFrame {
     Heartbeat,
     /// Lists all node identities that the sending node or bridge serves, replacing its previous
     /// list.
-    Announce(Vec<Announcement>),
+    Announce(Vec<Service>),
     /// Requests a TLS handshake signature.
     Sign { id: u64, key: SecureHash, message: Vec<u8> },
     /// The response to the TLS signing request with the same `id`: a signature, or an error text.
     Signed { id: u64, outcome: Result<Vec<u8>, String> },
 }
 
-/// The wire form of a [`Service`], which is announced once for each of its roots. A firewall that
-/// supports only one root uses the first announcement, so the protocol version stays the same.
-#[derive(Debug, BorshSerialize, BorshDeserialize)]
-pub(crate) struct Announcement {
-    path: CertificatePath,
-    root: Vec<u8>,
-    names: Vec<X500Name>,
-    max_message: u64,
-}
-
 /// A node identity that the firewall serves: the certificates that it presents to peers, and the
 /// roots that peers may chain to.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Service {
     /// The certificate path of the node's TLS key, leaf first.
     pub(crate) path: CertificatePath,
@@ -138,27 +128,12 @@ pub(crate) struct Service {
     pub(crate) max_message: u64,
 }
 
-impl From<Announcement> for Service {
-    fn from(announced: Announcement) -> Self {
-        Self {
-            path: announced.path,
-            roots: vec![announced.root],
-            names: announced.names,
-            max_message: announced.max_message,
-        }
-    }
-}
-
 impl Service {
     /// Creates the description of a node's identity that is announced to the firewall.
     pub(crate) fn from_party(party: &TlsParty, max_message: u64) -> Self {
-        let (path, trust) = (party.identity().path(), party.trust());
-        let mut roots = trust.roots().to_vec();
-        // The node's own root goes first, for a firewall that supports only one.
-        roots.sort_by_key(|root| Some(root) != trust.root_of(path));
         Self {
-            path: path.clone(),
-            roots: roots.iter().map(|root| root.der().to_vec()).collect(),
+            path: party.identity().path().clone(),
+            roots: party.trust().roots().iter().map(|root| root.der().to_vec()).collect(),
             names: party.served_names().to_vec(),
             max_message,
         }
@@ -177,15 +152,6 @@ impl Service {
             }
         }
         unique
-    }
-
-    pub(crate) fn announcements(&self) -> impl Iterator<Item = Announcement> {
-        self.roots.iter().map(|root| Announcement {
-            path: self.path.clone(),
-            root: root.clone(),
-            names: self.names.clone(),
-            max_message: self.max_message,
-        })
     }
 
     /// Returns the node's roots. The store has no CRLs, because the node checks those itself.
@@ -222,7 +188,10 @@ pub(crate) enum FrameError {
          {VERSION}; run the same release on both"
     )]
     Version(u16),
-    #[error("the other side does not use the tunnel protocol")]
+    #[error(
+        "the other side does not use this tunnel protocol; check the address, and run \
+         the same release on both"
+    )]
     BadMagic,
 }
 
