@@ -52,7 +52,12 @@ impl UniquenessError {
     /// Returns true if the store rejected the content of the batch. Retrying the same batch is
     /// pointless, but other batches are not affected.
     pub fn is_rejection(&self) -> bool {
-        matches!(self.source, CommitError::Rejected(_)) && !is_signing_failure(&self.source)
+        let CommitError::Rejected(rejection) = &self.source else {
+            return false;
+        };
+        // A seal affects every batch. The notary must stop without responding, so that members send
+        // their requests to the cluster that replaces it.
+        !matches!(**rejection, RejectionError::ResponseFailed(_) | RejectionError::NotarySealed)
     }
 }
 

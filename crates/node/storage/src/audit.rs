@@ -123,10 +123,7 @@ impl Store {
         let parameters = values![before.as_micros(), MAX_CLEANUP_ROWS];
         let key = |row: &Row| Ok((row.text(0)?, row.epoch(1)?));
         let superseded = self.fetch_all(operation, sql, parameters, key).await?;
-        let sql = "SELECT peer, epoch FROM inbound_marks WHERE begun_at IS NULL LIMIT $1";
-        let parameters = values![MAX_CLEANUP_ROWS];
-        let undated = self.fetch_all(operation, sql, parameters, key).await?;
-        Ok(Cleanup(Outdated::Epochs { superseded, before, undated }))
+        Ok(Cleanup(Outdated::Epochs { superseded, before }))
     }
 }
 

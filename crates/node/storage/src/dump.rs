@@ -53,7 +53,12 @@ pub enum DumpError {
     /// The dump was made with another version of the core schema.
     #[error(
         "the backup has version {found} of the database schema, but this release has version \
-         {known}; restore it with the release that made it, and upgrade afterwards"
+         {known}; restore it with the binary that made it{}",
+        if .found < .known {
+            ", and upgrade afterwards"
+        } else {
+            ", which is a later release or a development build"
+        }
     )]
     Version {
         /// The schema version of the dump.

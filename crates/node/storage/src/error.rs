@@ -150,9 +150,9 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The high-water mark file has no readable content.
+    /// The high-water mark file has no readable content, or content in another format.
     #[error(
-        "the high-water mark {} is damaged or from a newer release, so a rollback of the \
+        "the high-water mark {} is damaged or has another format version, so a rollback of the \
          database cannot be ruled out; delete the file, and if the database may have been \
          restored or failed over, run `quorate node recover` (for a notary, `quorate notary \
          recover`) before you start the node",
@@ -250,7 +250,13 @@ pub enum SchemaError {
     /// A migration applied to the database differs from this binary's migration of that version.
     #[error(
         "version {version} of '{component}' in the database was created by a different \
-         migration than the one in this binary: the binary and the database are incompatible"
+         migration than the one in this binary; {}",
+        if .component.starts_with("app:") {
+            "keep the application's earlier schema changes unchanged, and append new ones"
+        } else {
+            "the database comes from a development build and cannot be upgraded, so run the \
+             build that created it, or start again with an empty database and a new base directory"
+        }
     )]
     Changed {
         /// The schema whose migration differs: the node's core schema or an application's schema.

@@ -26,11 +26,9 @@ const SLOT_BYTES: usize = 4_096;
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 enum Slot {
-    /// No longer written. Of two such slots, the one with the later term and commit is newer.
-    V1(Option<Position>) = 1,
-    /// Adds the number of updates of the file, which identifies the newer slot. The position
-    /// cannot, because a restore moves it back.
-    V2(Option<Position>, u64) = 2,
+    /// The position, and the number of updates of the file, which identifies the newer slot. The
+    /// position cannot, because a restore moves it back.
+    V1(Option<Position>, u64) = 1,
 }
 
 /// How soon an update of the high-water mark must be on disk.
@@ -143,9 +141,9 @@ impl Mark {
 }
 
 impl State {
-    /// Opens or creates the file. Returns `None` if it has no valid slot.
+    /// Opens or creates the file. Returns `None` if it has no intact slot, or one in another format.
     fn open(path: &Path, read_only: bool) -> io::Result<Option<Self>> {
-        let mut bytes = encode(&Slot::V2(None, 0))?;
+        let mut bytes = encode(&Slot::V1(None, 0))?;
         bytes.resize(SLOT_BYTES, 0);
         bytes = bytes.repeat(2);
         if !read_only && !path.try_exists()? {
@@ -162,15 +160,18 @@ impl State {
             Some(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
             read => read.unwrap_or(Ok(()))?,
         }
-        let slots = bytes.chunks(SLOT_BYTES).enumerate();
-        let valid = slots.filter_map(|(slot, bytes)| match decode(bytes)? {
-            Slot::V1(position) => Some((slot, position, 0)),
-            Slot::V2(position, updates) => Some((slot, position, updates)),
-        });
-        let newest = valid.max_by_key(|(_, position, updates)| {
-            let commit = position.as_ref().map(|at| (at.started, at.batch));
-            (*updates, commit)
-        });
+        let mut intact = Vec::new();
+        for (slot, bytes) in bytes.chunks(SLOT_BYTES).enumerate() {
+            let Some(content) = checked_content(bytes) else {
+                continue;
+            };
+            // This slot is not torn and may be the newer one, so the other must not be used.
+            let Ok(Slot::V1(position, updates)) = borsh::from_slice(&content) else {
+                return Ok(None);
+            };
+            intact.push((slot, position, updates));
+        }
+        let newest = intact.into_iter().max_by_key(|(_, _, updates)| *updates);
         let Some((slot, position, updates)) = newest else {
             return Ok(None);
         };
@@ -188,7 +189,7 @@ impl State {
     }
 
     fn write(&self) -> io::Result<()> {
-        let bytes = encode(&Slot::V2(self.position.clone(), self.updates))?;
+        let bytes = encode(&Slot::V1(self.position.clone(), self.updates))?;
         let offset = (self.slot * SLOT_BYTES) as u64;
         fail::fail_point!("mark::before_write");
         (self.file.iter()).try_for_each(|file| file.write_all_at(&bytes, offset))?;
@@ -218,13 +219,11 @@ fn encode(content: &Slot) -> io::Result<Vec<u8>> {
     Ok(slot)
 }
 
-/// Decodes a slot. Returns `None` if it is damaged or has an unknown version.
-fn decode(mut slot: &[u8]) -> Option<Slot> {
+/// Returns the encoded content of a slot, or `None` if the slot is damaged.
+fn checked_content(mut slot: &[u8]) -> Option<Vec<u8>> {
     let (checksum, content) = <(u32, Vec<u8>)>::deserialize(&mut slot).ok()?;
-    if checksum != crc32c::crc32c(&content) {
-        return None;
-    }
-    borsh::from_slice(&content).ok()
+    // A block of zeros has no content and a matching checksum.
+    (!content.is_empty() && checksum == crc32c::crc32c(&content)).then_some(content)
 }
 
 #[cfg(test)]
@@ -255,37 +254,49 @@ mod tests {
 
     #[test]
     fn format_is_stable() {
-        let hex = |slot: Slot| -> String {
-            let bytes = encode(&slot).unwrap();
-            bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-        };
+        let bytes = encode(&Slot::V1(Some(position(5)), 6)).unwrap();
+        let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
-            hex(Slot::V1(Some(position(5)))),
-            "b632c2ac42000000010101010101010101010101010101010101040000006e6f646502000000\
-             000000000303030303030303030303030303030304000000000000000500000000000000"
-        );
-        assert_eq!(
-            hex(Slot::V2(Some(position(5)), 6)),
-            "842534df4a000000020101010101010101010101010101010101040000006e6f646502000000000000\
+            hex,
+            "9cf1f1d94a000000010101010101010101010101010101010101040000006e6f646502000000000000\
              0003030303030303030303030303030303040000000000000005000000000000000600000000000000"
         );
     }
 
-    /// Commit numbers restart with each term in version 1, and go back after a restore.
+    /// Such a slot is not a torn write, so a readable slot beside it may be stale.
+    #[tokio::test]
+    async fn slot_in_another_format_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("mark");
+        let padded = |mut slot: Vec<u8>| {
+            slot.resize(SLOT_BYTES, 0);
+            slot
+        };
+        let readable = padded(encode(&Slot::V1(Some(position(5)), 6)).unwrap());
+        let other_version = borsh::to_vec(&(2_u8, Some(position(7)), 7_u64)).unwrap();
+        let other_layout = borsh::to_vec(&(1_u8, Some(position(7)))).unwrap();
+        for content in [other_version, other_layout] {
+            let other = padded(borsh::to_vec(&(crc32c::crc32c(&content), content)).unwrap());
+            for slots in [[&other, &other], [&other, &readable], [&readable, &other]] {
+                let bytes = slots.map(Vec::as_slice).concat();
+                std::fs::write(&path, &bytes).unwrap();
+                let error = Mark::open(path.clone(), false).await.unwrap_err();
+                assert!(matches!(error, Error::MarkCorrupt { .. }), "{error}");
+                assert_eq!(std::fs::read(&path).unwrap(), bytes);
+            }
+        }
+        std::fs::write(&path, [readable, vec![0; SLOT_BYTES]].concat()).unwrap();
+        assert_eq!(stored(&path).await.unwrap(), Some(position(5)));
+    }
+
+    /// Commit numbers go back after a restore.
     #[tokio::test]
     async fn newest_slot_need_not_have_the_highest_number() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("mark");
         let started_at =
             |micros, batch| Position { started: Timestamp::from_micros(micros), ..position(batch) };
-        let slots = [started_at(5, 3), started_at(4, 500)].map(|position| {
-            let mut slot = encode(&Slot::V1(Some(position))).unwrap();
-            slot.resize(SLOT_BYTES, 0);
-            slot
-        });
-        std::fs::write(&path, slots.concat()).unwrap();
         let mark = Mark::open(path.clone(), false).await.unwrap();
-        assert_eq!(mark.position(), Some(started_at(5, 3)));
         for (valid_from, position) in
             [(0, started_at(7, 501)), (0, started_at(6, 502)), (8, started_at(8, 20))]
         {
@@ -355,7 +366,7 @@ mod hostile_tests {
 
     use super::*;
 
-    fn samples() -> [Vec<u8>; 3] {
+    fn samples() -> [Vec<u8>; 2] {
         let position = Position {
             database: [1; 16],
             resource: "node".to_owned(),
@@ -364,8 +375,7 @@ mod hostile_tests {
             started: Timestamp::from_micros(4),
             batch: 5,
         };
-        let (old, new) = (Slot::V1(Some(position.clone())), Slot::V2(Some(position), 6));
-        [Slot::V2(None, 0), old, new].map(|slot| encode(&slot).unwrap())
+        [Slot::V1(None, 0), Slot::V1(Some(position), 6)].map(|slot| encode(&slot).unwrap())
     }
 
     /// Also corrects the checksum, which would keep all damage from the decoder of the position.
@@ -374,7 +384,7 @@ mod hostile_tests {
         let corrected = borsh::to_vec(&(crc32c::crc32c(content), content)).unwrap();
         for slot in [input, &corrected[..]] {
             let slot = &slot[..slot.len().min(SLOT_BYTES)];
-            if let Some(content) = decode(slot) {
+            if let Some(Ok(content)) = checked_content(slot).map(|it| borsh::from_slice(&it)) {
                 assert!(slot.starts_with(&encode(&content).unwrap()));
             }
         }

@@ -30,8 +30,6 @@ use crate::schemas::{Schemas, component_name};
 use crate::sql::{Connection, Value, values};
 use crate::unit::{Cleanup, Outdated, UnitOfWork};
 
-pub(crate) use compatibility::require_package_support;
-
 /// The name under which migrations of the node's own (non-application) tables are recorded.
 const CORE: &str = "quorate";
 
@@ -50,72 +48,11 @@ struct CoreMigration {
 
 /// The migrations of the node's own tables, oldest first. One that is compatible with an earlier
 /// release must not alter `leases`, because that would block the renewals of running instances.
-const CORE_VERSIONS: [CoreMigration; 11] = [
-    CoreMigration {
-        description: "core node tables",
-        sql: include_str!("migrations/0001-core.sql"),
-        oldest_compatible: 1,
-    },
-    CoreMigration {
-        description: "RPC audit log, and start times of peer queue epochs",
-        sql: include_str!("migrations/0002-rpc-audit.sql"),
-        oldest_compatible: 2,
-    },
-    CoreMigration {
-        description: "index of in-flight transactions",
-        sql: include_str!("migrations/0003-in-flight.sql"),
-        oldest_compatible: 3,
-    },
-    CoreMigration {
-        description: "new queue epochs after a restore",
-        sql: include_str!("migrations/0004-restored.sql"),
-        oldest_compatible: 4,
-    },
-    CoreMigration {
-        description: "rollback detection and disaster recovery",
-        sql: include_str!("migrations/0005-recovery.sql"),
-        oldest_compatible: 5,
-    },
-    CoreMigration {
-        description: "partitions, and a lease for each instance",
-        sql: include_str!("migrations/0006-partitions.sql"),
-        oldest_compatible: 6,
-    },
-    CoreMigration {
-        description: "tables and indexes for a large ledger",
-        sql: include_str!("migrations/0007-growth.sql"),
-        oldest_compatible: 7,
-    },
-    CoreMigration {
-        description: "replica of a notary cluster",
-        sql: include_str!("migrations/0008-notary-replica.sql"),
-        oldest_compatible: 7,
-    },
-    CoreMigration {
-        description: "tables and indexes for the web console",
-        sql: include_str!("migrations/0009-console.sql"),
-        oldest_compatible: 7,
-    },
-    CoreMigration {
-        description: "application packages and contract modules",
-        sql: include_str!("migrations/0010-packages.sql"),
-        oldest_compatible: 7,
-    },
-    CoreMigration {
-        description: "scheduled states",
-        sql: include_str!("migrations/0011-scheduled-states.sql"),
-        oldest_compatible: 7,
-    },
-];
-
-/// The checksums that earlier builds recorded for core versions 1 to 4. They covered the SQL
-/// comments, which have since been reworded.
-const LEGACY_CHECKSUMS: [&str; 4] = [
-    "1BE8AA57B51AA9BE8CC96C8D84D2D79976DEEE2C91AAD341F6C69503ACECDDCB",
-    "E44C3EAFDC6E3C90AD845CEC5EC07F96FC2E8E921AA85DEDA73EC886E781DA12",
-    "CFC3BA54DDD9B3E8EAB6B5DD9ADE0BB9D9D02B5D578FE31EAB52E9B57CA6812B",
-    "9C1C370FB4791B9CE2CA21E3DF1F01160E0FB889526FEF79D03285DF7962AB43",
-];
+const CORE_VERSIONS: [CoreMigration; 1] = [CoreMigration {
+    description: "core node tables",
+    sql: include_str!("migrations/0001-core.sql"),
+    oldest_compatible: 1,
+}];
 
 /// The version of the node's own tables that this binary requires.
 pub(crate) const CORE_VERSION: u64 = CORE_VERSIONS.len() as u64;
@@ -123,10 +60,7 @@ pub(crate) const CORE_VERSION: u64 = CORE_VERSIONS.len() as u64;
 /// Returns the names of the tables that the core migrations create, in order of creation.
 pub(crate) fn core_tables() -> Vec<&'static str> {
     let lines = CORE_VERSIONS.iter().flat_map(|core| core.sql.lines());
-    let names = lines.filter_map(|line| line.strip_prefix("CREATE TABLE ")?.split(' ').next());
-    // A migration may rebuild a table.
-    let mut seen = std::collections::BTreeSet::new();
-    names.filter(|name| seen.insert(*name)).collect()
+    lines.filter_map(|line| line.strip_prefix("CREATE TABLE ")?.split(' ').next()).collect()
 }
 
 #[cfg(test)]
@@ -218,13 +152,6 @@ struct AppliedMigration {
 }
 
 impl KnownMigration {
-    /// Returns whether a checksum that is recorded in the database belongs to this migration.
-    fn has_checksum(&self, recorded: &str) -> bool {
-        let mut legacy = (1..).zip(LEGACY_CHECKSUMS);
-        recorded == self.checksum
-            || self.component == CORE && legacy.any(|entry| entry == (self.version, recorded))
-    }
-
     /// Returns the SQL that applies the migration and records it in `quorate_migrations`.
     fn script(&self, engine: Engine) -> String {
         let Self {
@@ -469,7 +396,7 @@ fn compare(known: &[KnownMigration], mut applied: Vec<AppliedMigration>) -> Vec<
         });
         let state = match index.map(|index| applied.remove(index)) {
             None => MigrationState::Pending,
-            Some(row) if !migration.has_checksum(&row.checksum) => MigrationState::Changed,
+            Some(row) if row.checksum != migration.checksum => MigrationState::Changed,
             Some(row) if row.needs_backfill => MigrationState::BackfillPending(row.applied_at),
             Some(row) => MigrationState::Applied(row.applied_at),
         };
@@ -506,6 +433,8 @@ async fn read_usable(
     Ok(migrations)
 }
 
+/// Fails at the first migration that rules out using the database. `migrations` lists the known
+/// ones first, so a history that differs from the start is never reported as a newer release.
 fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
     for migration in migrations {
         let (component, version) = (migration.component.clone(), migration.version);

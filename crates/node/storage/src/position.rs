@@ -19,7 +19,7 @@ pub struct Position {
     /// restore.
     pub started: Timestamp,
     /// The commit's write turn, which orders the commits of all terms. A term's first commit is the
-    /// acquisition of the lease. Before schema version 6, each term counted from 0.
+    /// acquisition of the lease.
     pub batch: u64,
 }
 

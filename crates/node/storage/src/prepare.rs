@@ -190,9 +190,6 @@ impl PreparedUnit {
             released: unit.released,
             ..Self::default()
         };
-        if !prepared.app_packages.is_empty() {
-            prepared.settings.push(crate::migrate::require_package_support());
-        }
         let (mut outgoing, mut recordings) = (Vec::new(), Vec::new());
         for step in unit.steps {
             prepared.consumed.extend(step.consumed);

@@ -95,8 +95,7 @@ impl Store {
     }
 
     /// Returns the first page of the messages from `peer` for `partitions` whose inbox sequence
-    /// numbers are greater than `after` and at most `up_to`. A message that was stored before
-    /// partitions existed belongs to all of them.
+    /// numbers are greater than `after` and at most `up_to`.
     pub async fn inbox_page(
         &self,
         peer: &X500Name,
@@ -105,11 +104,11 @@ impl Store {
         partitions: PartitionSet,
     ) -> Result<InboxPage, Error> {
         let operation = "reading a peer's messages in the inbox";
-        let sql = "SELECT sequence, COALESCE(partitions, -1) & $4,
+        let sql = "SELECT sequence, partitions & $4,
                        CASE WHEN LENGTH(envelope) <= $5 THEN envelope END
                    FROM inbox
                    WHERE peer = $1 AND sequence > $2 AND sequence <= $3
-                       AND (COALESCE(partitions, -1) & $4) <> 0
+                       AND (partitions & $4) <> 0
                    ORDER BY sequence LIMIT $6";
         let (first, last, wanted) = (int(after)?, int(up_to)?, mask(partitions));
         let rows = retry_if_disconnected(|| {

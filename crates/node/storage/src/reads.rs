@@ -275,8 +275,7 @@ impl Store {
     }
 
     /// Returns a page of the unfinished flows in `partitions` with their journals, ordered by flow
-    /// id and starting after `after`. Flows that were started by a release without partitions are
-    /// returned only for [`PartitionSet::ALL`].
+    /// id and starting after `after`.
     pub async fn unfinished_flows(
         &self,
         partitions: PartitionSet,

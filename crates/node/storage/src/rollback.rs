@@ -334,8 +334,7 @@ impl Store {
         fail::fail_point!("quarantine::before_detection");
         connection.execute(operation, sql, parameters).await?;
         fail::fail_point!("quarantine::after_detection");
-        let earlier = inspection.quarantine.filter(|_| !inspection.is_sealed);
-        let reason = earlier.unwrap_or(reason);
+        let reason = inspection.quarantine.unwrap_or(reason);
         Err(Error::Quarantined { reason })
     }
 

@@ -56,7 +56,6 @@ const CORE_TABLES: &[&str] = &[
     "vault_locks",
     "vault_states",
     "vault_unconsumed",
-    "vault_updates",
     "write_turn",
 ];
 

@@ -158,38 +158,3 @@ fn spent_state(row: &Row) -> Result<SpentState, Error> {
     };
     Ok(SpentState { state: row.state_ref(0)?, consumed_by: row.tx_id(2)?, request })
 }
-
-#[cfg(test)]
-mod tests {
-    use sqlx::ConnectOptions as _;
-
-    use crate::sql::{Connection, values};
-
-    #[tokio::test]
-    async fn upgrade_binds_only_databases_that_held_spent_states() {
-        let all = crate::migrate::core_sql();
-        let upgrade = include_str!("migrations/0005-recovery.sql");
-        let (earlier, _) = all.split_once(upgrade).unwrap();
-        let identity = "INSERT INTO settings VALUES ('identity', 'node');";
-        let service = "INSERT INTO settings VALUES ('notaryService', 'service');";
-        let shared = "INSERT INTO settings VALUES ('notary', 'shared');";
-        let decision = "INSERT INTO notary_transactions VALUES (x'00', 'member', x'00', 0);";
-        for (rows, expected) in [
-            (vec![], None),
-            (vec![identity], Some("node")),
-            (vec![identity, service], None),
-            (vec![identity, service, decision], Some("service")),
-            (vec![identity, service, decision, shared], Some("shared")),
-        ] {
-            let options = sqlx::sqlite::SqliteConnectOptions::new().in_memory(true);
-            let open = crate::pool::OpenConnection::new(options.connect().await.unwrap(), None);
-            let mut connection = Connection::Sqlite(crate::pool::ConnectionHandle::new(open, None));
-            let script = [earlier, &rows.concat(), upgrade].concat();
-            connection.script(&script).await.unwrap();
-            let sql = "SELECT value FROM settings WHERE name = 'notary'";
-            let row = connection.fetch_one("reading", sql, values![]).await;
-            let bound = row.unwrap().map(|row| row.text(0).unwrap());
-            assert_eq!(bound.as_deref(), expected, "{rows:?}");
-        }
-    }
-}

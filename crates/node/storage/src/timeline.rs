@@ -34,7 +34,7 @@ pub(crate) fn assignments() -> String {
         "parties = COALESCE(d.peers, parties),
          timeline = CASE WHEN LENGTH(timeline) > {MAX_TIMELINE_CHARS}
              THEN '{TRUNCATED}' || SUBSTR(timeline, LENGTH(timeline) - {kept})
-             ELSE COALESCE(timeline, '') END || d.events"
+             ELSE timeline END || d.events"
     )
 }
 

@@ -87,7 +87,7 @@ pub struct UnitOfWork {
     pub forgotten_client_tags: Vec<ClientTag>,
     /// The attachments to store.
     pub attachments: Vec<NewAttachment>,
-    /// The packages to store, by hash. Releases that cannot load packages no longer start then.
+    /// The packages to store, by hash.
     pub app_packages: Vec<(SecureHash, Vec<u8>)>,
     /// The fetched contract modules to store or replace, by code hash.
     pub contract_modules: Vec<(SecureHash, Vec<u8>)>,
@@ -300,9 +300,7 @@ impl Cleanup {
     pub fn is_empty(&self) -> bool {
         match &self.0 {
             Outdated::RpcAudit(rows) => rows.is_empty(),
-            Outdated::Epochs { superseded, undated, .. } => {
-                superseded.is_empty() && undated.is_empty()
-            }
+            Outdated::Epochs { superseded, .. } => superseded.is_empty(),
             Outdated::Flows(flows) => flows.is_empty(),
             Outdated::Mapped(_) | Outdated::Archived(_) | Outdated::Imported(_) => false,
             Outdated::Staging(transfer) => transfer.is_none(),
@@ -321,9 +319,6 @@ pub(crate) enum Outdated {
         /// The deduplication state of a queue epoch is deleted only if the next epoch started
         /// before this time.
         before: Timestamp,
-        /// Epochs (incarnations) of peers' message queues that have no recorded start time. They
-        /// get the current time as their start time and are not deleted.
-        undated: Vec<(String, Epoch)>,
     },
     /// Rows derived from one page of existing vault states, which replace those states' rows in an
     /// application table.

@@ -9,7 +9,7 @@ use quorate_identity::SecureHash;
 use quorate_ledger::{StateRef, TxId};
 use quorate_notary::{Batch, SharedDatabaseProvider, UniquenessProvider};
 use quorate_storage::Engine::{Postgres, Sqlite};
-use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, Writer};
+use quorate_storage::{Engine, NotaryEntry, NotaryResult, Relevance, UnitOfWork, Writer};
 use quorate_testkit::tier;
 use rstest::rstest;
 
@@ -166,4 +166,19 @@ async fn second_instance_fences_first(#[values(Sqlite, Postgres)] engine: Engine
     let error = first.commit(batch(entries("b"))).await.unwrap_err();
     assert!(!error.transient && !error.is_rejection(), "{error:?}");
     assert_eq!(decide(&second, entries("b")).await, committed);
+}
+
+/// A rejected batch is answered with an error, which would fail flows that the cluster can finish.
+#[tokio::test(flavor = "multi_thread")]
+async fn seal_stops_the_worker_instead_of_rejecting_the_batch() {
+    let log = database(Sqlite).await;
+    let own = database(Sqlite).await;
+    let spent_states = writer(&log, "worker").await;
+    let provider = SharedDatabaseProvider::new(spent_states.clone(), writer(&own, "node").await);
+    let mut sealing = UnitOfWork::new();
+    sealing.seal_notary = true;
+    spent_states.commit(sealing).await.unwrap();
+    let entries = vec![entry(tx(0, 0, "a"), vec![state("a")], Vec::new())];
+    let error = provider.commit(batch(entries)).await.unwrap_err();
+    assert!(!error.transient && !error.is_rejection(), "{error:?}");
 }

@@ -15,10 +15,6 @@ batch!(DELETE_RPC_AUDIT, 0, [recorded_at: Int, id: Bytes],
          JOIN rpc_audit a ON a.recorded_at = d.recorded_at AND a.invocation_id = d.id)");
 batch!(DELETE_FLOWS, 0, [flow: Bytes],
     "DELETE FROM flows WHERE finished_at IS NOT NULL AND flow_id IN (SELECT d.flow FROM {rows})");
-batch!(DATE_EPOCHS, 1, [peer: Text, epoch: Bytes],
-    "UPDATE inbound_marks SET begun_at = $1 WHERE begun_at IS NULL AND (peer, epoch) IN
-        (SELECT m.peer, m.epoch FROM {rows}
-         JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch)");
 batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     // An epoch is deleted only if a later epoch starts where it ends. This proves that the old
     // epoch has received nothing since, and that the row with the peer's highest inbox sequence
@@ -45,10 +41,8 @@ pub(super) async fn apply(
                 let rows = rows.flat_map(|(at, id)| values![at.as_micros(), id]).collect();
                 batch.write(operation, &DELETE_RPC_AUDIT, &[], rows).await?
             }
-            Some(Outdated::Epochs { superseded, before, undated }) => {
+            Some(Outdated::Epochs { superseded, before }) => {
                 let operation = "deleting superseded epochs of peers' queues";
-                let (now, rows) = ([batch.now()], epoch_rows(undated));
-                batch.write(operation, &DATE_EPOCHS, &now, rows).await?;
                 let (before, rows) = ([before.as_micros().into()], epoch_rows(superseded));
                 batch.write(operation, &DELETE_EPOCHS, &before, rows).await?
             }
@@ -82,5 +76,5 @@ fn epoch_rows(epochs: &[(String, Epoch)]) -> Vec<Value> {
 /// Returns this module's multi-row SQL statements, so that tests can check their query plans.
 #[cfg(test)]
 pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
-    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DATE_EPOCHS, &DELETE_EPOCHS]
+    vec![&DELETE_RPC_AUDIT, &DELETE_FLOWS, &DELETE_EPOCHS]
 }

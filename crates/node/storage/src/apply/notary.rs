@@ -138,10 +138,6 @@ pub(super) async fn apply_replica(
 }
 
 /// Seals the spent states if a unit asks for it.
-///
-/// The previous release may still be running, and does not check the seal. Three more writes stop
-/// it. Releasing its leases fences its current writers. The quarantine stops later writers. Raising
-/// the oldest compatible schema version keeps its commands from lifting the quarantine.
 pub(super) async fn seal(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
@@ -151,20 +147,10 @@ pub(super) async fn seal(
     };
     check_database_provider(batch, index).await?;
     let operation = "sealing the spent states";
-    let sql = "UPDATE database_state SET quarantine = $1 WHERE quarantine IS NULL";
-    let reason = values![Error::NotarySealed.to_string()];
-    if batch.connection.execute(operation, sql, reason).await? == 0 {
+    let sql = "INSERT INTO settings (name, value)
+               SELECT $1, 'true' FROM database_state WHERE quarantine IS NULL";
+    if batch.connection.execute(operation, sql, values![SEALED_SETTING]).await? == 0 {
         return Err(BatchError::Unit(index, RejectionError::SealQuarantined));
-    }
-    for (sql, parameters) in [
-        ("INSERT INTO settings (name, value) VALUES ($1, 'true')", values![SEALED_SETTING]),
-        ("UPDATE settings SET value = '8' WHERE name = 'oldestCompatible quorate 8'", values![]),
-        (
-            "UPDATE leases SET released = 1 WHERE term IS DISTINCT FROM $1 AND released = 0",
-            values![&batch.fence.term],
-        ),
-    ] {
-        batch.connection.execute(operation, sql, parameters).await?;
     }
     Ok(())
 }

@@ -255,8 +255,8 @@ async fn consume_in_partitions(
     units: &[Arc<PreparedUnit>],
 ) -> Result<(), BatchError> {
     let operation = "consuming a message in some partitions";
-    let update = "UPDATE inbox SET partitions = COALESCE(partitions, -1) & ~CAST($3 AS BIGINT)
-                  WHERE peer = $1 AND sequence = $2 AND (COALESCE(partitions, -1) & $3) = $3";
+    let update = "UPDATE inbox SET partitions = partitions & ~CAST($3 AS BIGINT)
+                  WHERE peer = $1 AND sequence = $2 AND (partitions & $3) = $3";
     let delete = "DELETE FROM inbox WHERE peer = $1 AND sequence = $2 AND partitions = 0";
     for (index, unit) in units.iter().enumerate() {
         for (id, partitions) in &unit.consumed_in {

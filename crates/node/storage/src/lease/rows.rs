@@ -143,7 +143,7 @@ pub(super) async fn read(
 }
 
 /// Returns the holder of each active lease on any resource, with the age of its last heartbeat. It
-/// works with every version of the schema.
+/// runs before pending migrations, so it may read only columns of the first schema version.
 pub(crate) async fn active_holders(
     connection: &mut Connection,
 ) -> Result<Vec<(Holder, Duration)>, Error> {

@@ -1,8 +1,8 @@
 //! Derives from the log in `events` which instance owned which partitions, and the gaps in between.
 //!
-//! The log may be incomplete: old events are deleted, and earlier releases write none. Each event
-//! and each active lease shows all partitions of its term, so the replay infers the missing changes.
-//! It reports no gap for those.
+//! The log may be incomplete: old events are deleted, and a lease row that is changed by hand leaves
+//! none. Each event and each active lease shows all partitions of its term, so the replay infers the
+//! missing changes. It reports no gap for those.
 
 use std::time::Duration;
 

@@ -25,12 +25,6 @@ const OPERATION: &str = "checking which releases can use the database";
 /// the default lease of every mode.
 const RUNNING_TIME: Duration = Duration::from_secs(60);
 
-/// The core migration that created `write_turn`.
-const WRITE_TURN_VERSION: u64 = 6;
-
-/// The core migration that created `app_packages`.
-const PACKAGES_VERSION: u64 = 10;
-
 /// Returns the name of the setting with the lowest schema version of `component` that a binary must
 /// have to run after the migration `version`.
 fn setting_name(component: &str, version: u64) -> String {
@@ -57,12 +51,6 @@ pub(super) fn exclude_older_schemas(schemas: &Schemas) -> UnitOfWork {
         }
     }
     unit
-}
-
-/// Returns the setting after which releases that cannot load packages cannot start.
-pub(crate) fn require_package_support() -> (String, Option<String>) {
-    let name = setting_name(CORE, PACKAGES_VERSION);
-    (name, Some(PACKAGES_VERSION.to_string()))
 }
 
 /// Removes from `applied` the migrations that this binary does not contain but can run after.
@@ -112,11 +100,13 @@ pub(super) async fn coordinate_with_instances(
         true => first.version - 1,
         false => super::CORE_VERSION,
     };
-    if applied >= WRITE_TURN_VERSION {
-        take_turn(connection).await?;
+    if applied == 0 {
+        // The database has no tables yet, so no instance uses it.
+        return Ok(());
     }
+    take_turn(connection).await?;
     let breaks = |known: &&&KnownMigration| known.oldest_compatible > Some(applied);
-    if let Some(breaking) = pending.iter().find(breaks).filter(|_| applied > 0)
+    if let Some(breaking) = pending.iter().find(breaks)
         && let Some(instance) = running_instance(connection).await?
     {
         let version = breaking.version;
@@ -132,7 +122,7 @@ pub(super) async fn take_turn(connection: &mut Connection) -> Result<(), Error> 
     taken.await.map(drop)
 }
 
-/// Returns the name of an active instance. The query works on every version of the schema.
+/// Returns the name of an active instance.
 async fn running_instance(connection: &mut Connection) -> Result<Option<String>, Error> {
     let mut holders = lease::active_holders(connection).await?.into_iter();
     let running = holders

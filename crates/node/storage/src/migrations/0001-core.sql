@@ -1,7 +1,20 @@
--- All times are in microseconds since the Unix epoch, by the database's clock.
--- A lease names the process that may write to a resource. Its generation is the fencing token.
+-- The tables of a node. All times are in microseconds since the Unix epoch, by the database's
+-- clock. Sets of partitions are bit masks.
+
+-- Leases, partitions and rollback detection.
+
+-- A lease names a process that may write to a resource. Its generation is the fencing token.
+-- Each instance has a row. A standby's row is released, and it has generation 0 and no term until
+-- the instance first becomes active.
+-- term: a random id of one acquisition of the lease. A rollback can repeat a generation.
+-- wait_interval: the lease lapses after this time without a renewal. 0 in a released row means
+--     that the instance has left or that its lease was revoked.
+-- shared: 1 if other shared leases may be active at the same time.
+-- profile: the instance's description of itself, which storage does not interpret.
+-- drained, preferred: 1 if an operator has set the flag.
+-- present_since: since when one process has renewed the row without a lapse.
 CREATE TABLE leases (
-    resource {text} NOT NULL PRIMARY KEY,
+    resource {text} NOT NULL,
     generation BIGINT NOT NULL,
     machine {text} NOT NULL,
     base_directory {text} NOT NULL,
@@ -12,8 +25,19 @@ CREATE TABLE leases (
     renewed_at BIGINT NOT NULL,
     renewals BIGINT NOT NULL,
     released BIGINT NOT NULL,
-    last_batch BIGINT NOT NULL
+    term {bytes},
+    wait_interval BIGINT NOT NULL,
+    shared BIGINT NOT NULL,
+    profile {text} NOT NULL,
+    drained BIGINT NOT NULL,
+    preferred BIGINT NOT NULL,
+    present_since BIGINT NOT NULL,
+    CONSTRAINT leases_instance PRIMARY KEY (resource, machine, base_directory)
 );
+
+-- One row per term. It outlives the lease's row.
+-- last_batch: the term's last write turn.
+-- started_at: like acquired_at, but it increases even if the clock goes back.
 CREATE TABLE lease_history (
     resource {text} NOT NULL,
     generation BIGINT NOT NULL,
@@ -23,15 +47,103 @@ CREATE TABLE lease_history (
     process_started BIGINT NOT NULL,
     host {text} NOT NULL,
     acquired_at BIGINT NOT NULL,
-    last_batch BIGINT,
+    last_batch BIGINT NOT NULL,
+    term {bytes} NOT NULL,
+    started_at BIGINT NOT NULL,
     PRIMARY KEY (resource, generation)
 );
+CREATE UNIQUE INDEX lease_history_term ON lease_history (term);
 
+-- term: the lease term that owns the partition. It is free unless an active lease has this term.
+-- epoch: the number of times that the partition has been granted to a new owner.
+CREATE TABLE partitions (
+    id BIGINT NOT NULL PRIMARY KEY,
+    term {bytes},
+    epoch BIGINT NOT NULL
+);
+INSERT INTO partitions (id, epoch)
+WITH RECURSIVE ids (id) AS (SELECT 0 UNION ALL SELECT id + 1 FROM ids WHERE id < 63)
+SELECT id, 0 FROM ids;
+
+-- The one row that every write transaction and every lease acquisition locks first.
+-- number, term: the last turn, and the lease term that took it.
+-- The other columns hold the last turn that changed each topic.
+CREATE TABLE write_turn (
+    singleton BIGINT NOT NULL PRIMARY KEY,
+    number BIGINT NOT NULL,
+    term {bytes},
+    inbox BIGINT NOT NULL,
+    outbox BIGINT NOT NULL,
+    vault BIGINT NOT NULL,
+    flow_changes BIGINT NOT NULL,
+    requests BIGINT NOT NULL,
+    settings BIGINT NOT NULL
+);
+INSERT INTO write_turn (singleton, number, inbox, outbox, vault, flow_changes, requests, settings)
+    VALUES (1, 0, 0, 0, 0, 0, 0, 0);
+
+-- The recent gains and losses of partitions.
+-- number: exceeds that of every event that was committed before. It is not unique, because a unique
+--     key would make concurrent releases and revocations wait for each other.
+-- instance, generation, acquired_at: the lease term.
+-- owned: all partitions of the term, after a gain or before a loss. changed: those gained or lost.
+-- reason: why they were lost. NULL for a gain.
+-- planned: 0 if the instance did not stop gracefully. occurred_at is then its last heartbeat.
+CREATE TABLE ownership_events (
+    number BIGINT NOT NULL,
+    instance {text} NOT NULL,
+    generation BIGINT NOT NULL,
+    acquired_at BIGINT NOT NULL,
+    owned BIGINT NOT NULL,
+    changed BIGINT NOT NULL,
+    reason {text},
+    error_code {text},
+    planned BIGINT NOT NULL,
+    occurred_at BIGINT NOT NULL
+);
+CREATE INDEX ownership_events_number ON ownership_events (number);
+
+-- Requests to the owners of partitions, and their responses.
+-- answered: 0 in a request, and otherwise the partitions that the response covers.
+-- pending: the partitions for which a request has no response yet, and 0 in a response.
+CREATE TABLE instance_requests (
+    request_id {bytes} NOT NULL,
+    answered BIGINT NOT NULL,
+    pending BIGINT NOT NULL,
+    expires_at BIGINT NOT NULL,
+    body {bytes} NOT NULL,
+    PRIMARY KEY (request_id, answered)
+);
+
+-- The one row that describes the database as a whole.
+-- incarnation: changes whenever a restore is recorded.
+-- valid_from: lease terms that started earlier are no evidence of a rollback.
+-- newest_evidence: the start of the newest term that has proved a rollback.
+-- quarantine: why no instance may use the database, or NULL.
+-- timeline, synchronous: how a notary last saw the PostgreSQL server replicate.
+CREATE TABLE database_state (
+    singleton BIGINT NOT NULL PRIMARY KEY,
+    database_id {bytes} NOT NULL,
+    incarnation BIGINT NOT NULL,
+    valid_from BIGINT NOT NULL,
+    newest_evidence BIGINT NOT NULL,
+    quarantine {text},
+    timeline BIGINT,
+    synchronous BIGINT NOT NULL
+);
+INSERT INTO database_state
+    (singleton, database_id, incarnation, valid_from, newest_evidence, synchronous)
+    VALUES (1, {random16}, 0, 0, 0, 0);
+
+-- Flow changes are numbered from the current time, so that a cursor from another database is not
+-- mistaken for one of this database.
 CREATE TABLE counters (
     name {text} NOT NULL PRIMARY KEY,
     value BIGINT NOT NULL
 );
-INSERT INTO counters (name, value) VALUES ('vault', 0);
+INSERT INTO counters (name, value) VALUES ('vault', 0), ('flow_changes', {now});
+
+-- The ledger.
 
 -- status: 0 in flight, 1 final.
 -- visibility: which outputs the vault keeps: 0 none, 1 relevant, 2 all.
@@ -43,9 +155,77 @@ CREATE TABLE transactions (
     recorded_at BIGINT NOT NULL,
     generation BIGINT NOT NULL
 );
+-- Finds the in-flight transactions without scanning the final ones.
+CREATE INDEX transactions_in_flight ON transactions (recorded_at) WHERE status = 0;
+
+-- Distribution records: the transactions that were exchanged with each peer.
+-- seq: orders a peer's records. sent: 1 if this node sent the transaction, 0 if it received it.
+-- visibility: which outputs the peer's vault keeps, coded as in transactions.
+CREATE TABLE distributions (
+    tx_id {bytes} NOT NULL,
+    peer {text} NOT NULL,
+    seq BIGINT NOT NULL,
+    sent BIGINT NOT NULL,
+    visibility BIGINT NOT NULL,
+    client_tag {bytes},
+    PRIMARY KEY (tx_id, peer)
+) {clustered};
+CREATE INDEX distributions_peer ON distributions (peer, seq, tx_id);
+
+-- The content is the last column, because SQLite would have to read it to reach a later column.
+CREATE TABLE attachments (
+    id {bytes} NOT NULL PRIMARY KEY,
+    uploader {text} NOT NULL,
+    stored_at BIGINT NOT NULL,
+    bytes {bytes} NOT NULL
+);
+CREATE INDEX attachments_stored ON attachments (stored_at, id);
+
+-- status: 0 sending, 1 receiving, 2 finished. staged_bytes: what counts against the peer's limit.
+CREATE TABLE backchain_transfers (
+    transfer_id {bytes} NOT NULL PRIMARY KEY,
+    flow_id {bytes} NOT NULL,
+    peer {text} NOT NULL,
+    status BIGINT NOT NULL,
+    staged_bytes BIGINT NOT NULL,
+    started_at BIGINT NOT NULL
+);
+CREATE INDEX backchain_transfers_peer ON backchain_transfers (peer);
+
+-- The keys and values of each transfer, which only its flow interprets.
+CREATE TABLE backchain_staging (
+    transfer_id {bytes} NOT NULL,
+    name {bytes} NOT NULL,
+    content {bytes} NOT NULL,
+    PRIMARY KEY (transfer_id, name)
+) {uncompressed};
+
+-- The files into which history was pruned. checksum: the file's SHA-256 hash.
+CREATE TABLE archives (
+    id BIGINT NOT NULL PRIMARY KEY,
+    checksum {bytes} NOT NULL UNIQUE,
+    created_at BIGINT NOT NULL,
+    file {text} NOT NULL
+);
+
+-- The tombstones of pruned transactions. archive: an id in archives.
+-- visibility: which outputs the vault had kept, coded as in transactions.
+-- evidence: what a recovering notary needs to record the inputs as spent, or NULL.
+CREATE TABLE archived_transactions (
+    tx_id {bytes} NOT NULL PRIMARY KEY,
+    archive BIGINT NOT NULL,
+    visibility BIGINT NOT NULL,
+    evidence {bytes}
+);
+
+-- The vault.
 
 -- status: 0 unconsumed, 1 consumed.
 -- participants: the hashes of the participants' keys, 32 bytes each.
+-- pool_key, subpool_key, quantity: set if the state's application schema has a selection index.
+-- due_at: when a scheduled state starts its flow. It is kept afterwards, so that a backfill does
+--     not schedule the state again.
+-- due_flow: the name of that flow, or NULL if it has started or this node is not a participant.
 CREATE TABLE vault_states (
     tx_id {bytes} NOT NULL,
     idx BIGINT NOT NULL,
@@ -60,11 +240,29 @@ CREATE TABLE vault_states (
     consumed_seq BIGINT,
     consumed_at BIGINT,
     consumed_by {bytes},
+    pool_key BIGINT,
+    subpool_key BIGINT,
+    quantity BIGINT,
+    due_at BIGINT,
+    due_flow {text},
     PRIMARY KEY (tx_id, idx)
 );
-CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx) WHERE status = 0;
 CREATE INDEX vault_produced ON vault_states (produced_seq);
 CREATE INDEX vault_consumed ON vault_states (consumed_seq) WHERE consumed_seq IS NOT NULL;
+-- With tx_id, an aggregate query reaches an application's table without reading the wide rows of
+-- vault_states.
+CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx, tx_id)
+    WHERE status = 0;
+-- The default order of a query without a type filter.
+CREATE INDEX vault_unconsumed_order ON vault_states (produced_seq, idx) WHERE status = 0;
+-- These indexes test status < 1, so that a query with that condition cannot use vault_unconsumed
+-- instead.
+CREATE INDEX vault_pool ON vault_states (pool_key, quantity)
+    WHERE status < 1 AND pool_key IS NOT NULL;
+CREATE INDEX vault_subpool ON vault_states (subpool_key, quantity)
+    WHERE status < 1 AND subpool_key IS NOT NULL;
+CREATE INDEX vault_due ON vault_states (due_flow, due_at)
+    WHERE status < 1 AND due_flow IS NOT NULL;
 
 -- Consumed states that are not in the vault. The transaction that produced them may be recorded
 -- later.
@@ -87,6 +285,10 @@ CREATE TABLE vault_locks (
 ) {clustered};
 CREATE INDEX vault_locks_flow ON vault_locks (flow_id);
 
+-- Flows.
+
+-- updated_at: the time of an unfinished flow's last step.
+-- parties, timeline: see the module `timeline`.
 CREATE TABLE flows (
     flow_id {bytes} NOT NULL PRIMARY KEY,
     class {text} NOT NULL,
@@ -101,9 +303,21 @@ CREATE TABLE flows (
     finished_at BIGINT,
     owner {text} NOT NULL,
     generation BIGINT NOT NULL,
+    partition_id BIGINT NOT NULL,
+    updated_at BIGINT NOT NULL,
+    parties {text},
+    timeline {text} NOT NULL,
     CONSTRAINT flows_client_id UNIQUE (client_id)
 );
 CREATE INDEX flows_unfinished ON flows (flow_id) WHERE finished_at IS NULL;
+-- For the retention of finished flows. The condition is not IS NOT NULL, so that the queries by id
+-- or client id cannot use this index.
+CREATE INDEX flows_finished ON flows (finished_at) WHERE finished_at > 0;
+-- For flow search. The conditions on started_at are always true. They let a query select one of
+-- these indexes.
+CREATE INDEX flows_started ON flows (started_at) WHERE started_at >= 0;
+CREATE INDEX flows_unfinished_started ON flows (started_at)
+    WHERE finished_at IS NULL AND started_at > -1;
 
 -- One row per flow step. seq: the number of the step's first journal entry.
 -- entries: the step's entries, each prefixed with its length as 8 little-endian bytes.
@@ -114,43 +328,82 @@ CREATE TABLE journal (
     PRIMARY KEY (flow_id, seq)
 ) {uncompressed};
 
+-- The recent flow changes of all instances, one row per database transaction.
+-- number: the number of the row's last change.
+CREATE TABLE flow_changes (
+    number BIGINT NOT NULL PRIMARY KEY,
+    recorded_at BIGINT NOT NULL,
+    changes {bytes} NOT NULL
+) {uncompressed};
+
+-- The secret from which the tags of client ids are derived. It is created here, so that every
+-- backup contains it.
+CREATE TABLE client_tag_key (secret {bytes} NOT NULL);
+INSERT INTO client_tag_key (secret) VALUES ({random16});
+
+-- The tags of client ids whose flows were lost in a restore, each with a transaction that the flow
+-- had sent to a peer.
+CREATE TABLE recovered_client_tags (
+    tag {bytes} NOT NULL PRIMARY KEY,
+    tx_id {bytes} NOT NULL
+);
+
+-- Message queues.
+
 -- sequence: the message's number in the sender's queue, offset by the queue's earlier epochs.
+-- partitions: the partitions that have yet to consume the message.
 CREATE TABLE inbox (
     peer {text} NOT NULL,
     sequence BIGINT NOT NULL,
     envelope {bytes} NOT NULL,
     received_at BIGINT NOT NULL,
+    partitions BIGINT NOT NULL,
     PRIMARY KEY (peer, sequence)
 ) {uncompressed};
+
+-- begun_at: the arrival time of the epoch's first message.
+-- resumes: 1 if the database was restored from a backup, so the next message may skip sequence
+--     numbers.
 CREATE TABLE inbound_marks (
     peer {text} NOT NULL,
     epoch {bytes} NOT NULL,
     sequence BIGINT NOT NULL,
     base BIGINT NOT NULL,
+    begun_at BIGINT NOT NULL,
+    resumes BIGINT,
     PRIMARY KEY (peer, epoch)
 );
 
-CREATE TABLE outbox_peers (
+-- One row for each peer from which a message has arrived: its highest inbox sequence number in any
+-- epoch, and the last witness (the signed position of the peer's database) that it sent.
+-- turn: the last write turn that added a message from the peer.
+CREATE TABLE inbound_peers (
     peer {text} NOT NULL PRIMARY KEY,
-    epoch {bytes} NOT NULL,
-    last_sequence BIGINT NOT NULL
+    last_number BIGINT NOT NULL,
+    witness {bytes},
+    turn BIGINT NOT NULL
 );
+
+-- epoch: the original queue epoch of a message that was queued before the database was restored
+--     from a backup. NULL means the current epoch in outbox_peers.
 CREATE TABLE outbox (
     peer {text} NOT NULL,
     sequence BIGINT NOT NULL,
     envelope {bytes} NOT NULL,
     enqueued_at BIGINT NOT NULL,
+    epoch {bytes},
     PRIMARY KEY (peer, sequence)
 ) {uncompressed};
 
--- The content is the last column, because SQLite would have to read it to reach a later column.
-CREATE TABLE attachments (
-    id {bytes} NOT NULL PRIMARY KEY,
-    uploader {text} NOT NULL,
-    stored_at BIGINT NOT NULL,
-    bytes {bytes} NOT NULL
+-- turn: the last write turn that added a message for the peer.
+CREATE TABLE outbox_peers (
+    peer {text} NOT NULL PRIMARY KEY,
+    epoch {bytes} NOT NULL,
+    last_sequence BIGINT NOT NULL,
+    turn BIGINT NOT NULL
 );
-CREATE INDEX attachments_stored ON attachments (stored_at, id);
+
+-- The notary.
 
 CREATE TABLE notary_states (
     tx_id {bytes} NOT NULL,
@@ -158,11 +411,83 @@ CREATE TABLE notary_states (
     consumed_by {bytes} NOT NULL,
     PRIMARY KEY (tx_id, idx)
 ) {clustered};
+
+-- proven: 1 if a member returned the transaction with the notary's signature during a notary
+--     recovery.
 CREATE TABLE notary_transactions (
     tx_id {bytes} NOT NULL PRIMARY KEY,
     requester {text} NOT NULL,
     request_signature {bytes} NOT NULL,
-    committed_at BIGINT NOT NULL
+    committed_at BIGINT NOT NULL,
+    proven BIGINT
+);
+
+-- Transactions that spend a state for which notary_states names another consumer. A rival with a
+-- proven row in notary_transactions is a double spend. A rival without a row was overridden.
+CREATE TABLE notary_rivals (
+    tx_id {bytes} NOT NULL,
+    idx BIGINT NOT NULL,
+    rival {bytes} NOT NULL,
+    PRIMARY KEY (tx_id, idx, rival)
+) {clustered};
+
+-- The state of a notary cluster's worker. These three tables are empty in every other database.
+
+-- version: the number of commits that have changed the replica. No row means version 0.
+CREATE TABLE notary_replica (
+    singleton BIGINT NOT NULL PRIMARY KEY,
+    version BIGINT NOT NULL,
+    checkpoint {bytes}
+);
+
+-- What verifies the channel's next block. It is large and rarely changes, so it has its own row.
+CREATE TABLE notary_log_configuration (
+    singleton BIGINT NOT NULL PRIMARY KEY,
+    configuration {bytes} NOT NULL
+);
+
+-- The rows of notary_transactions and notary_states, in the order in which they were added.
+-- page: starts at 1 and has no gaps. digest: covers this page and all earlier ones.
+CREATE TABLE notary_history (
+    page BIGINT NOT NULL PRIMARY KEY,
+    digest {bytes} NOT NULL,
+    spends {bytes} NOT NULL
+);
+
+-- Users, applications and settings.
+
+-- RPC calls, each recorded before it runs. allowed: 0 if the user lacked the permission, else 1.
+CREATE TABLE rpc_audit (
+    recorded_at BIGINT NOT NULL,
+    invocation_id {bytes} NOT NULL,
+    username {text} NOT NULL,
+    interface {text} NOT NULL,
+    action {text} NOT NULL,
+    parameters {text} NOT NULL,
+    allowed BIGINT NOT NULL,
+    PRIMARY KEY (recorded_at, invocation_id)
+) {clustered};
+
+-- The secret that authenticates login sessions, so that every instance accepts them.
+CREATE TABLE login_key (secret {bytes} NOT NULL);
+INSERT INTO login_key (secret) VALUES ({random16});
+
+-- The login sessions that were ended before they expired.
+CREATE TABLE revoked_logins (
+    id {bytes} NOT NULL PRIMARY KEY,
+    expires_at BIGINT NOT NULL
+);
+
+-- The packages that the operator has installed. The setting `apps` lists them.
+CREATE TABLE app_packages (
+    hash {bytes} NOT NULL PRIMARY KEY,
+    package {bytes} NOT NULL
+);
+
+-- Trusted contract modules that were fetched from peers, each as a package without its flow module.
+CREATE TABLE contract_modules (
+    code {bytes} NOT NULL PRIMARY KEY,
+    package {bytes} NOT NULL
 );
 
 CREATE TABLE settings (

@@ -9,7 +9,7 @@ INSERT INTO network_state (hash, content) VALUES (NULL, NULL);
 
 -- Certificate requests. An approved or revoked request is the permanent record of a certificate.
 CREATE TABLE network_requests (
-    id {text} PRIMARY KEY,
+    id {text} NOT NULL PRIMARY KEY,
     name {text} NOT NULL,
     role BIGINT NOT NULL,
     public_key {bytes} NOT NULL,
@@ -26,7 +26,7 @@ CREATE INDEX network_requests_status ON network_requests (status, client);
 
 -- The newest node info of each member.
 CREATE TABLE network_nodes (
-    name {text} PRIMARY KEY,
+    name {text} NOT NULL PRIMARY KEY,
     hash {bytes} NOT NULL UNIQUE,
     published_at BIGINT NOT NULL,
     expires_at BIGINT NOT NULL,
@@ -36,6 +36,6 @@ CREATE TABLE network_nodes (
 
 -- All network parameters that were ever in effect or proposed.
 CREATE TABLE network_parameter_history (
-    hash {bytes} PRIMARY KEY,
+    hash {bytes} NOT NULL PRIMARY KEY,
     signed {bytes} NOT NULL
 );

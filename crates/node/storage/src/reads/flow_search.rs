@@ -23,8 +23,8 @@ const MAX_DETAIL_CHARS: u32 = 65_536;
 /// The maximum number of parties that are returned for one flow.
 const MAX_LISTED_PARTIES: usize = 32;
 
-/// The time of a flow's last commit. Older releases do not set `updated_at`.
-const UPDATED_AT: &str = "COALESCE(finished_at, updated_at, started_at)";
+/// The time of a flow's last commit.
+const UPDATED_AT: &str = "COALESCE(finished_at, updated_at)";
 
 /// Selects the flows that meet all conditions. The default matches every flow.
 #[derive(Debug, Clone, Default)]
@@ -152,7 +152,7 @@ fn select(max_chars: u32) -> String {
              CASE WHEN status = 'KILLED' THEN outcome ELSE SUBSTR(outcome, 1, {max_chars}) END,
              started_at, finished_at, owner, generation,
              CASE WHEN status IN ('HOSPITALISED', 'PAUSED') THEN checkpoint END,
-             {UPDATED_AT}, COALESCE(parties, ''), COALESCE(timeline, '')
+             {UPDATED_AT}, COALESCE(parties, ''), timeline
          FROM flows"
     )
 }

@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use quorate_flow::{FlowOutcome, StepCommit};
 use quorate_ledger::Timestamp;
-use quorate_ledger::vault::VaultQuery;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::ReceiveOutcome::Duplicate;
 use quorate_storage::{
     Engine, MAX_CLEANUP_ROWS, MAX_ROWS, RpcAuditFilter, RpcAuditRecord, RpcInvocation, UnitOfWork,
-    migrate,
 };
-use quorate_testkit::assert_contains;
 use rstest::rstest;
 
 use crate::support::*;
@@ -210,23 +207,6 @@ async fn reused_epoch_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
     assert_eq!(remove_epochs(&node, future_time(&node).await).await, 0);
 }
 
-#[rstest]
-#[tokio::test(flavor = "multi_thread")]
-async fn undated_epochs_are_dated_before_removal(#[values(Sqlite, Postgres)] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    node.receive(1, &[1]).await;
-    node.receive(2, &[1]).await;
-    // Simulate rows written by the previous release.
-    db.run_sql("UPDATE inbound_marks SET begun_at = NULL").await;
-    let before = node.store.now().await.unwrap();
-    clock_tick(&node.store).await;
-    assert_eq!(remove_epochs(&node, before).await, 0);
-    assert_eq!(node.receive(1, &[1]).await, [Duplicate]);
-    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 1);
-    assert_eq!(node.receive(2, &[1]).await, [Duplicate]);
-}
-
 /// Deletions are fenced like any other write.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
@@ -241,121 +221,4 @@ async fn fenced_writer_cannot_audit_or_clean_up(#[values(Sqlite, Postgres)] engi
     let left = audit_log(&node, &RpcAuditFilter::default()).await;
     assert_eq!(left.len(), 1);
     assert_eq!(left[0].action, "old");
-}
-
-/// A populated database is migrated from the first schema version to the current one.
-#[rstest]
-#[tokio::test(flavor = "multi_thread")]
-async fn migration_from_v1_keeps_data(#[values(Sqlite, Postgres)] engine: Engine) {
-    let db = database(engine).await;
-    let node = node(&db).await;
-    node.issue("USD", &[1, 2]).await;
-    node.receive(1, &[1, 2]).await;
-    node.receive(2, &[1]).await;
-    let status = migrate::status(&node.store).await.unwrap();
-    assert_eq!(node.count(&VaultQuery::default()).await, 2);
-    let fence = node.writer.fence();
-    quorate_storage::lease::release(&node.store, fence).await.unwrap();
-    // Revert migrations 7 and 8, and then all others but the first.
-    db.run_sql(
-        "DROP INDEX flows_finished; DROP INDEX vault_unconsumed_order; DROP INDEX vault_unconsumed;
-         CREATE INDEX vault_unconsumed ON vault_states (state_type, produced_seq, idx)
-             WHERE status = 0;
-         DROP INDEX vault_pool; DROP INDEX vault_subpool;
-         ALTER TABLE vault_states DROP COLUMN pool_key;
-         ALTER TABLE vault_states DROP COLUMN subpool_key;
-         ALTER TABLE vault_states DROP COLUMN quantity;
-         DROP INDEX vault_due; ALTER TABLE vault_states DROP COLUMN due_at;
-         ALTER TABLE vault_states DROP COLUMN due_flow;
-         DROP INDEX flows_started; DROP INDEX flows_unfinished_started;
-         ALTER TABLE flows DROP COLUMN updated_at;
-         ALTER TABLE flows DROP COLUMN parties; ALTER TABLE flows DROP COLUMN timeline;
-         DROP TABLE backchain_transfers; DROP TABLE backchain_staging;
-         DROP TABLE archives; DROP TABLE archived_transactions; DROP TABLE ownership_events;
-         DROP TABLE notary_replica; DROP TABLE notary_log_configuration; DROP TABLE notary_history;
-         DROP TABLE login_key; DROP TABLE app_packages; DROP TABLE contract_modules;
-         DROP TABLE revoked_logins;
-         DELETE FROM settings WHERE name LIKE 'oldestCompatible quorate %'",
-    )
-    .await;
-    db.run_sql(
-        "DROP TABLE partitions; DROP TABLE write_turn; DROP TABLE flow_changes;
-         DROP TABLE instance_requests; DELETE FROM counters WHERE name = 'flow_changes';
-         ALTER TABLE flows DROP COLUMN partition_id; ALTER TABLE inbox DROP COLUMN partitions;
-         ALTER TABLE outbox_peers DROP COLUMN turn;
-         CREATE TABLE old_leases AS SELECT resource, generation, machine, base_directory,
-             process_id, process_started, host, acquired_at, renewed_at, renewals, released, term
-             FROM leases;
-         DROP TABLE leases; ALTER TABLE old_leases RENAME TO leases;
-         DROP TABLE rpc_audit; ALTER TABLE inbound_marks DROP COLUMN begun_at;
-         DROP INDEX transactions_in_flight;
-         ALTER TABLE outbox DROP COLUMN epoch; ALTER TABLE inbound_marks DROP COLUMN resumes;
-         DROP TABLE client_tag_key; DROP TABLE recovered_client_tags; DROP TABLE inbound_peers;
-         DROP TABLE distributions; DROP TABLE database_state; DROP TABLE notary_rivals;
-         ALTER TABLE notary_transactions DROP COLUMN proven; ALTER TABLE leases DROP COLUMN term;
-         ALTER TABLE leases ADD COLUMN last_batch BIGINT; DROP INDEX lease_history_term;
-         ALTER TABLE lease_history DROP COLUMN term;
-         ALTER TABLE lease_history DROP COLUMN started_at;
-         DELETE FROM quorate_migrations WHERE component = 'quorate' AND version > 1",
-    )
-    .await;
-    let error = migrate::check_current(&node.store).await.unwrap_err();
-    assert_contains(&error, "quorate 2");
-    let script = migrate::dry_run(&node.store).await.unwrap();
-    assert_contains(&script, "CREATE TABLE rpc_audit");
-    assert!(!script.contains("CREATE TABLE vault_states"), "{script}");
-    let names = |all: &[migrate::Migration]| -> Vec<String> {
-        let names = all.iter().map(|m| format!("{} {}", m.component, m.version));
-        names.collect()
-    };
-    let done = migrate::execute(&node.store).await.unwrap();
-    assert_eq!(
-        names(&done),
-        [
-            "quorate 2",
-            "quorate 3",
-            "quorate 4",
-            "quorate 5",
-            "quorate 6",
-            "quorate 7",
-            "quorate 8",
-            "quorate 9",
-            "quorate 10",
-            "quorate 11"
-        ]
-    );
-    migrate::check_current(&node.store).await.unwrap();
-    let again = migrate::status(&node.store).await.unwrap();
-    assert_eq!(names(&again), names(&status));
-
-    // All data is intact and the queues continue under a new lease.
-    let node = self::node(&db).await;
-    assert_eq!(node.receive(1, &[2]).await, [Duplicate]);
-    assert_eq!(node.receive(2, &[1, 2]).await, [Duplicate, accepted(4)]);
-    assert_eq!(node.store.inbox(None, 10).await.unwrap().len(), 4);
-    assert_eq!(node.count(&VaultQuery::default()).await, 2);
-    node.issue("USD", &[3]).await;
-    node.commit(auditing(1, "ops", "new")).await;
-    assert_eq!(remove_epochs(&node, future_time(&node).await).await, 1);
-}
-
-/// An operator runs the dry-run script by hand on a database created at the first schema version.
-#[rstest]
-#[tokio::test(flavor = "multi_thread")]
-async fn dry_run_script_upgrades_v1(#[values(Sqlite, Postgres)] engine: Engine) {
-    let db = database(engine).await;
-    let store = db.empty_store().await;
-    let script = migrate::dry_run(&store).await.unwrap();
-    let (first, rest) = script.split_once("-- quorate 2:").unwrap();
-    let (_, applications) = rest.split_once("-- app:").unwrap();
-    db.run_sql(&format!("{first}-- app:{applications}")).await;
-    db.run_sql("INSERT INTO settings (name, value) VALUES ('kept', 'yes')").await;
-    assert!(migrate::check_current(&store).await.is_err());
-    let script = migrate::dry_run(&store).await.unwrap();
-    db.run_sql(&script).await;
-    migrate::check_current(&store).await.unwrap();
-    assert_eq!(store.setting("kept").await.unwrap().as_deref(), Some("yes"));
-    let node = node(&db).await;
-    node.receive(1, &[1]).await;
-    node.commit(auditing(1, "ops", "new")).await;
 }

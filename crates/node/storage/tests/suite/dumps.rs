@@ -8,7 +8,7 @@ use quorate_flow::PartitionSet;
 use quorate_ledger::vault::VaultQuery;
 use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{DumpError, Engine, RestoreConditions, Store, lease, migrate};
-use quorate_testkit::{hostile, tier};
+use quorate_testkit::{assert_contains, hostile, tier};
 use rstest::rstest;
 
 use crate::shared_leases::{claiming, join};
@@ -184,6 +184,19 @@ async fn golden_dump_is_read_and_written_unchanged(#[values(Sqlite, Postgres)] e
     assert_eq!(store.setting("owner").await.unwrap().unwrap(), "us");
     assert_eq!(store.incarnation().await.unwrap(), 258);
     assert_eq!(dump(&store).await, golden);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dump_of_another_schema_version_is_refused() {
+    let db = database(Sqlite).await;
+    let store = db.empty_store().await;
+    let mut bytes = golden();
+    // The schema version of the last development builds.
+    bytes[8] = 11;
+    let error = restore(&store, &bytes, OVERWRITE).await.unwrap_err();
+    assert!(matches!(error, DumpError::Version { found: 11, .. }), "{error}");
+    assert_contains(&error, "the binary that made it, which is a later release or a development");
+    assert!(migrate::check_current(&store).await.is_err(), "no table was created");
 }
 
 proptest! {

@@ -40,20 +40,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     let store = db.empty_store().await;
     let error = migrate::check_current(&store).await.unwrap_err();
     assert_contains(&error, "quorate database execute-migration");
-    let core = [
-        "quorate 1",
-        "quorate 2",
-        "quorate 3",
-        "quorate 4",
-        "quorate 5",
-        "quorate 6",
-        "quorate 7",
-        "quorate 8",
-        "quorate 9",
-        "quorate 10",
-        "quorate 11",
-    ];
-    let pending = [&core[..], &["app:coin 1", "app:coin 2"]].concat();
+    let pending = ["quorate 1", "app:coin 1", "app:coin 2"];
     assert_eq!(schema_error(error), not_current(&pending));
     let script = migrate::dry_run(&store).await.unwrap();
     assert_contains(&script, "CREATE TABLE vault_states");
@@ -64,7 +51,7 @@ async fn empty_database_is_migrated_once(#[values(Sqlite, Postgres)] engine: Eng
     // do.
     let (one, two) = tokio::join!(migrate::execute(&store), migrate::execute(&store));
     let done: Vec<usize> = [one, two].iter().flatten().map(Vec::len).collect();
-    assert!(done == [13] || done == [13, 0] || done == [0, 13], "{done:?}");
+    assert!(done == [3] || done == [3, 0] || done == [0, 3], "{done:?}");
     migrate::check_current(&store).await.unwrap();
     assert_eq!(migrate::execute(&store).await.unwrap(), []);
     assert_eq!(migrate::dry_run(&store).await.unwrap(), "");
@@ -154,19 +141,39 @@ async fn incompatible_migration_history_is_rejected(#[values(Sqlite, Postgres)] 
     let error = check_error(&store).await;
     assert!(matches!(error, SchemaError::Newer { found: 999, .. }), "{error}");
     db.run_sql("DELETE FROM quorate_migrations WHERE version = 999").await;
-    // Earlier builds recorded a checksum that also covered the SQL comments.
-    db.run_sql(
-        "UPDATE quorate_migrations
-         SET checksum = 'CFC3BA54DDD9B3E8EAB6B5DD9ADE0BB9D9D02B5D578FE31EAB52E9B57CA6812B'
-         WHERE component = 'quorate' AND version = 3",
-    )
-    .await;
-    migrate::check_current(&store).await.unwrap();
+    db.run_sql("UPDATE quorate_migrations SET checksum = 'other' WHERE component = 'app:coin'")
+        .await;
+    let changed = SchemaError::Changed { component: "app:coin".into(), version: 1 };
+    assert_eq!(check_error(&store).await, changed);
+    assert_contains(&changed, "append new ones");
+    assert!(migrate::execute(&store).await.is_err());
+}
+
+/// Development builds had other core migrations, some of which declared older builds compatible.
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn database_of_a_development_build_is_refused(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let store = db.store().await;
     db.run_sql("UPDATE quorate_migrations SET checksum = 'other' WHERE component = 'quorate'")
         .await;
-    let changed = SchemaError::Changed { component: "quorate".into(), version: 1 };
-    assert_eq!(check_error(&store).await, changed);
-    assert!(migrate::execute(&store).await.is_err());
+    let expected = SchemaError::Changed { component: "quorate".into(), version: 1 };
+    assert_contains(&expected, "start again with an empty database");
+    assert_eq!(check_error(&store).await, expected);
+    for version in 2..=11 {
+        let sql = format!(
+            "INSERT INTO quorate_migrations VALUES ('quorate', {version}, 'other', 'other', 1)"
+        );
+        db.run_sql(&sql).await;
+    }
+    db.run_sql(
+        "INSERT INTO settings
+         VALUES ('oldestCompatible quorate 2', '1'), ('oldestCompatible quorate 11', '7')",
+    )
+    .await;
+    assert_eq!(check_error(&store).await, expected);
+    assert_eq!(schema_error(migrate::dry_run(&store).await.unwrap_err()), expected);
+    assert_eq!(schema_error(migrate::execute(&store).await.unwrap_err()), expected);
 }
 
 /// A failed migration is rolled back.

@@ -9,7 +9,7 @@ use quorate_storage::Engine::{Postgres, Sqlite};
 use quorate_storage::{
     Engine, Error, HistoryHead, HistoryPage, NotarisedTransaction, NotaryEntry, NotaryRepair,
     NotaryResult, RejectionError, Relevance, ReplicaCommit, ReplicaUpdate, Spends, Store,
-    UnitOfWork, migrate,
+    UnitOfWork,
 };
 use rstest::rstest;
 
@@ -201,10 +201,6 @@ async fn sealed_database_decides_nothing_and_exports_everything(
 
     assert!(force(store, sealing()).await.is_none());
     assert!(matches!(store.verify().await, Err(Error::NotarySealed)));
-    assert!(store.quarantine_status().await.unwrap().is_some());
-    migrate::check_current(store).await.unwrap();
-    // The seal holds without the quarantine too.
-    assert!(force(store, UnitOfWork::lift_quarantine()).await.is_none());
     for unit in [deciding(3, 5_000..5_001), repairing(), replicating(0, vec![])] {
         let rejected = force(store, unit).await.unwrap();
         assert!(matches!(*rejected, RejectionError::NotarySealed));
@@ -219,18 +215,17 @@ async fn sealed_database_decides_nothing_and_exports_everything(
     assert_eq!(export(store).await.unwrap(), exported);
 }
 
-/// The previous release does not check the seal, so it must lose its lease and be unable to start.
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn seal_stops_the_previous_release(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn seal_stops_the_decisions_of_a_running_worker(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let running = crate::shared_leases::join(&store, "old").await;
+    let running = crate::shared_leases::join(&store, "worker").await;
     let sealer = crate::shared_leases::join(&store, "command").await;
-    let oldest = async || store.setting("oldestCompatible quorate 8").await.unwrap();
-    assert_eq!(oldest().await.unwrap(), "7");
+    running.commit(deciding(1, 0..1)).await;
     sealer.commit(sealing()).await;
-    assert_eq!(oldest().await.unwrap(), "8");
-    let renewed = quorate_storage::lease::renew(&store, running.writer.fence()).await;
-    assert!(matches!(renewed, Err(Error::Fenced { .. })), "{renewed:?}");
+    for unit in [deciding(1, 0..1), deciding(2, 1..2)] {
+        let rejected = rejection(running.commit_error(unit).await);
+        assert!(matches!(*rejected, RejectionError::NotarySealed), "{rejected}");
+    }
 }

@@ -141,7 +141,7 @@ fn trust_store_file_holds_one_or_more_roots() {
     let roots = [old.root().clone(), new.root().clone()];
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("truststore.json");
-    // Earlier releases trusted only `cordarootca`, so other entries must not become roots.
+    // Only an entry whose alias starts with `cordarootca` is a root.
     let mut store = KeyStore::new();
     for (alias, root) in ["cordarootca", "other"].into_iter().zip(&roots) {
         store.insert_entry(
