@@ -168,8 +168,9 @@ async fn forged_and_foreign_witnesses_are_ignored() {
     let store_b = connect_store(&world.directory("PartyB")).await;
     let foreign = store_a.witness(&name("PartyB")).await.unwrap().unwrap();
     let mut forged = store_b.witness(&name("PartyA")).await.unwrap().unwrap();
-    // Raise the batch number, which precedes an empty position and a signature of 64 bytes.
-    let index = forged.len() - 67;
+    // Raise the batch number, which precedes an empty position, the number of pages and a
+    // signature of 64 bytes.
+    let index = forged.len() - 75;
     forged[index] = 1;
     for witness in [forged, foreign, vec![0xff; 5_000]] {
         a.stop().await;
