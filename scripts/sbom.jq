@@ -1,5 +1,6 @@
 # Writes a CycloneDX SBOM for scripts/release. Each input line is `DEPTH|NAME vVERSION|LICENCE|`,
-# from `cargo tree`. $vendored has the table of the web console's JavaScript libraries.
+# from `cargo tree`. $vendored has the table of the web console's JavaScript libraries, if
+# $program contains them.
 
 def reference: "\(.name)@\(.version)";
 
@@ -25,7 +26,7 @@ def component($ecosystem):
     version: 1,
     metadata: {
       timestamp: (env.SOURCE_DATE_EPOCH | tonumber | todate),
-      component: ($crates[0] | component("cargo") + {type: "application", name: "quorate"})
+      component: ($crates[0] | component("cargo") + {type: "application", name: $program})
     },
     components: ([($crates[1:][] | component("cargo")), ($scripts[] | component("npm"))] | unique),
     dependencies: ($edges | unique | group_by(.[0]) | map({ref: .[0][0], dependsOn: map(.[1])}))

@@ -11,7 +11,7 @@ RUN if [ ! -e /etc/ssl/certs/ca-certificates.crt ]; then \
     && useradd --uid 1000 --create-home quorate \
     && install -d -o quorate -g quorate /node
 COPY bin/quorate /usr/local/bin/quorate
-COPY share/doc /usr/local/share/doc
+COPY share/doc/quorate /usr/local/share/doc/quorate
 # Kubernetes can verify runAsNonRoot only for a numeric user.
 USER 1000
 WORKDIR /node

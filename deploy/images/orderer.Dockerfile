@@ -11,7 +11,7 @@ RUN ln -sf bash /bin/sh \
     && ln -s quorate /usr/local/bin/orderer \
     && install -d -m 1777 /var/hyperledger /var/hyperledger/production /var/hyperledger/production/orderer
 COPY bin/quorate /usr/local/bin/quorate
-COPY share/doc /usr/local/share/doc
+COPY share/doc/quorate /usr/local/share/doc/quorate
 COPY deploy/images/orderer.yaml /etc/hyperledger/fabric/orderer.yaml
 ENV FABRIC_CFG_PATH=/etc/hyperledger/fabric
 # Compose keeps an anonymous volume of Fabric's image only if the new image declares it too.

@@ -4,8 +4,8 @@
 //! applications.
 //!
 //! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `network`,
-//! `app`, `orderer` and `channel`. `service` has what the long-running commands share. `demo` and
-//! `bench` are in the `quorate-devtools` crate.
+//! `app`, `orderer` and `channel`. `service` has what the long-running commands share. `companion`
+//! passes `demo`, `bench` and `network dev` to the `quorate-dev` program.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
@@ -19,6 +19,7 @@ macro_rules! show {
 
 mod app;
 mod channel;
+mod companion;
 mod firewall;
 mod help_files;
 mod keys;
@@ -37,13 +38,11 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use clap::{CommandFactory as _, Parser, Subcommand};
-use quorate_devtools::{bench, demo};
 use quorate_flow::App;
 use quorate_identity::UnixTime;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 
-use node::configuration::load_options;
 use node::{database, explain, notary};
 use orderer::crypto;
 
@@ -93,16 +92,13 @@ enum Command {
     /// Explain a node's error code and how to fix the problem
     Explain(explain::Arguments),
     /// Run a demo in which a node's instances are killed and frozen during payments
-    Demo(demo::Arguments),
+    Demo(companion::Arguments),
     /// Run benchmarks on the local machine
-    Bench(bench::Arguments),
+    Bench(companion::Arguments),
     /// Print a shell completion script
     Completions(help_files::CompletionsArguments),
     /// Write a man page for each command
     ManPages(help_files::ManPagesArguments),
-    /// Run a node for `quorate bench node --slow-contract` and `quorate bench console`
-    #[command(name = bench::SLOW_NODE_COMMAND, hide = true)]
-    SlowNode(node::Arguments),
 }
 
 /// Runs the command in the process's arguments and returns the exit code for `main`.
@@ -152,15 +148,13 @@ pub fn run(apps: Vec<Arc<dyn App>>) -> ExitCode {
             Command::Crypto(arguments) => crypto::run(arguments),
             Command::Shell(arguments) => shell::run(arguments).await,
             Command::Explain(arguments) => explain::run(&arguments),
-            Command::Demo(arguments) => demo::run(arguments, load_options()).await,
-            Command::Bench(arguments) => bench::run(arguments).await,
+            Command::Demo(_) | Command::Bench(_) => Err(companion::exec()),
             Command::Completions(arguments) => {
                 help_files::print_completions(&arguments, Arguments::command())
             }
             Command::ManPages(arguments) => {
                 help_files::write_man_pages(&arguments, Arguments::command())
             }
-            Command::SlowNode(arguments) => node::run(arguments, vec![bench::slow_cash()]).await,
         }
     });
     result.unwrap_or_else(|error| {

@@ -38,7 +38,7 @@ enum Command {
     /// nodes
     Bootstrap(bootstrap::Arguments),
     /// Run a local network with your applications and the web console
-    Dev(quorate_devtools::dev_network::Arguments),
+    Dev(crate::companion::Arguments),
     /// Create and use the root CA, on an offline machine
     #[command(subcommand)]
     Root(root::Command),
@@ -93,7 +93,7 @@ impl ServiceLocation {
 pub(crate) async fn run(arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Result<ExitCode> {
     match arguments.command {
         Command::Bootstrap(arguments) => bootstrap::run(arguments, apps).await,
-        Command::Dev(arguments) => quorate_devtools::dev_network::run(arguments).await,
+        Command::Dev(_) => Err(crate::companion::exec()),
         Command::Root(command) => root::run(command),
         Command::Signers(arguments) => signers::run(arguments),
         Command::Migrate(location) => migrate(&location).await,

@@ -2,18 +2,14 @@
 //!
 //! * `node` starts flows on PartyA over RPC and then verifies the cash balances. The notary,
 //!   PartyB, their databases and the load generator all run locally.
-//! * `app` compares the cash application as a WebAssembly package with the built-in one.
 //! * `growth` makes many payments among four parties, and samples the network as the ledger grows.
 //! * `notary` measures a notary in isolation.
 //! * `orderer` measures an orderer cluster and relates the result to the measured hardware limits.
-//! * `console` measures the pages of the web consoles on a large node and a large orderer.
 //!
 //! The results are meant for comparing releases and settings on one machine. Each report also
 //! describes the hardware, to allow comparisons between machines.
 
-mod app;
 mod chart;
-mod console;
 mod growth;
 mod limits;
 mod load;
@@ -26,6 +22,7 @@ mod processes;
 mod progress;
 mod report;
 mod slow_cash;
+mod slow_node;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -45,7 +42,6 @@ use self::metrics::MetricsSnapshot;
 use self::options::{NetworkOptions, OutputOptions};
 use self::processes::ProcessMonitor;
 use self::report::{Balances, NodeReport, ScenarioReport, Settings};
-pub use self::slow_cash::{SLOW_NODE_COMMAND, slow_cash};
 use crate::holdings;
 use crate::local_network::{LocalNetwork, Mode, NodeSpec, Program};
 use crate::process::{self, run_until_signal};
@@ -59,7 +55,7 @@ const AMOUNT: i64 = 100;
 
 /// Run benchmarks on the local machine
 #[derive(Args)]
-pub struct Arguments {
+pub(crate) struct Arguments {
     #[command(subcommand)]
     command: Command,
 }
@@ -68,16 +64,15 @@ pub struct Arguments {
 enum Command {
     /// Measure flows per second between two parties and a notary, run as three local processes
     Node(NodeArguments),
-    /// Compare the throughput and startup time of the cash application as a package and built in
-    App(app::Arguments),
     /// Measure throughput, memory and database size as four parties keep paying each other
     Growth(growth::Arguments),
     /// Measure notarisations per second, excluding networking and flows
     Notary(notary::Arguments),
     /// Measure messages per second through a cluster of local orderer processes
     Orderer(orderer::Arguments),
-    /// Measure the response time of every console page, with many states, flows and channels
-    Console(console::Arguments),
+    /// Run a node for `quorate bench node --slow-contract`
+    #[command(hide = true)]
+    SlowNode(slow_node::Arguments),
 }
 
 #[derive(Args)]
@@ -137,14 +132,13 @@ impl Scenario {
 ///
 /// # Errors
 /// Returns an error if a process or a request fails, or if a signal interrupts the benchmark.
-pub async fn run(arguments: Arguments) -> Result<ExitCode> {
+pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     match arguments.command {
         Command::Node(arguments) => run_until_signal(bench_node(arguments)).await,
-        Command::App(arguments) => run_until_signal(app::run(arguments)).await,
         Command::Growth(arguments) => run_until_signal(growth::run(arguments)).await,
         Command::Notary(arguments) => run_until_signal(notary::run(arguments)).await,
         Command::Orderer(arguments) => run_until_signal(orderer::run(arguments)).await,
-        Command::Console(arguments) => run_until_signal(console::run(arguments)).await,
+        Command::SlowNode(arguments) => slow_node::run(arguments).await,
     }
 }
 
@@ -161,7 +155,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     );
     let party_a = NodeSpec::in_mode("PartyA", Mode::HotHot, instances).with_default_intervals();
     let program: Program = match arguments.slow_contract {
-        true => slow_cash::program,
+        true => slow_node::program,
         false => process::quorate,
     };
     let nodes = vec![NodeSpec::single("Notary"), party_a, NodeSpec::single("PartyB")];

@@ -28,7 +28,6 @@ use anyhow::{Result, ensure};
 use clap::{Args, ValueEnum};
 use quorate_cash::Amount;
 use quorate_flow::Flow;
-use quorate_node::config::LoadOptions;
 use quorate_rpc::{Client, RunningFlow};
 use quorate_testkit::poll;
 use serde::de::DeserializeOwned;
@@ -51,7 +50,7 @@ const NOTARY: &str = "Notary";
 
 /// Run a demo in which a node's instances are killed and frozen during payments
 #[derive(Args)]
-pub struct Arguments {
+pub(crate) struct Arguments {
     /// Demo to run
     #[arg(value_enum, default_value = "hot-hot")]
     scenario: Scenario,
@@ -92,12 +91,11 @@ enum Scenario {
     NotaryCluster,
 }
 
-/// Runs the selected demo. `load` must be the options with which `quorate node` loads a
-/// configuration. The exit code is a failure if one of the demo's checks fails.
+/// Runs the selected demo. The exit code is a failure if one of the demo's checks fails.
 ///
 /// # Errors
 /// Returns an error if a process or a request fails, or if a signal interrupts a scripted demo.
-pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
+pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let mode = match arguments.scenario {
         Scenario::HotHot => Some(Mode::HotHot),
         Scenario::HotWarm => Some(Mode::HotWarm),
@@ -135,11 +133,11 @@ pub async fn run(arguments: Arguments, load: LoadOptions) -> Result<ExitCode> {
         plan.nodes.push(NodeSpec::single(PARTY_B));
         run_until_signal(cash::run(&plan)).await
     } else if arguments.scenario == Scenario::HotCold {
-        run_until_signal(failover::run(plan, arguments.haproxy, &load)).await
+        run_until_signal(failover::run(plan, arguments.haproxy)).await
     } else if arguments.scenario == Scenario::HotWarm {
-        run_until_signal(instances::run(plan, Mode::HotWarm, &load)).await
+        run_until_signal(instances::run(plan, Mode::HotWarm)).await
     } else {
-        run_until_signal(instances::run(plan, Mode::HotHot, &load)).await
+        run_until_signal(instances::run(plan, Mode::HotHot)).await
     }
 }
 

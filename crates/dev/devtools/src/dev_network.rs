@@ -45,7 +45,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Run a local network with your applications and the web console
 #[derive(Args)]
-pub struct Arguments {
+pub(crate) struct Arguments {
     /// Application packages to install on every node
     #[arg(value_name = "PACKAGE")]
     packages: Vec<PathBuf>,
@@ -122,7 +122,7 @@ impl Layout {
 ///
 /// # Errors
 /// Returns an error if the directory or a port is in use, or if a node fails or rejects a package.
-pub async fn run(arguments: Arguments) -> Result<ExitCode> {
+pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
     if arguments.stop {
         stop(&arguments.dir).await?;
         return Ok(ExitCode::SUCCESS);

@@ -19,8 +19,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_flow::Partition;
+use quorate_cash::CashApp;
+use quorate_flow::{App as _, Partition};
 use quorate_identity::X500Name;
+use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::{Options, Password};
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use quorate_testkit::{directory, poll};
@@ -250,7 +252,9 @@ pub fn bootstrap(program: Program, directory: &Path) -> Result<()> {
 
 /// Runs a command that must succeed. Returns its standard output followed by its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
-    let output = command.stdin(Stdio::null()).output()?;
+    let output = command.stdin(Stdio::null()).output();
+    let output =
+        output.with_context(|| format!("cannot run {}", command.get_program().display()))?;
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     ensure!(output.status.success(), "{command:?} failed: {text}");
     Ok(text)
@@ -260,6 +264,19 @@ pub fn run(command: &mut Command) -> Result<String> {
 pub fn read_logs(directory: &Path) -> String {
     let files = fs::read_dir(directory.join("logs")).into_iter().flatten();
     files.flatten().map(|file| fs::read_to_string(file.path()).unwrap_or_default()).collect()
+}
+
+/// Loads the configuration in a node's base directory, with the overrides in the environment that the
+/// node inherits.
+pub(crate) fn load_configuration(directory: &Path) -> Result<NodeConfiguration> {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let options = LoadOptions {
+        environment: variables.collect(),
+        built_in_apps: vec![CashApp.name().to_owned()],
+        ..LoadOptions::default()
+    };
+    Ok(NodeConfiguration::load(directory, None, &options)?)
 }
 
 fn write_file(file: &Path, text: &str) -> Result<()> {

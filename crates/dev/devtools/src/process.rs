@@ -3,11 +3,12 @@
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -16,11 +17,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Number of lines from the end of a log that are included in an error.
 const TAIL_LINES: usize = 20;
 
-/// Returns a command that runs a subcommand of the running binary.
+/// The server program if `--server` is not given. It is looked up on `PATH`.
+pub(crate) const DEFAULT_SERVER: &str = "quorate";
+
+static SERVER: OnceLock<PathBuf> = OnceLock::new();
+
+/// Selects the program that [`quorate`] runs. Fails if it is called twice.
+pub(crate) fn set_server(program: &Path) -> Result<()> {
+    // A child process may start in another directory.
+    let has_directory = program.components().count() > 1;
+    let program = if has_directory { std::path::absolute(program)? } else { program.to_owned() };
+    ensure!(SERVER.set(program).is_ok(), "the server program is already selected");
+    Ok(())
+}
+
+/// Returns a command that runs a subcommand of the server program.
 pub(crate) fn quorate(subcommand: &str) -> Command {
-    // This path stays valid even if the file on disk has been replaced. Unlike `/proc/self`, it
-    // also names this binary when another program executes it.
-    let mut command = Command::new(format!("/proc/{}/exe", std::process::id()));
+    let mut command = Command::new(SERVER.get_or_init(|| DEFAULT_SERVER.into()));
     command.arg0("quorate").arg(subcommand);
     command
 }
@@ -48,7 +61,9 @@ impl Process {
                 .open(&self.log)
                 .with_context(|| format!("cannot open {}", self.log.display()))?;
             command.stdin(Stdio::null()).stdout(output.try_clone()?);
-            self.child = Some(command.stderr(output).spawn()?);
+            let child = command.stderr(output).spawn();
+            let program = command.get_program().display();
+            self.child = Some(child.with_context(|| format!("cannot run {program}"))?);
         }
         Ok(())
     }

@@ -1,43 +1,22 @@
 //! The cash application with contracts that cost a fixed amount of CPU time. It stands for an
 //! application whose throughput is limited by verification instead of the database.
-//!
-//! It also has the flow [`Wait`], for the console benchmark.
 
-use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_cash::CashApp;
-use quorate_flow::{App, Context, Flow, FlowError, FlowRegistry, Holding};
+use quorate_flow::{App, FlowRegistry, Holding};
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
 use quorate_ledger::{Contract, ContractViolation, LedgerTransaction, TransactionState};
-use serde::{Deserialize, Serialize};
-
-use crate::process;
-
-/// The subcommand that must run a node with [`slow_cash`] installed.
-pub const SLOW_NODE_COMMAND: &str = "bench-slow-node";
 
 /// The CPU time that is added to each verification.
 const COST: Duration = Duration::from_millis(10);
 /// A longer time between two readings of the clock means that the thread was not running.
 const MAX_STEP: Duration = Duration::from_micros(20);
 
-/// Returns the replacement for the built-in cash application.
-pub fn slow_cash() -> Arc<dyn App> {
-    Arc::new(SlowCash)
-}
-
-/// Like [`process::quorate`], but nodes run [`slow_cash`].
-pub(super) fn program(subcommand: &str) -> Command {
-    process::quorate(match subcommand {
-        "node" => SLOW_NODE_COMMAND,
-        other => other,
-    })
-}
-
-struct SlowCash;
+/// The replacement for the built-in cash application.
+pub(super) struct SlowCash;
 
 impl App for SlowCash {
     fn name(&self) -> &str {
@@ -59,7 +38,6 @@ impl App for SlowCash {
 
     fn register_flows(&self, registry: &mut FlowRegistry) {
         CashApp.register_flows(registry);
-        registry.flow::<Wait>();
     }
 
     fn check_settings(&self, settings: &serde_json::Value) -> Result<(), serde_json::Error> {
@@ -72,24 +50,6 @@ impl App for SlowCash {
 
     fn read_state(&self, state: &TransactionState) -> Option<serde_json::Value> {
         CashApp.read_state(state)
-    }
-}
-
-/// A flow that stays unfinished, either suspended for a day or in the hospital.
-#[derive(Serialize, Deserialize)]
-pub(super) struct Wait {
-    pub(super) in_hospital: bool,
-}
-
-impl Flow for Wait {
-    const NAME: &'static str = "bench.Wait";
-    type Output = ();
-
-    async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        if self.in_hospital {
-            return Err(FlowError::NeedsOperator("the benchmark requested it".into()));
-        }
-        ctx.sleep(Duration::from_secs(86_400)).await
     }
 }
 

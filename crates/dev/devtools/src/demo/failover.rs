@@ -18,7 +18,6 @@ use quorate_cash::{Amount, Currency, Issue, IssueResult, Payment, PaymentResult}
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_node::control::{self, ControlRequest};
 use quorate_rpc::api::{ClientId, FlowId};
 use quorate_rpc::{Client, RunningFlow};
@@ -37,6 +36,7 @@ use super::{
 use crate::holdings;
 use crate::local_network::{
     LocalNetwork, NetworkSpec, NodeSpec, Ports, failover_client_options, haproxy,
+    load_configuration,
 };
 use crate::process::Process;
 
@@ -59,11 +59,7 @@ const PAID_BACK: i64 = 200;
 
 /// Adds PartyB to the network `plan` and runs the failover demo, behind HAProxy if `balanced` is
 /// set.
-pub(super) async fn run(
-    mut plan: NetworkSpec,
-    balanced: bool,
-    load: &LoadOptions,
-) -> Result<ExitCode> {
+pub(super) async fn run(mut plan: NetworkSpec, balanced: bool) -> Result<ExitCode> {
     let started_at = Instant::now();
     // Check that HAProxy is installed before creating the network.
     let haproxy = balanced.then(haproxy::installed).transpose()?;
@@ -93,7 +89,7 @@ pub(super) async fn run(
         None => println!("PartyA and the clients know both addresses and try them in turn."),
     }
     println!();
-    let mut demo = FailoverDemo::start(&plan, balancer, load).await?;
+    let mut demo = FailoverDemo::start(&plan, balancer).await?;
     demo.issue().await?;
     demo.pay("a").await?;
     demo.kill().await?;
@@ -158,11 +154,7 @@ struct FailoverDemo {
 }
 
 impl FailoverDemo {
-    async fn start(
-        plan: &NetworkSpec,
-        balancer: Option<Ports>,
-        load: &LoadOptions,
-    ) -> Result<Self> {
+    async fn start(plan: &NetworkSpec, balancer: Option<Ports>) -> Result<Self> {
         let mut network = LocalNetwork::prepare(plan)?;
         network.start().await?;
 
@@ -190,7 +182,7 @@ impl FailoverDemo {
         let mut monitor = InstanceMonitor::start(connect().await?);
         monitor.wait_for_new_term(0).await?;
         let vault_tracker = VaultMonitor::follow(&client_b).await?;
-        let configuration = NodeConfiguration::load(&network.node(FIRST).directory, None, load)?;
+        let configuration = load_configuration(&network.node(FIRST).directory)?;
         let store = Store::connect(configuration.database.store_options(), Vec::new()).await?;
         let name_a = network.node(PARTY_A).name.clone();
         let name_b = network.node(FIRST).name.clone();

@@ -10,7 +10,6 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use quorate_cash::Currency;
 use quorate_flow::Partition;
-use quorate_node::config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::Client;
 use quorate_storage::Store;
 use quorate_storage::lease::{self, Lease};
@@ -23,10 +22,12 @@ use super::timeline::Timeline;
 use super::{
     FLOW_TIMEOUT, LEASE_RESOURCE, PARTY_A, PARTY_B, print_nodes, print_verdict, shut_down,
 };
-use crate::local_network::{LocalNetwork, Mode, NetworkSpec, NodeSpec, client_options};
+use crate::local_network::{
+    LocalNetwork, Mode, NetworkSpec, NodeSpec, client_options, load_configuration,
+};
 
 /// Adds PartyB to the network `plan` and runs the demo of `mode`.
-pub(super) async fn run(mut plan: NetworkSpec, mode: Mode, load: &LoadOptions) -> Result<ExitCode> {
+pub(super) async fn run(mut plan: NetworkSpec, mode: Mode) -> Result<ExitCode> {
     let started_at = Instant::now();
     let (count, placement) = match mode {
         Mode::HotHot => (3, "All instances are active and divide the partitions."),
@@ -41,7 +42,7 @@ pub(super) async fn run(mut plan: NetworkSpec, mode: Mode, load: &LoadOptions) -
         plan.engine.name(),
         Partition::COUNT
     );
-    let mut demo = Demo::start(&plan, mode, load).await?;
+    let mut demo = Demo::start(&plan, mode).await?;
     demo.kill().await?;
     demo.freeze().await?;
     demo.drain().await?;
@@ -67,7 +68,7 @@ struct Demo {
 }
 
 impl Demo {
-    async fn start(plan: &NetworkSpec, mode: Mode, load: &LoadOptions) -> Result<Self> {
+    async fn start(plan: &NetworkSpec, mode: Mode) -> Result<Self> {
         let mut network = LocalNetwork::prepare(plan)?;
         network.start().await?;
         print_nodes(&network, "instance", 9);
@@ -78,7 +79,7 @@ impl Demo {
         let currency: Currency = "GBP".parse()?;
         payers::issue(&clients, currency).await?;
         let vault = VaultMonitor::follow(&clients[1]).await?;
-        let configuration = NodeConfiguration::load(&network.node(PARTY_B).directory, None, load)?;
+        let configuration = load_configuration(&network.node(PARTY_B).directory)?;
         let store = Store::connect(configuration.database.store_options(), Vec::new()).await?;
         let mut demo = Self {
             payers: Payers::start(&mut network, &clients, currency),

@@ -1,4 +1,4 @@
-//! `quorate network dev` and `quorate bench app`, with the cash application's package.
+//! `quorate network dev`, with the cash application's package.
 
 use std::fs;
 
@@ -73,13 +73,4 @@ async fn ledger_is_kept_until_reset() {
     let refused = flow(exit);
     assert_ne!(refused.code, 0);
     refused.assert_contains(&["GBP"]);
-}
-
-#[test]
-#[ignore = "full tier: starts two networks"]
-fn benchmark_compares_the_package_with_the_built_in_application() {
-    let project = Project::new();
-    TestApp::new("apps/cash").write_to(project.0.path());
-    let output = project.run("bench app cash-1.qapp --rounds 1 --seconds 2 --clients 2");
-    output.assert_success(&["of the native throughput"]);
 }

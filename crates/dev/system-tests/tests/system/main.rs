@@ -11,6 +11,7 @@
 )]
 
 mod app_features;
+mod apps;
 mod channel_tool;
 mod clients;
 mod cluster;

@@ -118,6 +118,28 @@ fn node_and_orderer_do_not_import_each_other() {
     }
 }
 
+/// The server must contain no test launcher and no code that misbehaves on purpose.
+#[test]
+fn server_depends_on_no_development_crate() {
+    let dirs = crate_dirs();
+    let manifests = manifests();
+    let development = workspace_root().join("crates/dev");
+    let mut visited = BTreeSet::new();
+    let mut pending = vec!["cli".to_owned()];
+    while let Some(name) = pending.pop() {
+        for dependency in workspace_dependencies(&manifests[&name]) {
+            assert!(
+                !dirs[&dependency].starts_with(&development),
+                "the server links {dependency} through {name}; move that code to quorate-dev"
+            );
+            if visited.insert(dependency.clone()) {
+                pending.push(dependency);
+            }
+        }
+    }
+    assert!(visited.contains("atomic-file"), "{visited:?}");
+}
+
 #[test]
 fn only_runtime_spawns_tasks() {
     // The RPC client runs in applications that do not use the `runtime` crate. Its single task

@@ -1,11 +1,11 @@
 //! The Failover page and its RPC methods, with real kills and planned switches.
 
 use anyhow::{Context, Result, ensure};
-use quorate_devtools::console_client::ConsoleClient;
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
 use quorate_testkit::poll::within;
 use rustix::process::Signal;
 
+use super::client::ConsoleClient;
 use super::{VIEWER, log_in};
 use crate::faults::support::network::Network;
 use crate::faults::support::{TIMEOUT, ensure_contains};

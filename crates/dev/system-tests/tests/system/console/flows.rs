@@ -1,13 +1,13 @@
 //! The flow pages, and the RPC methods behind them.
 
 use anyhow::Result;
-use quorate_devtools::console_client::{ConsoleClient, ConsoleResponse};
 use quorate_devtools::local_network::{Engine, Mode, NodeSpec};
 use quorate_rpc::api::{FlowQuery, FlowState};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;
 
+use super::client::{ConsoleClient, ConsoleResponse};
 use super::{VIEWER, log_in};
 use crate::faults::support::network::{Network, with_peers};
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_devtools::console_client::ConsoleClient;
 use quorate_devtools::local_network::{Engine, NodeSpec};
 use quorate_ledger::TxId;
 use quorate_rpc::Client;
@@ -12,6 +11,7 @@ use quorate_testkit::poll::within;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use super::client::ConsoleClient;
 use super::log_in;
 use crate::faults::support::network::Network;
 

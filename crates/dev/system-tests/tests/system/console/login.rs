@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use anyhow::Result;
-use quorate_devtools::console_client::ConsoleClient;
 use quorate_devtools::local_network::{Engine, NodeSpec, RPC_USER, run};
 
+use super::client::ConsoleClient;
 use super::{VIEWER, log_in};
 use crate::faults::support::network::{Network, party_b_pair};
 

@@ -1,6 +1,7 @@
 //! The web consoles. `browser` drives Chromium, and the other modules use plain HTTP requests.
 
 mod browser;
+mod client;
 mod failover;
 mod flows;
 mod ledger;
@@ -9,8 +10,9 @@ mod orderer;
 mod overview;
 
 use anyhow::Result;
-use quorate_devtools::console_client::ConsoleClient;
 use quorate_devtools::local_network::RPC_USER;
+
+use self::client::ConsoleClient;
 
 /// Adds a read-only user to `node.conf`. Its name and password are `viewer`.
 const VIEWER: &str = r#"rpcUsers += { user = viewer, password = viewer, permissions = [

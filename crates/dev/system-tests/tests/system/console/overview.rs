@@ -4,7 +4,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use quorate_devtools::console_client::ConsoleClient;
 use quorate_devtools::local_network::{Engine, Mode, NetworkSpec, NodeSpec, Role, run};
 use quorate_devtools::local_notary_cluster::LocalNotaryCluster;
 use quorate_rpc::api::{ActivitySample, NodeHealth};
@@ -14,6 +13,7 @@ use quorate_testkit::postgres::ReplicationMode;
 use quorate_testkit::test_dir::TestDir;
 use serde_json::json;
 
+use super::client::ConsoleClient;
 use super::{VIEWER, log_in};
 use crate::faults::support::consistency::NodeDatabase;
 use crate::faults::support::network::Network;

@@ -118,14 +118,13 @@ async fn nodes_issue_and_pay_and_the_money_is_counted() {
     }
 }
 
-/// The benchmark fails if a page shows an error.
+/// The nodes of this benchmark run in the companion program.
 #[tokio::test]
 #[ignore = "full tier: runs a benchmark"]
-async fn console_bench_requests_the_pages_of_both_servers() {
-    let report = bench(&["console", "--states=2000", "--flows=400", "--channels=20"]).await;
-    for server in ["node", "orderer"] {
-        assert!(report[server][0]["bytes"].as_u64().unwrap() > 0, "{report}");
-    }
+async fn node_bench_runs_slow_contracts_on_two_instances() {
+    let load = ["--scenarios=issue-and-pay", "--seconds=2", "--warmup=0", "--clients=2"];
+    let report = bench(&[&["node", "--slow-contract", "--instances=2"][..], &load].concat()).await;
+    assert_eq!(report["balances"]["correct"], true, "{report}");
 }
 
 /// The benchmark fails if a payment fails or a balance is wrong.

@@ -6,7 +6,7 @@ use quorate_test_apps::{TestApp, key};
 use quorate_testkit::assert_contains;
 use quorate_wasm::Package;
 
-use crate::Terminal;
+use super::Terminal;
 
 #[test]
 fn sign_accepts_pem_pkcs12_and_key_stores() {

@@ -5,7 +5,7 @@ use std::fs;
 use quorate_flow::App as _;
 use quorate_testkit::assert_contains;
 
-use crate::Terminal;
+use super::Terminal;
 
 #[test]
 fn new_project_resolves_to_the_pinned_dependencies() {
@@ -15,7 +15,7 @@ fn new_project_resolves_to_the_pinned_dependencies() {
     let lock = terminal.read("loans/Cargo.lock");
     assert!(!lock.contains("sqlx"));
     for line in lock.lines().filter(|line| line.starts_with("checksum")) {
-        assert!(include_str!("../../../../Cargo.lock").contains(line), "{line}");
+        assert!(include_str!("../../../../../../Cargo.lock").contains(line), "{line}");
     }
     terminal.fails_with("quorate app new loans", "exists");
     terminal.fails_with("quorate app new my-loans", "lower-case letters and digits");

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 
 use quorate_testkit::assert_contains;
 
-use crate::Terminal;
+use super::Terminal;
 
 #[test]
 fn damaged_package_creates_no_network() {

@@ -2,9 +2,9 @@
 
 use quorate_testkit::assert_contains;
 
-use crate::Terminal;
+use super::Terminal;
 
-const PAGE: &str = include_str!("../../../../docs/tutorials/write-an-app.md");
+const PAGE: &str = include_str!("../../../../../../docs/tutorials/write-an-app.md");
 const SEPARATOR: &str = "END-OF-BLOCK";
 
 #[test]

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_test_apps::TestApp;
 use quorate_testkit::{assert_contains, poll};
 
-use crate::Terminal;
+use super::Terminal;
 
 const PARTY_B: &str = "\"O=PartyB, L=New York, C=US\"";
 

@@ -1,7 +1,5 @@
-//! Tests of `quorate app`. They are not among the system tests, whose binary contains additional
-//! applications, because packages must work on the unmodified `quorate`.
-
-#![allow(clippy::unwrap_used, clippy::panic, clippy::print_stdout)]
+//! Tests of `quorate app`. They run the program without its additional applications, because
+//! packages must work on the unmodified `quorate`.
 
 mod dev_network;
 mod examples;
@@ -53,13 +51,14 @@ impl Terminal {
 
     /// Returns whether every command succeeded, and the output.
     fn try_run(&self, script: &str) -> (bool, String) {
-        let program = Path::new(env!("CARGO_BIN_EXE_quorate")).parent().unwrap();
+        let program = Path::new(crate::binary()).parent().unwrap();
         let script = format!("trap 'jobs -p | xargs -r kill' EXIT\nexec 2>&1\n{script}");
         let output = Command::new("timeout")
             .args([TIMEOUT_SECONDS, "bash", "-euc", &script])
             .env("PATH", format!("{}:{}", program.display(), toolchain_path().display()))
             .env("CARGO_TARGET_DIR", guests_dir())
             .env("CARGO_NET_OFFLINE", "true")
+            .env("TEST_NO_APPS", "1")
             .env("QUORATE_DEV_BASE_PORT", self.base_port.to_string())
             .env("QUORATE_RPC_ADDRESS", self.rpc_address(0))
             .current_dir(self.dir.path())

@@ -1,4 +1,4 @@
-//! An HTTP client for a local node's console, for benchmarks and tests.
+//! An HTTP client for a local node's console.
 
 use std::time::Duration;
 
@@ -15,29 +15,29 @@ const MAX_PAGE_BYTES: usize = 16 * 1024 * 1024;
 
 /// A client of the console on a port of 127.0.0.1. It does not follow redirects.
 #[derive(Debug, Clone, Default)]
-pub struct ConsoleClient {
+pub(super) struct ConsoleClient {
     /// The web or operations port. Change it to continue the session on another instance.
-    pub port: u16,
+    pub(super) port: u16,
     /// The headers of every request, which include the session cookie.
-    pub headers: HeaderMap,
+    pub(super) headers: HeaderMap,
     /// The CSRF token that is added to every form.
-    pub csrf_token: String,
+    pub(super) csrf_token: String,
 }
 
 /// A response of the console.
 #[derive(Debug)]
-pub struct ConsoleResponse {
+pub(super) struct ConsoleResponse {
     /// The HTTP status code.
-    pub status: u16,
+    pub(super) status: u16,
     /// The response headers.
-    pub headers: HeaderMap,
+    pub(super) headers: HeaderMap,
     /// The HTML text.
-    pub body: String,
+    pub(super) body: String,
 }
 
 impl ConsoleResponse {
     /// Returns the first value of a header, or an empty string.
-    pub fn header(&self, name: &str) -> &str {
+    pub(super) fn header(&self, name: &str) -> &str {
         let value = self.headers.get(name);
         value.and_then(|value| value.to_str().ok()).unwrap_or("")
     }
@@ -45,12 +45,12 @@ impl ConsoleResponse {
 
 impl ConsoleClient {
     /// Creates a client without a session.
-    pub fn anonymous(port: u16) -> Self {
+    pub(super) fn anonymous(port: u16) -> Self {
         Self { port, ..Self::default() }
     }
 
     /// Creates a client with a session. Fails if the node rejects the login.
-    pub async fn log_in(port: u16, user: &str, password: &str) -> Result<Self> {
+    pub(super) async fn log_in(port: u16, user: &str, password: &str) -> Result<Self> {
         let mut client = Self::anonymous(port);
         let response = client.post("login", &[("user", user), ("password", password)]).await?;
         ensure!(response.status == 303, "cannot log in: {response:?}");
@@ -69,19 +69,23 @@ impl ConsoleClient {
     }
 
     /// Returns the HTML of a page, such as `flows?state=paused`. Fails unless the status is 200.
-    pub async fn page(&self, page: &str) -> Result<String> {
+    pub(super) async fn page(&self, page: &str) -> Result<String> {
         let ConsoleResponse { status, body, .. } = self.get(page).await?;
         ensure!(status == 200, "/console/{page} returned {status}: {body}");
         Ok(body)
     }
 
     /// Sends a GET request for a page.
-    pub async fn get(&self, page: &str) -> Result<ConsoleResponse> {
+    pub(super) async fn get(&self, page: &str) -> Result<ConsoleResponse> {
         self.send("GET", page, String::new()).await
     }
 
     /// Submits a form to a page.
-    pub async fn post(&self, page: &str, fields: &[(&str, &str)]) -> Result<ConsoleResponse> {
+    pub(super) async fn post(
+        &self,
+        page: &str,
+        fields: &[(&str, &str)],
+    ) -> Result<ConsoleResponse> {
         let form = form_urlencoded::Serializer::new(String::new())
             .append_pair("csrf", &self.csrf_token)
             .extend_pairs(fields)
