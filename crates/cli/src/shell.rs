@@ -5,6 +5,7 @@
 
 mod arguments;
 mod commands;
+mod error;
 mod interactive;
 mod invoke;
 mod names;
@@ -24,9 +25,10 @@ use quorate_identity::rpc_tls::rpc_client_config;
 use quorate_rpc::{Client, ClientError, Event, Events, Options, Password, Tls};
 use serde_json::Value;
 
-use self::commands::{CommandError, NextStep, ShellSession, Sink};
+use self::commands::{NextStep, ShellSession};
+use self::error::CommandError;
 use self::interactive::{Prompt, PromptInput};
-use self::output::{OutputFormat, escape_controls};
+use self::output::{OutputFormat, Sink, escape_controls};
 
 /// Maximum length of a script line, in bytes.
 const MAX_LINE_BYTES: usize = 1024 * 1024;

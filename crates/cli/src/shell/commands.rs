@@ -1,7 +1,6 @@
 //! Implements the shell's commands, which have the same names as in Corda's shell.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -12,78 +11,13 @@ use quorate_rpc::{Client, ClientError, ErrorCode, Method, RunningFlow};
 use serde_json::{Map, Value, json};
 
 use super::arguments;
+use super::error::CommandError;
 use super::invoke::{invoke, operations};
 use super::names;
-use super::output::{OutputFormat, printable};
+use super::output::{OutputFormat, Sink, printable};
 
 /// How long `flow kill --force` waits for the killed flow's result to be committed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The reason why a shell command failed. Each variant maps to an exit code.
-#[derive(Debug)]
-pub(super) enum CommandError {
-    /// The shell command or its arguments are invalid.
-    Usage(String),
-    /// The shell command was valid but failed.
-    Failed(String),
-    /// The node was unreachable, was not ready or did not respond in time.
-    Unreachable(String),
-    /// Standard output was closed, for example by `head`.
-    OutputClosed,
-}
-
-impl CommandError {
-    pub(super) fn usage(problem: impl fmt::Display) -> Self {
-        Self::Usage(problem.to_string())
-    }
-
-    /// Returns the exit code: 1 for a failed command, 2 for a usage error, 3 for an unreachable
-    /// node and 0 for closed output.
-    pub(super) fn exit_code(&self) -> u8 {
-        match self {
-            Self::Failed(_) => 1,
-            Self::Usage(_) => 2,
-            Self::Unreachable(_) => 3,
-            Self::OutputClosed => 0,
-        }
-    }
-}
-
-impl fmt::Display for CommandError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Usage(text) | Self::Failed(text) | Self::Unreachable(text) => f.write_str(text),
-            Self::OutputClosed => Ok(()),
-        }
-    }
-}
-
-impl From<ClientError> for CommandError {
-    fn from(error: ClientError) -> Self {
-        let mut text = error.to_string();
-        let mut cause = std::error::Error::source(&error);
-        while let Some(error) = cause {
-            text.push_str(&format!(": {error}"));
-            cause = error.source();
-        }
-        match error {
-            ClientError::Unreachable { .. } | ClientError::TimedOut { .. } => {
-                Self::Unreachable(text)
-            }
-            _ if error.code() == Some(ErrorCode::NotReady) => Self::Unreachable(text),
-            _ => Self::Failed(text),
-        }
-    }
-}
-
-/// The destination of a shell command's output.
-pub(super) trait Sink: Send {
-    /// Writes a line or block of text.
-    fn line(&mut self, text: &str) -> Result<(), CommandError>;
-
-    /// Writes one item of a stream. Returns `false` to stop the stream.
-    fn item(&mut self, value: Value) -> Result<bool, CommandError>;
-}
 
 /// A [`Sink`] adapter that removes the certificates from streamed network map entries, for
 /// readability.

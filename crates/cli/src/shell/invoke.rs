@@ -22,7 +22,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::commands::{CommandError, Sink};
+use super::error::CommandError;
+use super::names::{name_matches, parties};
+use super::output::Sink;
 
 /// The Corda RPC operation that finds a notary by name. The shell implements it, like several other
 /// Corda operations, on top of more general RPC methods.
@@ -372,20 +374,6 @@ impl Visitor for TableCall<'_> {
             }
         }));
     }
-}
-
-/// Returns all legal identities that a node hosts.
-pub(super) fn parties(node: &NodeInfo) -> impl Iterator<Item = &Party> {
-    node.legal_identities.iter().map(|identity| &identity.party)
-}
-
-/// Returns whether an attribute value of the X.500 `name` equals `text`. Unless `exact` is set, a
-/// case-insensitive substring match is enough.
-pub(super) fn name_matches(name: &X500Name, text: &str, exact: bool) -> bool {
-    name.attributes().any(|(_, part)| match exact {
-        true => part == text,
-        false => part.to_lowercase().contains(&text.to_lowercase()),
-    })
 }
 
 async fn control_flows(

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 
-use quorate_identity::X500Name;
+use quorate_identity::{Party, X500Name};
 use quorate_rpc::api::{NodeInfo, RegisteredFlow};
 use serde_json::{Map, Value};
 
-use super::commands::CommandError;
-use super::invoke::{name_matches, parties};
+use super::error::CommandError;
 
 /// Finds the flow that `input` refers to. It is the flow with that name, with or without the
 /// application prefix, or else the only flow whose name contains `input`. Returns `None` if no flow
@@ -55,6 +54,20 @@ pub(super) fn resolve_party<'a>(
         ))),
         _ => Err(ambiguous_name(input, candidates.iter())),
     }
+}
+
+/// Returns all legal identities that a node hosts.
+pub(super) fn parties(node: &NodeInfo) -> impl Iterator<Item = &Party> {
+    node.legal_identities.iter().map(|identity| &identity.party)
+}
+
+/// Returns whether an attribute value of the X.500 `name` equals `text`. Unless `exact` is set, a
+/// case-insensitive substring match is enough.
+pub(super) fn name_matches(name: &X500Name, text: &str, exact: bool) -> bool {
+    name.attributes().any(|(_, part)| match exact {
+        true => part == text,
+        false => part.to_lowercase().contains(&text.to_lowercase()),
+    })
 }
 
 fn ambiguous_name(input: &str, candidates: impl Iterator<Item = impl Display>) -> CommandError {

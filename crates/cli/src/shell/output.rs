@@ -3,6 +3,17 @@
 use comfy_table::{Table, presets};
 use serde_json::Value;
 
+use super::error::CommandError;
+
+/// The destination of a shell command's output.
+pub(super) trait Sink: Send {
+    /// Writes a line or block of text.
+    fn line(&mut self, text: &str) -> Result<(), CommandError>;
+
+    /// Writes one item of a stream. Returns `false` to stop the stream.
+    fn item(&mut self, value: Value) -> Result<bool, CommandError>;
+}
+
 /// Maximum width of a table column, in characters.
 const MAX_COLUMN_CHARS: usize = 48;
 

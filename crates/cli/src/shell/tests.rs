@@ -11,8 +11,9 @@ use quorate_rpc::{Client, Method};
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use super::commands::{CommandError, NextStep, ShellSession, Sink, alternative_to};
-use super::output::OutputFormat;
+use super::commands::{NextStep, ShellSession, alternative_to};
+use super::error::CommandError;
+use super::output::{OutputFormat, Sink};
 
 #[allow(dead_code)]
 #[path = "../../../node/server/tests/rpc/fake.rs"]

@@ -11,6 +11,7 @@
 
 mod chart;
 mod growth;
+mod latency;
 mod limits;
 mod load;
 mod machine_info;

@@ -22,6 +22,7 @@
 
 mod declare;
 mod policy;
+mod signature;
 mod spec;
 
 use futures::future::BoxFuture;
@@ -30,9 +31,10 @@ use quorate_ledger::{AttachmentId, Timestamp, TxId, vault};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::declare::{GrpcCall, Signature, Visitor};
+pub use self::declare::{GrpcCall, Visitor};
 use self::declare::{grpc_binding, methods, policy};
 pub use self::policy::{Access, Call, check_attachment_size};
+pub use self::signature::Signature;
 pub use self::spec::{
     CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS, HttpVerb, MethodSpec, UnknownMethodError,
 };

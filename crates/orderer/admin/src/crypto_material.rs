@@ -260,7 +260,7 @@ impl CryptoMaterial {
             KeyAlgorithm::Ecdsa,
             &cas,
         )?;
-        for (node, algorithm) in yaml::nodes(org, role)? {
+        for (node, algorithm) in yaml::nodes(org, role.unit())? {
             check_name(&org.name, &node.common_name)?;
             let node_dir = dir.join(nodes_dir).join(&node.common_name);
             if self.exists_in_base(&node_dir) {

@@ -25,7 +25,6 @@ pub use self::member_state::MemberState;
 use self::recovery::{TermProbe, is_term_probe};
 pub use self::store::MAX_CACHED_BYTES;
 use self::store::RaftStorage;
-use self::validation::validate_state;
 pub use self::validation::{MAX_ENTRY_BYTES, MAX_MEMBERS, MessageError};
 pub use self::values::{
     CommittedEntry, CommittedKind, GroupError, GroupState, MemberProgress, Options, Ready, Role,

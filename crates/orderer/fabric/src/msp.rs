@@ -16,17 +16,18 @@ mod definition;
 mod directory;
 mod identity;
 mod membership;
+mod provider;
 mod validation;
 
 use bytes::Bytes;
 
-pub use definition::{Msp, MspVersion};
 pub use directory::{
     LocalMsp, MspDirError, SigningIdentity, msp_config_from_dir, msp_dir_warnings,
 };
 pub use identity::Identity;
 pub(crate) use identity::Principal;
 pub use membership::{MAX_CACHED_IDENTITIES, Membership};
+pub use provider::{Msp, MspVersion};
 
 /// Signs messages on behalf of one MSP identity.
 pub trait Signer: Send + Sync {

@@ -53,13 +53,14 @@ use quorate_consensus::Term;
 use quorate_fabric::envelope::RawEnvelope;
 
 use self::checks::{MessageKind, Rejection};
+pub use self::consenters::Member;
 pub use self::driver::{
     BlockFetcher, ChannelCreator, ChannelHandle, ChannelMetrics, ChannelStart, CreateChannelError,
     MembershipStatus, Peers, PendingSubmission, start,
 };
 pub use self::events::{Action, Event, ForwardId, Halt, Now, Ticket, View};
 pub use self::leaders::{LeaderHistory, LeaderPeriod, MAX_LEADER_PERIODS};
-pub use self::peer::{ForwardError, Member, Transaction};
+pub use self::peer::{ForwardError, Transaction};
 pub use self::setup::{ChannelSetup, SetupError, applied_index};
 pub use self::state_machine::Channel;
 pub use self::status::{Gauges, RaftStatus};

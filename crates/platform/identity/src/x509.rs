@@ -16,6 +16,7 @@
 
 #![cfg(not(target_family = "wasm"))]
 
+mod algorithm;
 mod certificate;
 mod chain;
 mod crl;
@@ -26,7 +27,8 @@ mod policies;
 pub(crate) mod reader;
 mod signed;
 
-pub use certificate::{Certificate, SignatureAlgorithm};
+pub use algorithm::SignatureAlgorithm;
+pub use certificate::Certificate;
 pub use chain::{
     ChainOptions, ExtendedUsage, Pool, build_chains, has_name_constraints_without_san,
 };

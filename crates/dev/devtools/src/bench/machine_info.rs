@@ -10,7 +10,7 @@ use anyhow::{Context, Result};
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
-use super::report::{millis, percentile};
+use super::latency::{millis, percentile};
 
 /// Number of syncs used to measure sync latency.
 const SYNC_SAMPLES: usize = 200;

@@ -37,13 +37,14 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::latency::{millis, percentile};
 use super::limits::HardwareLimits;
 use super::machine_info::MachineInfo;
 use super::metrics::MetricsSnapshot;
 use super::options::OutputOptions;
 use super::processes::{MemoryUsage, ProcessMonitor};
 use super::progress;
-use super::report::{build_warning, format_memory, millis, percentile};
+use super::report::{build_warning, format_memory};
 use crate::local_orderers::{
     ChannelSpec, ClusterSpec, LocalOrderer, LocalOrderers, signed_message,
 };

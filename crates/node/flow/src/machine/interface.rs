@@ -1,15 +1,16 @@
 //! The inputs, outputs and settings of the state machine that runs all flows, as plain data.
 
 use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
 use serde::Serialize;
 
-use super::takeover::StoredHeader;
 use crate::commit::{Checkpoint, FlowStart, FlowStatus, InboxId, Origin, StepCommit};
 use crate::error::HostError;
+use crate::header::FlowHeader;
 use crate::ids::{ClientId, FlowId, PartitionSet};
 use crate::in_doubt::Commitments;
 use crate::journal::{HostRequest, Reply};
@@ -117,6 +118,40 @@ impl Default for Limits {
             waiting_bytes: 128 * 1024 * 1024,
             peer_bytes: 256 * 1024 * 1024,
         }
+    }
+}
+
+/// A stored flow without its journal.
+pub struct StoredHeader {
+    pub(super) checkpoint: Checkpoint,
+    pub(super) header: Box<FlowHeader>,
+    pub(super) journal_bytes: usize,
+}
+
+impl StoredHeader {
+    /// Decodes the header of `checkpoint`, whose entries are left out. Their size, `journal_bytes`,
+    /// matters only for a responder, because it counts against the peer's storage quota.
+    ///
+    /// Returns `None` if the checkpoint is damaged. The flow must then be restored in full.
+    pub fn decode(checkpoint: Checkpoint, journal_bytes: usize) -> Option<Self> {
+        let header = Box::new(FlowHeader::decode(&checkpoint.header).ok()?);
+        checkpoint.damage.is_none().then_some(Self { checkpoint, header, journal_bytes })
+    }
+
+    /// Returns the ID of the flow.
+    pub fn flow(&self) -> FlowId {
+        self.checkpoint.flow
+    }
+
+    /// Returns the parameters with which the flow was started.
+    pub fn start(&self) -> &FlowStart {
+        &self.checkpoint.start
+    }
+}
+
+impl fmt::Debug for StoredHeader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StoredHeader").field(&self.flow()).finish()
     }
 }
 

@@ -78,11 +78,11 @@ use guest_memory::GuestMemory;
 use held::HeldSessions;
 use instance::{Command, FlowInstance, Lifecycle};
 pub use interface::{
-    Action, Event, FlowStartError, FlowView, Limits, RetryPolicy, SigningRetries, TransientFailure,
+    Action, Event, FlowStartError, FlowView, Limits, RetryPolicy, SigningRetries, StoredHeader,
+    TransientFailure,
 };
 use table::{Category, FlowTable};
 use takeover::ParkedMessages;
-pub use takeover::StoredHeader;
 
 /// Maximum number of flows that one timer event wakes. The rest wait for the next event, so that
 /// many simultaneous timers do not delay other events.

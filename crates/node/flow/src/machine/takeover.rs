@@ -10,48 +10,14 @@
 //! restore.
 
 use std::collections::BTreeMap;
-use std::{fmt, mem};
+use std::mem;
 
 use super::Machine;
 use super::held::{Delivery, DeliveryQueue};
 use super::instance::FlowInstance;
-use crate::commit::{Checkpoint, FlowStart, Origin};
-use crate::header::FlowHeader;
+use super::interface::StoredHeader;
+use crate::commit::Origin;
 use crate::ids::{FlowId, PartitionSet, SessionId};
-
-/// A stored flow without its journal.
-pub struct StoredHeader {
-    pub(super) checkpoint: Checkpoint,
-    pub(super) header: Box<FlowHeader>,
-    pub(super) journal_bytes: usize,
-}
-
-impl StoredHeader {
-    /// Decodes the header of `checkpoint`, whose entries are left out. Their size, `journal_bytes`,
-    /// matters only for a responder, because it counts against the peer's storage quota.
-    ///
-    /// Returns `None` if the checkpoint is damaged. The flow must then be restored in full.
-    pub fn decode(checkpoint: Checkpoint, journal_bytes: usize) -> Option<Self> {
-        let header = Box::new(FlowHeader::decode(&checkpoint.header).ok()?);
-        checkpoint.damage.is_none().then_some(Self { checkpoint, header, journal_bytes })
-    }
-
-    /// Returns the ID of the flow.
-    pub fn flow(&self) -> FlowId {
-        self.checkpoint.flow
-    }
-
-    /// Returns the parameters with which the flow was started.
-    pub fn start(&self) -> &FlowStart {
-        &self.checkpoint.start
-    }
-}
-
-impl fmt::Debug for StoredHeader {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("StoredHeader").field(&self.flow()).finish()
-    }
-}
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Recipient {

@@ -35,6 +35,7 @@ use tonic::codegen::http::{Request, Response, Uri};
 use tonic::codegen::{Service, StdError};
 
 use super::liveness::{Liveness, ObservedStream};
+use super::options::parse_host_and_port;
 use super::{Event, Options, OptionsError};
 use crate::error::RpcError;
 use crate::wire::proto::{self, node_rpc_client::NodeRpcClient};
@@ -110,23 +111,6 @@ impl Service<Request<tonic::body::Body>> for Connection {
             response.await.map_err(Into::into)
         })
     }
-}
-
-/// Splits a `host:port` address. An IPv6 host must be enclosed in brackets, which are removed.
-pub(super) fn parse_host_and_port(address: &str) -> Result<(&str, u16), OptionsError> {
-    let invalid = || OptionsError::Address(address.chars().take(300).collect());
-    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
-    let port = port.parse().map_err(|_| invalid())?;
-    let bare = match host.strip_prefix('[') {
-        Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
-        None => host,
-    };
-    let colon_outside_brackets = bare.len() == host.len() && host.contains(':');
-    let is_illegal = |c: char| c.is_whitespace() || c.is_control() || "/@[]".contains(c);
-    if bare.is_empty() || colon_outside_brackets || bare.contains(is_illegal) {
-        return Err(invalid());
-    }
-    Ok((bare, port))
 }
 
 /// A validated node address, with the URI and TLS server name derived from it.
@@ -556,29 +540,6 @@ pub(super) fn with_jitter(delay: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn addresses_are_parsed_and_validated() {
-        assert_eq!(parse_host_and_port("node-a:10003"), Ok(("node-a", 10003)));
-        assert_eq!(parse_host_and_port("127.0.0.1:1"), Ok(("127.0.0.1", 1)));
-        assert_eq!(parse_host_and_port("[::1]:10003"), Ok(("::1", 10003)));
-        for bad in [
-            "",
-            ":",
-            "node",
-            "node:",
-            ":1",
-            "node:70000",
-            "::1:1",
-            "[::1:1",
-            "no de:1",
-            "a/b:1",
-            "u@h:1",
-            "[]:1",
-        ] {
-            assert!(parse_host_and_port(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn jitter_is_between_half_and_full_delay() {

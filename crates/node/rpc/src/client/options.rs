@@ -6,8 +6,6 @@ use std::time::Duration;
 
 use zeroize::Zeroizing;
 
-use super::connection;
-
 /// The maximum number of node addresses that a client accepts.
 const MAX_ADDRESSES: usize = 32;
 
@@ -106,13 +104,30 @@ impl Options {
             return Err(OptionsError::TooManyAddresses(self.addresses.len()));
         }
         for address in &self.addresses {
-            connection::parse_host_and_port(address)?;
+            parse_host_and_port(address)?;
         }
         if self.user.is_empty() || self.user.contains(':') || self.user.contains(char::is_control) {
             return Err(OptionsError::User);
         }
         Ok(())
     }
+}
+
+/// Splits a `host:port` address. An IPv6 host must be enclosed in brackets, which are removed.
+pub(super) fn parse_host_and_port(address: &str) -> Result<(&str, u16), OptionsError> {
+    let invalid = || OptionsError::Address(address.chars().take(300).collect());
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    let port = port.parse().map_err(|_| invalid())?;
+    let bare = match host.strip_prefix('[') {
+        Some(rest) => rest.strip_suffix(']').ok_or_else(invalid)?,
+        None => host,
+    };
+    let colon_outside_brackets = bare.len() == host.len() && host.contains(':');
+    let is_illegal = |c: char| c.is_whitespace() || c.is_control() || "/@[]".contains(c);
+    if bare.is_empty() || colon_outside_brackets || bare.contains(is_illegal) {
+        return Err(invalid());
+    }
+    Ok((bare, port))
 }
 
 /// The error returned for invalid RPC client options.
@@ -133,4 +148,32 @@ pub enum OptionsError {
     /// The TLS server name is not a valid DNS name or IP address.
     #[error("'{0}' is not a valid TLS server name")]
     ServerName(String),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_parsed_and_validated() {
+        assert_eq!(parse_host_and_port("node-a:10003"), Ok(("node-a", 10003)));
+        assert_eq!(parse_host_and_port("127.0.0.1:1"), Ok(("127.0.0.1", 1)));
+        assert_eq!(parse_host_and_port("[::1]:10003"), Ok(("::1", 10003)));
+        for bad in [
+            "",
+            ":",
+            "node",
+            "node:",
+            ":1",
+            "node:70000",
+            "::1:1",
+            "[::1:1",
+            "no de:1",
+            "a/b:1",
+            "u@h:1",
+            "[]:1",
+        ] {
+            assert!(parse_host_and_port(bad).is_err(), "{bad}");
+        }
+    }
 }

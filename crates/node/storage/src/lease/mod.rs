@@ -18,6 +18,7 @@
 //!
 //! Start reading at [`Candidate`].
 
+mod active;
 mod candidate;
 mod events;
 mod eviction;
@@ -29,13 +30,14 @@ mod locking;
 mod rows;
 mod timeline;
 
+pub use active::{release, renew, set_profile, step_down};
 pub use candidate::{ACQUIRE_POLL_INTERVAL, AcquireOutcome, Candidate, Member};
 pub use events::LossReason;
 pub(crate) use events::{record_gain, record_loss, record_restore};
 pub use eviction::evict_stalled_writer;
 pub use expiry::Policy;
+pub use fence::Fence;
 pub(crate) use fence::fenced_error;
-pub use fence::{Fence, release, renew, set_profile, step_down};
 pub use flags::{clear_preferred, set_drained, set_preferred};
 pub use holder::{Holder, ProcessIdentity};
 pub(crate) use locking::begin;

@@ -2,7 +2,6 @@
 
 use serde::Deserialize;
 
-use super::authority::MemberRole;
 use super::{Result, check_count, setting_error};
 
 #[derive(Debug, Deserialize)]
@@ -93,8 +92,8 @@ pub(super) fn ca_name(org: &Org) -> Result<String> {
 }
 
 /// Returns the names and key algorithms of an organisation's nodes: first those listed in `Specs`,
-/// then those generated from `Template`.
-pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<(NodeNames, KeyAlgorithm)>> {
+/// then those generated from `Template`, in which `{{.Prefix}}` stands for `prefix`.
+pub(super) fn nodes(org: &Org, prefix: &str) -> Result<Vec<(NodeNames, KeyAlgorithm)>> {
     let mut nodes = Vec::new();
     for spec in org.specs.iter().flatten() {
         let hostname = spec.hostname.as_deref().unwrap_or_default();
@@ -107,7 +106,7 @@ pub(super) fn nodes(org: &Org, role: MemberRole) -> Result<Vec<(NodeNames, KeyAl
         for number in 0..template.count {
             let index = (i64::from(template.start) + i64::from(number)).to_string();
             let pattern = template.hostname.as_deref();
-            let known = [("Prefix", role.unit()), ("Index", &index), ("Domain", &org.domain)];
+            let known = [("Prefix", prefix), ("Index", &index), ("Domain", &org.domain)];
             let hostname = expand_template(org, text_or(pattern, "{{.Prefix}}{{.Index}}"), &known)?;
             let sans = template.sans.as_deref().unwrap_or_default();
             let names = names(org, &hostname, None, sans)?;

@@ -2,9 +2,9 @@
 
 use std::sync::mpsc::sync_channel;
 
-use raft::eraftpb::{Entry, HardState};
+use raft::eraftpb::{Entry, HardState, Message};
 
-use crate::group::validate_state;
+use super::validation::{MAX_INDEX_OR_TERM, validate_append, validate_snapshot};
 use crate::wal::RecoveryState;
 use crate::{
     EntryReader as _, GroupId, LogIndex, MAX_BATCH_BYTES, MessageError, RaftId, RecoveredGroup,
@@ -58,7 +58,25 @@ impl MemberState {
     /// # Errors
     /// Returns the first rule that the state breaks.
     pub fn validate(&self) -> Result<(), MessageError> {
-        validate_state(self)
+        let (log_term, index) = self.start();
+        let mut message = Message {
+            term: self.hard_state.term,
+            log_term: log_term.0,
+            index: index.0,
+            entries: self.entries.clone().into(),
+            ..Default::default()
+        };
+        if message.term >= MAX_INDEX_OR_TERM {
+            return Err(MessageError::Invalid("the term is out of range"));
+        }
+        if self.hard_state.commit > self.end().1.0 {
+            return Err(MessageError::Invalid("committed entries are missing"));
+        }
+        if let Some(snapshot) = &self.snapshot {
+            message.set_snapshot(snapshot.into());
+            validate_snapshot(&message)?;
+        }
+        validate_append(&message)
     }
 }
 

@@ -17,7 +17,7 @@ pub const MAX_ENTRY_BYTES: usize = 256 << 20;
 pub const MAX_MEMBERS: usize = 1024;
 
 /// The exclusive upper limit for indexes and terms, which prevents arithmetic overflow.
-const MAX_INDEX_OR_TERM: u64 = 1 << 62;
+pub(super) const MAX_INDEX_OR_TERM: u64 = 1 << 62;
 
 /// The reason why a Raft message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,30 +82,7 @@ pub(super) fn validate_message(own_id: RaftId, message: &Message) -> Result<(), 
     Ok(())
 }
 
-/// Checks a state from another Raft implementation as if a leader had sent it.
-pub(crate) fn validate_state(state: &crate::MemberState) -> Result<(), MessageError> {
-    let (log_term, index) = state.start();
-    let mut message = Message {
-        term: state.hard_state.term,
-        log_term: log_term.0,
-        index: index.0,
-        entries: state.entries.clone().into(),
-        ..Default::default()
-    };
-    if message.term >= MAX_INDEX_OR_TERM {
-        return Err(Invalid("the term is out of range"));
-    }
-    if state.hard_state.commit > state.end().1.0 {
-        return Err(Invalid("committed entries are missing"));
-    }
-    if let Some(snapshot) = &state.snapshot {
-        message.set_snapshot(snapshot.into());
-        validate_snapshot(&message)?;
-    }
-    validate_append(&message)
-}
-
-fn validate_append(message: &Message) -> Result<(), MessageError> {
+pub(super) fn validate_append(message: &Message) -> Result<(), MessageError> {
     // The `raft` crate treats the term of a missing entry as 0, so a log term of 0 would wrongly
     // match any index past the end of the log.
     if (message.index == 0) != (message.log_term == 0) {
@@ -136,7 +113,7 @@ fn validate_entry(entry: &Entry) -> Result<(), MessageError> {
     Ok(())
 }
 
-fn validate_snapshot(message: &Message) -> Result<(), MessageError> {
+pub(super) fn validate_snapshot(message: &Message) -> Result<(), MessageError> {
     let snapshot = message.get_snapshot();
     let metadata = snapshot.get_metadata();
     if metadata.index == 0 || metadata.index >= MAX_INDEX_OR_TERM {

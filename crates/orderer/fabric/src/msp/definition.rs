@@ -1,14 +1,14 @@
 //! Parses and validates the MSP definition of one organisation.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use prost::Message as _;
 use quorate_identity::x509::{Certificate, KeyKind, Pool, RevocationList, X509Error};
 
-use super::validation::{ChainError, NodeOu, NodeOus};
-use super::{GO_PROTO_MALFORMED, Identity, IdentityError, MspError, go_bytes};
+use super::provider::{Msp, MspKind, MspVersion, NodeOu, NodeOus};
+use super::{GO_PROTO_MALFORMED, MspError, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
 use crate::proto::msp::{
     FabricCryptoConfig, FabricMspConfig, FabricOuIdentifier, MspConfig, SigningIdentityInfo,
@@ -18,52 +18,6 @@ use crate::proto::msp::{
 const TYPE_FABRIC: i32 = 0;
 /// The `MSPConfig.type` value of MSPs based on anonymous credentials (Idemix).
 const TYPE_IDEMIX: i32 = 1;
-
-/// The version of Fabric's MSP validation rules. A channel's capabilities determine the version.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MspVersion {
-    /// Fabric's original MSP rules, which do not derive roles from organisational units (node OUs).
-    V1_0,
-    /// The MSP rules of channel capability `V1_1`, which distinguish clients and peers by OU.
-    V1_1,
-    /// The MSP rules of channel capability `V1_3`, which add combined and anonymity principals.
-    V1_3,
-    /// The MSP rules of channel capability `V1_4_3` or `V2_0`, which also identify admins and
-    /// orderers by OU.
-    V1_4_3,
-    /// The MSP rules of channel capability `V3_0`, which also accept Ed25519 identities.
-    V3_0,
-}
-
-/// The membership service provider (MSP) of one organisation.
-pub struct Msp {
-    pub(super) id: String,
-    pub(super) version: MspVersion,
-    kind: MspKind,
-    pub(super) roots: Pool,
-    pub(super) intermediates: Pool,
-    /// The DER certificates of the CAs that have subordinate CAs. Such CAs may not issue member
-    /// certificates.
-    pub(super) internal_nodes: HashSet<Vec<u8>>,
-    pub(super) admins: Vec<Certificate>,
-    pub(super) revocation_lists: Vec<RevocationList>,
-    /// The OUs of which a member must have at least one, each with the identifiers of the CA chains
-    /// that may certify it. If the map is empty, no OU is required.
-    pub(super) units: HashMap<String, Vec<Vec<u8>>>,
-    pub(super) identifier_hash: String,
-    pub(super) signature_hash: String,
-    pub(super) node_units: NodeOus,
-    tls_roots: Vec<Certificate>,
-    tls_intermediates: Vec<Certificate>,
-}
-
-#[derive(PartialEq, Eq)]
-enum MspKind {
-    X509,
-    /// An Idemix MSP. It may be part of a channel, but its members cannot authenticate, because
-    /// anonymous credentials are not verified.
-    Idemix,
-}
 
 /// The MSP ID, which is the only field common to all types of MSP definition.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -141,97 +95,6 @@ impl Msp {
         let mut msp = Self::empty(definition.name.clone(), version, MspKind::X509);
         msp.set_up(&definition)?;
         Ok(msp)
-    }
-
-    fn empty(id: String, version: MspVersion, kind: MspKind) -> Self {
-        Self {
-            id,
-            version,
-            kind,
-            roots: Pool::new(),
-            intermediates: Pool::new(),
-            internal_nodes: HashSet::new(),
-            admins: Vec::new(),
-            revocation_lists: Vec::new(),
-            units: HashMap::new(),
-            identifier_hash: String::new(),
-            signature_hash: String::new(),
-            node_units: NodeOus::default(),
-            tls_roots: Vec::new(),
-            tls_intermediates: Vec::new(),
-        }
-    }
-
-    /// Returns the MSP ID, the name by which identities and policies refer to the organisation.
-    #[must_use]
-    pub fn id(&self) -> &str {
-        &self.id
-    }
-
-    /// Returns the version of the validation rules that this MSP uses.
-    #[must_use]
-    pub fn version(&self) -> MspVersion {
-        self.version
-    }
-
-    /// Returns whether the MSP's members use anonymous credentials, and so cannot authenticate.
-    #[must_use]
-    pub fn is_idemix(&self) -> bool {
-        self.kind == MspKind::Idemix
-    }
-
-    /// Returns the MSP's TLS root CA certificates.
-    #[must_use]
-    pub fn tls_roots(&self) -> &[Certificate] {
-        &self.tls_roots
-    }
-
-    /// Returns the MSP's TLS intermediate CA certificates.
-    #[must_use]
-    pub fn tls_intermediates(&self) -> &[Certificate] {
-        &self.tls_intermediates
-    }
-
-    /// Returns the root CA certificates for member identities.
-    #[must_use]
-    pub fn roots(&self) -> &[Certificate] {
-        self.roots.certificates()
-    }
-
-    /// Returns the intermediate CA certificates for member identities.
-    #[must_use]
-    pub fn intermediates(&self) -> &[Certificate] {
-        self.intermediates.certificates()
-    }
-
-    /// Creates an identity of this MSP from a PEM certificate. The identity is not validated yet:
-    /// see [`Identity::validate`].
-    ///
-    /// # Errors
-    /// Returns [`IdentityError::Malformed`] if the input contains no certificate, the key type is
-    /// unsupported, or the issuer cannot be found. Fabric also looks up the issuer at this stage.
-    pub fn identity(self: &Arc<Self>, pem: &[u8]) -> Result<Identity, IdentityError> {
-        let malformed = IdentityError::Malformed;
-        if self.kind == MspKind::Idemix {
-            return Err(malformed(format!(
-                "the identities of MSP {} are anonymous credentials (idemix), which this orderer \
-                 does not verify",
-                self.id
-            )));
-        }
-        let certificate = Certificate::from_pem(pem).map_err(|error| {
-            malformed(match error {
-                X509Error::NoPem => "could not decode the PEM structure".to_owned(),
-                error => format!("parseCertificate failed: {error}"),
-            })
-        })?;
-        check_key_type(&certificate).map_err(|error| {
-            malformed(format!("failed to import certificate's public key: {error}"))
-        })?;
-        let no_chain = |error: ChainError| malformed(error.to_string());
-        let certificate = self.sanitise(&certificate).map_err(no_chain)?;
-        let id = self.hash_chain(std::slice::from_ref(&certificate)).map_err(no_chain)?;
-        Ok(Identity::new(self.clone(), certificate, hex::encode(id)))
     }
 
     // The order of these steps determines which error message a client sees.
@@ -496,15 +359,6 @@ impl Msp {
     }
 }
 
-impl fmt::Debug for Msp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Msp")
-            .field("id", &self.id)
-            .field("version", &self.version)
-            .finish_non_exhaustive()
-    }
-}
-
 fn read_certificate(pem: &[u8]) -> Result<Certificate, MspError> {
     Certificate::from_pem(pem).map_err(|error| match error {
         X509Error::NoPem => invalid(format_args!(
@@ -521,7 +375,7 @@ fn read_all(pems: &[Vec<u8>]) -> Result<Vec<Certificate>, MspError> {
 
 /// Checks that the certificate has a key type that Fabric 3 can load. A CA may have any of them.
 /// Validation restricts the key types of members.
-fn check_key_type(certificate: &Certificate) -> Result<(), MspError> {
+pub(super) fn check_key_type(certificate: &Certificate) -> Result<(), MspError> {
     match certificate.public_key().kind() {
         KeyKind::Ecdsa(_) | KeyKind::Ed25519 | KeyKind::Rsa => Ok(()),
         KeyKind::Unknown => Err(invalid(

@@ -8,7 +8,8 @@ use prost::Message as _;
 use quorate_identity::UnixTime;
 use quorate_identity::x509::{Certificate, KeyKind, X509Error};
 
-use super::validation::CertValidation;
+use super::definition::check_key_type;
+use super::validation::{CertValidation, ChainError};
 use super::{GO_PROTO_MALFORMED, IdentityError, Msp, MspVersion};
 use crate::proto::common::msp_identity_anonymity::MspIdentityAnonymityType;
 use crate::proto::common::msp_principal::Classification;
@@ -32,8 +33,40 @@ pub struct Identity {
     validation: OnceLock<CertValidation>,
 }
 
+impl Msp {
+    /// Creates an identity of this MSP from a PEM certificate. The identity is not validated yet:
+    /// see [`Identity::validate`].
+    ///
+    /// # Errors
+    /// Returns [`IdentityError::Malformed`] if the input contains no certificate, the key type is
+    /// unsupported, or the issuer cannot be found. Fabric also looks up the issuer at this stage.
+    pub fn identity(self: &Arc<Self>, pem: &[u8]) -> Result<Identity, IdentityError> {
+        let malformed = IdentityError::Malformed;
+        if self.is_idemix() {
+            return Err(malformed(format!(
+                "the identities of MSP {} are anonymous credentials (idemix), which this orderer \
+                 does not verify",
+                self.id
+            )));
+        }
+        let certificate = Certificate::from_pem(pem).map_err(|error| {
+            malformed(match error {
+                X509Error::NoPem => "could not decode the PEM structure".to_owned(),
+                error => format!("parseCertificate failed: {error}"),
+            })
+        })?;
+        check_key_type(&certificate).map_err(|error| {
+            malformed(format!("failed to import certificate's public key: {error}"))
+        })?;
+        let no_chain = |error: ChainError| malformed(error.to_string());
+        let certificate = self.sanitise(&certificate).map_err(no_chain)?;
+        let id = self.hash_chain(std::slice::from_ref(&certificate)).map_err(no_chain)?;
+        Ok(Identity::new(self.clone(), certificate, hex::encode(id)))
+    }
+}
+
 impl Identity {
-    pub(super) fn new(msp: Arc<Msp>, certificate: Certificate, id: String) -> Self {
+    fn new(msp: Arc<Msp>, certificate: Certificate, id: String) -> Self {
         Self { msp, certificate, id, validation: OnceLock::new() }
     }
 

@@ -10,7 +10,7 @@ use quorate_identity::x509::{
     has_name_constraints_without_san,
 };
 
-use super::definition::Msp;
+use super::provider::Msp;
 use super::{IdentityError, MspVersion, go_bytes};
 use crate::proto::common::msp_role::MspRoleType;
 
@@ -84,23 +84,6 @@ pub(super) enum OuError {
     RoleUndefined { role: &'static str, msp_id: String },
     #[error("The identity does not contain OU [{role}], MSP: [{msp_id}]")]
     NotInRole { role: &'static str, msp_id: String },
-}
-
-/// The node OUs by which an MSP distinguishes clients, peers, admins and orderers.
-#[derive(Default)]
-pub(super) struct NodeOus {
-    pub(super) enforced: bool,
-    pub(super) client: Option<NodeOu>,
-    pub(super) peer: Option<NodeOu>,
-    pub(super) admin: Option<NodeOu>,
-    pub(super) orderer: Option<NodeOu>,
-}
-
-pub(super) struct NodeOu {
-    pub(super) name: String,
-    /// The hash of the CA chain that must have issued a certificate for this organisational unit
-    /// (OU) to count. If empty, any CA of the MSP may have issued it.
-    pub(super) certifiers: Vec<u8>,
 }
 
 /// The result of validating a certificate against an MSP. It does not depend on the time, so it can
@@ -343,24 +326,6 @@ impl Msp {
             context.update(certificate.der());
         }
         Ok(context.finish().as_ref().to_vec())
-    }
-}
-
-impl NodeOus {
-    pub(super) fn all(&self) -> impl Iterator<Item = &NodeOu> {
-        // If two node OUs have the same name, Fabric uses the last of client, peer, admin and
-        // orderer, hence the reverse order.
-        [&self.orderer, &self.admin, &self.peer, &self.client].into_iter().flatten()
-    }
-
-    fn for_role(&self, role: MspRoleType) -> Option<&NodeOu> {
-        match role {
-            MspRoleType::Client => self.client.as_ref(),
-            MspRoleType::Peer => self.peer.as_ref(),
-            MspRoleType::Admin => self.admin.as_ref(),
-            MspRoleType::Orderer => self.orderer.as_ref(),
-            MspRoleType::Member => None,
-        }
     }
 }
 

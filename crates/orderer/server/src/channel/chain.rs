@@ -25,11 +25,10 @@ use quorate_runtime::entropy::Entropy;
 
 use super::assembly::{self, AssemblyError, Tip};
 use super::checks::{self, Rejection, UpdateContext, ValidationRules};
-use super::consenters::{Change, Consenters, ConsentersError, last_update};
+use super::consenters::{Change, Consenters, ConsentersError, Member, last_update};
 use super::events::{Action, View};
 use super::label::{Label, log};
 use super::outbox::Outbox;
-use super::peer::Member;
 use super::setup::{ChannelSetup, SetupError};
 use super::timing::Timing;
 

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use prost::Message as _;
 use quorate_consensus::{LogIndex, MembershipChange, RaftId};
 use quorate_fabric::config::ConfigError;
@@ -17,7 +18,28 @@ use quorate_fabric::proto::common::{
 use quorate_fabric::proto::etcdraft::{BlockMetadata, ConfigMetadata, Consenter};
 use quorate_identity::SecureHash;
 
-use crate::channel::Member;
+/// A consenter as listed in the channel configuration.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Member {
+    /// The consenter's Raft ID.
+    pub id: RaftId,
+    /// The host of the consenter's cluster service.
+    pub host: String,
+    /// The port of the consenter's cluster service.
+    pub port: u16,
+    /// The consenter's TLS client certificate, in PEM or DER.
+    pub client_cert: Bytes,
+    /// The consenter's TLS server certificate, in PEM or DER.
+    pub server_cert: Bytes,
+}
+
+impl Member {
+    /// Returns the address of the consenter's cluster service as `host:port`.
+    #[must_use]
+    pub fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+}
 
 /// The consenters of a channel, indexed by Raft ID.
 #[derive(Debug, Clone, PartialEq)]

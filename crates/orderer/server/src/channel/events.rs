@@ -1,4 +1,4 @@
-//! The inputs and outputs of the [`Channel`] state machine.
+//! The inputs and outputs of the [`Channel`](super::Channel) state machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,9 +10,8 @@ use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_identity::UnixTime;
 
-#[cfg(doc)]
-use super::Channel;
-use super::peer::{ForwardError, Member, Transaction};
+use super::consenters::Member;
+use super::peer::{ForwardError, Transaction};
 use super::{Submission, SubmitError};
 
 /// The current time, as passed to a channel's state machine.
@@ -36,7 +35,8 @@ pub struct ForwardId(pub u64);
 /// An input to the channel state machine.
 #[derive(Debug)]
 pub enum Event {
-    /// New messages to order. Send this event only while [`Channel::accepts_submissions`] is true.
+    /// New messages to order. Send this event only while
+    /// [`Channel::accepts_submissions`](super::Channel::accepts_submissions) is true.
     Submit(Vec<(Ticket, Submission)>),
     /// Another consenter sent a consensus message.
     Message {
@@ -83,7 +83,8 @@ pub enum Event {
         committed: [u8; 32],
     },
     /// The process is shutting down. The channel rejects new submissions from clients, and the
-    /// process may exit once [`Channel::is_ready_for_shutdown`] is true.
+    /// process may exit once
+    /// [`Channel::is_ready_for_shutdown`](super::Channel::is_ready_for_shutdown) is true.
     PrepareShutdown,
 }
 

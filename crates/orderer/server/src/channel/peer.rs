@@ -1,33 +1,10 @@
-//! The consenter addresses, forwarded transactions and errors that a channel exchanges with the
-//! orderer-to-orderer transport, [`Peers`](super::Peers).
+//! The forwarded transactions and errors that a channel exchanges with the orderer-to-orderer
+//! transport, [`Peers`](super::Peers).
 
 use bytes::Bytes;
-use quorate_consensus::{RaftId, Term};
+use quorate_consensus::Term;
 
 use super::checks::Rejection;
-
-/// A consenter as listed in the channel configuration.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// The consenter's Raft ID.
-    pub id: RaftId,
-    /// The host of the consenter's cluster service.
-    pub host: String,
-    /// The port of the consenter's cluster service.
-    pub port: u16,
-    /// The consenter's TLS client certificate, in PEM or DER.
-    pub client_cert: Bytes,
-    /// The consenter's TLS server certificate, in PEM or DER.
-    pub server_cert: Bytes,
-}
-
-impl Member {
-    /// Returns the address of the consenter's cluster service as `host:port`.
-    #[must_use]
-    pub fn address(&self) -> String {
-        format!("{}:{}", self.host, self.port)
-    }
-}
 
 /// A transaction to forward to another consenter.
 #[derive(Debug, Clone, PartialEq, Eq)]

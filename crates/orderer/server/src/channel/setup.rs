@@ -10,13 +10,11 @@ use quorate_fabric::msp::Signer;
 use quorate_fabric::{BlockNumber, block};
 use quorate_runtime::entropy::Entropy;
 
-#[cfg(doc)]
-use super::Channel;
 use super::checks::ValidationRules;
 use super::consenters::ConsentersError;
 use crate::config::ChannelOptions;
 
-/// The initial state and the dependencies of a [`Channel`].
+/// The initial state and the dependencies of a [`Channel`](super::Channel).
 pub struct ChannelSetup {
     /// This orderer's Raft ID in the channel.
     pub raft_id: RaftId,
@@ -46,7 +44,7 @@ pub struct ChannelSetup {
     pub channels: BTreeSet<String>,
 }
 
-/// An error in constructing a [`Channel`].
+/// An error in constructing a [`Channel`](super::Channel).
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     /// The Raft options in the channel configuration are invalid.

@@ -4,7 +4,7 @@ use quorate_consensus::{RaftId, Status};
 use quorate_fabric::BlockNumber;
 use quorate_orderer_admin::status::Progress;
 
-use super::peer::Member;
+use super::consenters::Member;
 
 /// The current values of a channel's metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

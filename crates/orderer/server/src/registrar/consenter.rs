@@ -7,8 +7,7 @@ use std::sync::atomic::AtomicBool;
 use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{
-    EntryReader, Group, GroupError, LogIndex, Options as GroupOptions, RaftId, Snapshot, Term,
-    WalError,
+    EntryReader, Group, LogIndex, Options as GroupOptions, RaftId, Snapshot, Term,
 };
 use quorate_fabric::config::{ChannelConfig, ConfigError, raft_config};
 use quorate_fabric::envelope::{EnvelopeParts, RawEnvelope};
@@ -18,14 +17,13 @@ use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::CertificateSummary;
 use quorate_runtime::Tasks;
 
-use super::error::try_blocking;
-use super::incarnation::{Incarnation, IncarnationError};
+use super::error::{StartError, try_blocking};
+use super::incarnation::Incarnation;
 use super::wiring::{ChannelPeers, ChannelReplication};
 use super::{LOG, RegistrarContext};
-use crate::channel::consenters::{Consenters, ConsentersError};
+use crate::channel::consenters::Consenters;
 use crate::channel::{
-    ChannelCreator, ChannelHandle, ChannelMetrics, ChannelSetup, ChannelStart, Member, SetupError,
-    start,
+    ChannelCreator, ChannelHandle, ChannelMetrics, ChannelSetup, ChannelStart, Member, start,
 };
 use crate::cluster::ROTATION_OVERLAP;
 
@@ -36,57 +34,6 @@ const MAX_APPEND_BYTES: u64 = 1 << 20;
 /// Maximum number of previous channel configurations searched for a change of a consenter's TLS
 /// certificate. A rotated orderer is usually restarted soon after the update.
 const MAX_PREVIOUS_CONFIGS: usize = 16;
-
-/// The reason why a channel on disk cannot be started.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The channel's block store failed while the channel was being started.
-    #[error("cannot access the ledger")]
-    Store(#[from] StoreError),
-    /// The ledger contains no configuration block.
-    #[error(
-        "the ledger has {height} blocks but no configuration block: remove the channel and \
-         join it again"
-    )]
-    NoConfiguration {
-        /// The number of blocks in the ledger.
-        height: BlockNumber,
-    },
-    /// A block in the ledger cannot be decoded.
-    #[error("cannot decode block {number} of the ledger")]
-    Block {
-        /// The number of the block that cannot be decoded.
-        number: BlockNumber,
-        /// The reason why the block cannot be decoded.
-        source: block::BlockError,
-    },
-    /// The channel configuration is invalid.
-    #[error("the configuration in block {number} is invalid")]
-    Config {
-        /// The number of the configuration block.
-        number: BlockNumber,
-        /// The reason why the channel configuration is invalid.
-        source: ConfigError,
-    },
-    /// The block metadata and the configuration disagree on the consenters.
-    #[error("cannot determine the channel's consenter set")]
-    Consenters(#[from] ConsentersError),
-    /// The Raft group cannot be created or recovered.
-    #[error("cannot start the channel's Raft group")]
-    Group(#[from] GroupError),
-    /// The WAL cannot be read.
-    #[error("cannot read the WAL")]
-    Log(#[from] WalError),
-    /// The file that stores the Raft group's ID cannot be read or written.
-    #[error(transparent)]
-    Incarnation(#[from] IncarnationError),
-    /// The snapshot directory cannot be opened.
-    #[error("cannot open the channel's snapshot directory")]
-    Snapshots(#[source] std::io::Error),
-    /// The channel's ordering state cannot be built from its configuration and newest block.
-    #[error(transparent)]
-    Setup(#[from] SetupError),
-}
 
 fn config_error(number: BlockNumber) -> impl FnOnce(ConfigError) -> StartError {
     move |source| StartError::Config { number, source }

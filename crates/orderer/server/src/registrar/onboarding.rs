@@ -12,15 +12,16 @@
 use std::collections::BTreeMap;
 
 use quorate_blockstore::verify::ChainVerifier;
-use quorate_blockstore::{BlockStore, StoreError, StoredBlock};
+use quorate_blockstore::{BlockStore, Ledgers, StoreError, StoredBlock};
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::{ChannelConfig, ConfigError, CreatedChannel, OrdererEndpoint};
 use quorate_runtime::tasks::{TaskFailure, blocking};
 use tracing::{info, warn};
 
-use super::consenter::{StartError, StoredChain};
+use super::RegistrarContext;
+use super::consenter::StoredChain;
+use super::error::StartError;
 use super::join::JoinBlock;
-use super::{RegistrarContext, system};
 use crate::registrar::replication::{PullError, Puller};
 
 /// The log target, which is the name of Fabric's logger for the same messages.
@@ -276,7 +277,7 @@ async fn created(
             }
         }
         for (channel, created) in &channels {
-            system::write_genesis_block(&ledgers, created).map_err(store_error(channel))?;
+            write_genesis_block(&ledgers, created).map_err(store_error(channel))?;
         }
         Ok(channels.into_keys().collect())
     })
@@ -286,6 +287,22 @@ async fn created(
 /// Formats names as Fabric's log messages do: `[a b c]`.
 pub(super) fn format_names(names: &[String]) -> String {
     format!("[{}]", names.join(" "))
+}
+
+/// Durably writes the genesis block of a created channel, unless the channel already has blocks.
+pub(super) fn write_genesis_block(
+    ledgers: &Ledgers,
+    channel: &CreatedChannel,
+) -> Result<(), StoreError> {
+    let store = ledgers.get_or_create(&channel.channel_id)?;
+    if store.height() == BlockNumber::ZERO {
+        let genesis =
+            StoredBlock::new(&channel.genesis).expect("a generated genesis block is complete");
+        store.append(&genesis)?;
+    }
+    // Sync an existing block too, because a previous process may have crashed before syncing it.
+    store.sync()?;
+    Ok(())
 }
 
 #[cfg(test)]

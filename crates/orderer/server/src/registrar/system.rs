@@ -9,24 +9,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use prost::Message as _;
 use quorate_blockstore::{Ledgers, StoreError, StoredBlock};
-use quorate_fabric::config::{self, ChannelConfig, CreatedChannel, ETCDRAFT, raft_config};
+use quorate_fabric::config::{self, ChannelConfig, ETCDRAFT, raft_config};
 use quorate_fabric::proto::common::Block;
 use quorate_fabric::{BlockNumber, block};
 use quorate_runtime::tasks::{blocking, error_chain};
-use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
 use super::error::{ChannelError, try_blocking};
 use super::follower::FollowTarget;
 use super::inactive::{Inactive, InactiveStatus};
 use super::join::JoinBlock;
-use super::task::{RegistrarRequest, RegistrarTask, STOP_TIMEOUT, erase_channel};
+use super::task::{RegistrarTask, STOP_TIMEOUT, erase_channel};
 use super::{ChannelRole, LOG, RegistrarError, onboarding};
 use crate::api::participation::RemoveError;
-use crate::channel::{ChannelCreator, CreateChannelError};
 
 /// A summary of the validated block in `General.BootstrapFile`.
 #[derive(Debug, Clone)]
@@ -81,47 +78,6 @@ impl BootstrapBlock {
         block::check_data_hash(&block).map_err(|error| unusable(&error))?;
         let stored = StoredBlock::new(&block).map_err(|error| unusable(&error))?;
         Ok(Self { channel: config.channel_id().to_owned(), number: stored.number() })
-    }
-}
-
-/// Durably writes the genesis block of a created channel, unless the channel already has blocks.
-pub(super) fn write_genesis_block(
-    ledgers: &Ledgers,
-    channel: &CreatedChannel,
-) -> Result<(), StoreError> {
-    let store = ledgers.get_or_create(&channel.channel_id)?;
-    if store.height() == BlockNumber::ZERO {
-        let genesis =
-            StoredBlock::new(&channel.genesis).expect("a generated genesis block is complete");
-        store.append(&genesis)?;
-    }
-    // Sync an existing block too, because a previous process may have crashed before syncing it.
-    store.sync()?;
-    Ok(())
-}
-
-/// Creates the channels that system channel blocks request, and has the registrar start them.
-pub(super) struct RegistrarChannelCreator {
-    pub(super) ledgers: Ledgers,
-    pub(super) requests: mpsc::Sender<RegistrarRequest>,
-}
-
-impl ChannelCreator for RegistrarChannelCreator {
-    fn create(
-        &self,
-        channel: CreatedChannel,
-    ) -> BoxFuture<'static, Result<(), CreateChannelError>> {
-        let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
-        Box::pin(async move {
-            let name = channel.channel_id.clone();
-            let written =
-                blocking("write genesis block", move || write_genesis_block(&ledgers, &channel));
-            written.await??;
-            let (reply, started) = oneshot::channel();
-            let sent = requests.send(RegistrarRequest::Created(name, reply)).await;
-            sent.map_err(|_| CreateChannelError::Stopping)?;
-            started.await.map_err(|_| CreateChannelError::Stopping)
-        })
     }
 }
 

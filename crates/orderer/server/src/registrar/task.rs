@@ -8,22 +8,23 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use quorate_blockstore::{BlockStore, StoreError};
+use futures::future::BoxFuture;
+use quorate_blockstore::{BlockStore, Ledgers, StoreError};
 use quorate_consensus::snapshots::SnapshotFiles;
 use quorate_consensus::{GroupId, RaftId};
 use quorate_fabric::BlockNumber;
-use quorate_fabric::config::ChannelConfig;
+use quorate_fabric::config::{ChannelConfig, CreatedChannel};
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tracing::{error, info, warn};
 
-use super::consenter::{StartError, StoredChain};
-use super::error::{ChannelError, try_blocking};
+use super::consenter::StoredChain;
+use super::error::{ChannelError, StartError, try_blocking};
 use super::inactive::InactiveStatus;
 use super::incarnation::IncarnationError;
 use super::join::JoinBlock;
-use super::system::RegistrarChannelCreator;
+use super::onboarding::write_genesis_block;
 use super::{
     ChannelRole, ChannelTable, Consenter, Inactive, LOG, Registrar, RegistrarContext,
     RegistrarError, SIGNER_PROBE, SIGNER_PROBE_INTERVAL, channel_info, overview,
@@ -31,7 +32,7 @@ use super::{
 use crate::api::participation::{
     ChannelInfo, ChannelStatus, ConsensusRelation, JoinError, RemoveError,
 };
-use crate::channel::{ChannelCreator, ChannelHandle, Halt};
+use crate::channel::{ChannelCreator, ChannelHandle, CreateChannelError, Halt};
 use crate::registrar::follower::{self, FollowTarget, Follower, FollowerStart, FollowerState};
 
 /// How long a channel's tasks may take to stop before they are aborted. Aborting them loses no
@@ -932,6 +933,31 @@ fn discard_group(context: &RegistrarContext, channel: &str) -> Result<(), Channe
     }
     let dir = context.consensus.snap_dir.join(channel);
     SnapshotFiles::remove_all(&dir).map_err(|source| ChannelError::RemoveDir { dir, source })
+}
+
+/// Creates the channels that system channel blocks request, and has the registrar start them.
+struct RegistrarChannelCreator {
+    ledgers: Ledgers,
+    requests: mpsc::Sender<RegistrarRequest>,
+}
+
+impl ChannelCreator for RegistrarChannelCreator {
+    fn create(
+        &self,
+        channel: CreatedChannel,
+    ) -> BoxFuture<'static, Result<(), CreateChannelError>> {
+        let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
+        Box::pin(async move {
+            let name = channel.channel_id.clone();
+            let written =
+                blocking("write genesis block", move || write_genesis_block(&ledgers, &channel));
+            written.await??;
+            let (reply, started) = oneshot::channel();
+            let sent = requests.send(RegistrarRequest::Created(name, reply)).await;
+            sent.map_err(|_| CreateChannelError::Stopping)?;
+            started.await.map_err(|_| CreateChannelError::Stopping)
+        })
+    }
 }
 
 #[cfg(test)]

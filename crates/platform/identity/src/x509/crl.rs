@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::fmt;
 
 use super::X509Error;
-use super::certificate::{Certificate, SignatureAlgorithm, read_time};
+use super::algorithm::SignatureAlgorithm;
+use super::certificate::{Certificate, read_time};
 use super::extensions::{read_authority_key_id, read_extension};
 use super::reader::{INTEGER, Reader, SEQUENCE, explicit, unsigned};
 use crate::pem;

@@ -3,7 +3,6 @@
 use std::collections::HashSet;
 
 use super::X509Error::{self, Malformed};
-use super::policies::PolicyExtensions;
 use super::reader::{
     BIT_STRING, Element, OBJECT_IDENTIFIER, OCTET_STRING, Reader, SEQUENCE, count, explicit,
     implicit,
@@ -286,4 +285,49 @@ fn read_name_constraints(value: &[u8]) -> Option<(NameConstraints, bool)> {
         excluded: subtrees(fields.optional(explicit(1))?)?,
     };
     (fields.is_empty() && outer.is_empty()).then_some((constraints, understood))
+}
+
+/// The policy extensions of one certificate. Each number counts the certificates that may follow
+/// before its rule applies.
+#[derive(Default)]
+pub(super) struct PolicyExtensions {
+    pub(super) policies: Vec<Vec<u8>>,
+    /// Pairs of an issuer's policy and an equivalent policy of the subject.
+    pub(super) mappings: Vec<(Vec<u8>, Vec<u8>)>,
+    pub(super) require_explicit: Option<u32>,
+    pub(super) inhibit_mapping: Option<u32>,
+    pub(super) inhibit_any: Option<u32>,
+}
+
+impl PolicyExtensions {
+    fn read_policies(&mut self, value: &[u8]) -> Option<()> {
+        let mut list = Reader::new(Reader::new(value).expect(SEQUENCE)?);
+        while !list.is_empty() {
+            let policy = Reader::new(list.expect(SEQUENCE)?).expect(OBJECT_IDENTIFIER)?;
+            self.policies.push(policy.to_vec());
+        }
+        Some(())
+    }
+
+    fn read_mappings(&mut self, value: &[u8]) -> Option<()> {
+        let mut list = Reader::new(Reader::new(value).expect(SEQUENCE)?);
+        while !list.is_empty() {
+            let mut pair = Reader::new(list.expect(SEQUENCE)?);
+            let mut policy = || pair.expect(OBJECT_IDENTIFIER).map(<[u8]>::to_vec);
+            self.mappings.push((policy()?, policy()?));
+        }
+        Some(())
+    }
+
+    fn read_constraints(&mut self, value: &[u8]) -> Option<()> {
+        let mut fields = Reader::new(Reader::new(value).expect(SEQUENCE)?);
+        self.require_explicit = fields.optional(implicit(0))?.and_then(count);
+        self.inhibit_mapping = fields.optional(implicit(1))?.and_then(count);
+        Some(())
+    }
+
+    fn read_inhibit_any(&mut self, value: &[u8]) -> Option<()> {
+        self.inhibit_any = count(Reader::new(value).integer()?);
+        Some(())
+    }
 }

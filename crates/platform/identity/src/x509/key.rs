@@ -17,7 +17,7 @@ use aws_lc_rs::signature::{
 };
 use zeroize::Zeroizing;
 
-use super::certificate::SignatureAlgorithm;
+use super::algorithm::SignatureAlgorithm;
 use super::reader::{OBJECT_IDENTIFIER, Reader, SEQUENCE, unsigned};
 use super::{MAX_DER_BYTES, X509Error};
 use crate::{der, pem};

@@ -6,55 +6,10 @@
 use std::collections::BTreeSet;
 
 use super::certificate::Certificate;
-use super::reader::{OBJECT_IDENTIFIER, Reader, SEQUENCE, count, implicit};
+use super::extensions::PolicyExtensions;
 
 /// The object identifier of `anyPolicy`, `2.5.29.32.0`.
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0x00];
-
-/// The policy extensions of one certificate. Each number counts the certificates that may follow
-/// before its rule applies.
-#[derive(Default)]
-pub(super) struct PolicyExtensions {
-    policies: Vec<Vec<u8>>,
-    /// Pairs of an issuer's policy and an equivalent policy of the subject.
-    mappings: Vec<(Vec<u8>, Vec<u8>)>,
-    require_explicit: Option<u32>,
-    inhibit_mapping: Option<u32>,
-    inhibit_any: Option<u32>,
-}
-
-impl PolicyExtensions {
-    pub(super) fn read_policies(&mut self, value: &[u8]) -> Option<()> {
-        let mut list = Reader::new(Reader::new(value).expect(SEQUENCE)?);
-        while !list.is_empty() {
-            let policy = Reader::new(list.expect(SEQUENCE)?).expect(OBJECT_IDENTIFIER)?;
-            self.policies.push(policy.to_vec());
-        }
-        Some(())
-    }
-
-    pub(super) fn read_mappings(&mut self, value: &[u8]) -> Option<()> {
-        let mut list = Reader::new(Reader::new(value).expect(SEQUENCE)?);
-        while !list.is_empty() {
-            let mut pair = Reader::new(list.expect(SEQUENCE)?);
-            let mut policy = || pair.expect(OBJECT_IDENTIFIER).map(<[u8]>::to_vec);
-            self.mappings.push((policy()?, policy()?));
-        }
-        Some(())
-    }
-
-    pub(super) fn read_constraints(&mut self, value: &[u8]) -> Option<()> {
-        let mut fields = Reader::new(Reader::new(value).expect(SEQUENCE)?);
-        self.require_explicit = fields.optional(implicit(0))?.and_then(count);
-        self.inhibit_mapping = fields.optional(implicit(1))?.and_then(count);
-        Some(())
-    }
-
-    pub(super) fn read_inhibit_any(&mut self, value: &[u8]) -> Option<()> {
-        self.inhibit_any = count(Reader::new(value).integer()?);
-        Some(())
-    }
-}
 
 /// Returns whether a chain, leaf first, satisfies its policy constraints. The root's extensions
 /// are ignored.

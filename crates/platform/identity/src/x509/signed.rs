@@ -1,6 +1,6 @@
 //! The outer structure that certificates, CRLs and CSRs share.
 
-use super::certificate::SignatureAlgorithm;
+use super::algorithm::SignatureAlgorithm;
 use super::key::PublicKey;
 use super::reader::{Element, Reader, SEQUENCE};
 

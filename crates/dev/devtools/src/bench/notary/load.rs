@@ -15,8 +15,8 @@ use quorate_runtime::tasks::lock;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use crate::bench::latency::{millis, percentile};
 use crate::bench::progress;
-use crate::bench::report::{millis, percentile};
 
 /// How long one request may be declined as overloaded before the benchmark fails.
 pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,9 +10,10 @@ use serde::Serialize;
 use tokio::time::sleep;
 
 use super::{Arguments, Settings, prepare, restart};
+use crate::bench::latency::{millis, percentile};
 use crate::bench::processes::{MemoryUsage, OTHERS, ProcessMonitor};
 use crate::bench::progress;
-use crate::bench::report::{format_memory, millis, percentile};
+use crate::bench::report::format_memory;
 use crate::local_orderers::{LocalOrderer, genesis_block};
 
 /// Timeout for all channels to elect a leader.

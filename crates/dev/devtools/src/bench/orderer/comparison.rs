@@ -14,8 +14,9 @@ use serde::Serialize;
 
 use super::{Arguments, Measurement, POOL_SIZE, Settings, Workload, apply_load, prepare, restart};
 use crate::bench::chart::{self, BarGroup};
+use crate::bench::latency::millis;
 use crate::bench::progress;
-use crate::bench::report::{build_warning, millis};
+use crate::bench::report::build_warning;
 use crate::local_orderers::ChannelSpec;
 
 #[derive(Args)]

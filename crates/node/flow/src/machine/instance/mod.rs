@@ -22,8 +22,7 @@ use quorate_ledger::{Timestamp, TxId};
 use super::environment::Environment;
 use super::guest_memory::{Demand, MEMORY_RETRY_INTERVAL};
 use super::held::{self, Delivery, DeliveryQueue};
-use super::interface::{Action, FlowView, TransientFailure};
-use super::takeover::StoredHeader;
+use super::interface::{Action, FlowView, StoredHeader, TransientFailure};
 use crate::commit::{
     Checkpoint, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin, StepCommit, TimelineEvent,
     TimelineKind,

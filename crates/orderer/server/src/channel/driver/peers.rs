@@ -9,8 +9,9 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_consensus::RaftId;
 
 use super::await_optional;
+use crate::channel::consenters::Member;
 use crate::channel::events::{Event, ForwardId};
-use crate::channel::peer::{ForwardError, Member, Transaction};
+use crate::channel::peer::{ForwardError, Transaction};
 
 /// Interval at which a channel checks whether other consenters have rejected this orderer as a
 /// non-member, and which of them still use their TLS certificates from before a rotation.

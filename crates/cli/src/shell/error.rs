@@ -1,0 +1,62 @@
+//! The failure of a shell command, and its exit code.
+
+use std::fmt;
+
+use quorate_rpc::{ClientError, ErrorCode};
+
+/// The reason why a shell command failed. Each variant maps to an exit code.
+#[derive(Debug)]
+pub(super) enum CommandError {
+    /// The shell command or its arguments are invalid.
+    Usage(String),
+    /// The shell command was valid but failed.
+    Failed(String),
+    /// The node was unreachable, was not ready or did not respond in time.
+    Unreachable(String),
+    /// Standard output was closed, for example by `head`.
+    OutputClosed,
+}
+
+impl CommandError {
+    pub(super) fn usage(problem: impl fmt::Display) -> Self {
+        Self::Usage(problem.to_string())
+    }
+
+    /// Returns the exit code: 1 for a failed command, 2 for a usage error, 3 for an unreachable
+    /// node and 0 for closed output.
+    pub(super) fn exit_code(&self) -> u8 {
+        match self {
+            Self::Failed(_) => 1,
+            Self::Usage(_) => 2,
+            Self::Unreachable(_) => 3,
+            Self::OutputClosed => 0,
+        }
+    }
+}
+
+impl fmt::Display for CommandError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Usage(text) | Self::Failed(text) | Self::Unreachable(text) => f.write_str(text),
+            Self::OutputClosed => Ok(()),
+        }
+    }
+}
+
+impl From<ClientError> for CommandError {
+    fn from(error: ClientError) -> Self {
+        let mut text = error.to_string();
+        let mut cause = std::error::Error::source(&error);
+        while let Some(error) = cause {
+            text.push_str(&format!(": {error}"));
+            cause = error.source();
+        }
+        match error {
+            ClientError::Unreachable { .. } | ClientError::TimedOut { .. } => {
+                Self::Unreachable(text)
+            }
+            _ if error.code() == Some(ErrorCode::NotReady) => Self::Unreachable(text),
+            _ => Self::Failed(text),
+        }
+    }
+}
