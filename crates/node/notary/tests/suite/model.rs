@@ -154,7 +154,7 @@ fn check(engine: Engine, cases: u32) {
 
 #[test]
 fn responses_match_model_on_sqlite() {
-    check(Engine::Sqlite, tier::scale(4, 32));
+    check(Engine::Sqlite, tier::scale(10, 32));
 }
 
 #[test]

@@ -688,7 +688,7 @@ fn mock_network_matches_reference_model() {
     let states = node.query(&VaultQuery::new(Criteria::All)).unwrap().states;
     assert_eq!((states.len(), node.unconsumed().len()), (36, 25));
     let strategy = (queries(states.clone()), aggregate_queries(states.clone()));
-    let (model, mut runner) = (Model { states }, TestRunner::deterministic());
+    let (model, mut runner) = (Model { states }, TestRunner::default());
     for _ in 0..tier::scale(300, 3_000) {
         let (mut query, aggregate) = strategy.new_tree(&mut runner).unwrap().current();
         let expected = model.evaluate(&query);

@@ -242,7 +242,7 @@ fn run_crash_simulation(seed: u64) {
 
 #[test]
 fn recovery_returns_prefix_with_all_durable_writes() {
-    for seed in tier::seeds(100, 3000) {
+    for seed in tier::seeds(300, 3000) {
         assert!(
             std::panic::catch_unwind(|| run_crash_simulation(seed)).is_ok(),
             "to replay: TEST_SEED={seed} ./scripts/test -p quorate-consensus \

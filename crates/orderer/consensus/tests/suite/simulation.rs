@@ -713,7 +713,7 @@ fn catch_up(store: &mut Vec<CommittedEntry>, index: LogIndex, history: &GroupHis
 #[test]
 fn safe_under_faults_and_live_afterwards() {
     let mut events = BTreeSet::new();
-    for seed in tier::seeds(150, 2000) {
+    for seed in tier::seeds(300, 2000) {
         let result = std::panic::catch_unwind(|| {
             let mut simulation = Simulation::new(seed);
             simulation.run();

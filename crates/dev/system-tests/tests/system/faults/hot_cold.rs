@@ -132,7 +132,7 @@ async fn payments_survive_common_faults() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: every fault on each node in one long schedule"]
+#[ignore = "full tier: injects every kind of fault on each node, which takes minutes"]
 async fn payments_survive_all_faults() -> Result<()> {
     let node_faults = FaultKind::PROCESS_FAULTS
         .into_iter()
@@ -154,7 +154,7 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     let _machine = machine::shared();
     schedule.shuffle(&mut rng);
     // Each in-flight payment needs its own coin.
-    let (in_flight, coins) = tier::scale((1, 3), (30, 100));
+    let (in_flight, coins) = tier::scale((2, 6), (30, 100));
     let pair = |name, instances: [&'static str; 2]| {
         NodeSpec::hot_cold(name, &instances).with_wait_interval(SHORT_WAIT_INTERVAL)
     };

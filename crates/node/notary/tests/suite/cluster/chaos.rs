@@ -35,7 +35,7 @@ async fn lose_quorum(cluster: &Cluster, load: &Workload) {
 
 #[tokio::test]
 async fn history_under_faults_is_linearizable() {
-    for seed in tier::seeds(1, 4) {
+    for seed in tier::seeds(1, 20) {
         let mut cluster = Cluster::serving(WORKERS).await;
         let random = Entropy::seeded(seed);
         cluster.log.set(|faults| faults.random = Some(random));
