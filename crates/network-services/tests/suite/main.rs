@@ -17,7 +17,7 @@ macro_rules! on_both_engines {
         }
         mod postgres {
             $(#[tokio::test]
-            #[ignore = "full tier: starts PostgreSQL"]
+            #[ignore = "full tier: needs a PostgreSQL server of its own for each scenario"]
             async fn $test() {
                 super::$test(crate::support::Database::postgres()).await;
             })*

@@ -135,7 +135,7 @@ async fn slow_clients_block_no_member() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: restarts PostgreSQL"]
+#[ignore = "full tier: restarts PostgreSQL, and waits for the network map to expire"]
 async fn instances_survive_a_database_outage() {
     let settings = "pollingInterval = 1s, dataSourceProperties.connectionTimeout = 2s";
     let network = Network::start(Database::postgres(), settings).await;

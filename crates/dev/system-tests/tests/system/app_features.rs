@@ -258,19 +258,18 @@ async fn native_features(engine: Engine) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn features_work_natively_on_sqlite() -> Result<()> {
     native_features(Engine::Sqlite).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the same steps as the test on SQLite"]
+#[ignore = "full tier: a variant of `features_work_natively_on_sqlite`"]
 async fn features_work_natively_on_postgres() -> Result<()> {
     native_features(Engine::Postgres).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: builds a package"]
+#[ignore = "full tier: compiles the reminders application"]
 async fn features_work_in_a_package() -> Result<()> {
     let _machine = machine::shared();
     let package = Some(TestApp::new("crates/dev/reminders"));

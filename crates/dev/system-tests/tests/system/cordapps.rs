@@ -421,7 +421,7 @@ async fn misbehaving_app_fails_only_its_own_work() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: three nodes and a recovery"]
+#[ignore = "full tier: backs up, restores and recovers a node in a network of three"]
 async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
     let notary = NodeSpec::single("Notary").with_config("notary.validating = true");
     let nodes = [notary, NodeSpec::single("PartyA"), NodeSpec::single("PartyB")];

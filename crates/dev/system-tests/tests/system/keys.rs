@@ -140,7 +140,7 @@ fn second_run_completes_a_partial_password_change() {
 }
 
 #[test]
-#[ignore = "full tier: needs openssl"]
+#[ignore = "full tier: runs about fifty commands that generate or derive keys"]
 fn keys_are_exchanged_with_openssl() {
     let dir = key_stores();
     let dir = dir.path();
@@ -177,7 +177,7 @@ fn keys_are_exchanged_with_openssl() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs openssl and curl"]
+#[ignore = "full tier: generates an RSA key and starts a node three times"]
 async fn rpc_accepts_rsa_certificates_and_hashed_passwords() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyB")])?;

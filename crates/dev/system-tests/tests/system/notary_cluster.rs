@@ -23,7 +23,6 @@ const PAYMENT_INTERVAL: Duration = Duration::from_millis(100);
 /// The demo kills the Raft leader and a worker, wipes that worker's database, restarts both and
 /// attempts a double spend at each worker. It fails if a payment fails or a digest differs.
 #[test]
-#[ignore = "full tier: takes several seconds"]
 fn wiped_worker_rejoins_and_refuses_double_spend() {
     let _machine = machine::shared();
     let directory = TestDir::new().unwrap();

@@ -10,7 +10,7 @@ use crate::command::{CommandOutput, quorate_command};
 use crate::faults::support::TIMEOUT;
 
 #[tokio::test]
-#[ignore = "full tier: the node tests cover the migration without the commands"]
+#[ignore = "full tier: the command line's variant of `cluster_continues_a_notary_that_signed_as_its_legal_identity`"]
 async fn commands_migrate_a_notary_to_a_generated_cluster() {
     let directory = tempfile::tempdir().unwrap();
     let network = directory.path();

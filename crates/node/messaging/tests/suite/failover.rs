@@ -86,7 +86,7 @@ async fn sender_leaves_silent_instance_when_standby_takes_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn connection_of_frozen_sender_does_not_delay_its_successor() {
     let _machine = quorate_testkit::machine::exclusive();
     let [frozen, successor, b] = ["PartyA", "PartyA", "PartyB"].map(Party::start);
@@ -148,7 +148,7 @@ fn congested_relay(to: SocketAddr, stall: Duration) -> (SocketAddr, AbortOnDropH
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: depends on real durations"]
+#[ignore = "full tier: can fail on a loaded machine"]
 async fn slow_link_and_slow_receiver_keep_their_connections() {
     const LONGER_THAN_SILENCE_LIMIT: Duration = Duration::from_secs(3);
     let a = Party::start("PartyA");

@@ -126,7 +126,7 @@ async fn firewall_follows_the_roots_of_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: starts RabbitMQ"]
+#[ignore = "full tier: needs RabbitMQ"]
 async fn revoked_peer_is_cut_off_behind_a_broker() {
     let mut server = RabbitMq::new().unwrap();
     server.spawn().unwrap();

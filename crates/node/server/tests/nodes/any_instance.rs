@@ -90,13 +90,12 @@ async fn flows_are_controlled_from_another_instance(spec: NodeSpec) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the same steps as the test on PostgreSQL"]
+#[ignore = "full tier: a variant of `flows_are_controlled_from_another_instance_on_postgres`"]
 async fn flows_are_controlled_from_another_instance_on_sqlite() {
     flows_are_controlled_from_another_instance(hot_hot()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn flows_are_controlled_from_another_instance_on_postgres() {
     flows_are_controlled_from_another_instance(hot_hot().on_postgres()).await;
 }
@@ -192,13 +191,12 @@ async fn subscriptions_resume_on_another_instance_in_hot_hot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the hot-hot variant is in the default tier"]
+#[ignore = "full tier: a variant of `subscriptions_resume_on_another_instance_in_hot_hot`"]
 async fn subscriptions_resume_on_another_instance_in_hot_warm() {
     subscriptions_resume_on_another_instance(Mode::HotWarm).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `graceful_shutdown_drains_flows`"]
 async fn draining_covers_the_flows_of_all_instances() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     let [one, two] = world.start_instances("PartyA").await;
@@ -223,7 +221,7 @@ async fn draining_covers_the_flows_of_all_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the hot-hot variant of the tests in `in_doubt`"]
+#[ignore = "full tier: the hot-hot variant of `killed_payment_is_resolved_when_the_notary_returns`"]
 async fn resolver_leaves_transactions_to_flows_on_any_instance() {
     let world = TestNetwork::new(vec![hot_hot(), node_spec("Notary").notary()]).await;
     let notary = world.start("Notary").await;

@@ -274,13 +274,12 @@ async fn interrupted_pruning_keeps_backchains(on_postgres: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn interrupted_pruning_keeps_backchains_on_sqlite() {
     Box::pin(interrupted_pruning_keeps_backchains(false)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant for the other engine"]
+#[ignore = "full tier: a variant of `interrupted_pruning_keeps_backchains_on_sqlite`"]
 async fn interrupted_pruning_keeps_backchains_on_postgres() {
     Box::pin(interrupted_pruning_keeps_backchains(true)).await;
 }
@@ -306,7 +305,6 @@ async fn nothing_is_pruned_into_a_damaged_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: writes several archives"]
 async fn import_needs_the_archives_with_the_backchain() {
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     world.start("PartyA").await.stop().await;

@@ -159,7 +159,6 @@ async fn maintenance_windows_remove_expired_rows() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of scheduled maintenance"]
 async fn finished_flows_expire_without_maintenance_mode() {
     let spec = node_spec("Expiring").on_postgres();
     let world = TestNetwork::new(vec![spec.with("finishedFlowRetentionPeriod = 7d")]).await;

@@ -150,7 +150,6 @@ async fn wait_for_balance(client: &Client, pence: i64) {
 /// The payer sends only the offer and the notary's signature, whether the parent is uncommitted,
 /// cached or only in the database.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: checks an optimisation"]
 async fn offer_carries_the_ancestors_that_the_payee_lacks() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;

@@ -193,7 +193,7 @@ async fn fetched_module_is_durable_served_onward_and_recovered() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the deeds package"]
+#[ignore = "full tier: compiles the deeds application"]
 async fn two_packages_swap_atomically_and_an_issuer_approves_the_upgrade() {
     let (cash, first) = (cash_package(), deeds().package());
     let second = deeds().version(2).upgrades(&first).package();
@@ -339,7 +339,7 @@ async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the deeds package"]
+#[ignore = "full tier: compiles the deeds application"]
 async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
     let (genuine, deeds) = (cash_package(), deeds().package());
     let fake = imitation(&genuine);
@@ -416,7 +416,7 @@ async fn two_members() -> TestNetwork {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: restarts a node"]
+#[ignore = "full tier: starts a network, and restarts its members with the cash package"]
 async fn payment_upgrades_coins_only_if_no_single_code_suffices() {
     let (old, new) = (CashContract.code(), code(&cash_package()));
     let world = two_members().await;
@@ -512,7 +512,7 @@ async fn deadline_and_refusal_apply_to_backchains() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: reloads a node's applications"]
+#[ignore = "full tier: restarts two nodes with two versions of the cash package"]
 async fn retired_package_blocks_shared_states_until_all_participants_upgrade() {
     let first = cash_package();
     let second = TestApp::new("apps/cash").version(2).upgrades(&first).package();

@@ -85,7 +85,7 @@ async fn outage_longer_than_lease_ends_process_only_if_lease_is_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: limits the time until the probes fail"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn idle_node_reports_full_disk() {
     let world = TestNetwork::new(vec![node_spec("Idle").on_postgres()]).await;
     let node = world.start("Idle").await;
@@ -102,7 +102,6 @@ async fn idle_node_reports_full_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a rarer outage, of a notary worker"]
 async fn notary_worker_retries_its_lease_on_the_shared_database() {
     let server = start_server(&["spent"]);
     let section = format!(

@@ -18,7 +18,7 @@ use crate::world::*;
 /// The victim's database has 72 MB of transactions and as much of attachments, as after a series of
 /// small payments. Their content is invalid, so the errors show that the victim loaded none.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
+#[ignore = "full tier: writes 144 MB to PostgreSQL"]
 async fn offers_that_name_large_stored_data_are_rejected_without_loading_it() {
     let specs = vec![
         node_spec("Attacker"),

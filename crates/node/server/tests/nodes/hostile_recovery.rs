@@ -137,7 +137,6 @@ async fn member_gets_only_what_it_exchanged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn member_cannot_inject_transactions_or_stall_a_recovery() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;

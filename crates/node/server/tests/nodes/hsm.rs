@@ -92,7 +92,7 @@ async fn pay_through_outage(tokens: Tokens) {
 }
 
 #[test]
-#[ignore = "full tier: waits for an outage; the hsm crate tests one in the default tier"]
+#[ignore = "full tier: waits for an outage of the HSM and for the retries after it"]
 fn payments_survive_hsm_outage() {
     with_token(TOKEN, |tokens| {
         let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -27,7 +27,6 @@ async fn wait_until_outboxes_are_empty(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: checks an optimisation"]
 async fn only_a_message_that_has_to_wait_gets_an_inbox_row() {
     let world =
         TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB").on_postgres()]).await;

@@ -56,7 +56,7 @@ async fn fenced_instance_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn failed_renewal_closes_ports_before_lease_expires() {
     const WAIT: Duration = Duration::from_secs(6);
     let _machine = quorate_testkit::machine::exclusive();
@@ -116,7 +116,6 @@ async fn handover_without_standby_is_reported() {
 /// When a process becomes active a second time, flows that an operator resumed keep running and the
 /// others stay paused.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `safe_start_pauses_existing_flows`"]
 async fn safe_start_pauses_flows_once_per_process() {
     let exclusion = lease_config(20_000, 40_000);
     let safe = node_spec("PartyA").with(&exclusion).with("smmStartMode = Safe");

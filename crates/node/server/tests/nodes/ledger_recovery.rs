@@ -285,7 +285,7 @@ async fn in_flight_transaction_is_settled_with_the_notary() {
 
 /// The initiator reads PartyB's acceptance only after PartyB has lost it and has recovered.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a slow variant of the other recoveries"]
+#[ignore = "full tier: a slower variant of `payer_recovers_payments_and_ends_the_flow_in_its_backup`"]
 async fn transaction_is_recovered_while_its_initiator_waits_for_another_peer() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("Slow"));

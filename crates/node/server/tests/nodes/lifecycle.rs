@@ -139,7 +139,6 @@ async fn start_with_unusable_addresses() {
 /// A flow's corrupt database rows stop neither the node nor the flow's counterparties, and no
 /// incoming message is lost. Notary health checks run throughout.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn corrupt_flow_keeps_its_pending_messages() {
     let checking = node_spec("Damaged").with("notaryHealthCheck { waitPeriodSeconds = 1 }");
     let plans = vec![checking.on_postgres(), node_spec("PartyB"), node_spec("Notary").notary()];
@@ -223,7 +222,6 @@ async fn receive_request(store: &Store) {
 /// A restored node has lost the messages exchanged since the backup, but its peers have not.
 /// Messaging must still work in both directions.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn restored_node_communicates_with_existing_peers() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;

@@ -243,7 +243,7 @@ async fn new_member_pays_before_the_next_poll() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: restarts a node and runs a command"]
+#[ignore = "full tier: waits for several polls, and restarts a node"]
 async fn revocation_takes_one_poll_and_outlives_the_cache() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
@@ -300,7 +300,7 @@ async fn serial_of_a_revoked_signer_does_not_block_later_maps() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: runs several commands"]
+#[ignore = "full tier: runs several recoveries"]
 async fn recovery_is_incomplete_with_a_stale_map_or_a_former_member() {
     let (server, world) = MapServer::start(two_parties_and_notary()).await;
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
@@ -351,7 +351,7 @@ async fn node_info_is_signed_again_after_a_conflict() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: two instances"]
+#[ignore = "full tier: starts three instances, and waits for several polls"]
 async fn revocation_overtakes_downloads_and_reaches_other_instances() {
     let spec = node_spec("PartyA").in_mode(Mode::HotHot).on_postgres();
     let (server, world) = MapServer::start(vec![spec, node_spec("PartyB")]).await;
@@ -409,7 +409,7 @@ async fn in_effect(client: &Client) -> SecureHash {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: four nodes and a restart"]
+#[ignore = "full tier: starts four nodes, and waits for several polls"]
 async fn parameters_switch_with_the_map_where_they_are_accepted() {
     let mut specs = two_parties_and_notary();
     specs.push(node_spec("PartyC"));
@@ -494,7 +494,7 @@ async fn cache_outlives_the_root_of_its_signer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: three instances"]
+#[ignore = "full tier: waits for 30 polls after each change"]
 async fn differing_instances_converge_on_one_node_info() {
     let spec = node_spec("PartyA").in_mode(Mode::HotHot).on_postgres();
     let (server, world) = MapServer::start(vec![spec]).await;

@@ -97,7 +97,6 @@ async fn mismatched_instances_are_refused_without_disturbing_the_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a rarer case of mismatched instances"]
 async fn hot_warm_instance_does_not_take_over_from_idle_hot_cold_instance() {
     let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotCold);
     let spec = spec.with("highAvailability { updateInterval = 300s, waitInterval = 600s }");
@@ -119,7 +118,6 @@ async fn hot_warm_instance_does_not_take_over_from_idle_hot_cold_instance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a rarer case of mismatched instances"]
 async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
     let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotHot);
     let world = TestNetwork::new(vec![spec]).await;
@@ -158,7 +156,6 @@ async fn one_of_two_mismatched_instances_that_start_together_becomes_active() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a rarer case of mismatched instances"]
 async fn running_instance_refills_table_after_instance_without_it_has_left() {
     let world = hot_hot_network().await;
     let old_apps = world.apps("PartyA");

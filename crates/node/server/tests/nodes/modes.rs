@@ -347,7 +347,6 @@ async fn singleton_jobs_move_with_their_partition() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: combines notary workers with several instances"]
 async fn instances_of_notary_worker_do_not_fence_each_other() {
     let shared = tempfile::tempdir().unwrap();
     let section = format!(

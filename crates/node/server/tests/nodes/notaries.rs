@@ -55,7 +55,7 @@ async fn validating_notary_prevents_double_spends() {
 
 /// No notary covers a payment, and each payment needs the change of the one before it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of the notary change"]
+#[ignore = "full tier: a variant of `states_change_their_notary` with three notaries"]
 async fn concurrent_payments_gather_cash_in_a_configured_currency() {
     let plans = vec![
         node_spec("PartyA").with("apps.cash.additionalCurrencies = [XYZ]"),
@@ -89,7 +89,6 @@ async fn concurrent_payments_gather_cash_in_a_configured_currency() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn states_change_their_notary() {
     let plans = vec![
         node_spec("PartyA"),
@@ -193,7 +192,6 @@ async fn clients_retry_overloaded_notary() {
 /// A database created before the notary service existed records the service's identity from then
 /// on.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a rarer way to set up a notary"]
 async fn existing_node_becomes_notary_service() {
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     world.start("PartyA").await.stop().await;

@@ -151,7 +151,6 @@ async fn ask(client: &Client, worker: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the system tests pay through a cluster in the default tier"]
 async fn three_workers_notarise_payments() {
     let cluster = Cluster::on_sqlite().await;
     let world = &cluster.world;
@@ -229,7 +228,7 @@ async fn worker_explains_what_it_cannot_use() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `running_worker_recovers_from_a_rollback_and_a_wipe`"]
+#[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend`"]
 async fn stopped_worker_recovers_from_an_old_or_empty_database() {
     let cluster = Cluster::on_sqlite().await;
     let (world, base) = (&cluster.world, cluster.world.directory("One"));
@@ -320,7 +319,7 @@ async fn workers_do_not_sign_after_all_machines_have_lost_spends() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the system tests wipe a worker in the default tier"]
+#[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend`"]
 async fn running_worker_recovers_from_a_rollback_and_a_wipe() {
     let cluster = Cluster::new([("One", true), ("Two", false), ("Three", false)], true).await;
     let world = &cluster.world;
@@ -374,7 +373,7 @@ async fn worker_reports_a_database_that_does_not_commit() {
 
 /// The standby has the same evidence as the active instance, but may not take over.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `running_worker_recovers_from_a_rollback_and_a_wipe`"]
+#[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend` with a standby"]
 async fn reset_does_not_promote_a_manual_standby() {
     let cluster = Cluster::new([("One", true), ("Two", false), ("Three", false)], false).await;
     let world = &cluster.world;
@@ -406,7 +405,7 @@ async fn reset_does_not_promote_a_manual_standby() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of a worker's recovery"]
+#[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend` with a vault"]
 async fn worker_with_a_vault_waits_for_the_operator() {
     let cluster = Cluster::on_sqlite().await;
     let (world, base) = (&cluster.world, cluster.world.directory("One"));

@@ -55,13 +55,12 @@ async fn pay_while_workers_are_silent(validating: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn payments_fail_over_from_silent_worker() {
     pay_while_workers_are_silent(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant with a validating notary"]
+#[ignore = "full tier: a variant of `payments_fail_over_from_silent_worker`"]
 async fn payments_fail_over_from_silent_validating_worker() {
     pay_while_workers_are_silent(true).await;
 }

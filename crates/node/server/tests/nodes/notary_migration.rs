@@ -121,14 +121,13 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn cluster_continues_a_notary_that_signed_as_its_legal_identity() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     migrate_and_pay(&world, "Notary", &["Notary"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a slow variant of a single notary's migration"]
+#[ignore = "full tier: a slower variant of `cluster_continues_a_notary_that_signed_as_its_legal_identity`"]
 async fn cluster_continues_workers_that_shared_a_database() {
     let shared = tempfile::tempdir().unwrap();
     let section = format!(

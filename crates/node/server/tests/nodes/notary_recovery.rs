@@ -185,7 +185,7 @@ pub(crate) async fn commit(store: &Store, unit: UnitOfWork) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a slow variant of a single notary's recovery"]
+#[ignore = "full tier: a slower variant of `emptied_notary_recovers_and_refuses_the_double_spend`"]
 async fn workers_recover_their_shared_database() {
     let shared = tempfile::tempdir().unwrap();
     let section = format!(
@@ -343,7 +343,6 @@ fn tear_off(wire: &WireTransaction) -> FilteredTransaction {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn forged_evidence_spends_nothing() {
     let lost = LostPayment::new().await;
     let (wire, (genuine, signature)) = (lost.payment.wire(), lost.proof());
@@ -374,7 +373,6 @@ async fn forged_evidence_spends_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `emptied_notary_recovers_and_refuses_the_double_spend`"]
 async fn silent_member_does_not_hide_a_late_signature() {
     let lost = LostPayment::new().await;
     assert!(lost.recover_with(Vec::new(), None).await);
@@ -384,7 +382,6 @@ async fn silent_member_does_not_hide_a_late_signature() {
 
 /// The missing member may hold the overridden transaction with the notary's signature.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `emptied_notary_recovers_and_refuses_the_double_spend`"]
 async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
     let lost = LostPayment::new().await;
     assert!(!lost.recover_with(Vec::new(), Some(0)).await);

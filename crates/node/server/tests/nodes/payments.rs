@@ -79,7 +79,7 @@ async fn pay_and_check_vaults(world: TestNetwork) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the PostgreSQL variant is in the default tier"]
+#[ignore = "full tier: a variant of `two_parties_pay_each_other_on_postgres`"]
 async fn two_parties_pay_each_other_on_sqlite() {
     pay_and_check_vaults(TestNetwork::new(two_parties_and_notary()).await).await;
 }
@@ -91,7 +91,7 @@ async fn two_parties_pay_each_other_on_postgres() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of resuming a subscription"]
+#[ignore = "full tier: a variant of `vault_tracking_is_exactly_once_across_restarts` on real nodes"]
 async fn vault_tracking_survives_node_restart() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
@@ -139,7 +139,7 @@ async fn vault_tracking_survives_node_restart() {
 /// Every payment completes exactly once, even when any of the nodes restarts while payments are in
 /// flight.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: slow; `faults::kill` in the system tests covers restarts"]
+#[ignore = "full tier: a variant of `payments_survive_kills_on_sqlite` with clean stops"]
 async fn payments_survive_restarts_of_all_nodes() {
     const RESTARTS: [usize; 5] = [0, 1, 2, 0, 1];
     let batch = tier::scale(2, 8);

@@ -45,7 +45,6 @@ async fn open(world: &TestNetwork, organisation: &str) -> OfflineNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn offline_nodes_query_each_other_and_accept_no_messages() {
     let specs = ["PartyA", "PartyB", "PartyC"].map(node_spec);
     let world = TestNetwork::new(specs.into()).await;

@@ -83,7 +83,6 @@ async fn count_without_notary(store: &Store) -> u64 {
 /// instance runs, hand over to the new release, then upgrade the old instance. Flows started by the
 /// old release continue.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn rolling_upgrade_with_migration_during_payments() {
     let exclusion = "enterpriseConfiguration { mutualExclusionConfiguration { on = true, \
                      machineName = one, updateInterval = 1000, waitInterval = 40000 } }";

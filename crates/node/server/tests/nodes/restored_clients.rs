@@ -33,7 +33,6 @@ async fn restore(world: &TestNetwork, backup: &TempDir) -> ActiveNode {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn cursor_from_before_a_restore_is_rejected() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     let mut a = world.start("PartyA").await;

@@ -159,7 +159,7 @@ async fn hot_hot_role_changes_leak_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn planned_switch_takes_less_than_half_a_second() {
     let _machine = machine::exclusive();
     let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotWarm);

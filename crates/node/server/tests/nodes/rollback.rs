@@ -210,7 +210,6 @@ async fn corrupt_mark_stops_the_node_until_it_is_deleted() {
 
 /// Only the second worker has evidence of the loss, and it is not running at that time.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of `restarted_notary_refuses_an_old_or_empty_database`"]
 async fn rollback_of_the_shared_database_stops_every_worker() {
     let server = tokio::task::block_in_place(Postgres::shared).unwrap();
     let database = format!("rollback_{}", std::process::id());

@@ -124,7 +124,6 @@ fn with_timeout(timeout: &str) -> Vec<NodeSpec> {
 
 /// The recipient is offline at first, so the first payment keeps the coin while the others arrive.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn parallel_payments_from_one_coin_all_succeed() {
     // The large size exceeds the number of requests that the node serves at once.
     let count = tier::scale(10, 300);
@@ -169,7 +168,7 @@ async fn parallel_payments_from_one_coin_all_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: issues many coins"]
+#[ignore = "full tier: issues and merges 540 coins"]
 async fn dust_is_merged_after_a_payment_and_before_one_that_needs_it() {
     let world = TestNetwork::new(with_timeout("0s")).await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
@@ -228,7 +227,7 @@ async fn parallel_payments_of_split_cash_all_succeed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: issues many currencies"]
+#[ignore = "full tier: issues more currencies than an aggregate query can group"]
 async fn balance_has_more_currencies_than_an_aggregate_has_groups() {
     let world = TestNetwork::new(with_timeout("0s")).await;
     let a = start_with_dust_app(&world).await;

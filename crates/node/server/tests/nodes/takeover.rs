@@ -68,7 +68,7 @@ async fn many_flows_survive_a_takeover_on_sqlite() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the SQLite variant is in the default tier"]
+#[ignore = "full tier: a variant of `many_flows_survive_a_takeover_on_sqlite`"]
 async fn many_flows_survive_a_takeover_in_hot_hot() {
     many_flows_survive_a_takeover(node_spec("PartyA").on_postgres().in_mode(Mode::HotHot)).await;
 }

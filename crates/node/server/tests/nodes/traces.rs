@@ -147,7 +147,6 @@ fn value(attributes: &[KeyValue], key: &str) -> Option<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn a_payment_is_one_trace_through_all_nodes() {
     let (port, seen) = collector().await;
     let traced = format!(

@@ -348,7 +348,7 @@ async fn client_leaves_silent_instance_behind_load_balancer() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: depends on real durations"]
+#[ignore = "full tier: can fail on a loaded machine"]
 async fn client_keeps_connection_that_recovers_from_stall() {
     let shared = FakeDatabase::new();
     let instance = Instance::start(&shared);

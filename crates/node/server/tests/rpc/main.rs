@@ -473,7 +473,7 @@ async fn message_size_is_limited_in_both_directions() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: takes several seconds"]
+#[ignore = "full tier: transfers four responses that exceed the message size limit"]
 async fn flow_lists_may_exceed_message_limit() {
     let instance = Instance::start(&FakeDatabase::new());
     let client = connect(&[instance.rpc], "ops").await;

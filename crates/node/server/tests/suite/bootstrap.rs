@@ -447,7 +447,7 @@ fn production_network_has_own_ca() {
 }
 
 #[test]
-#[ignore = "full tier: takes several seconds"]
+#[ignore = "full tier: runs the bootstrapper four times"]
 fn added_notaries_do_not_replace_the_default() {
     let fixture = NetworkDir::with_three_nodes();
     fixture.run().unwrap();

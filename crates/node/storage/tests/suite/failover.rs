@@ -110,7 +110,6 @@ async fn commits_survive_repeated_failovers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs a second server"]
 async fn standby_and_former_primary_are_avoided() {
     let old = start_server();
     let new = old.start_replica(ReplicationMode::Asynchronous).unwrap();
@@ -148,7 +147,7 @@ async fn standby_and_former_primary_are_avoided() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: depends on real durations"]
+#[ignore = "full tier: can fail on a loaded machine"]
 async fn silent_server_is_abandoned_but_slow_statement_is_not() {
     let server = start_server();
     let proxy = Proxy::start(server.port()).unwrap();

@@ -417,7 +417,7 @@ async fn suspended_holder_does_not_block_revocation(#[values(Sqlite, Postgres)] 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn busy_process_does_not_starve_others_on_sqlite() {
     const ROUNDS: u64 = 5;
     let _machine = quorate_testkit::machine::exclusive();

@@ -16,7 +16,6 @@ use crate::orderer_harness::client::Submissions;
 use crate::orderer_harness::{CHANNEL, Orderer};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: takes several seconds"]
 async fn failover_after_kill_is_fast() {
     // Failover does not wait for the election timeout, which is at least five seconds.
     check_failovers(async |leader| leader.kill(), "it is presumed dead").await;

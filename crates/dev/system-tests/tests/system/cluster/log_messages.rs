@@ -31,7 +31,6 @@ async fn new_leader_logs_active_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: waits for a leader to lose its quorum"]
 async fn leader_without_quorum_logs_cluster_size() {
     let mut network = start_with_debug_log(2, &SETTINGS).await;
     let leader = network.leader(&[0, 1]).await;

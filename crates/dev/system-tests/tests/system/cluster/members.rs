@@ -171,7 +171,7 @@ async fn removed_leader_follows_and_can_be_re_added() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `removed_leader_follows_*` covers removal and return"]
+#[ignore = "full tier: a variant of `removed_leader_follows_and_can_be_re_added`"]
 async fn orderer_leaves_and_rejoins() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let leader = network.leader(&ALL).await;
@@ -252,7 +252,7 @@ async fn re_added_consenter_learns_its_new_id() {
 /// removed after the restart. Orderers that start in between must not confuse the two, because a
 /// message for the old consenter would halt the orderer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `procedures::certificates` covers rotation"]
+#[ignore = "full tier: a variant of `certificates_rotate_under_load`"]
 async fn certificate_rotates_by_add_then_remove() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let load = Load::start(&network, &ALL, 4, 12);
@@ -298,7 +298,7 @@ async fn certificate_rotates_by_add_then_remove() {
 /// The recovering orderer knows two other consenters. One has been removed and will never report
 /// its term.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: waits for a fixed 10 s interval; `disk` covers a lost log"]
+#[ignore = "full tier: waits for a fixed interval of 10 s"]
 async fn recovering_consenter_discovers_missed_removal() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let load = Load::start(&network, &[0], 4, 18);

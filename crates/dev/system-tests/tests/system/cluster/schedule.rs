@@ -50,7 +50,7 @@ const COMMON_KINDS: [Fault; 5] =
     [Fault::KillLeader, Fault::PauseLeader, Fault::Cut, Fault::KillAll, Fault::LongAbsence];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: `orderer::kill` also kills a single orderer"]
+#[ignore = "full tier: a variant of `acknowledged_envelopes_survive_kills_exactly_once`"]
 async fn one_orderer_loses_no_acknowledged_envelope() {
     run_fault_schedule(1, &[Fault::KillAll], tier::scale(2, 3)).await;
 }
@@ -62,7 +62,7 @@ async fn three_orderers_lose_no_acknowledged_envelope() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a variant of the test with three orderers"]
+#[ignore = "full tier: a longer variant of `three_orderers_lose_no_acknowledged_envelope`"]
 async fn five_orderers_lose_no_acknowledged_envelope() {
     run_fault_schedule(5, &KINDS, 12).await;
 }

@@ -43,7 +43,7 @@ async fn act(console: &ConsoleClient, name: &str, effect: &str) -> Result<String
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
+#[ignore = "full tier: waits for five role changes"]
 async fn hot_warm_switches_are_listed_and_stale_requests_change_nothing() -> Result<()> {
     let node = NodeSpec::in_mode("PartyB", Mode::HotWarm, 2).with_config(VIEWER);
     let node = node.with_config("highAvailability.failbackDelay = 1");
@@ -92,7 +92,7 @@ async fn hot_cold_standby_shows_an_open_gap() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the hot-hot variant of the failover history"]
+#[ignore = "full tier: waits for partitions to move four times"]
 async fn hot_hot_lists_partition_moves() -> Result<()> {
     let node = NodeSpec::in_mode("PartyB", Mode::HotHot, 2);
     let mut network = Network::launch(Engine::Postgres, &[node]).await?;
@@ -110,7 +110,7 @@ async fn hot_hot_lists_partition_moves() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a variant of the failover history"]
+#[ignore = "full tier: starts a node three times"]
 async fn single_instance_keeps_its_history_across_restarts() -> Result<()> {
     let mut network = Network::launch(Engine::Sqlite, &[NodeSpec::single("PartyB")]).await?;
     let node = network.node("PartyB");

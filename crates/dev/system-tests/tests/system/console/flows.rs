@@ -135,7 +135,7 @@ async fn list_and_action_cover_all_pages() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the console's variant of an RPC test"]
+#[ignore = "full tier: the console's variant of `flows_are_controlled_from_another_instance_on_postgres`"]
 async fn flows_of_another_instance_are_shown_controlled_and_started_once() -> Result<()> {
     let nodes = with_peers(NodeSpec::in_mode("PartyB", Mode::HotHot, 2));
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;

@@ -34,7 +34,6 @@ async fn shows(console: &ConsoleClient, page: &str, texts: &[&str]) -> Result<St
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> {
     let nodes = ["Notary", "PartyA", "PartyB"].map(|it| NodeSpec::single(it).with_config(TELLER));
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
@@ -114,7 +113,7 @@ async fn payments_appear_in_balances_vault_search_and_backchain() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: archives a node's history"]
+#[ignore = "full tier: stops a node, archives its history and restarts it"]
 async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<()> {
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;

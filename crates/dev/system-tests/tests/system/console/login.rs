@@ -17,7 +17,6 @@ async fn has_session(client: &ConsoleClient, port: u16) -> Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn session_is_valid_on_all_instances_until_it_ends() -> Result<()> {
     let nodes = [party_b_pair().with_config(VIEWER)];
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;

@@ -78,7 +78,7 @@ async fn expiring_certificates_cause_a_warning_until_they_are_renewed() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: starts PostgreSQL replicas"]
+#[ignore = "full tier: starts a PostgreSQL replica, and waits for two replication checks"]
 async fn only_asynchronous_replication_causes_a_warning() -> Result<()> {
     let spec = NodeSpec::single("PartyA").with_replica(ReplicationMode::Asynchronous);
     let mut network = Network::launch(Engine::Postgres, &[spec]).await?;
@@ -146,7 +146,7 @@ async fn lost_database_is_reported_promptly_and_without_its_password() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: starts several notary workers"]
+#[ignore = "full tier: starts four nodes, and waits until a lost worker is reported"]
 async fn payment_conflict_and_lost_worker_are_shown() -> Result<()> {
     let mut nodes = ["One", "Two", "PartyA", "PartyB"].map(NodeSpec::single);
     (nodes[0].role, nodes[1].role) = (Role::NotaryWorker, Role::NotaryWorker);

@@ -416,7 +416,7 @@ fn refusal(command: impl FnOnce() -> Result<String>) -> Result<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: starts two networks"]
+#[ignore = "full tier: starts two networks, and crashes the notary of each"]
 async fn interrupted_notary_init_can_be_repeated() -> Result<()> {
     let _machine = machine::shared();
     for (engine, victim) in [(Engine::Sqlite, "Notary"), (Engine::Postgres, "Worker")] {
@@ -442,7 +442,7 @@ async fn interrupted_notary_init_can_be_repeated() -> Result<()> {
 
 /// A crash must not record the new timeline without the quarantine, which would hide the failover.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: promotes a replica"]
+#[ignore = "full tier: crashes a notary four times, promotes its replica and recovers it"]
 async fn failover_is_detected_despite_crashes_around_the_timeline_record() -> Result<()> {
     let _machine = machine::shared();
     let mut nodes = ["Notary", "PartyA", "PartyB"].map(NodeSpec::single);
@@ -554,7 +554,7 @@ async fn backup_and_restore_continue_after_crashes_on_postgres() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: runs a restore twice"]
+#[ignore = "full tier: makes a backup, runs a restore twice and restarts a node"]
 async fn repeated_restore_checks_the_configuration_from_the_backup() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::launch(Engine::Sqlite, &[NodeSpec::single("Notary")]).await?;

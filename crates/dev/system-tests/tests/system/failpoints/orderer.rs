@@ -323,31 +323,31 @@ async fn crashes_in_append_and_rollover_lose_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn sole_consenter_survives_wal_crashes() {
     crash_while_ordering(1, WAL).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn sole_consenter_survives_snapshot_and_block_crashes() {
     crash_while_ordering(1, &[SNAPSHOTS, BLOCKS].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn cluster_member_survives_wal_crashes() {
     crash_while_ordering(3, WAL).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn cluster_member_survives_snapshot_and_block_crashes() {
     crash_while_ordering(3, &[SNAPSHOTS, BLOCKS].concat()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: two crashes per failpoint"]
+#[ignore = "full tier: crashes an orderer twice for each failpoint"]
 async fn interrupted_recovery_is_repeated() {
     let mut sweep = Sweep::start(1).await;
     let (wal, chain) = (sweep.victim().data("wal").join("_log"), sweep.chain_dir(CHANNEL));
@@ -374,7 +374,7 @@ async fn interrupted_recovery_is_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn interrupted_prune_keeps_later_blocks() {
     let mut sweep = Sweep::start(1).await;
     for point in PRUNE {
@@ -400,7 +400,7 @@ async fn interrupted_prune_keeps_later_blocks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn interrupted_join_completes_or_can_be_repeated() {
     let mut sweep = Sweep::start(1).await;
     for (number, point) in JOIN.iter().enumerate() {
@@ -419,7 +419,7 @@ async fn interrupted_join_completes_or_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn interrupted_removal_deletes_all_or_nothing() {
     let mut sweep = Sweep::start(1).await;
     for (number, point) in REMOVAL.iter().enumerate() {
@@ -448,7 +448,7 @@ async fn interrupted_removal_deletes_all_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn interrupted_backup_is_rejected_and_copies_can_be_repeated() {
     let mut sweep = Sweep::start(1).await;
     sweep.load.wait_for_acks(60).await;
@@ -498,7 +498,7 @@ async fn interrupted_backup_is_rejected_and_copies_can_be_repeated() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: one crash per failpoint"]
+#[ignore = "full tier: crashes an orderer once for each failpoint"]
 async fn interrupted_export_and_takeover_lose_nothing() {
     let mut sweep = Sweep::start(1).await;
     // Enough for a snapshot.

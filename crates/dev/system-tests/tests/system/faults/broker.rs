@@ -54,7 +54,7 @@ async fn wait_for_partitions(node: &LocalNode, count: u64) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: starts RabbitMQ several times"]
+#[ignore = "full tier: needs RabbitMQ"]
 async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     let _machine = machine::shared();
     let mut brokers = [RabbitMq::new()?, RabbitMq::new()?];

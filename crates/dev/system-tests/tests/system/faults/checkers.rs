@@ -66,7 +66,7 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: starts a network only to test the checker"]
+#[ignore = "full tier: starts a network, and audits it once for each planted corruption"]
 async fn checker_detects_corrupt_databases() -> Result<()> {
     let _machine = machine::shared();
     let nodes = ["Notary", "PartyA", "PartyB"];

@@ -13,7 +13,6 @@ use crate::faults::support::payments::Payer;
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the node's `notaries` tests this without processes"]
 async fn notary_rejects_double_spend() -> Result<()> {
     let _machine = machine::shared();
     let nodes = ["Notary", "PartyA", "PartyB"];

@@ -32,7 +32,6 @@ const LOAD_DURATION: RangeInclusive<Duration> =
 const ATTEMPTS: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the same faults as the test on PostgreSQL"]
 async fn suspended_holder_is_fenced_on_sqlite() -> Result<()> {
     check_fencing(Engine::Sqlite).await
 }

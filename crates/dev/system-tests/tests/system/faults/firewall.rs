@@ -100,7 +100,6 @@ pub(crate) fn key_store_config(dir: &Path, owner: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn payments_pass_through_firewalls() -> Result<()> {
     let _machine = machine::shared();
     let (_keys, network, firewalls) = start_network(Engine::Sqlite).await?;
@@ -120,13 +119,12 @@ async fn payments_pass_through_firewalls() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: kills and restarts six processes"]
 async fn payments_survive_firewall_kills_on_sqlite() -> Result<()> {
     kills(Engine::Sqlite, tier::scale(0, 100)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the same faults as the test on SQLite"]
+#[ignore = "full tier: a longer variant of `payments_survive_firewall_kills_on_sqlite`"]
 async fn payments_survive_firewall_kills_on_postgres() -> Result<()> {
     kills(Engine::Postgres, 50).await
 }
@@ -216,7 +214,7 @@ async fn start_network(engine: Engine) -> Result<(TempDir, Network, Vec<Firewall
 async fn kills(engine: Engine, payments: u64) -> Result<()> {
     let _machine = machine::shared();
     let mut rng = tier::rng();
-    let (in_flight, coins) = tier::scale((1, 2), (6, 30));
+    let (in_flight, coins) = tier::scale((2, 4), (6, 30));
     let pause = Duration::from_millis(tier::scale(200, 1));
     let (_keys, mut network, mut firewalls) = start_network(engine).await?;
     let a = Payer::new(&network, "PartyA", "PartyB", coins).await?;

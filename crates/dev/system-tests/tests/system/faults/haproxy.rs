@@ -22,7 +22,7 @@ use crate::faults::support::{TIMEOUT, millis};
 const FAILOVER_LIMIT: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn haproxy_routes_to_active_instance() -> Result<()> {
     let _machine = machine::exclusive();
     let front = Ports::free();

@@ -127,13 +127,13 @@ pub(super) fn check_limit(subject: &str, durations: &[Duration], limit: Duration
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the whole machine"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn payments_resume_promptly_after_freeze_in_hot_warm() -> Result<()> {
     check_freezes(Mode::HotWarm).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the whole machine"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn payments_resume_promptly_after_freeze_in_hot_hot() -> Result<()> {
     check_freezes(Mode::HotHot).await
 }
@@ -188,7 +188,7 @@ async fn freeze_in_transaction(node: &mut LocalNode) -> Result<()> {
 /// A flow without sessions on a healthy instance waits only for the write turn, which a frozen
 /// instance may hold.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the whole machine"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn unaffected_flows_resume_promptly_in_hot_hot() -> Result<()> {
     let _machine = machine::exclusive();
     for engine in [Engine::Postgres, Engine::Sqlite] {
@@ -228,7 +228,7 @@ async fn slowest_issue(client: &Client, duration: Duration) -> Result<Duration> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the whole machine"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn payments_resume_promptly_after_planned_switch() -> Result<()> {
     let _machine = machine::exclusive();
     for mode in [Mode::HotWarm, Mode::HotHot] {
@@ -312,7 +312,6 @@ async fn fail_each_instance(network: &mut Network, node: &str, traffic: Traffic)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the default tier kills hot-cold and hot-hot instances"]
 async fn hot_warm_standby_takes_over_after_kill() -> Result<()> {
     let _machine = machine::shared();
     let plan = with_peers(NodeSpec::in_mode("PartyB", Mode::HotWarm, 2));
@@ -333,7 +332,6 @@ fn hot_hot_pair(organisation: &'static str) -> NodeSpec {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn hot_hot_notary_survives_instance_failures() -> Result<()> {
     let _machine = machine::shared();
     let parties = ["PartyA", "PartyB"].map(NodeSpec::single);
@@ -345,7 +343,6 @@ async fn hot_hot_notary_survives_instance_failures() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: waits for leases to expire"]
 async fn hot_hot_works_behind_haproxy() -> Result<()> {
     let _machine = machine::shared();
     let front = Ports::free();
@@ -359,7 +356,7 @@ async fn hot_hot_works_behind_haproxy() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: waits for leases to expire"]
+#[ignore = "full tier: a variant of `hot_hot_works_behind_haproxy`"]
 async fn hot_hot_works_behind_firewall() -> Result<()> {
     let _machine = machine::shared();
     let front = free_port();

@@ -22,13 +22,12 @@ const KILL_INTERVAL: RangeInclusive<Duration> =
 const DOWNTIME: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_millis(300);
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: `hot_cold` and `failpoints` also kill nodes during payments"]
 async fn payments_survive_kills_on_sqlite() -> Result<()> {
     kills(Engine::Sqlite).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the same faults as the test on SQLite"]
+#[ignore = "full tier: a variant of `payments_survive_kills_on_sqlite`"]
 async fn payments_survive_kills_on_postgres() -> Result<()> {
     kills(Engine::Postgres).await
 }

@@ -99,7 +99,7 @@ async fn launch(mut party_b: NodeSpec) -> Result<(BTreeMap<String, Host>, Networ
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs root and the whole machine"]
+#[ignore = "full tier: needs root, and asserts an upper bound on a real duration"]
 async fn payments_resume_promptly_after_isolation() -> Result<()> {
     let _machine = machine::exclusive();
     for mode in [Mode::HotWarm, Mode::HotHot] {

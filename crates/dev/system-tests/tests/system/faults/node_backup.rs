@@ -15,7 +15,6 @@ use crate::faults::support::network::{Network, with_peers};
 use crate::faults::support::{TIMEOUT, ensure_contains};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: restarts nodes and runs many commands"]
 async fn lost_node_serves_again_after_restore_and_recovery() -> Result<()> {
     let _machine = machine::shared();
     let monitor =

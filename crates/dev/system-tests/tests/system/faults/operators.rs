@@ -61,7 +61,6 @@ async fn wait_interval_must_exceed_update_interval() -> Result<()> {
 /// An instance is identified by machine name and base directory, so a second process with the same
 /// pair is not a new instance.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn second_process_in_same_directory_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::launch(Engine::Sqlite, &[party_b_pair()]).await?;
@@ -150,7 +149,6 @@ async fn manual_lease_edits_never_reuse_a_generation() -> Result<()> {
 
 /// All instances of a node must have the same keys.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the node's `mismatches` tests this without processes"]
 async fn instance_with_different_keys_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &[party_b_pair()])?;
@@ -163,7 +161,7 @@ async fn instance_with_different_keys_is_rejected() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: runs many commands; the storage tests cover migrations"]
+#[ignore = "full tier: runs many commands and starts a node three times"]
 async fn incompatible_schema_is_rejected() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &[NodeSpec::single("PartyB")])?;
@@ -270,7 +268,7 @@ fn run_shell(network: &mut Network, tls: &[&str], command: &str) -> Result<Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: slow; `in_doubt` in the node tests covers killed payments"]
+#[ignore = "full tier: the shell's variant of `killed_payment_is_resolved_when_the_notary_returns`"]
 async fn forced_kill_names_the_transaction_in_doubt() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Sqlite, &with_peers(NodeSpec::single("PartyB")))?;

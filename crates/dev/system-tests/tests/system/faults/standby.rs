@@ -118,7 +118,7 @@ async fn standby_opens_no_ports_and_reports_holder() -> Result<()> {
 
 /// A standby without its database reports itself unhealthy, and recovers without a restart.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the node's `leases` tests an unhealthy standby without processes"]
+#[ignore = "full tier: a variant of `standby_that_cannot_acquire_lease_is_unhealthy` with real processes"]
 async fn standby_reports_database_outage() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Postgres, &[party_b_pair()])?;
@@ -230,7 +230,7 @@ async fn take_over_from_stopped(network: &mut Network, from: &str, to: &str) -> 
 
 /// If the holder hangs, the standby takes over promptly after the wait interval.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn standby_takes_over_when_lease_expires() -> Result<()> {
     let _machine = machine::exclusive();
     let plan = [party_b_pair().with_wait_interval(SHORT_WAIT_INTERVAL)];
@@ -242,13 +242,12 @@ async fn standby_takes_over_when_lease_expires() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: takes several seconds"]
 async fn fast_clock_does_not_affect_lease() -> Result<()> {
     check_clock_skew("+1h", 3_600).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: waits for leases to expire, like the test with a fast clock"]
+#[ignore = "full tier: a variant of `fast_clock_does_not_affect_lease`"]
 async fn slow_clock_does_not_affect_lease() -> Result<()> {
     check_clock_skew("-1h", -3_600).await
 }
@@ -290,7 +289,7 @@ async fn check_clock_skew(offset: &'static str, ahead: i64) -> Result<()> {
 /// After a takeover, a client finds its flow, the result, and the vault updates since its last
 /// cursor.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: `hot_cold` also follows a client through takeovers"]
+#[ignore = "full tier: a variant of the client's checks in `payments_survive_common_faults`"]
 async fn client_resumes_flows_and_updates_after_takeover() -> Result<()> {
     let _machine = machine::shared();
     let plan = with_peers(party_b_pair());
@@ -379,7 +378,7 @@ async fn standby_takes_over_with_default_intervals() -> Result<()> {
 /// Peers reach the new active instance even if the node's first address hangs, as it does when a
 /// host loses power.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs the CPUs to itself"]
+#[ignore = "full tier: asserts an upper bound on a real duration"]
 async fn peers_skip_unresponsive_address() -> Result<()> {
     let _machine = machine::exclusive();
     let plan = with_peers(party_b_pair());

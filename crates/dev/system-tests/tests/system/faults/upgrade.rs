@@ -1,10 +1,11 @@
 //! A node is upgraded to another build, with schema migrations, while it makes payments.
 
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use quorate_devtools::local_network::{Engine, LocalNode, Mode, NodeSpec, run};
-use quorate_testkit::{machine, poll};
+use quorate_testkit::{machine, poll, tier};
 use rustix::process::Signal;
 
 use crate::faults::support::consistency::{NodeDatabase, audit};
@@ -58,19 +59,18 @@ async fn stop(node: &mut LocalNode) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: runs a second build"]
+#[ignore = "full tier: a variant of `hot_hot_node_is_upgraded_under_load`"]
 async fn hot_cold_node_is_upgraded_under_load() -> Result<()> {
     upgrade(Mode::HotCold).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: runs a second build"]
+#[ignore = "full tier: a variant of `hot_hot_node_is_upgraded_under_load`"]
 async fn hot_warm_node_is_upgraded_under_load() -> Result<()> {
     upgrade(Mode::HotWarm).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: runs a second build"]
 async fn hot_hot_node_is_upgraded_under_load() -> Result<()> {
     upgrade(Mode::HotHot).await
 }
@@ -79,13 +79,16 @@ async fn upgrade(mode: Mode) -> Result<()> {
     let _machine = machine::shared();
     let nodes = with_peers(NodeSpec::in_mode("PartyB", mode, 2));
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;
-    let payer = Payer::new(&network, "PartyB", "PartyA", 16).await?;
-    let load = Load::closed(payer.clone(), 4, u64::MAX);
-    load.wait_for_payments(10).await?;
+    let payer = Payer::new(&network, "PartyB", "PartyA", tier::scale(6, 16)).await?;
+    let interval = Duration::from_millis(tier::scale(300, 1));
+    let load = Load::at_rate(payer.clone(), tier::scale(2, 4), interval);
+    // More than are in flight, so that each batch includes a payment that started after the wait.
+    let batch = tier::scale(3, 10);
+    load.wait_for_payments(batch).await?;
 
     let second = network.node("PartyB-2");
     run(&mut next_build(second, &["database", "execute-migration"]))?;
-    load.wait_for_payments(10).await?;
+    load.wait_for_payments(batch).await?;
     // The old build can still restart on the migrated database.
     stop(second).await?;
     second.join().await?;
@@ -93,10 +96,10 @@ async fn upgrade(mode: Mode) -> Result<()> {
     for label in ["PartyB-2", "PartyB-1"] {
         let node = network.node(label);
         stop(node).await?;
-        load.wait_for_payments(10).await?;
+        load.wait_for_payments(batch).await?;
         node.spawn_command(&mut next_build(node, &["node"]))?;
         node.join().await?;
-        load.wait_for_payments(10).await?;
+        load.wait_for_payments(batch).await?;
     }
     let first = network.node("PartyB-1");
     wait_until_backfilled(first).await?;
@@ -106,15 +109,15 @@ async fn upgrade(mode: Mode) -> Result<()> {
     first.join().await?;
     ensure!(count(first, RELEASES).await? == 2, "the releases are equal");
     stop(network.node("PartyB-2")).await?;
-    load.wait_for_payments(10).await?;
+    load.wait_for_payments(batch).await?;
     let second = network.node("PartyB-2");
     ensure!(count(second, MISSING).await? > 0);
     ensure_contains(&database_status(second)?, &[BACKFILL_PENDING])?;
     second.spawn_command(&mut next_build(second, &["node"]))?;
     second.join().await?;
-    load.wait_for_payments(10).await?;
+    load.wait_for_payments(batch).await?;
     stop(network.node("PartyB-1")).await?;
-    load.wait_for_payments(10).await?;
+    load.wait_for_payments(batch).await?;
     let first = network.node("PartyB-1");
     wait_until_backfilled(first).await?;
 
@@ -126,7 +129,7 @@ async fn upgrade(mode: Mode) -> Result<()> {
     ensure_contains(&first.console(), &["of 'quorate'", "run the newer release"])?;
     first.spawn_command(&mut next_build(first, &["node"]))?;
     first.join().await?;
-    load.wait_for_payments(10).await?;
+    load.wait_for_payments(batch).await?;
 
     let settled = load.stop().await?;
     ensure!(count(first, MISSING).await? == 0, "rows are missing");
@@ -136,7 +139,7 @@ async fn upgrade(mode: Mode) -> Result<()> {
 
 /// The instance freezes while it holds SQLite's write lock, before it has a lease row.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: freezes an instance"]
+#[ignore = "full tier: waits under load until a frozen instance is killed"]
 async fn frozen_joining_instance_does_not_block_the_others() -> Result<()> {
     let _machine = machine::shared();
     let nodes = with_peers(NodeSpec::in_mode("PartyB", Mode::HotHot, 2));

@@ -14,7 +14,7 @@ use crate::faults::support::TIMEOUT;
 use crate::faults::support::network::{Network, with_peers};
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: a rare variant of a database outage at startup"]
+#[ignore = "full tier: a variant of `node_waits_for_its_database_until_stopped`"]
 async fn node_waits_for_database_that_vanishes_during_migration() -> Result<()> {
     let _machine = machine::shared();
     let mut network = Network::new(Engine::Postgres, &[NodeSpec::single("PartyA")])?;

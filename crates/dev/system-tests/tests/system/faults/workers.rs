@@ -35,7 +35,6 @@ fn plan() -> [NodeSpec; 4] {
 
 /// Payments continue on the remaining worker while one worker is down.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: the node's `notary_failover` tests this without processes"]
 async fn payments_continue_with_remaining_worker() -> Result<()> {
     let _machine = machine::shared();
     let (payments, in_flight, coins) = tier::scale((6, 3, 6), (20, 8, 20));
@@ -78,7 +77,7 @@ async fn payments_continue_with_remaining_worker() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: restarts workers under load"]
+#[ignore = "full tier: a longer variant of `payments_continue_with_remaining_worker`"]
 async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
     let _machine = machine::shared();
     let mut rng = tier::rng();
@@ -116,7 +115,7 @@ async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
 /// PartyA runs hot-hot, and PartyB is behind a firewall. Their flow timeout never expires. Prints
 /// the longest payment while a worker is frozen.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: freezes workers under load"]
+#[ignore = "full tier: a variant of `payments_fail_over_from_silent_worker` with six processes"]
 async fn payments_fail_over_from_frozen_workers() -> Result<()> {
     let _machine = machine::shared();
     let (mut plan, port, timeout) = (plan(), free_port(), "flowTimeout.timeout = 1h");

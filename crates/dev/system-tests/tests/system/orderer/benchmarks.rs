@@ -30,7 +30,7 @@ async fn run(arguments: &[&str]) -> Value {
 }
 
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn orderer_bench_reports_shares_of_hardware_limits() {
     let arguments = ["orderer", "--orderers=1", "--seconds=3", "--warmup=0"];
     let light_load: &[&str] = tier::scale(&["--rate=100", "--signers=3"], &[]);
@@ -60,7 +60,7 @@ async fn fifty_channels_are_joined_and_come_back() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn new_orderer_catches_up() {
     let report =
         bench(&["orderer", "--orderers=1", "--stored=3000", "--block=100", "--signers=3"]).await;
@@ -70,7 +70,7 @@ async fn new_orderer_catches_up() {
 }
 
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn leader_kill_loses_no_acknowledged_message() {
     let report = bench(&["orderer", "--kill-leader", "--committed", "--seconds=3"]).await;
     assert_eq!(report["lost"], 0);
@@ -79,7 +79,7 @@ async fn leader_kill_loses_no_acknowledged_message() {
 
 /// The benchmark fails if a request is rejected or gets no response.
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn notary_bench_commits_all_requests() {
     let report =
         run(&["notary", "--requests=500", "--inputs=4", "--clients=64", "--spent-states=4000"])
@@ -107,7 +107,7 @@ const MAX_LOADED_BYTES: u64 = 250_000_000;
 
 /// The benchmark fails if the balances do not add up.
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn nodes_issue_and_pay_and_the_money_is_counted() {
     let report = bench(&["node", "--seconds=1", "--warmup=0", "--clients=4"]).await;
     assert_eq!(report["scenarios"].as_array().unwrap().len(), 3);
@@ -120,7 +120,7 @@ async fn nodes_issue_and_pay_and_the_money_is_counted() {
 
 /// The nodes of this benchmark run in the companion program.
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn node_bench_runs_slow_contracts_on_two_instances() {
     let load = ["--scenarios=issue-and-pay", "--seconds=2", "--warmup=0", "--clients=2"];
     let report = bench(&[&["node", "--slow-contract", "--instances=2"][..], &load].concat()).await;
@@ -129,7 +129,7 @@ async fn node_bench_runs_slow_contracts_on_two_instances() {
 
 /// The benchmark fails if a payment fails or a balance is wrong.
 #[tokio::test]
-#[ignore = "full tier: runs a benchmark"]
+#[ignore = "full tier: runs a benchmark, which keeps the CPUs busy"]
 async fn growth_bench_samples_each_window_and_conserves_money() {
     for database in ["--database=sqlite", "--database=postgres"] {
         let directory = tempfile::tempdir().unwrap();

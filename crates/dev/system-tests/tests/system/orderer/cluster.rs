@@ -243,7 +243,7 @@ impl Updates {
 }
 
 #[tokio::test]
-#[ignore = "full tier: slow; the tests of `quorate-fabric` cover configuration updates"]
+#[ignore = "full tier: replays a long series of updates on three orderers, and blocks the recorded ports meanwhile"]
 async fn config_updates_match_recording() {
     let _ports = RecordedPorts::reserve();
     let recorded = json_fixture("config-updates/updates.json");

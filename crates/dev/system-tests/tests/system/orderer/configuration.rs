@@ -10,7 +10,6 @@ use serde_json::Value;
 use crate::orderer::support::{Node, json_fixture, text};
 
 #[tokio::test]
-#[ignore = "full tier: starts an orderer for each recorded configuration"]
 async fn startup_matches_recording() {
     let recorded = json_fixture("orderer-yaml.json");
     let mut differences = Vec::new();

@@ -404,7 +404,7 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: runs a large network"]
+#[ignore = "full tier: runs many orderers with several channels"]
 async fn late_orderer_replicates_its_channels() {
     let mut network = Network::start(4, 3).await;
     let (three, all) = ([0, 1, 2], [0, 1, 2, 3]);
@@ -507,7 +507,7 @@ async fn listed(orderer: &Node) -> (Option<String>, Vec<String>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: runs a large network"]
+#[ignore = "full tier: runs many orderers with several channels"]
 async fn catch_up_and_system_channel_removal() {
     let mut network = Network::start(4, 3).await;
     let (two, three, all) = ([0, 1], [0, 1, 2], [0, 1, 2, 3]);

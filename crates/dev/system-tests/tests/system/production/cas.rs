@@ -63,7 +63,7 @@ async fn members_pay_under_an_external_ca() -> Result<()> {
 }
 
 #[test]
-#[ignore = "full tier: runs many commands with SoftHSM"]
+#[ignore = "full tier: runs many commands that derive keys from passwords"]
 fn signers_in_an_hsm_are_replaced_revoked_and_retired() {
     softhsm::with_token("network", |_| {
         let dir = TestDir::new().unwrap();

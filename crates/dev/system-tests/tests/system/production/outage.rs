@@ -63,7 +63,7 @@ async fn restart(node: &mut LocalNode, traffic: &Traffic) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: five nodes and two instances of the network services"]
+#[ignore = "full tier: runs five nodes and two instances of the network services"]
 async fn network_survives_the_loss_of_one_and_all_instances() -> Result<()> {
     let _machine = machine::shared();
     let port = free_port();

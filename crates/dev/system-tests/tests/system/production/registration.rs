@@ -216,7 +216,7 @@ async fn every_mode_resumes_after_kill() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: needs openssl, and waits for retries"]
+#[ignore = "full tier: waits for retries, and runs many commands that derive keys from passwords"]
 async fn https_registration_survives_rejection_and_outage() -> Result<()> {
     let _machine = machine::shared();
     let dir = TestDir::new()?;
@@ -308,7 +308,7 @@ fn root_is_removable_only_after_an_offline_renewal() -> Result<()> {
 }
 
 #[test]
-#[ignore = "full tier: needs SoftHSM"]
+#[ignore = "full tier: runs many commands that derive keys from passwords"]
 fn keys_stay_in_the_hsm() {
     softhsm::with_token("member", |_| {
         let runtime = tokio::runtime::Runtime::new().unwrap();

@@ -149,7 +149,7 @@ impl Rotation {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: rolling restarts under load"]
+#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
 async fn tls_and_node_certificates_are_renewed() -> Result<()> {
     let _machine = machine::shared();
     let mut rotation = Rotation::start(Engine::Sqlite, Mode::HotCold).await?;
@@ -167,7 +167,7 @@ async fn tls_and_node_certificates_are_renewed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: rolling restarts under load"]
+#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
 async fn intermediate_is_replaced_and_revoked() -> Result<()> {
     let _machine = machine::shared();
     let mut rotation = Rotation::start(Engine::Sqlite, Mode::HotWarm).await?;
@@ -229,19 +229,19 @@ async fn rotate_root(engine: Engine, mode: Mode) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: rolling restarts under load"]
+#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
 async fn root_is_replaced_in_hot_cold() -> Result<()> {
     rotate_root(Engine::Sqlite, Mode::HotCold).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: rolling restarts under load"]
+#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
 async fn root_is_replaced_in_hot_hot() -> Result<()> {
     rotate_root(Engine::Postgres, Mode::HotHot).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "full tier: rolling restarts under load"]
+#[ignore = "full tier: restarts the nodes of a production network one by one under load"]
 async fn passwords_of_a_node_and_of_the_services_change() -> Result<()> {
     const SETTINGS: &str = "certificatesDirectory = next\nkeyStorePassword = new-password\n";
     let change = |base: &Path, stores: &[&str]| {

@@ -81,7 +81,6 @@ fn killed_node_is_restarted_and_sigterm_is_forwarded() {
 }
 
 #[test]
-#[ignore = "full tier: takes several seconds"]
 fn hung_node_is_killed_and_restarted() {
     let base = BaseDirectory::new("");
     let mut watchdog = watchdog(&base, &["--check-timeout=3", "--stop-timeout=1"]);

@@ -49,7 +49,6 @@ fn flows_survive_a_crash_at_every_commit() {
 }
 
 #[test]
-#[ignore = "full tier: loads the cash package"]
 fn package_describes_itself_as_the_native_app_does() {
     let state = super::issue("Alice").wire().outputs()[0].clone();
     let describe = |app: &dyn App| {
@@ -74,7 +73,6 @@ fn package_describes_itself_as_the_native_app_does() {
 }
 
 #[test]
-#[ignore = "full tier: loads the cash package"]
 fn native_flows_finish_after_a_package_replaces_their_app() {
     let (app, nodes) = (packaged(), ["Alice", "Bob"]);
     let mut network = MockNetwork::new(Arc::new(CashApp), &nodes);

@@ -145,7 +145,6 @@ async fn single_orderer_recovers_from_wal_loss() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a variant of `restored_orderer_needs_no_join`"]
 async fn forked_backup_is_rejected() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let load = Load::start(&network, &ALL, 4, 52);
@@ -201,7 +200,7 @@ async fn forked_backup_is_rejected() {
 /// All orderers lose their WALs. Two also lose their ledgers and restart the channel without the
 /// third orderer's blocks.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `forked_backup_is_rejected` covers a fork"]
+#[ignore = "full tier: a slower variant of `forked_backup_is_rejected`"]
 async fn forked_orderer_reports_fork_and_rejoins() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let (all, others, forked) = ([0, 1, 2], [0, 1], 2);

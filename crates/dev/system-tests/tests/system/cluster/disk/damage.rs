@@ -13,7 +13,6 @@ use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load};
 use crate::orderer_harness::CHANNEL;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a variant of `restored_orderer_needs_no_join`"]
 async fn corrupt_old_block_is_restored_from_backup() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let leader = network.leader(&ALL).await;
@@ -72,7 +71,7 @@ async fn corrupt_old_block_is_restored_from_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `corrupt_old_block_*` covers a corrupt block"]
+#[ignore = "full tier: a slower variant of `corrupt_old_block_is_restored_from_backup`"]
 async fn corrupt_newest_block_fails_channel_until_rejoin() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
     let leader = network.leader(&ALL).await;
@@ -119,7 +118,6 @@ async fn corrupt_newest_block_fails_channel_until_rejoin() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: the blockstore crate tests this without processes"]
 async fn corrupt_index_is_rebuilt() {
     let mut network = Network::start(1, 1, &SETTINGS).await;
     let load = Load::start(&network, &[0], 4, 33);

@@ -66,7 +66,7 @@ async fn wiped_orderer_recovers_by_rejoining() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: the tests of `quorate-consensus` cover the protocol"]
+#[ignore = "full tier: a slower variant of `wiped_orderer_recovers_by_rejoining`"]
 async fn wiped_orderer_joined_with_genesis_block_does_not_vote() {
     let (mut network, load, leader) = start_loaded(&SETTINGS, 25, 50).await;
     let (wiped, lagging) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -89,7 +89,7 @@ async fn wiped_orderer_joined_with_genesis_block_does_not_vote() {
 /// The whole disk is rolled back, as with a virtual machine snapshot. The leader can prove to the
 /// orderer that it has lost entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `rolled_back_orderer_without_wal_*` covers a rolled-back disk"]
+#[ignore = "full tier: a variant of `rolled_back_orderer_without_wal_does_not_vote`"]
 async fn leader_repairs_rolled_back_disk() {
     // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
     // acknowledged.
@@ -118,7 +118,6 @@ async fn leader_repairs_rolled_back_disk() {
 /// leader that lacks acknowledged entries. The guide therefore says to delete the WAL, and the
 /// marker next to the ledgers tells the orderer that it is recovering.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a variant of `wiped_orderer_recovers_by_rejoining`"]
 async fn rolled_back_orderer_without_wal_does_not_vote() {
     let (mut network, load, leader) = start_loaded(&SETTINGS, 24, 100).await;
     let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -146,7 +145,7 @@ async fn rolled_back_orderer_without_wal_does_not_vote() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `schedule` covers a lost WAL"]
+#[ignore = "full tier: restarts orderers seven times under load"]
 async fn lost_snapshots_and_wal_lose_no_data() {
     let (mut network, load, _) = start_loaded(&SETTINGS, 23, 100).await;
     // Delete the snapshots of each orderer in turn, then of all at once.
@@ -177,7 +176,7 @@ async fn fill(network: &Network, through: usize, numbers: Range<usize>) -> Submi
 
 /// Missing blocks are transferred in batches, and each batch must link to the previous one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: the default tier has the fault `LongAbsence` in `schedule`"]
+#[ignore = "full tier: a slower variant of the long absence in `three_orderers_lose_no_acknowledged_envelope`"]
 async fn lagging_consenter_fetches_missing_blocks() {
     let (missed, again, kills) = tier::scale((16, 8, 2), (250, 60, 5));
     // The log keeps the last blocks only.

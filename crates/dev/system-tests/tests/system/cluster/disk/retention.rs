@@ -24,7 +24,7 @@ fn size(dir: &std::path::Path) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: fills the WAL of a real cluster"]
+#[ignore = "full tier: writes more than 64 MB to the WAL"]
 async fn wal_size_limit_overrides_channel_settings() {
     // With this snapshot interval alone, the WAL would keep growing.
     let settings = ChannelSpec { snapshot_bytes: 1 << 30, ..SETTINGS };

@@ -29,7 +29,6 @@ async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, D
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: takes several seconds"]
 async fn certificates_rotate_under_load() {
     // With Fabric's tick interval, an election is distinguishable from delays on a loaded host.
     let settings = ChannelSpec { tick: 500, ..SETTINGS };
@@ -158,7 +157,6 @@ async fn single_orderer_rotates_certificate() {
 
 /// The certificate files are replaced before the channel is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a variant of `certificates_rotate_under_load`"]
 async fn early_certificate_swap_is_reported() {
     let mut network = Network::start(1, 1, &SETTINGS).await;
     network.orderers[0].stop().await;

@@ -88,7 +88,6 @@ async fn channel_grows_and_shrinks_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: takes several seconds"]
 async fn unsafe_membership_changes_are_rejected() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let leader = network.leader(&[0, 1, 2]).await;
@@ -213,7 +212,7 @@ async fn consenter_with_separate_listener_is_added_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a slower variant of `consenter_with_separate_listener_*`"]
+#[ignore = "full tier: a variant of `added_consenter_counts_towards_quorum` with five orderers"]
 async fn separate_listeners_on_one_host_are_distinguished() {
     let mut network = Network::start(5, 3, &SETTINGS).await;
     let old = [0, 1, 2];
@@ -283,7 +282,7 @@ async fn separate_listeners_on_one_host_are_distinguished() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a slower variant of `consenter_with_separate_listener_*`"]
+#[ignore = "full tier: a slower variant of `added_consenter_counts_towards_quorum`"]
 async fn new_orderer_follows_until_update_is_signed() {
     let mut network = Network::start(4, 3, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
@@ -407,7 +406,7 @@ async fn interrupted_join_uses_join_block_endpoints() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a slower variant of `evicted_orderer_learns_*`"]
+#[ignore = "full tier: a slower variant of `removed_leader_follows_and_can_be_re_added`"]
 async fn consenter_removed_while_down_can_be_re_added() {
     let mut network = Network::start(4, 4, &SETTINGS).await;
     let all = [0, 1, 2, 3];

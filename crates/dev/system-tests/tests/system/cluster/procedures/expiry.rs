@@ -337,7 +337,6 @@ async fn cluster_recovers_from_expired_tls_ca() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: a variant of `expired_identities_are_rejected_with_workarounds`"]
 async fn single_orderer_recovers_from_expired_certificates() {
     let mut network = Network::start_with(1, 1, &SETTINGS, |crypto| {
         renew_tls(crypto, 0..1, VALIDITY_DAYS);
@@ -392,7 +391,6 @@ async fn single_orderer_recovers_from_expired_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: restarts a real cluster"]
 async fn expired_identities_are_rejected_with_workarounds() {
     let mut network = Network::start_with(1, 1, &SETTINGS, |crypto| {
         renew_identity(crypto, "users/Admin@orderer.test", VALIDITY_DAYS);

@@ -27,7 +27,7 @@ async fn v3_0_requires_removing_the_global_addresses() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: reconfigures a real cluster several times"]
+#[ignore = "full tier: reconfigures a channel many times"]
 async fn settings_change_by_flags_and_by_file() {
     let network = Network::start(1, 1, &SETTINGS).await;
     let operator = Operator::new(&network, 0);
@@ -144,7 +144,7 @@ async fn settings_change_by_flags_and_by_file() {
 
 /// During the rolling restart, orderers run with different tick settings.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: restarts a cluster"]
+#[ignore = "full tier: restarts each orderer of a cluster under load"]
 async fn tick_settings_apply_after_rolling_restart() {
     const FORMER: &str = "In this channel the election timeout is 900ms";
     // Slightly below the recommended minimum, so that a log warning shows which settings an orderer
@@ -175,7 +175,7 @@ async fn tick_settings_apply_after_rolling_restart() {
 /// With a tick interval of one hour, no orderer starts an election after a restart of the whole
 /// cluster.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: restarts a cluster"]
+#[ignore = "full tier: restarts a cluster under load, and waits for slow elections"]
 async fn tick_override_recovers_leaderless_channel() {
     const OVERRIDE: &str = "CONSENSUS_TICKINTERVALOVERRIDE";
     const DANGER: &str = "In this channel the election timeout is";
@@ -225,7 +225,7 @@ async fn tick_override_recovers_leaderless_channel() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `channel_tool::sign` covers collecting signatures"]
+#[ignore = "full tier: a variant of `fabric_update_collects_signatures` on a running orderer"]
 async fn update_collects_signatures_from_several_organisations() {
     let network = Network::start(1, 1, &SETTINGS).await;
     let load = Load::start(&network, &[0], 2, 41);

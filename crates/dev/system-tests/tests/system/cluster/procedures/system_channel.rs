@@ -74,7 +74,7 @@ async fn admin(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `system_network` in the orderer tests covers the system channel"]
+#[ignore = "full tier: adds a fourth orderer to two channels under load"]
 async fn system_channel_consenter_joins_channels_automatically() {
     let mut network = old_network(4, true).await;
     let load = Load::start(&network, &[0, 1, 2], 4, 62);
@@ -100,7 +100,7 @@ async fn system_channel_consenter_joins_channels_automatically() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: slow; `system_network` in the orderer tests covers removal and return"]
+#[ignore = "full tier: a variant of `removed_leader_follows_and_can_be_re_added` with a system channel"]
 async fn removed_orderer_is_inactive_until_re_added() {
     let mut network = old_network(3, true).await;
     let load = Load::start(&network, &ALL, 4, 63);

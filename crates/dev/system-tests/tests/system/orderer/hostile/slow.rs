@@ -19,7 +19,7 @@ use crate::orderer::support::{BROADCAST, DELIVER, bytes};
 const AT_ONCE: usize = 64;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "full tier: takes several seconds"]
+#[ignore = "full tier: opens 500 streams on a chain of several megabytes"]
 async fn unread_deliver_calls_use_little_memory() {
     let victim = Victim::start().await;
     let line = victim.orderer.connect().await;
