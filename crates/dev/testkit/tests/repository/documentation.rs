@@ -22,7 +22,7 @@ const SKIPPED: [&str; 9] = [
 ];
 
 /// Returns the path and contents of every UTF-8 file below `dir`.
-fn text_files(dir: &Path) -> Vec<(PathBuf, String)> {
+pub(crate) fn text_files(dir: &Path) -> Vec<(PathBuf, String)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();

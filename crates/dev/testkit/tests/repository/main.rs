@@ -6,6 +6,7 @@ mod alerts;
 mod architecture;
 mod documentation;
 mod module_cycles;
+mod tiers;
 
 use std::collections::BTreeMap;
 use std::fs;
