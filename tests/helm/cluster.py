@@ -25,6 +25,7 @@ from pathlib import Path
 
 WORK = Path("/run/work")
 LOGS = Path(os.environ["TEST_LOGS"]).resolve()
+RANDOM = random.Random(os.environ.get("TEST_SEED", "0"))
 HOST = "10.1.0.1"
 CORE = "/api/v1/namespaces/default"
 SERVER = "https://127.0.0.1:6443"
@@ -123,7 +124,7 @@ def serve_port(listener, service, port_name):
 
     def forward(client):
         with client, contextlib.suppress(OSError, IndexError):
-            address = random.choice(endpoints(service, port_name))
+            address = RANDOM.choice(endpoints(service, port_name))
             with socket.create_connection(address) as server:
                 background(copy, client, server)
                 copy(server, client)
