@@ -1,37 +1,31 @@
-//! Runs the contracts of installed applications.
+//! The contracts of installed applications.
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_flow::App;
 use quorate_identity::SecureHash;
-use quorate_ledger::{ContractRegistry, LedgerTransaction};
+use quorate_ledger::network::NetworkParameters;
+use quorate_ledger::verifier::{InstalledContracts, Rules};
 
 #[derive(Clone, Default)]
 pub(crate) struct Contracts {
     /// All versions.
-    pub(crate) registry: ContractRegistry,
+    pub(crate) installed: InstalledContracts,
     /// The code for new states, by contract name.
     pub(crate) latest: BTreeMap<String, SecureHash>,
 }
 
 impl Contracts {
     pub(crate) fn install(&mut self, app: &dyn App) {
-        for contract in app.contracts() {
-            let name = contract.name().to_owned();
-            self.latest.insert(name, contract.code());
-            // A version that changes only flows repeats the contracts of the previous one.
-            let _duplicate = self.registry.register(contract);
-        }
+        let contracts = app.contracts();
+        self.latest.extend(contracts.iter().map(|it| (it.name().to_owned(), it.code())));
+        self.installed.add_app(app.name(), contracts, app.package().is_some());
     }
 
-    /// As on a real node, a contract that panics rejects the transaction.
-    pub(crate) fn verify(&self, transaction: &LedgerTransaction) -> Result<(), Box<dyn Error>> {
-        match catch_unwind(AssertUnwindSafe(|| transaction.verify(&self.registry))) {
-            Ok(verdict) => Ok(verdict?),
-            Err(_) => Err("a contract panicked".into()),
-        }
+    /// Returns the rules of a node with these contracts, whose operator has retired none.
+    pub(crate) fn rules<'a>(&'a self, parameters: &'a NetworkParameters) -> Rules<'a> {
+        Rules { parameters, retired: &[], contracts: &self.installed }
     }
 }
 

@@ -1,21 +1,19 @@
 //! Answers the requests of flows, as `flows/host` in `quorate-node` does.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::error::Error;
 use std::sync::Arc;
 
 use quorate_flow::standard::{CONTRACT_UPGRADE, NODE_INFOS, NodeInfoRequest, UpgradeRequest};
 use quorate_flow::{
-    App, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, NetworkView, Reply,
-    Selection, SignaturePolicy,
+    App, FlowError, FlowId, HostError, HostRequest, LockQuery, LockTarget, Reply, Selection,
 };
-use quorate_identity::{KeyPair, Party};
-use quorate_ledger::{
-    Attachment, LedgerTransaction, SignedTransaction, StateRef, Timestamp, TxId, sign_transaction,
-};
+use quorate_identity::KeyPair;
+use quorate_ledger::network::NetworkParameters;
+use quorate_ledger::verifier::{Request, Source, verify_in_memory};
+use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId, sign_transaction};
 use serde_json::{Value, json};
 
-use crate::contracts::{Contracts, error_chain};
+use crate::contracts::Contracts;
 use crate::staging::ancestors;
 use crate::store::Store;
 use crate::vault::Demand;
@@ -29,7 +27,7 @@ pub(crate) struct Host<'a> {
     pub(crate) operation: (FlowId, u32),
     pub(crate) now: Timestamp,
     pub(crate) key: &'a KeyPair,
-    pub(crate) view: &'a NetworkView,
+    pub(crate) parameters: &'a NetworkParameters,
     pub(crate) apps: &'a [Arc<dyn App>],
     pub(crate) contracts: &'a Contracts,
     pub(crate) store: &'a mut Store,
@@ -59,18 +57,18 @@ impl Host<'_> {
                 attachments,
                 recorded,
                 signatures,
-                ..
+                sender,
             } => {
-                let mut verified = BTreeMap::from_iter(recorded.iter().map(|it| (it.id(), it)));
-                let backchain = dependencies.iter().map(|it| (it, &SignaturePolicy::All));
-                for (transaction, policy) in backchain.chain([(&transaction, &signatures)]) {
-                    let tx = transaction.id();
-                    if let Err(error) = self.verify(transaction, policy, &verified, &attachments) {
-                        let reason = error_chain(&*error);
-                        return Err(FlowError::Verification { tx, reason }.into());
-                    }
-                    verified.insert(tx, transaction);
-                }
+                let request = Request {
+                    transaction: &transaction,
+                    signatures: &signatures,
+                    source: Source::of_flow(sender.as_ref()),
+                    dependencies: &dependencies,
+                    verified: &recorded,
+                    attachments: &attachments,
+                };
+                let rules = self.contracts.rules(self.parameters);
+                verify_in_memory(request, rules, store, &[self.key.public().clone()])?;
                 Reply::Done
             }
             HostRequest::MissingTransactions { mut ids } => {
@@ -178,42 +176,6 @@ impl Host<'_> {
         }
     }
 
-    /// Verifies one transaction. `verified` and `attachments` supplement the store.
-    fn verify(
-        &self,
-        transaction: &SignedTransaction,
-        policy: &SignaturePolicy,
-        verified: &BTreeMap<TxId, &SignedTransaction>,
-        attachments: &[Attachment],
-    ) -> Result<(), Box<dyn Error>> {
-        let (wire, store) = (transaction.wire(), &self.store);
-        let is_notary = |party: &Party| self.view.notaries.iter().any(|it| it.identity == *party);
-        let named = wire.outputs().iter().map(|state| &state.notary);
-        if let Some(party) = named.chain(wire.notary()).find(|it| !is_notary(it)) {
-            return Err(format!("{party} is not a notary of the network").into());
-        }
-        let notary = wire.notary().filter(|_| wire.needs_notary());
-        let notary = notary.map(|notary| notary.owning_key.clone());
-        let exempt = match policy {
-            SignaturePolicy::All => Vec::new(),
-            SignaturePolicy::AllButNotary => notary.into_iter().collect(),
-            SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary).collect(),
-        };
-        transaction.verify_signatures_except(&exempt)?;
-        let resolved = LedgerTransaction::resolve(
-            Arc::clone(wire),
-            |StateRef { tx, index }| {
-                let producer = verified.get(tx).copied().or(store.transactions.get(tx))?;
-                Some(producer.wire().output(*index)?.state)
-            },
-            |id| {
-                let received = attachments.iter().find(|it| it.id() == *id);
-                received.or(store.attachments.get(id)).cloned()
-            },
-        )?;
-        self.contracts.verify(&resolved)
-    }
-
     fn side_effect(self, name: &str, arguments: Value) -> Result<Value, HostError> {
         let key = format!("{}/{}", self.operation.0, self.operation.1);
         if let Some(stub) = self.stubs.get_mut(name) {
@@ -221,7 +183,7 @@ impl Host<'_> {
         }
         if name == CONTRACT_UPGRADE {
             let request: UpgradeRequest = serde_json::from_value(arguments).map_err(internal)?;
-            return Ok(request.perform(&self.contracts.registry)?);
+            return Ok(request.perform(self.contracts.installed.registry())?);
         }
         if name == NODE_INFOS {
             // Mock nodes have no node infos to offer, and already know each other.

@@ -4,10 +4,13 @@ use std::collections::BTreeMap;
 use std::error::Error;
 
 use quorate_flow::App;
+use quorate_flow::standard::StandardApp;
 use quorate_identity::{Party, SecureHash};
+use quorate_ledger::network::{NetworkParameters, NotaryInfo};
+use quorate_ledger::verifier::{MemoryStore, Request, Source, verify_in_memory};
 use quorate_ledger::{
-    Attachment, AttachmentId, Command, ContractState, LedgerTransaction, StateAndRef, StateRef,
-    TimeWindow, TransactionBuilder, TransactionState, TxId,
+    Attachment, AttachmentId, Command, ContractState, SignaturePolicy, SignedTransaction,
+    StateAndRef, StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState, TxId,
 };
 
 use crate::contracts::{Contracts, error_chain};
@@ -15,16 +18,40 @@ use crate::parties::{NOTARY, party};
 
 /// A ledger for contract tests, in which labels name the states. Its notary is `party("Notary")`.
 ///
+/// It applies all the rules by which a node verifies a new transaction, and assumes that every
+/// required signer will sign.
+///
 /// The [crate documentation](crate#test-a-contract) has an example. Clone the ledger to try
 /// alternative histories.
 #[derive(Clone)]
 pub struct TestLedger {
     contracts: Contracts,
     notary: Party,
-    states: BTreeMap<StateRef, TransactionState>,
-    labels: BTreeMap<String, StateRef>,
+    parameters: NetworkParameters,
+    history: History,
+    labels: BTreeMap<String, StateAndRef>,
     consumed: BTreeMap<StateRef, TxId>,
+}
+
+/// The data that new transactions can refer to.
+#[derive(Clone, Default)]
+struct History {
+    transactions: BTreeMap<TxId, SignedTransaction>,
     attachments: BTreeMap<AttachmentId, Attachment>,
+}
+
+impl MemoryStore for History {
+    fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction> {
+        self.transactions.get(id)
+    }
+
+    fn is_in_flight(&self, _: &TxId) -> bool {
+        false
+    }
+
+    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment> {
+        self.attachments.get(id)
+    }
 }
 
 /// A transaction under construction. Its methods panic if a label is unknown, or if the contract of
@@ -44,14 +71,16 @@ pub struct Checked(());
 impl TestLedger {
     /// Creates an empty ledger with the contracts of `app`.
     pub fn new(app: &dyn App) -> Self {
+        let notary = NotaryInfo { identity: party(NOTARY), validating: false };
         let mut ledger = Self {
             contracts: Contracts::default(),
             notary: party(NOTARY),
-            states: BTreeMap::new(),
+            parameters: NetworkParameters::initial(vec![notary], Timestamp::EPOCH),
+            history: History::default(),
             labels: BTreeMap::new(),
             consumed: BTreeMap::new(),
-            attachments: BTreeMap::new(),
         };
+        ledger.install(&StandardApp);
         ledger.install(app);
         ledger
     }
@@ -62,11 +91,17 @@ impl TestLedger {
         self.contracts.install(app);
     }
 
-    /// Adds a state without a transaction that creates it. Panics if the label is in use.
+    /// Adds a state without verifying how it was created. Panics if the label is in use, or if no
+    /// transaction can have this output, for example because it has no participants.
     #[track_caller]
     pub fn given<S: ContractState>(&mut self, label: &str, state: &S) {
-        let reference = StateRef::new(TxId::new(self.unique_hash()), 0);
-        self.add(label, StateAndRef::new(self.encode(state), reference));
+        let builder = TransactionBuilder::new(self.notary.clone())
+            .add_output(self.encode(state))
+            .add_command(Command::new("given", [party("Given").owning_key]));
+        match builder.build(self.salt()) {
+            Ok(wire) => self.add(SignedTransaction::unsigned(wire), &[label.to_owned()]),
+            Err(error) => panic!("the state {label:?} is invalid: {}", error_chain(&error)),
+        }
     }
 
     /// Starts an empty transaction.
@@ -82,7 +117,7 @@ impl TestLedger {
     #[track_caller]
     pub fn state(&self, label: &str) -> StateAndRef {
         match self.labels.get(label) {
-            Some(reference) => StateAndRef::new(self.states[reference].clone(), *reference),
+            Some(state) => state.clone(),
             None => panic!("{label:?} is not one of the labels {:?}", self.labels.keys()),
         }
     }
@@ -95,33 +130,45 @@ impl TestLedger {
         }
     }
 
+    /// Adds a transaction, given the labels of its outputs.
     #[track_caller]
-    fn add(&mut self, label: &str, state: StateAndRef) {
-        let is_new = !self.labels.contains_key(label);
-        assert!(is_new, "two states have the label {label:?}");
-        self.labels.insert(label.to_owned(), state.reference);
-        self.states.insert(state.reference, state.state);
+    fn add(&mut self, transaction: SignedTransaction, labels: &[String]) {
+        let wire = transaction.wire();
+        for (label, output) in labels.iter().zip(wire.outputs_with_refs()) {
+            assert!(!self.labels.contains_key(label), "two states have the label {label:?}");
+            self.labels.insert(label.clone(), output);
+        }
+        self.consumed.extend(wire.inputs().iter().map(|input| (*input, wire.id())));
+        self.history.transactions.insert(transaction.id(), transaction);
     }
 
-    /// Returns a hash that changes whenever a state is added.
-    fn unique_hash(&self) -> SecureHash {
-        SecureHash::sha256(&(self.states.len() as u64).to_le_bytes())
+    /// Returns a salt that changes whenever a transaction is added.
+    fn salt(&self) -> [u8; 32] {
+        let count = self.history.transactions.len() as u64;
+        *SecureHash::sha256(&count.to_le_bytes()).as_bytes()
     }
 
-    fn verify(&self, builder: TransactionBuilder) -> Result<LedgerTransaction, Box<dyn Error>> {
-        let wire = builder.build(*self.unique_hash().as_bytes())?;
-        for (label, state) in &self.labels {
-            let is_used = wire.inputs().contains(state) || wire.references().contains(state);
-            if is_used && let Some(by) = self.consumed.get(state) {
+    fn verify(&self, builder: TransactionBuilder) -> Result<SignedTransaction, Box<dyn Error>> {
+        let wire = builder.build(self.salt())?;
+        for (label, StateAndRef { reference, .. }) in &self.labels {
+            let is_used =
+                wire.inputs().contains(reference) || wire.references().contains(reference);
+            if is_used && let Some(by) = self.consumed.get(reference) {
                 return Err(format!("double spend: {label:?} is already consumed by {by}").into());
             }
         }
-        let transaction = LedgerTransaction::resolve(
-            wire,
-            |state| self.states.get(state).cloned(),
-            |id| self.attachments.get(id).cloned(),
-        )?;
-        self.contracts.verify(&transaction)?;
+        let transaction = SignedTransaction::unsigned(wire);
+        let signers = Vec::from_iter(transaction.required_signers());
+        let request = Request {
+            transaction: &transaction,
+            signatures: &SignaturePolicy::AllBut(signers.clone()),
+            source: Source::Local,
+            dependencies: &[],
+            verified: &[],
+            attachments: &[],
+        };
+        let rules = self.contracts.rules(&self.parameters);
+        verify_in_memory(request, rules, &self.history, &signers).map_err(|it| it.reason_text())?;
         Ok(transaction)
     }
 }
@@ -171,7 +218,7 @@ impl TestTransaction<'_> {
     pub fn attachment(mut self, content: &[u8]) -> Self {
         let attachment = Attachment::new(content).unwrap_or_else(|error| panic!("{error}"));
         self.builder = self.builder.add_attachment(attachment.id());
-        self.ledger.attachments.insert(attachment.id(), attachment);
+        self.ledger.history.attachments.insert(attachment.id(), attachment);
         self
     }
 
@@ -198,13 +245,7 @@ impl TestTransaction<'_> {
             Ok(transaction) => transaction,
             Err(error) => panic!("the transaction is invalid: {}", error_chain(&*error)),
         };
-        let wire = transaction.wire();
-        for input in wire.inputs() {
-            self.ledger.consumed.insert(*input, wire.id());
-        }
-        for (label, output) in self.output_labels.iter().zip(wire.outputs_with_refs()) {
-            self.ledger.add(label, output);
-        }
+        self.ledger.add(transaction, &self.output_labels);
         Checked(())
     }
 

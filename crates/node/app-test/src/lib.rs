@@ -53,13 +53,15 @@
 //!
 //! # Differences from a real network
 //!
+//! Transactions are verified by the node's own [verifier](quorate_ledger::verifier).
+//!
 //! - A native application runs without the sandbox of a package: its fuel, memory and names are not
-//!   checked.
-//! - A node runs only its installed contracts. It neither fetches nor retires any.
+//!   checked, and it may use state types without its own prefix, as an embedded application may.
+//! - A node runs only its installed contracts. It fetches none from peers.
 //! - A state that a schema cannot map fails the test. A real node stores it without a row.
-//! - Notaries are non-validating, and `maxTransactionSize` is not enforced.
-//! - Coin selection never advises splitting change or merging dust, and reserves no states for a
-//!   waiting flow.
+//! - Notaries are non-validating.
+//! - Coin selection never advises splitting change or merging dust, reserves no states for a
+//!   waiting flow, and does not skip the states of retired contracts.
 //! - Transactions that a failed flow leaves in flight stay so until the test runs
 //!   [`RecoverFinality`](quorate_flow::standard::RecoverFinality).
 

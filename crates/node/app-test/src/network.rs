@@ -10,7 +10,7 @@ use quorate_flow::{
     App, Envelope, Event, Flow, FlowError, FlowId, FlowStart, FlowView, HTTP_EFFECT_SUFFIX,
     HostError, HttpRequest, HttpResponse, NetworkView, Origin, StatesToRecord,
 };
-use quorate_ledger::network::NotaryInfo;
+use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, StateRef, Timestamp};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ impl MockNetwork {
             nodes: BTreeMap::new(),
             notaries: Vec::new(),
             stopped: BTreeSet::new(),
-            env: Environment::default(),
+            env: Environment::new(),
         }
     }
 
@@ -83,6 +83,7 @@ impl MockNetwork {
     pub fn add_node(&mut self, name: &str, apps: Vec<Arc<dyn App>>) {
         assert!(!self.has(name), "the network already has a party {name}");
         let mut node = MockNode::new(name);
+        node.edit_view(|view| view.max_message_size = self.max_message_size());
         node.install(Arc::new(StandardApp));
         for app in apps {
             node.install(app);
@@ -97,6 +98,7 @@ impl MockNetwork {
     pub fn add_notary(&mut self, name: &str) {
         assert!(!self.has(name), "the network already has a party {name}");
         self.notaries.push(Notary::new(name));
+        self.env.parameters.notaries.push(NotaryInfo { identity: party(name), validating: false });
         self.publish_network_map();
     }
 
@@ -117,8 +119,20 @@ impl MockNetwork {
         self.restart(node);
     }
 
-    /// Changes what a node knows about the network, such as its parties or its size limits. Adding
-    /// a node or a notary resets the parties and the notaries.
+    /// Changes the network parameters of all nodes at once, for example to lower
+    /// `maxTransactionSize` or to retire a contract.
+    pub fn edit_network_parameters(&mut self, edit: impl FnOnce(&mut NetworkParameters)) {
+        edit(&mut self.env.parameters);
+        let max_message_size = self.max_message_size();
+        for node in self.nodes.values_mut() {
+            node.edit_view(|view| view.max_message_size = max_message_size);
+        }
+        self.publish_network_map();
+    }
+
+    /// Changes what the flows of a node know about the network, such as its parties or its size
+    /// limits. Verification still uses the network parameters. Adding a node or a notary, or
+    /// editing the parameters, resets the parties and the notaries.
     #[track_caller]
     pub fn edit_network_view(&mut self, node: &str, edit: impl FnOnce(&mut NetworkView)) {
         self.parts(node).0.edit_view(edit);
@@ -393,16 +407,20 @@ impl MockNetwork {
     }
 
     fn publish_network_map(&mut self) {
-        let notaries = || self.notaries.iter().map(|notary| notary.identity.clone());
-        let parties = self.nodes.keys().map(|name| party(name)).chain(notaries());
+        let notaries = &self.env.parameters.notaries;
+        let identities = notaries.iter().map(|notary| notary.identity.clone());
+        let parties = self.nodes.keys().map(|name| party(name)).chain(identities);
         let parties = BTreeMap::from_iter(parties.map(|party| (party.name.clone(), party)));
-        let info = |identity| NotaryInfo { identity, validating: false };
         for node in self.nodes.values_mut() {
             node.edit_view(|view| {
                 view.parties = parties.clone();
-                view.notaries = notaries().map(info).collect();
+                view.notaries = notaries.clone();
             });
         }
+    }
+
+    fn max_message_size(&self) -> usize {
+        usize::try_from(self.env.parameters.max_message_size).unwrap_or(usize::MAX)
     }
 
     #[track_caller]

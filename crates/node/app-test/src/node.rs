@@ -11,6 +11,7 @@ use quorate_flow::{
     Owner, Reply, RetryPolicy, Selection, Shortage, StepCommit,
 };
 use quorate_identity::{KeyPair, SecureHash};
+use quorate_ledger::network::NetworkParameters;
 use quorate_ledger::scheduled::Schedule;
 use quorate_ledger::vault::{AggregateQuery, Group, Page, QueryError, VaultQuery};
 use quorate_ledger::{
@@ -34,8 +35,8 @@ const SOFT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const START: Timestamp = Timestamp::from_seconds(1_800_000_000);
 
 /// The state that all nodes share.
-#[derive(Default)]
 pub(crate) struct Environment {
+    pub(crate) parameters: NetworkParameters,
     pub(crate) elapsed: Duration,
     pub(crate) in_transit: VecDeque<Envelope>,
     pub(crate) sent: Vec<Envelope>,
@@ -46,6 +47,19 @@ pub(crate) struct Environment {
 }
 
 impl Environment {
+    pub(crate) fn new() -> Self {
+        Self {
+            parameters: NetworkParameters::initial(Vec::new(), START),
+            elapsed: Duration::ZERO,
+            in_transit: VecDeque::new(),
+            sent: Vec::new(),
+            stubs: Stubs::new(),
+            crash_before_commits: false,
+            crash_after_commits: false,
+            counter: 0,
+        }
+    }
+
     pub(crate) fn now(&self) -> Timestamp {
         START + self.elapsed
     }
@@ -430,7 +444,7 @@ impl MockNode {
             operation: (flow, sequence),
             now: env.now(),
             key: &self.key,
-            view: &self.view,
+            parameters: &env.parameters,
             apps: &self.apps,
             contracts: &self.contracts,
             store: &mut self.store,

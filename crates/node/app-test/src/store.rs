@@ -9,6 +9,7 @@ use quorate_flow::{
 };
 use quorate_identity::PublicKey;
 use quorate_ledger::scheduled::Schedule;
+use quorate_ledger::verifier::MemoryStore;
 use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
 use serde_json::Value;
 
@@ -183,5 +184,19 @@ impl Store {
             .filter(|(state, _)| state.state.participants.contains(me))
             .map(|(state, schedule)| (state.reference, schedule))
             .filter(|(state, _)| !self.triggered.contains(state))
+    }
+}
+
+impl MemoryStore for Store {
+    fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction> {
+        self.transactions.get(id)
+    }
+
+    fn is_in_flight(&self, id: &TxId) -> bool {
+        self.in_flight.contains_key(id)
+    }
+
+    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment> {
+        self.attachments.get(id)
     }
 }

@@ -1,6 +1,8 @@
 //! Flow errors, as values that can be stored for a flow's replay and displayed.
 
 use quorate_identity::X500Name;
+#[cfg(not(target_family = "wasm"))]
+use quorate_ledger::verifier::{InvalidTransaction, Rejection};
 use quorate_ledger::{NotaryError, TxId};
 use serde::{Deserialize, Serialize};
 
@@ -200,6 +202,20 @@ pub enum HostError {
     /// The node cannot perform a flow's request. It is not retried, and the flow gets the error.
     #[error(transparent)]
     Failed(#[from] FlowError),
+}
+
+#[cfg(not(target_family = "wasm"))]
+impl From<Rejection> for HostError {
+    fn from(rejection: Rejection) -> Self {
+        let tx = rejection.tx;
+        Self::Failed(match *rejection.reason {
+            // A flow can recover from this by choosing other inputs.
+            InvalidTransaction::ParentsTooLarge { largest } => {
+                FlowError::BackchainTooLarge { tx, parent: largest }
+            }
+            _ => FlowError::Verification { tx, reason: rejection.reason_text() },
+        })
+    }
 }
 
 #[cfg(test)]

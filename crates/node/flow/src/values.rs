@@ -4,11 +4,11 @@
 mod selection;
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::PublicKey;
 use quorate_ledger::StateRef;
 use quorate_ledger::canonical::base64_bytes;
 use serde::{Deserialize, Serialize};
 
+pub use quorate_ledger::SignaturePolicy;
 pub use selection::{Selected, Selection, SelectionRequest, Shortage};
 
 /// Selects which output states of a recorded transaction are added to the vault.
@@ -60,17 +60,6 @@ pub enum Finality {
     /// and attachments are kept, because other transactions may depend on them. A transaction that
     /// is already final is not affected.
     Void,
-}
-
-/// Specifies which of a transaction's required signatures must be present for verification to pass.
-#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
-pub enum SignaturePolicy {
-    /// All signatures must be present, including the notary's.
-    All,
-    /// All signatures except the notary's must be present. Used before notarisation.
-    AllButNotary,
-    /// All signatures must be present, except the notary's and those of the listed keys.
-    AllBut(Vec<PublicKey>),
 }
 
 /// Specifies which vault states a flow soft-locks.

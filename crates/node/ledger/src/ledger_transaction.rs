@@ -413,21 +413,9 @@ impl LedgerTransaction {
 
     /// Verifies the platform rules and the contracts of the transaction, but not its signatures.
     ///
-    /// This does not check that the notary belongs to the network. Use
-    /// [`NetworkParameters::is_or_was_notary`](crate::network::NetworkParameters::is_or_was_notary)
-    /// for that.
+    /// This is only the last step of the [verifier](crate::verifier), which decides whether a node
+    /// accepts a transaction.
     pub fn verify(&self, contracts: &ContractRegistry) -> Result<(), VerificationError> {
-        self.verify_allowing_mixed(contracts, |_| false)
-    }
-
-    /// Like [`verify`](Self::verify), but a contract may appear with several codes if `may_mix`
-    /// accepts each. Earlier releases allowed that for built-in contracts, and their transactions
-    /// remain in backchains.
-    pub fn verify_allowing_mixed(
-        &self,
-        contracts: &ContractRegistry,
-        may_mix: impl Fn(&ContractRef) -> bool,
-    ) -> Result<(), VerificationError> {
         self.check_notary()?;
         if self.wire.is_notary_change() {
             return self.verify_notary_change();
@@ -439,7 +427,7 @@ impl LedgerTransaction {
         // A contract recognises its states by name. Without this rule, it would count the states
         // that other code has created as its own.
         for (one, other) in named.iter().zip(named.iter().skip(1)) {
-            if one.name == other.name && !(may_mix(one) && may_mix(other)) {
+            if one.name == other.name {
                 let (name, codes) = (one.name.clone(), [one.code, other.code]);
                 return Err(VerificationError::MixedCodes { name, codes });
             }
@@ -458,7 +446,7 @@ impl LedgerTransaction {
     }
 
     /// Returns the contracts that [`verify`](Self::verify) needs.
-    pub fn contracts_to_run(&self) -> BTreeSet<&ContractRef> {
+    pub(crate) fn contracts_to_run(&self) -> BTreeSet<&ContractRef> {
         if self.wire.is_notary_change() {
             return BTreeSet::new();
         }

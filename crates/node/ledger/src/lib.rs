@@ -7,7 +7,8 @@
 //!
 //! Start with [`WireTransaction`], and [`component`] for how its ID is computed.
 //! [`SignedTransaction`] is the form that is recorded and sent, and [`LedgerTransaction`] is the
-//! form that contracts verify. [`canonical`] defines the encoding and [`limits`] the size limits.
+//! form that contracts verify. [`verifier`] has the rules by which a node accepts a transaction.
+//! [`canonical`] defines the encoding and [`limits`] the size limits.
 //! [`vault`] and [`schema`] define queries over recorded states, and [`network`] defines node infos
 //! and network parameters.
 //!
@@ -43,6 +44,8 @@ mod tear_off;
 mod time;
 mod transaction;
 pub mod vault;
+#[cfg(not(target_family = "wasm"))]
+pub mod verifier;
 pub mod view;
 
 pub use builder::TransactionBuilder;
@@ -68,7 +71,7 @@ pub use scheduled::SchedulableState;
 pub use signature::{SignatureMetadata, TransactionSignature, TransactionSignatureError, signable};
 #[cfg(not(target_family = "wasm"))]
 pub use signature::{sign_batch, sign_transaction, try_sign_batch, try_sign_transaction};
-pub use signed_transaction::{SignaturesError, SignedTransaction};
+pub use signed_transaction::{SignaturePolicy, SignaturesError, SignedTransaction};
 pub use state::{
     ComponentError, ContractRef, ContractState, StateAndRef, StateError, TransactionState,
 };

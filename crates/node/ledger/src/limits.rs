@@ -64,6 +64,9 @@ pub const MAX_PARTICIPANTS: usize = 256;
 pub const MAX_SIGNATURES: usize = 512;
 /// Maximum size of an attachment, in bytes. Its base64 encoding still fits in a message.
 pub const MAX_ATTACHMENT_BYTES: usize = MAX_VALUE_BYTES - ENVELOPE_OVERHEAD_BYTES;
+/// Maximum size, in bytes, of the stored transactions that one verification loads, and separately
+/// of the stored attachments.
+pub const MAX_LOAD_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum length of a contract name, state type or command kind, in bytes.
 pub const MAX_TYPE_NAME_BYTES: usize = 128;
 

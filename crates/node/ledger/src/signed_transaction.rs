@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use borsh::{BorshDeserialize, BorshSerialize};
 #[cfg(not(target_family = "wasm"))]
 use quorate_identity::KeyPair;
 use quorate_identity::PublicKey;
@@ -26,6 +27,17 @@ use crate::{
 pub struct SignedTransaction {
     wire: Arc<WireTransaction>,
     signatures: Arc<[TransactionSignature]>,
+}
+
+/// Specifies which of a transaction's required signatures must be present for verification to pass.
+#[derive(Debug, Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
+pub enum SignaturePolicy {
+    /// All signatures must be present, including the notary's.
+    All,
+    /// All signatures except the notary's must be present. Used before notarisation.
+    AllButNotary,
+    /// All signatures must be present, except the notary's and those of the listed keys.
+    AllBut(Vec<PublicKey>),
 }
 
 /// The error returned when a transaction's signatures are missing, invalid or too many.

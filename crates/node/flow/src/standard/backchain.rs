@@ -37,7 +37,7 @@ pub const MAX_DEPENDENCIES: usize = 20_000;
 
 /// Maximum number of bytes that are held in memory for one transaction. The limit applies
 /// separately to backchain transactions and to attachments.
-pub const MAX_DEPENDENCY_BYTES: usize = 64 * 1024 * 1024;
+pub const MAX_DEPENDENCY_BYTES: usize = quorate_ledger::limits::MAX_LOAD_BYTES as usize;
 
 /// Maximum number of transactions in a page, and of IDs in the request for one.
 const MAX_PAGE_TRANSACTIONS: usize = 500;

@@ -1,16 +1,19 @@
 //! Executes the host requests of flows against a simulated node's durable state.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 
 use quorate_flow::standard::StandardApp;
-use quorate_flow::{App, FlowError, FlowId, HostError, HostRequest, Reply, SignaturePolicy};
+use quorate_flow::{App, FlowError, FlowId, HostError, HostRequest, Reply};
 use quorate_identity::{KeyPair, Party, PublicKey, X500Name};
+use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 use quorate_ledger::vault::{Page, StateStatus, VaultState};
+use quorate_ledger::verifier::{
+    InstalledContracts, MemoryStore, Request, Rules, Source, verify_in_memory,
+};
 use quorate_ledger::{
-    Attachment, AttachmentId, ConsumingTx, ContractRegistry, LedgerTransaction,
-    NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest, SignedRefusal,
-    SignedTransaction, StateRef, Timestamp, TransactionState, TxId, sign_transaction,
+    Attachment, ConsumingTx, NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest,
+    SignedRefusal, StateRef, Timestamp, sign_transaction,
 };
 
 use crate::app::SimulatedApp;
@@ -24,7 +27,8 @@ pub(crate) struct Participants {
     pub(crate) parties: Vec<Party>,
     pub(crate) notary_key: KeyPair,
     pub(crate) notary: Party,
-    pub(crate) contracts: ContractRegistry,
+    parameters: NetworkParameters,
+    contracts: InstalledContracts,
 }
 
 pub(crate) fn participants() -> &'static Participants {
@@ -40,11 +44,13 @@ pub(crate) fn participants() -> &'static Participants {
         let parties = names.iter().zip(&keys).map(|(n, k)| party(n, k)).collect();
         let notary_key = key(9);
         let notary = party("Notary", &notary_key);
-        let mut contracts = ContractRegistry::new();
-        for contract in [SimulatedApp.contracts(), StandardApp.contracts()].concat() {
-            contracts.register(contract).expect("names are unique");
+        let listed = NotaryInfo { identity: notary.clone(), validating: false };
+        let parameters = NetworkParameters::initial(vec![listed], Timestamp::EPOCH);
+        let mut contracts = InstalledContracts::default();
+        for app in [&SimulatedApp as &dyn App, &StandardApp] {
+            contracts.add_app(app.name(), app.contracts(), false);
         }
-        Participants { keys, parties, notary_key, notary, contracts }
+        Participants { keys, parties, notary_key, notary, parameters, contracts }
     })
 }
 
@@ -91,9 +97,22 @@ pub(crate) fn handle_request(
             attachments,
             recorded,
             signatures,
-            ..
+            sender,
         } => {
-            verify(store, transaction, dependencies, attachments, recorded, signatures)?;
+            let request = Request {
+                transaction,
+                signatures,
+                source: Source::of_flow(sender.as_ref()),
+                dependencies,
+                verified: recorded,
+                attachments,
+            };
+            let rules = Rules {
+                parameters: &participants.parameters,
+                retired: &[],
+                contracts: &participants.contracts,
+            };
+            verify_in_memory(request, rules, store, &[participants.keys[node].public().clone()])?;
             Reply::Done
         }
         HostRequest::MissingTransactions { ids } => Reply::TxIds(
@@ -214,45 +233,4 @@ fn refuse(
     let key = participants().notary_key.clone().into();
     let mut signed = SignedRefusal::sign_batch(&key, vec![(request, error)]).expect("a local key");
     NotarisationResponse::SignedRefusal(signed.remove(0))
-}
-
-fn verify(
-    store: &Store,
-    transaction: &SignedTransaction,
-    dependencies: &[SignedTransaction],
-    attachments: &[Attachment],
-    recorded: &[SignedTransaction],
-    signatures: &SignaturePolicy,
-) -> Result<(), FlowError> {
-    let mut verified: BTreeMap<TxId, &SignedTransaction> =
-        recorded.iter().map(|it| (it.id(), it)).collect();
-    for item in dependencies.iter().chain([transaction]) {
-        let notary = || item.wire().notary().map(|notary| notary.owning_key.clone());
-        let exempt: Vec<PublicKey> = match signatures {
-            _ if item.id() != transaction.id() => Vec::new(),
-            SignaturePolicy::All => Vec::new(),
-            SignaturePolicy::AllButNotary => notary().into_iter().collect(),
-            SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary()).collect(),
-        };
-
-        let invalid = |reason: String| FlowError::Verification { tx: item.id(), reason };
-        item.verify_signatures_except(&exempt).map_err(|error| invalid(error.to_string()))?;
-        let state = |reference: &StateRef| -> Option<TransactionState> {
-            let producer = match verified.get(&reference.tx) {
-                Some(producer) => producer,
-                None => store.final_transaction(&reference.tx)?,
-            };
-            Some(producer.wire().output(reference.index)?.state)
-        };
-        let attachment = |id: &AttachmentId| {
-            let supplied = attachments.iter().find(|item| item.id() == *id);
-            supplied.or_else(|| store.attachments.get(id)).cloned()
-        };
-        LedgerTransaction::resolve(Arc::clone(item.wire()), state, attachment)
-            .map_err(|error| invalid(error.to_string()))?
-            .verify(&participants().contracts)
-            .map_err(|error| invalid(error.to_string()))?;
-        verified.insert(item.id(), item);
-    }
-    Ok(())
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::{Finality, FlowError, FlowOutcome, PartitionSet};
+use quorate_ledger::verifier::MemoryStore;
 use quorate_ledger::{NotaryError, SignedTransaction, StateRef, TxId};
 
 use crate::app::{Chat, ChatMode, Coin, EffectRecord};

@@ -10,6 +10,7 @@ use quorate_flow::{
     LockTarget, PartitionSet, Recording, StatesToRecord, StepCommit,
 };
 use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::verifier::MemoryStore;
 use quorate_ledger::{
     Attachment, AttachmentId, HashedTxId, SignedTransaction, StateAndRef, StateRef,
     TransactionState, TxId,
@@ -249,13 +250,6 @@ impl Store {
         }
     }
 
-    pub(crate) fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction> {
-        match self.transactions.get(id) {
-            Some((transaction, Finality::Final)) => Some(transaction),
-            _ => None,
-        }
-    }
-
     pub(crate) fn in_flight(&self, id: Option<TxId>) -> Vec<SignedTransaction> {
         let all = self.transactions.values();
         let found = all.filter(|(_, finality)| *finality == Finality::InFlight);
@@ -325,5 +319,22 @@ impl Store {
             row.lock = Some((flow, sequence));
         }
         Ok(taken)
+    }
+}
+
+impl MemoryStore for Store {
+    fn final_transaction(&self, id: &TxId) -> Option<&SignedTransaction> {
+        match self.transactions.get(id) {
+            Some((transaction, Finality::Final)) => Some(transaction),
+            _ => None,
+        }
+    }
+
+    fn is_in_flight(&self, id: &TxId) -> bool {
+        matches!(self.transactions.get(id), Some((_, Finality::InFlight)))
+    }
+
+    fn attachment(&self, id: &AttachmentId) -> Option<&Attachment> {
+        self.attachments.get(id)
     }
 }

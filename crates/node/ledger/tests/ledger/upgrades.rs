@@ -83,9 +83,6 @@ fn outputs_keep_the_code_of_the_inputs() {
         let mixed = resolve(wire, &coin(5, "Alice"));
         let error = mixed.verify(&contracts()).unwrap_err();
         assert!(matches!(error, VerificationError::MixedCodes { .. }));
-        let one_exempt = mixed.verify_allowing_mixed(&contracts(), |it| it.code == code());
-        assert_eq!(one_exempt, Err(error));
-        mixed.verify_allowing_mixed(&contracts(), |_| true).unwrap();
     }
 }
 

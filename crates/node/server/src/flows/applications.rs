@@ -9,6 +9,7 @@ use quorate_flow::{App, FlowRegistry, Holding, RegistryError, SideEffect};
 use quorate_identity::SecureHash;
 use quorate_ledger::contract_policy::app_of;
 use quorate_ledger::schema::MappedSchema;
+use quorate_ledger::verifier::InstalledContracts;
 use quorate_ledger::{ContractRegistry, DuplicateContractError, TransactionState};
 use quorate_rpc::api::{AppStatus, InstalledApp};
 use quorate_wasm::WasmApp;
@@ -65,7 +66,6 @@ pub(crate) struct Applications {
     /// The name and version of each application that new flows use.
     pub names: Vec<(String, u32)>,
     pub registry: Arc<FlowRegistry>,
-    pub contracts: Arc<ContractRegistry>,
     /// The application-defined tables that states are mapped to.
     pub schemas: Vec<MappedSchema>,
     /// The handlers of side effects (external operations that flows request), by name.
@@ -103,7 +103,7 @@ impl Applications {
         for app in std::iter::once(&standard).chain(built_in) {
             let is_current = catalog.newest(app.name()).is_none();
             this.add_flows(&mut registry, app.as_ref(), is_current)?;
-            add_contracts(&mut contracts, app.as_ref())?;
+            claim_contracts(&mut contracts, app.as_ref())?;
             if is_current {
                 this.add_schemas(app.as_ref())?;
             }
@@ -118,7 +118,7 @@ impl Applications {
             this.add_flows(&mut registry, app, catalog.status(entry) == AppStatus::Current)?;
             // Releases that change only flows share their contract module.
             if registered.insert(entry.contract_code) {
-                add_contracts(&mut contracts, app)?;
+                claim_contracts(&mut contracts, app)?;
             }
             // A migration cannot be undone, so the newest version defines the tables even if it is
             // retired.
@@ -133,7 +133,6 @@ impl Applications {
         };
         Ok(Self {
             registry: Arc::new(registry),
-            contracts: Arc::new(contracts),
             retired_codes: &codes(true) - &codes(false),
             catalog: catalog.clone(),
             ..this
@@ -198,15 +197,14 @@ impl Applications {
         built_in.cloned().chain(loaded.map(|(_, it)| it.app.clone() as _)).collect()
     }
 
-    /// Returns the names of the contracts of all versions of each application, by application name.
-    pub(crate) fn contracts_by_app(&self) -> BTreeMap<String, BTreeSet<String>> {
+    /// Returns the contracts of all versions of each application.
+    pub(crate) fn installed_contracts(&self) -> InstalledContracts {
         let packaged = self.loaded.iter().map(|(_, it)| it.app.as_ref() as &dyn App);
-        let mut by_app = BTreeMap::<String, BTreeSet<String>>::new();
+        let mut installed = InstalledContracts::default();
         for app in self.built_in.iter().map(Arc::as_ref).chain(packaged) {
-            let names = by_app.entry(app.name().to_owned()).or_default();
-            names.extend(app.contracts().iter().map(|it| it.name().to_owned()));
+            installed.add_app(app.name(), app.contracts(), app.package().is_some());
         }
-        by_app
+        installed
     }
 
     /// Lists every version for operators.
@@ -273,7 +271,8 @@ impl Applications {
     }
 }
 
-fn add_contracts(contracts: &mut ContractRegistry, app: &dyn App) -> Result<(), AppError> {
+/// Fails if another application already provides one of the contracts of `app`.
+fn claim_contracts(contracts: &mut ContractRegistry, app: &dyn App) -> Result<(), AppError> {
     for contract in app.contracts() {
         contracts
             .register(contract)

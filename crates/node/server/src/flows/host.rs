@@ -16,10 +16,12 @@ use quorate_flow::{
     Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy,
 };
 use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
+use quorate_ledger::limits::MAX_LOAD_BYTES;
 use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery, VaultUpdate};
+use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
 use quorate_ledger::{
-    Attachment, NotarisationRequest, SignedTransaction, StateAndRef, StateRef, Timestamp, TxId,
-    try_sign_transaction,
+    Attachment, AttachmentId, Contract, ContractRef, NotarisationRequest, SignedTransaction,
+    StateRef, Timestamp, TxId, try_sign_transaction,
 };
 use quorate_notary::NotaryHandle as Notary;
 use quorate_runtime::tasks::{blocking, error_chain, lock};
@@ -27,12 +29,11 @@ use quorate_storage::{
     CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, SelectionError,
     Selector, Store, UnitOfWork, Writer,
 };
-use tokio::sync::{broadcast, watch};
+use tokio::sync::{SemaphorePermit, broadcast, watch};
 
-use super::contracts::{Contracts, VerificationMode};
-use super::load_budget::{LoadBudget, MAX_LOAD_BYTES};
+use super::contracts::Contracts;
+use super::load_budget::LoadBudget;
 use super::permits::CategoryPermits;
-use super::verification::{ResolvedReferences, check_network_rules, verify_signatures};
 use crate::network::agreement::SeenParameters;
 use crate::network::map::NetworkSnapshot;
 
@@ -291,13 +292,15 @@ impl FlowHost {
                 signatures,
                 sender,
             } => {
-                let mode = match (&signatures, sender) {
-                    (SignaturePolicy::All, _) => VerificationMode::History,
-                    (_, Some(_)) => VerificationMode::Offered,
-                    (_, None) => VerificationMode::Created,
+                let request = Request {
+                    transaction: &transaction,
+                    signatures: &signatures,
+                    source: Source::of_flow(sender.as_ref()),
+                    dependencies: &dependencies,
+                    verified: &recorded,
+                    attachments: &attachments,
                 };
-                self.verify(&transaction, &dependencies, attachments, recorded, &signatures, mode)
-                    .await?;
+                self.verify(request).await?;
                 Ok(Reply::Done)
             }
             HostRequest::MissingTransactions { ids } => {
@@ -610,89 +613,12 @@ impl FlowHost {
         Ok(Reply::States(states))
     }
 
-    /// Verifies the signatures, backchain and contracts of a transaction.
-    ///
-    /// `dependencies` are verified first, in order. Each may refer to earlier dependencies and to
-    /// stored transactions. `recorded` are transactions that the flow has recorded but not yet
-    /// committed, and count as stored. Nothing is loaded until all signatures and sizes have been
-    /// checked.
-    async fn verify(
-        &self,
-        transaction: &SignedTransaction,
-        dependencies: &[SignedTransaction],
-        attachments: Vec<Attachment>,
-        recorded: Vec<SignedTransaction>,
-        signatures: &SignaturePolicy,
-        mode: VerificationMode,
-    ) -> Result<(), HostError> {
-        let tx = transaction.id();
-        let attachments = attachments.into_iter().map(|item| (item.id(), item));
-        let mut resolved =
-            ResolvedReferences { states: HashMap::new(), attachments: attachments.collect() };
-        let all = || dependencies.iter().chain(std::iter::once(transaction));
-        let mut ids = BTreeSet::new();
-        let mut attachment_ids = BTreeSet::new();
-        for item in all() {
-            let wire = item.wire();
-            ids.extend(wire.inputs().iter().chain(wire.references()).map(|r| r.tx));
-            attachment_ids.extend(wire.attachments().iter().copied());
-        }
-        for dependency in dependencies.iter().chain(&recorded) {
-            ids.remove(&dependency.id());
-        }
-        attachment_ids.retain(|id| !resolved.attachments.contains_key(id));
-        let attachment_ids = Vec::from_iter(attachment_ids);
-        let stored_attachments = self.store.attachment_sizes(&attachment_ids).await;
-        let stored_attachments = stored_attachments.map_err(store_error)?;
-        if *signatures != SignaturePolicy::All {
-            self.warn_on_parameter_mismatch(transaction);
-            let own = transaction.wire().attachments().iter();
-            let sizes = own.filter_map(|id| match resolved.attachments.get(id) {
-                Some(received) => Some(received.content().len() as u64),
-                None => stored_attachments.get(id).copied(),
-            });
-            let attachment_bytes = sizes.sum();
-            self.check_new_transaction(transaction, attachment_bytes).await?;
+    async fn verify(&self, request: Request<'_>) -> Result<(), HostError> {
+        if *request.signatures != SignaturePolicy::All {
+            self.warn_on_parameter_mismatch(request.transaction);
         }
         let network = Arc::clone(&self.network.borrow());
-        for item in all() {
-            let policy = match item.id() == tx {
-                true => signatures,
-                false => &SignaturePolicy::All,
-            };
-            verify_signatures(item, policy, network.parameters())
-                .map_err(|error| error.into_flow_error(item.id()))?;
-            tokio::task::yield_now().await;
-        }
-        let parents = self.final_sizes(&Vec::from_iter(ids)).await?;
-        let bytes = load_size(tx, &parents, stored_attachments.values().sum())?;
-        let _reserved = self.load_budget.reserve(bytes).await;
-        let parents = Vec::from_iter(parents.into_keys());
-        let mut known = self.final_transactions(&parents).await?;
-        known.extend(recorded.into_iter().map(|it| (it.id(), it)));
-        for id in stored_attachments.into_keys() {
-            if let Some(stored) = self.store.attachment(&id).await.map_err(store_error)?
-                && let Ok(attachment) = Attachment::new(stored.bytes)
-            {
-                resolved.attachments.insert(id, attachment);
-            }
-        }
-        for item in all() {
-            for reference in item.wire().inputs().iter().chain(item.wire().references()) {
-                if let Some(StateAndRef { state, .. }) = known
-                    .get(&reference.tx)
-                    .and_then(|producer| producer.wire().output(reference.index))
-                {
-                    resolved.states.insert(*reference, state);
-                }
-            }
-            let mode = if item.id() == tx { mode } else { VerificationMode::History };
-            self.contracts.verify(item, &resolved, mode).await?;
-            known.insert(item.id(), item.clone());
-            // Yield, so that a long backchain does not block other tasks on this thread.
-            tokio::task::yield_now().await;
-        }
-        Ok(())
+        verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self)).await
     }
 
     /// Logs one warning if a transaction's signers use different network parameters than this node.
@@ -730,27 +656,68 @@ impl FlowHost {
             );
         }
     }
+}
 
-    /// Checks that a new transaction complies with the current network parameters.
-    ///
-    /// A transaction that is already stored is exempt. It was created before the parameters changed
-    /// and must still be able to complete.
-    async fn check_new_transaction(
+/// The I/O with which the verifier serves a flow.
+struct VerifierHost<'a>(&'a FlowHost);
+
+impl<'a> verifier::Host for VerifierHost<'a> {
+    type Error = HostError;
+    type Reservation = Option<SemaphorePermit<'a>>;
+
+    async fn transaction_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, HostError> {
+        self.0.final_sizes(ids).await
+    }
+
+    async fn attachment_sizes(
+        &self,
+        ids: &[AttachmentId],
+    ) -> Result<BTreeMap<AttachmentId, u64>, HostError> {
+        self.0.store.attachment_sizes(ids).await.map_err(store_error)
+    }
+
+    async fn reserve(&self, bytes: u64) -> Self::Reservation {
+        self.0.load_budget.reserve(bytes).await
+    }
+
+    async fn transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
+        self.0.final_transactions(ids).await
+    }
+
+    async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, HostError> {
+        let stored = self.0.store.attachment(&id).await.map_err(store_error)?;
+        Ok(stored.and_then(|stored| Attachment::new(stored.bytes).ok()))
+    }
+
+    async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, HostError> {
+        let stored = self.0.store.transactions(&[id]).await.map_err(store_error)?;
+        Ok(stored.get(&id).map(|stored| match stored.is_final {
+            true => StoredStatus::Final,
+            false => StoredStatus::InFlight,
+        }))
+    }
+
+    fn is_own_key(&self, key: &PublicKey) -> bool {
+        self.0.contracts.is_own_key(key)
+    }
+
+    async fn trusted_contract(
         &self,
         transaction: &SignedTransaction,
-        attachment_bytes: u64,
-    ) -> Result<(), HostError> {
-        let network = Arc::clone(&self.network.borrow());
-        let Err(error) = check_network_rules(transaction, attachment_bytes, network.parameters())
-        else {
-            return Ok(());
-        };
-        let tx = transaction.id();
-        let stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
-        match stored.is_empty() {
-            true => Err(error.into_flow_error(tx).into()),
-            false => Ok(()),
-        }
+        contract: &ContractRef,
+    ) -> Result<Option<Arc<dyn Contract>>, HostError> {
+        self.0.contracts.trusted(transaction, contract).await
+    }
+
+    async fn run(&self, run: ContractRun) -> Result<Verdict, HostError> {
+        self.0.contracts.run(run).await
+    }
+
+    async fn yield_now(&self) {
+        tokio::task::yield_now().await;
     }
 }
 
@@ -773,29 +740,6 @@ fn lock_request(flow: FlowId, sequence: u32, query: LockQuery) -> LockRequest {
         target: query.target,
         max_states: query.max_states,
     }
-}
-
-/// Returns the number of stored bytes that the verification of `tx` loads, given the sizes of the
-/// transactions and the total size of the attachments. Fails if either exceeds its limit.
-fn load_size(
-    tx: TxId,
-    parents: &BTreeMap<TxId, u64>,
-    attachment_bytes: u64,
-) -> Result<u64, FlowError> {
-    let parent_bytes: u64 = parents.values().sum();
-    if parent_bytes > MAX_LOAD_BYTES
-        && let Some((&parent, _)) = parents.iter().max_by_key(|(_, size)| **size)
-    {
-        return Err(FlowError::BackchainTooLarge { tx, parent });
-    }
-    if attachment_bytes > MAX_LOAD_BYTES {
-        let reason = format!(
-            "its attachments and those of its backchain have {attachment_bytes} bytes, but the \
-             limit is {MAX_LOAD_BYTES}"
-        );
-        return Err(FlowError::Verification { tx, reason });
-    }
-    Ok(parent_bytes + attachment_bytes)
 }
 
 /// Converts a database error into a transient error, because the database may have recovered when

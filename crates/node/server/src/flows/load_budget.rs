@@ -4,12 +4,8 @@
 //! can offer it in many sessions at once. A request therefore reads the sizes first, and reserves
 //! them here before it loads anything.
 
-use quorate_flow::standard::MAX_DEPENDENCY_BYTES;
+use quorate_ledger::limits::MAX_LOAD_BYTES;
 use tokio::sync::{Semaphore, SemaphorePermit};
-
-/// The maximum size, in bytes, of the stored transactions that one request loads, and separately of
-/// the stored attachments. A peer that lacked them could not receive more either.
-pub(super) const MAX_LOAD_BYTES: u64 = MAX_DEPENDENCY_BYTES as u64;
 
 /// The maximum encoded size, in bytes, of what all flows have loaded at one time. Decoding takes a
 /// few times as much memory.

@@ -24,4 +24,3 @@ pub(crate) mod notary_status;
 mod permits;
 pub(crate) mod scheduler;
 pub(crate) mod system;
-pub(crate) mod verification;

@@ -1,21 +1,19 @@
 //! Verifies recovered transactions by the rules that flows apply, and records them in batches.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_flow::standard::{MAX_DEPENDENCY_BYTES, dependencies_of};
+use quorate_flow::standard::dependencies_of;
 use quorate_flow::{
     ClientTag, Distribution, Finality, FlowError, HostError, Recording, SignaturePolicy,
     StatesToRecord,
 };
-use quorate_identity::X500Name;
-use quorate_ledger::{Attachment, SignedTransaction, TxId};
-use quorate_storage::{NewAttachment, UnitOfWork, Writer};
+use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
+use quorate_ledger::{Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, TxId};
+use quorate_storage::{NewAttachment, Store, UnitOfWork, Writer};
 
-use crate::flows::contracts::{Contracts, VerificationMode};
-use crate::flows::verification::{
-    InvalidTransaction, ResolvedReferences, check_network_rules, verify_signatures,
-};
+use crate::flows::contracts::Contracts;
 use crate::lifecycle::OfflineNode;
 use crate::lifecycle::restore::RecoveryError;
 use crate::network::map::NetworkSnapshot;
@@ -27,16 +25,12 @@ const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
 /// The reason why a transaction is not recorded.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Rejection {
-    #[error("it is not valid")]
-    Invalid(#[from] InvalidTransaction),
     #[error("it is not valid: {0}")]
-    Contract(String),
+    Invalid(String),
     #[error("it cannot be verified at the moment")]
     Unverified(#[source] HostError),
     #[error("transaction {0} of its backchain is not available")]
     MissingParent(TxId),
-    #[error("its parents or its attachments exceed {MAX_DEPENDENCY_BYTES} bytes")]
-    TooLarge,
 }
 
 /// Collects verified transactions from one member. Add them in dependency order.
@@ -99,7 +93,7 @@ impl<'a> Recorder<'a> {
         }
         for attachment in attachments {
             // Mark the batch as full to force a commit. The next transaction may name the same
-            // attachment, and `resolve` reads it only from the store.
+            // attachment, and verification reads it only from the store.
             self.batch_bytes = MAX_BATCH_BYTES;
             self.batch.attachments.push(NewAttachment {
                 id: attachment.id(),
@@ -158,75 +152,128 @@ impl<'a> Recorder<'a> {
         received: &[Attachment],
         policy: &SignaturePolicy,
     ) -> Result<Result<(), Rejection>, RecoveryError> {
-        let parameters = self.network.parameters();
-        if let Err(invalid) = verify_signatures(transaction, policy, parameters) {
-            return Ok(Err(invalid.into()));
+        let parents = dependencies_of(transaction);
+        let accepted =
+            Vec::from_iter(parents.iter().filter_map(|id| self.accepted.get(id)).cloned());
+        let request = Request {
+            transaction,
+            signatures: policy,
+            source: Source::Recovery,
+            dependencies: &[],
+            verified: &accepted,
+            attachments: received,
+        };
+        let host = VerifierHost {
+            store: &self.node.prepared.store,
+            contracts: &self.contracts,
+            member: &self.member,
+        };
+        let rules = self.contracts.rules(&self.network);
+        match Box::pin(verifier::verify(request, rules, &host)).await {
+            Ok(()) => Ok(Ok(())),
+            Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
+            Err(Failure::Store(error)) => Err(error.into()),
         }
-        let resolved = match self.resolve(transaction, received).await? {
-            Ok(resolved) => resolved,
-            Err(rejection) => return Ok(Err(rejection)),
-        };
-        let sizes = resolved.attachments.values().map(|it| it.content().len());
-        // As in flows, only a transaction that is not final must fit the current parameters.
-        let rules = match policy {
-            SignaturePolicy::All => Ok(()),
-            _ => check_network_rules(transaction, sizes.sum::<usize>() as u64, parameters),
-        };
-        if let Err(invalid) = rules {
-            return Ok(Err(invalid.into()));
-        }
-        let verified = async {
-            self.contracts.fetch_missing(transaction, &self.member).await?;
-            self.contracts.verify(transaction, &resolved, VerificationMode::History).await
-        };
-        Ok(Box::pin(verified).await.map_err(|error| match error {
-            HostError::Failed(FlowError::Verification { reason, .. }) => {
-                Rejection::Contract(reason)
-            }
+    }
+}
+
+/// The reason why a verification did not succeed. A database error ends the recovery.
+enum Failure {
+    Rejected(Rejection),
+    Store(quorate_storage::Error),
+}
+
+impl From<verifier::Rejection> for Failure {
+    fn from(rejection: verifier::Rejection) -> Self {
+        Self::Rejected(Rejection::Invalid(rejection.reason_text()))
+    }
+}
+
+impl From<HostError> for Failure {
+    fn from(error: HostError) -> Self {
+        Self::Rejected(match error {
+            HostError::Failed(FlowError::Verification { reason, .. }) => Rejection::Invalid(reason),
             error => Rejection::Unverified(error),
+        })
+    }
+}
+
+/// The I/O with which the verifier checks a transaction from `member`.
+struct VerifierHost<'a> {
+    store: &'a Store,
+    contracts: &'a Contracts,
+    member: &'a X500Name,
+}
+
+impl verifier::Host for VerifierHost<'_> {
+    type Error = Failure;
+    // Recovery verifies one transaction at a time, so it needs no budget.
+    type Reservation = ();
+
+    async fn transaction_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, Failure> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let sizes = self.store.final_transaction_sizes(ids).await.map_err(Failure::Store)?;
+        // The report explains a missing parent by the reason why that parent was not recorded.
+        match ids.iter().find(|id| !sizes.contains_key(id)) {
+            Some(missing) => Err(Failure::Rejected(Rejection::MissingParent(*missing))),
+            None => Ok(sizes),
+        }
+    }
+
+    async fn attachment_sizes(
+        &self,
+        ids: &[AttachmentId],
+    ) -> Result<BTreeMap<AttachmentId, u64>, Failure> {
+        self.store.attachment_sizes(ids).await.map_err(Failure::Store)
+    }
+
+    async fn reserve(&self, _: u64) {}
+
+    async fn transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, SignedTransaction>, Failure> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let stored = self.store.transactions(ids).await.map_err(Failure::Store)?;
+        let stored = stored.into_iter().filter(|(_, stored)| stored.is_final);
+        Ok(stored.map(|(id, stored)| (id, stored.transaction)).collect())
+    }
+
+    async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, Failure> {
+        let stored = self.store.attachment(&id).await.map_err(Failure::Store)?;
+        Ok(stored.and_then(|stored| Attachment::new(stored.bytes).ok()))
+    }
+
+    async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, Failure> {
+        let stored = self.store.transactions(&[id]).await.map_err(Failure::Store)?;
+        Ok(stored.get(&id).map(|stored| match stored.is_final {
+            true => StoredStatus::Final,
+            false => StoredStatus::InFlight,
         }))
     }
 
-    /// Looks up the states and attachments of a transaction. Checks their sizes before loading.
-    async fn resolve(
+    fn is_own_key(&self, key: &PublicKey) -> bool {
+        self.contracts.is_own_key(key)
+    }
+
+    async fn trusted_contract(
         &self,
         transaction: &SignedTransaction,
-        received: &[Attachment],
-    ) -> Result<Result<ResolvedReferences, Rejection>, RecoveryError> {
-        let (store, wire) = (&self.node.prepared.store, transaction.wire());
-        let mut parents = Vec::from_iter(dependencies_of(transaction));
-        parents.retain(|id| !self.accepted.contains_key(id));
-        let mut stored = BTreeMap::new();
-        if !parents.is_empty() {
-            let sizes = store.final_transaction_sizes(&parents).await?;
-            if let Some(missing) = parents.iter().find(|id| !sizes.contains_key(id)) {
-                return Ok(Err(Rejection::MissingParent(*missing)));
-            }
-            if sizes.values().sum::<u64>() > MAX_DEPENDENCY_BYTES as u64 {
-                return Ok(Err(Rejection::TooLarge));
-            }
-            stored = store.transactions(&parents).await?;
-        }
-        let mut states = HashMap::new();
-        for state in wire.inputs().iter().chain(wire.references()) {
-            let loaded = stored.get(&state.tx).map(|stored| &stored.transaction);
-            let parent = loaded.or_else(|| self.accepted.get(&state.tx));
-            let output = parent.and_then(|parent| parent.wire().output(state.index));
-            states.extend(output.map(|output| (*state, output.state)));
-        }
-        let mut attachments: HashMap<_, _> =
-            received.iter().map(|it| (it.id(), it.clone())).collect();
-        if attachments.len() < wire.attachments().len() {
-            let sizes = store.attachment_sizes(wire.attachments()).await?;
-            if sizes.values().sum::<u64>() > MAX_DEPENDENCY_BYTES as u64 {
-                return Ok(Err(Rejection::TooLarge));
-            }
-            for id in sizes.into_keys() {
-                let stored = store.attachment(&id).await?;
-                let attachment = stored.and_then(|stored| Attachment::new(stored.bytes).ok());
-                attachments.extend(attachment.map(|attachment| (id, attachment)));
-            }
-        }
-        Ok(Ok(ResolvedReferences { states, attachments }))
+        contract: &ContractRef,
+    ) -> Result<Option<Arc<dyn Contract>>, Failure> {
+        self.contracts.fetch_missing(transaction, self.member).await?;
+        Ok(self.contracts.trusted(transaction, contract).await?)
+    }
+
+    async fn run(&self, run: ContractRun) -> Result<Verdict, Failure> {
+        Ok(self.contracts.run(run).await?)
+    }
+
+    async fn yield_now(&self) {
+        tokio::task::yield_now().await;
     }
 }

@@ -1,0 +1,287 @@
+//! The checks and their order. Start with [`verify`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use quorate_identity::{Party, PublicKey};
+
+use super::contracts::{ContractRun, InstalledContracts};
+use super::interface::{Host, Request, Rules, Source, StoredStatus};
+use super::rejection::{InvalidTransaction, Rejection};
+use crate::contract_policy::{PLATFORM_APP, app_of};
+use crate::ledger_transaction::{Attachment, LedgerTransaction};
+use crate::limits::MAX_LOAD_BYTES;
+use crate::network::NetworkParameters;
+use crate::reference::{AttachmentId, TxId};
+use crate::signed_transaction::{SignaturePolicy, SignedTransaction};
+use crate::state::ContractRef;
+use crate::transaction::WireTransaction;
+
+/// Whether a transaction can be older than the current rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum VerificationMode {
+    /// One of this node's flows is creating the transaction.
+    Created,
+    /// A peer asks this node to sign, accept or notarise the transaction.
+    Offered,
+    /// The transaction is in a backchain, is final, or is being recovered.
+    History,
+}
+
+impl Request<'_> {
+    fn mode(&self) -> VerificationMode {
+        match (self.signatures, self.source) {
+            (SignaturePolicy::All, _) | (_, Source::Recovery) => VerificationMode::History,
+            (_, Source::Peer) => VerificationMode::Offered,
+            (_, Source::Local) => VerificationMode::Created,
+        }
+    }
+
+    /// Returns the transactions to verify, in order, each with the rules that apply to it.
+    fn items(&self) -> Vec<(&SignedTransaction, &SignaturePolicy, VerificationMode)> {
+        let history = |dependency| (dependency, &SignaturePolicy::All, VerificationMode::History);
+        let last = (self.transaction, self.signatures, self.mode());
+        self.dependencies.iter().map(history).chain([last]).collect()
+    }
+
+    fn wires(&self) -> impl Iterator<Item = &Arc<WireTransaction>> {
+        self.dependencies.iter().chain([self.transaction]).map(SignedTransaction::wire)
+    }
+
+    /// Returns the parents that must come from the store.
+    fn stored_parents(&self) -> Vec<TxId> {
+        let states = self.wires().flat_map(|wire| wire.inputs().iter().chain(wire.references()));
+        let mut ids = BTreeSet::from_iter(states.map(|state| state.tx));
+        for supplied in self.dependencies.iter().chain(self.verified) {
+            ids.remove(&supplied.id());
+        }
+        Vec::from_iter(ids)
+    }
+
+    /// Returns the attachments that must come from the store.
+    fn stored_attachments(&self) -> Vec<AttachmentId> {
+        let mut ids = BTreeSet::from_iter(self.wires().flat_map(|it| it.attachments()).copied());
+        for supplied in self.attachments {
+            ids.remove(&supplied.id());
+        }
+        Vec::from_iter(ids)
+    }
+}
+
+/// The data with which transactions are resolved. It contains only verified transactions.
+struct Loaded {
+    transactions: BTreeMap<TxId, SignedTransaction>,
+    attachments: BTreeMap<AttachmentId, Attachment>,
+}
+
+impl Loaded {
+    fn resolve(&self, transaction: &SignedTransaction) -> Result<LedgerTransaction, Rejection> {
+        let resolved = LedgerTransaction::resolve(
+            Arc::clone(transaction.wire()),
+            |state| {
+                let producer = self.transactions.get(&state.tx)?;
+                producer.wire().outputs().get(state.index as usize).cloned()
+            },
+            |id| self.attachments.get(id).cloned(),
+        );
+        resolved.map_err(|error| Rejection::new(transaction.id(), error))
+    }
+}
+
+/// Verifies a transaction and the supplied part of its backchain.
+///
+/// It is cancellation-safe if the host's methods are.
+///
+/// # Errors
+/// Returns the first [`Rejection`], or a failure of the host.
+pub async fn verify<H: Host>(
+    request: Request<'_>,
+    rules: Rules<'_>,
+    host: &H,
+) -> Result<(), H::Error> {
+    let tx = request.transaction.id();
+    let attachment_sizes = host.attachment_sizes(&request.stored_attachments()).await?;
+    if *request.signatures != SignaturePolicy::All
+        && let Err(error) = check_current_parameters(request, &attachment_sizes, rules.parameters)
+    {
+        // A stored transaction predates a change of the parameters, and its flow must still be able
+        // to complete it.
+        if request.source == Source::Recovery || host.status(tx).await?.is_none() {
+            return Err(error.into());
+        }
+    }
+    let items = request.items();
+    for &(transaction, policy, _) in &items {
+        check_signatures(transaction, policy, rules.parameters)?;
+        host.yield_now().await;
+    }
+
+    let parent_sizes = host.transaction_sizes(&request.stored_parents()).await?;
+    let bytes = load_size(tx, &parent_sizes, &attachment_sizes)?;
+    let _reservation = host.reserve(bytes).await;
+    let parents = Vec::from_iter(parent_sizes.into_keys());
+    let transactions = host.transactions(&parents).await?;
+    let mut loaded = Loaded { transactions, attachments: BTreeMap::new() };
+    loaded.transactions.extend(request.verified.iter().map(|it| (it.id(), it.clone())));
+    loaded.attachments.extend(request.attachments.iter().map(|it| (it.id(), it.clone())));
+    for id in attachment_sizes.into_keys() {
+        if let Some(attachment) = host.attachment(id).await? {
+            loaded.attachments.insert(id, attachment);
+        }
+    }
+
+    for (transaction, _, mode) in items {
+        let resolved = loaded.resolve(transaction)?;
+        let is_new = mode != VerificationMode::History;
+        if let Err(error) = check_policy(&resolved, is_new, rules, host) {
+            // A transaction that this node signed before a retirement must be able to complete.
+            if mode != VerificationMode::Offered
+                || host.status(transaction.id()).await? != Some(StoredStatus::InFlight)
+            {
+                return Err(error.into());
+            }
+            check_policy(&resolved, false, rules, host)?;
+        }
+        run_contracts(transaction, resolved, rules.contracts, host).await?;
+        loaded.transactions.insert(transaction.id(), transaction.clone());
+        host.yield_now().await;
+    }
+    Ok(())
+}
+
+/// Checks the request's transaction against the current size limit and notary list.
+fn check_current_parameters(
+    request: Request<'_>,
+    stored_sizes: &BTreeMap<AttachmentId, u64>,
+    parameters: &NetworkParameters,
+) -> Result<(), Rejection> {
+    let transaction = request.transaction;
+    let size_of = |id: &AttachmentId| {
+        let supplied = request.attachments.iter().find(|it| it.id() == *id);
+        supplied.map(|it| it.content().len() as u64).or_else(|| stored_sizes.get(id).copied())
+    };
+    let attachment_bytes: u64 = transaction.wire().attachments().iter().filter_map(size_of).sum();
+    let size = transaction.encoded_len() as u64 + attachment_bytes;
+    let max = parameters.max_transaction_size;
+    if size > max {
+        return Err(Rejection::new(transaction.id(), InvalidTransaction::TooLarge { size, max }));
+    }
+    check_notaries(transaction.wire(), |party| parameters.is_notary(party))
+}
+
+/// Checks the notaries and signatures of a transaction, which needs no other data.
+fn check_signatures(
+    transaction: &SignedTransaction,
+    policy: &SignaturePolicy,
+    parameters: &NetworkParameters,
+) -> Result<(), Rejection> {
+    let wire = transaction.wire();
+    // Accept former notaries too, because the backchain may predate the current network parameters.
+    check_notaries(wire, |party| parameters.is_or_was_notary(party))?;
+    // Exempt the notary's key only if the transaction needs notarisation. Otherwise the notary is
+    // never contacted, so any signature that it owes as an ordinary party must already be present.
+    let notary = wire.notary().filter(|_| wire.needs_notary());
+    let notary = notary.map(|notary| notary.owning_key.clone());
+    let exempt: Vec<PublicKey> = match policy {
+        SignaturePolicy::All => Vec::new(),
+        SignaturePolicy::AllButNotary => notary.into_iter().collect(),
+        SignaturePolicy::AllBut(keys) => keys.iter().cloned().chain(notary).collect(),
+    };
+    transaction.verify_signatures_except(&exempt).map_err(|error| Rejection::new(wire.id(), error))
+}
+
+/// Checks that `is_trusted` accepts the transaction's notary and the notary of every output. A
+/// party that is wrongly trusted as a notary could allow double spends.
+fn check_notaries(
+    transaction: &WireTransaction,
+    is_trusted: impl Fn(&Party) -> bool,
+) -> Result<(), Rejection> {
+    let outputs = transaction.outputs().iter().map(|state| &state.notary);
+    let mut notaries = transaction.notary().into_iter().chain(outputs);
+    let Some(party) = notaries.find(|party| !is_trusted(party)) else {
+        return Ok(());
+    };
+    let reason = InvalidTransaction::UntrustedNotary(Box::new(party.clone()));
+    Err(Rejection::new(transaction.id(), reason))
+}
+
+/// Returns the number of stored bytes that the verification of `tx` loads. Fails if the parents or
+/// the attachments exceed their limit.
+fn load_size(
+    tx: TxId,
+    parents: &BTreeMap<TxId, u64>,
+    attachments: &BTreeMap<AttachmentId, u64>,
+) -> Result<u64, Rejection> {
+    let parent_bytes: u64 = parents.values().sum();
+    if parent_bytes > MAX_LOAD_BYTES
+        && let Some((&largest, _)) = parents.iter().max_by_key(|(_, size)| **size)
+    {
+        return Err(Rejection::new(tx, InvalidTransaction::ParentsTooLarge { largest }));
+    }
+    let attachment_bytes: u64 = attachments.values().sum();
+    if attachment_bytes > MAX_LOAD_BYTES {
+        return Err(Rejection::new(tx, InvalidTransaction::AttachmentsTooLarge(attachment_bytes)));
+    }
+    Ok(parent_bytes + attachment_bytes)
+}
+
+/// Checks the rules that depend on how this node got a contract, or on its retirement.
+fn check_policy(
+    tx: &LedgerTransaction,
+    is_new: bool,
+    rules: Rules<'_>,
+    host: &impl Host,
+) -> Result<(), Rejection> {
+    let is_platform = |contract: &ContractRef| app_of(&contract.name) == PLATFORM_APP;
+    // Finality recovery must still be able to ask a notary about retired states.
+    let is_probe =
+        tx.inputs().is_empty() && tx.outputs().iter().all(|it| is_platform(&it.contract));
+    for retirement in rules.retired.iter().chain(&rules.parameters.contracts.retired) {
+        let checked = retirement.check(tx, is_new && !is_probe);
+        checked.map_err(|error| Rejection::new(tx.id(), error))?;
+    }
+    // Vault queries and schemas select states by their type alone.
+    for state in tx.outputs() {
+        if !rules.contracts.may_create(&state.contract, &state.state_type) {
+            let reason = InvalidTransaction::ForeignType {
+                contract: state.contract.name.clone(),
+                state_type: state.state_type.clone(),
+            };
+            return Err(Rejection::new(tx.id(), reason));
+        }
+    }
+    if is_new && tx.wire().is_contract_upgrade() {
+        let mut signers = tx.commands().iter().flat_map(|command| &command.signers);
+        let mut targets = tx.outputs().iter().map(|state| &state.contract);
+        if let Some(target) = targets.find(|it| !rules.contracts.contains(it))
+            && signers.any(|key| host.is_own_key(key))
+        {
+            let reason = InvalidTransaction::UpgradeNotInstalled(target.clone());
+            return Err(Rejection::new(tx.id(), reason));
+        }
+    }
+    Ok(())
+}
+
+/// Selects the contracts of a transaction, and has the host run them.
+async fn run_contracts<H: Host>(
+    transaction: &SignedTransaction,
+    resolved: LedgerTransaction,
+    installed: &InstalledContracts,
+    host: &H,
+) -> Result<(), H::Error> {
+    let mut registry = Arc::clone(installed.registry());
+    let mut has_modules = false;
+    for contract in resolved.contracts_to_run() {
+        has_modules |= !installed.is_built_in(contract);
+        if !installed.contains(contract)
+            && let Some(trusted) = host.trusted_contract(transaction, contract).await?
+        {
+            // A duplicate is not the contract that was requested, so the run reports that one as
+            // not installed.
+            let _duplicate = Arc::make_mut(&mut registry).register(trusted);
+        }
+    }
+    let verdict = host.run(ContractRun::new(resolved, registry, has_modules)).await?;
+    Ok(verdict.into_result()?)
+}

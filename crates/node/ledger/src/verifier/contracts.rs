@@ -1,0 +1,126 @@
+//! The contracts of a node's applications, and one run of a transaction's contracts.
+
+use std::any::Any;
+use std::collections::{BTreeMap, BTreeSet};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use quorate_identity::SecureHash;
+
+use super::rejection::{InvalidTransaction, Rejection};
+use crate::contract_policy::{PLATFORM_APP, app_of};
+use crate::ledger_transaction::{Contract, ContractRegistry, LedgerTransaction};
+use crate::state::ContractRef;
+
+/// The contracts of all versions of a node's applications, and the application that each is from.
+#[derive(Debug, Clone, Default)]
+pub struct InstalledContracts {
+    registry: Arc<ContractRegistry>,
+    /// The codes that are modules. The others are built in.
+    packaged: BTreeSet<SecureHash>,
+    /// The names of the contracts of each application, by application name.
+    names_by_app: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl InstalledContracts {
+    /// Adds one version of the application `app`. Add an application without contracts too, because
+    /// it still owns the state types with its name.
+    pub fn add_app(&mut self, app: &str, contracts: Vec<Arc<dyn Contract>>, is_package: bool) {
+        let names = self.names_by_app.entry(app.to_owned()).or_default();
+        for contract in contracts {
+            names.insert(contract.name().to_owned());
+            if is_package {
+                self.packaged.insert(contract.code());
+            }
+            // A version that changes only flows repeats the contracts of the previous one.
+            let _duplicate = Arc::make_mut(&mut self.registry).register(contract);
+        }
+    }
+
+    /// Returns all the contracts.
+    pub fn registry(&self) -> &Arc<ContractRegistry> {
+        &self.registry
+    }
+
+    /// Returns whether a contract with this name and code is installed.
+    pub fn contains(&self, contract: &ContractRef) -> bool {
+        self.registry.get(contract).is_some()
+    }
+
+    /// Returns whether any of the contracts is in a package.
+    pub fn has_modules(&self) -> bool {
+        !self.packaged.is_empty()
+    }
+
+    pub(super) fn is_built_in(&self, contract: &ContractRef) -> bool {
+        self.contains(contract) && !self.packaged.contains(&contract.code)
+    }
+
+    /// Returns whether `contract` may have an output of `state_type`. Contracts cannot be relied on
+    /// to check this, because they usually skip the types that they do not know.
+    pub(super) fn may_create(&self, contract: &ContractRef, state_type: &str) -> bool {
+        let app = app_of(&contract.name);
+        let owner = app_of(state_type);
+        if app == owner {
+            return true;
+        }
+        // The names of an embedded application need no prefix, but must not use that of another.
+        let is_embedded = self.is_built_in(contract) && app != PLATFORM_APP;
+        let owners_contracts = self.names_by_app.get(owner);
+        is_embedded && owners_contracts.is_none_or(|names| names.contains(&contract.name))
+    }
+}
+
+/// A resolved transaction with its contracts, which a host can move to another thread.
+#[derive(Debug)]
+pub struct ContractRun {
+    transaction: LedgerTransaction,
+    contracts: Arc<ContractRegistry>,
+    has_modules: bool,
+}
+
+/// The result of a [`ContractRun`]. A host can obtain it only by running the contracts.
+#[derive(Debug)]
+pub struct Verdict(Result<(), Rejection>);
+
+impl ContractRun {
+    pub(super) fn new(
+        transaction: LedgerTransaction,
+        contracts: Arc<ContractRegistry>,
+        has_modules: bool,
+    ) -> Self {
+        Self { transaction, contracts, has_modules }
+    }
+
+    /// Returns whether any contract is not built in. The run may then take seconds.
+    pub fn has_modules(&self) -> bool {
+        self.has_modules
+    }
+
+    /// Checks the platform rules and runs the contracts, on the calling thread.
+    pub fn run(self) -> Verdict {
+        let tx = self.transaction.id();
+        // The transaction is untrusted input to application code. If a contract panics on it, the
+        // transaction is invalid.
+        let verify = || self.transaction.verify(&self.contracts);
+        Verdict(match catch_unwind(AssertUnwindSafe(verify)) {
+            Ok(verified) => verified.map_err(|error| Rejection::new(tx, error)),
+            Err(panic) => {
+                let message = panic_text(panic.as_ref()).to_owned();
+                Err(Rejection::new(tx, InvalidTransaction::ContractPanicked(message)))
+            }
+        })
+    }
+}
+
+impl Verdict {
+    pub(super) fn into_result(self) -> Result<(), Rejection> {
+        self.0
+    }
+}
+
+fn panic_text(payload: &(dyn Any + Send)) -> &str {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    let literal = payload.downcast_ref::<&str>().copied();
+    literal.or(formatted).unwrap_or("(non-string panic payload)")
+}

@@ -1,0 +1,109 @@
+//! The reasons for which the verifier rejects a transaction.
+
+use std::error::Error;
+
+use quorate_identity::Party;
+
+use crate::contract_policy::RetirementError;
+use crate::ledger_transaction::{ResolutionError, VerificationError};
+use crate::limits::MAX_LOAD_BYTES;
+use crate::reference::TxId;
+use crate::signed_transaction::SignaturesError;
+use crate::state::ContractRef;
+
+/// The error returned when a transaction or one of its ancestors is not valid.
+#[derive(Debug, thiserror::Error)]
+#[error("transaction {tx} is not valid")]
+pub struct Rejection {
+    /// The ID of the invalid transaction.
+    pub tx: TxId,
+    /// The rule that it violates.
+    #[source]
+    pub reason: Box<InvalidTransaction>,
+}
+
+impl Rejection {
+    pub(super) fn new(tx: TxId, reason: impl Into<InvalidTransaction>) -> Self {
+        Self { tx, reason: Box::new(reason.into()) }
+    }
+
+    /// Returns the reason with all its causes, as a flow or a peer receives it.
+    pub fn reason_text(&self) -> String {
+        let mut text = self.reason.to_string();
+        for cause in std::iter::successors(self.reason.source(), |&cause| cause.source()) {
+            let cause = cause.to_string();
+            // Some errors already include the cause in their own message.
+            if !text.ends_with(&cause) {
+                text = format!("{text}: {cause}");
+            }
+        }
+        text
+    }
+}
+
+/// A rule of the verifier that a transaction violates.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum InvalidTransaction {
+    /// A transaction that is not final exceeds the network's size limit.
+    #[error(
+        "the transaction has {size} bytes including its attachments, but the network parameters \
+         allow at most {max} (maxTransactionSize); split it into smaller transactions, or raise \
+         the network's limit"
+    )]
+    TooLarge {
+        /// The size of the transaction and its attachments, in bytes.
+        size: u64,
+        /// The limit, in bytes.
+        max: u64,
+    },
+    /// The transaction or one of its outputs has a notary that the parameters do not list.
+    #[error(
+        "the transaction names {0} (key {key}), which is not a notary of the network according \
+         to this node's network parameters; use a listed notary, or give this node the latest \
+         parameters",
+        key = .0.owning_key.to_string_short()
+    )]
+    UntrustedNotary(Box<Party>),
+    /// A signature is missing or invalid.
+    #[error(transparent)]
+    Signatures(#[from] SignaturesError),
+    /// The stored parents are too large to load.
+    #[error("its parents exceed {MAX_LOAD_BYTES} bytes, mostly because of transaction {largest}")]
+    ParentsTooLarge {
+        /// The ID of the largest parent.
+        largest: TxId,
+    },
+    /// The stored attachments are too large to load. Holds their size in bytes.
+    #[error(
+        "its attachments and those of its backchain have {0} bytes, but the limit is \
+         {MAX_LOAD_BYTES}"
+    )]
+    AttachmentsTooLarge(u64),
+    /// A state or an attachment is unknown.
+    #[error(transparent)]
+    Unresolved(#[from] ResolutionError),
+    /// The transaction uses retired code.
+    #[error(transparent)]
+    Retired(#[from] RetirementError),
+    /// An output has a state type that belongs to another application than its contract.
+    #[error("contract {contract} cannot have a state of type {state_type} of another application")]
+    ForeignType {
+        /// The name of the output's contract.
+        contract: String,
+        /// The name of the output's type.
+        state_type: String,
+    },
+    /// This node must sign an upgrade to a contract that it has not installed.
+    #[error(
+        "this node signs an upgrade only to a version that its operator has installed, and {} \
+         with code hash {} is not installed", .0.name, .0.code
+    )]
+    UpgradeNotInstalled(ContractRef),
+    /// The transaction violates a platform rule or a contract, or a contract is not available.
+    #[error(transparent)]
+    Contract(#[from] VerificationError),
+    /// A contract panicked. Holds the panic message.
+    #[error("a contract panicked: {0}")]
+    ContractPanicked(String),
+}
