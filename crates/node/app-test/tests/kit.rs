@@ -3,6 +3,8 @@
 
 #![allow(clippy::unwrap_used, clippy::panic)] // for test helpers
 
+mod verdicts;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -17,6 +19,7 @@ use quorate_flow::{
     Session, SideEffect, StatesToRecord,
 };
 use quorate_identity::SecureHash;
+use quorate_ledger::network::{NetworkParameters, NotaryInfo};
 use quorate_ledger::schema::{Column, ColumnKind, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Criteria, SoftLockFilter, VaultQuery};
 use quorate_ledger::{
@@ -329,4 +332,25 @@ fn ledger_assertions_can_fail() {
     tx.input("coin").tweak(|tx| tx.fails_with("a contract panicked")).attachment(TERMS).verifies();
     let tx = ledger.transaction().command("test.Issue", ["Alice"]);
     tx.raw_output("next", coin()).reference("coin").fails_with("double spend");
+}
+
+/// The tests of `quorate-node` compare these verdicts with those of a real node.
+#[test]
+fn kit_applies_every_rule_of_the_verifier() {
+    let notaries = ["Notary", "OtherNotary"]
+        .map(|name| NotaryInfo { identity: party(name), validating: false });
+    let parameters = NetworkParameters {
+        max_transaction_size: verdicts::MAX_TRANSACTION_SIZE,
+        former_notaries: [party("FormerNotary")].into(),
+        contracts: verdicts::contract_policy(),
+        ..NetworkParameters::initial(notaries.to_vec(), Timestamp::EPOCH)
+    };
+    let list = verdicts::Cases::new(verdicts::Parties {
+        notary: party("Notary"),
+        notary_key: key("Notary").into(),
+        other_notary: party("OtherNotary"),
+        former_notary: party("FormerNotary"),
+        verifiers: vec![party(verdicts::MOCK_NODE).owning_key],
+    });
+    verdicts::kit_verdicts(&list, parameters);
 }

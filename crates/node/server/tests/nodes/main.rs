@@ -50,6 +50,7 @@ mod selection;
 mod storage_size;
 mod takeover;
 mod traces;
+mod verdicts;
 mod web;
 mod witnesses;
 mod world;
