@@ -530,7 +530,7 @@ const NODE_COLUMNS: [&str; 2] = ["tx_id", "idx"];
 const NODE_TABLES: [&str; 15] = [
     "attachments",
     "flows",
-    "inbound_marks",
+    "inbound_epochs",
     "inbox",
     "journal",
     "leases",

@@ -27,7 +27,7 @@ const CORE_TABLES: &[&str] = &[
     "distributions",
     "flow_changes",
     "flows",
-    "inbound_marks",
+    "inbound_epochs",
     "inbound_peers",
     "inbox",
     "instance_requests",

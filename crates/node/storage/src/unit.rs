@@ -529,7 +529,7 @@ pub enum RejectionError {
     /// message was dispatched.
     #[error(
         "message {sequence} from {peer} is not the next one in the database, so another process \
-         has changed the table inbound_marks or inbound_peers; restart the node"
+         has changed the table inbound_epochs or inbound_peers; restart the node"
     )]
     Mispredicted {
         /// The sender of the message.

@@ -138,7 +138,7 @@ async fn maintenance_windows_remove_expired_rows() {
     let age_rows = format!(
         "UPDATE rpc_audit SET recorded_at = recorded_at - 101 * {day} WHERE invocation_id IN
              (SELECT invocation_id FROM rpc_audit ORDER BY recorded_at LIMIT 3);
-         INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at) VALUES
+         INSERT INTO inbound_epochs (peer, epoch, sequence, base, begun_at) VALUES
              ('O=X, L=Osaka, C=JP', decode(repeat('0a', 16), 'hex'), 3, 0, 1),
              ('O=X, L=Osaka, C=JP', decode(repeat('0b', 16), 'hex'), 4, 3, 2),
              ('O=X, L=Osaka, C=JP', decode(repeat('0c', 16), 'hex'), 4, 7, 3)"

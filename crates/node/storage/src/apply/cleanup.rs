@@ -19,10 +19,10 @@ batch!(DELETE_EPOCHS, 1, [peer: Text, epoch: Bytes],
     // An epoch is deleted only if a later epoch starts where it ends. This proves that the old
     // epoch has received nothing since, and that the row with the peer's highest inbox sequence
     // number remains.
-    "DELETE FROM inbound_marks WHERE (peer, epoch) IN
+    "DELETE FROM inbound_epochs WHERE (peer, epoch) IN
         (SELECT m.peer, m.epoch FROM {rows}
-         JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch
-         JOIN inbound_marks n ON n.peer = m.peer AND n.base >= m.base + m.sequence
+         JOIN inbound_epochs m ON m.peer = d.peer AND m.epoch = d.epoch
+         JOIN inbound_epochs n ON n.peer = m.peer AND n.base >= m.base + m.sequence
              AND n.begun_at < $1)");
 
 pub(super) async fn apply(

@@ -342,7 +342,7 @@ async fn record_restore(
             "UPDATE outbox_peers SET epoch = {random16}, last_sequence = last_sequence + 1",
             values![],
         ),
-        ("UPDATE inbound_marks SET resumes = 1", values![]),
+        ("UPDATE inbound_epochs SET resumes = 1", values![]),
         // An instance that acquired the lease after the backup may still be running. Its lease
         // generation must not be issued again.
         (

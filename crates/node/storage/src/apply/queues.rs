@@ -20,9 +20,9 @@ const MAX_EPOCHS_PER_PEER: u32 = 16;
 batch!(READ_SEQUENCES, 0, [peer: Text, epoch: Bytes],
     "SELECT d.peer, d.epoch, COALESCE(m.sequence, 0), m.resumes,
             COALESCE((SELECT p.last_number FROM inbound_peers p WHERE p.peer = d.peer), 0)
-     FROM {rows} LEFT JOIN inbound_marks m ON m.peer = d.peer AND m.epoch = d.epoch");
+     FROM {rows} LEFT JOIN inbound_epochs m ON m.peer = d.peer AND m.epoch = d.epoch");
 batch!(WRITE_SEQUENCES, 1, [peer: Text, epoch: Bytes, sequence: Int, base: Int],
-    "INSERT INTO inbound_marks (peer, epoch, sequence, base, begun_at)
+    "INSERT INTO inbound_epochs (peer, epoch, sequence, base, begun_at)
      SELECT d.peer, d.epoch, d.sequence, d.base, $1 FROM {rows} WHERE true
      ON CONFLICT (peer, epoch)
      DO UPDATE SET sequence = excluded.sequence, base = excluded.base, resumes = NULL");
@@ -204,8 +204,8 @@ pub(super) async fn receive(
 /// Makes room for a new epoch of `peer` by deleting its least recently used ones.
 async fn evict_epochs(batch: &mut Batch<'_>, peer: &X500Name) -> Result<(), Error> {
     let operation = "deleting old epochs of a peer's queue";
-    let sql = "DELETE FROM inbound_marks WHERE peer = $1 AND epoch NOT IN
-                   (SELECT m.epoch FROM inbound_marks m WHERE m.peer = $1
+    let sql = "DELETE FROM inbound_epochs WHERE peer = $1 AND epoch NOT IN
+                   (SELECT m.epoch FROM inbound_epochs m WHERE m.peer = $1
                     ORDER BY m.base + m.sequence DESC LIMIT $2)";
     let parameters = values![peer, MAX_EPOCHS_PER_PEER - 1];
     batch.connection.execute(operation, sql, parameters).await?;

@@ -364,7 +364,7 @@ CREATE TABLE inbox (
 -- begun_at: the arrival time of the epoch's first message.
 -- resumes: 1 if the database was restored from a backup, so the next message may skip sequence
 --     numbers.
-CREATE TABLE inbound_marks (
+CREATE TABLE inbound_epochs (
     peer {text} NOT NULL,
     epoch {bytes} NOT NULL,
     sequence BIGINT NOT NULL,

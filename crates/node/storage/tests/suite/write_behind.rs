@@ -188,7 +188,7 @@ async fn successor_receives_a_buffered_message_again(#[values(Sqlite, Postgres)]
 async fn message_that_contradicts_the_sequence_numbers_has_no_effect() {
     for (change, is_duplicate) in [
         ("UPDATE inbound_peers SET last_number = 7", false),
-        ("UPDATE inbound_peers SET last_number = 2; UPDATE inbound_marks SET sequence = 2", true),
+        ("UPDATE inbound_peers SET last_number = 2; UPDATE inbound_epochs SET sequence = 2", true),
     ] {
         let db = database(Sqlite).await;
         let node = node(&db).await;
