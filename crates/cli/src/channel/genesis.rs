@@ -92,7 +92,9 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode> {
 fn load_profile(arguments: &Arguments) -> Result<(Profile, PathBuf)> {
     let paths: Vec<PathBuf> = match &arguments.config_path {
         Some(path) => vec![path.clone()],
-        None => (env::var_os("FABRIC_CFG_PATH").into_iter().map(PathBuf::from))
+        None => env::var_os("FABRIC_CFG_PATH")
+            .into_iter()
+            .map(PathBuf::from)
             .chain(DEFAULT_DIRS.map(PathBuf::from))
             .collect(),
     };

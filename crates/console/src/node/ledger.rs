@@ -89,7 +89,7 @@ impl SearchPage {
                 let Some(state) = state else {
                     return Some(format!("transaction?id={id}"));
                 };
-                if (found.signed).is_none_or(|it| it.wire().output(state.index).is_some()) {
+                if found.signed.is_none_or(|it| it.wire().output(state.index).is_some()) {
                     return Some(view::state_url(&state));
                 }
             }

@@ -167,7 +167,7 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (header("sec-fetch-site"), header("origin")) {
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => {
-            (origin.split_once("://")).is_none_or(|(_, host)| Some(host) != header("host"))
+            origin.split_once("://").is_none_or(|(_, host)| Some(host) != header("host"))
         }
         (None, None) => false,
     }
@@ -192,7 +192,9 @@ impl Cookies {
     }
 
     fn get(&self, headers: &HeaderMap, name: &str) -> Option<String> {
-        (headers.get_all(COOKIE).iter())
+        headers
+            .get_all(COOKIE)
+            .iter()
             .map(|header| String::from_utf8_lossy(header.as_bytes()))
             .flat_map(Cookie::split_parse_encoded)
             .flatten()

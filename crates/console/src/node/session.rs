@@ -53,7 +53,7 @@ impl Session {
     }
 
     pub(super) fn is_csrf_token(&self, text: &str) -> bool {
-        (text.parse()).is_ok_and(|token| self.csrf_key.verify(CSRF_MESSAGE, &token))
+        text.parse().is_ok_and(|token| self.csrf_key.verify(CSRF_MESSAGE, &token))
     }
 }
 

@@ -165,7 +165,7 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     let mut network = LocalNetwork::prepare(&plan)?;
     let machine = MachineInfo::inspect(network.path())?;
     print_line(machine.to_string());
-    let payers = (network.nodes.iter_mut()).filter(|node| node.organisation == "PartyA");
+    let payers = network.nodes.iter_mut().filter(|node| node.organisation == "PartyA");
     for (node, cpu) in payers.zip(&arguments.pin) {
         node.launcher = vec!["taskset".into(), "--cpu-list".into(), cpu.to_string()];
     }

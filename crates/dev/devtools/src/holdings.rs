@@ -33,7 +33,7 @@ pub(crate) async fn aggregate(client: &Client, currency: Currency, of: Aggregate
         AggregateQuery { criteria: cash_in(currency), group_by: Vec::new(), aggregates: vec![of] };
     let groups = client.vault_aggregate(query).await?;
     // The sum of no states is null.
-    let value = (groups.first()).and_then(|group| group.values.first()?.as_integer());
+    let value = groups.first().and_then(|group| group.values.first()?.as_integer());
     i64::try_from(value.unwrap_or(0)).context("the vault's balance overflows a 64-bit integer")
 }
 
@@ -72,7 +72,7 @@ pub(crate) async fn settle<const N: usize>(
     let settled = async || {
         for (client, expected) in clients.into_iter().zip(expected) {
             // An error ends the wait. If it persists, `query_cash` below returns it.
-            if (balance(client, currency).await).is_ok_and(|found| found != expected) {
+            if balance(client, currency).await.is_ok_and(|found| found != expected) {
                 return None;
             }
         }

@@ -222,7 +222,7 @@ impl LocalNetwork {
 
     /// Returns all instances of one node.
     pub fn instances(&self, organisation: &str) -> impl Iterator<Item = &LocalNode> {
-        (self.nodes.iter()).filter(move |node| node.organisation == organisation)
+        self.nodes.iter().filter(move |node| node.organisation == organisation)
     }
 
     /// Returns the RPC ports of all instances of one node.

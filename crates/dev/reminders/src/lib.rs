@@ -154,7 +154,8 @@ impl Flow for Set {
             ids.push(reminder.id);
             builder = builder.add_output(TransactionState::new(&reminder, code, notary.clone()));
         }
-        let wire = (builder.build(ctx.entropy().await?))
+        let wire = builder
+            .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures)

@@ -98,7 +98,8 @@ impl Flow for SendInvoice {
         if let Some(hash) = ctx.network_parameters().await? {
             builder = builder.parameters(hash);
         }
-        let wire = (builder.build(ctx.entropy().await?))
+        let wire = builder
+            .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let signatures = ctx.sign(wire.id(), signers).await?;
         let signed = SignedTransaction::new(wire, signatures)

@@ -32,7 +32,9 @@ impl Reserved {
         // Starting at a different block in each process delays the reuse of ports that a finished
         // test has just closed.
         let skip = std::process::id() as usize % blocks.len();
-        let (first, lock) = (blocks.clone().skip(skip))
+        let (first, lock) = blocks
+            .clone()
+            .skip(skip)
             .chain(blocks.take(skip))
             .find_map(|first| Some((first, UdpSocket::bind((Ipv4Addr::LOCALHOST, first)).ok()?)))
             .expect("other test processes have not reserved every block of ports");

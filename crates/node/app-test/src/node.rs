@@ -415,7 +415,7 @@ impl MockNode {
         let may_crash = step.status != FlowStatus::Hospitalised;
         // Only a client could repeat a lost start or kill.
         let is_requested = step.status == FlowStatus::Killed
-            || (step.start.as_ref()).is_some_and(|it| !matches!(it.origin, Origin::Peer { .. }));
+            || step.start.as_ref().is_some_and(|it| !matches!(it.origin, Origin::Peer { .. }));
         if env.crash_before_commits && may_crash && !is_requested && self.interrupted.insert(flow) {
             self.crash(env);
             return None;

@@ -167,7 +167,7 @@ impl Handle {
         };
         if matches!(previous, OutboundState::Connected(_)) {
             let change = Change::Disconnected("this instance has stopped sending".to_owned());
-            (self.context.peers).publish(&peer.name, Direction::Outbound, change);
+            self.context.peers.publish(&peer.name, Direction::Outbound, change);
         }
     }
 

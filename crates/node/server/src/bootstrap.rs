@@ -168,7 +168,8 @@ pub fn bootstrap(
         let (keys, keys_change) = generator.keys(node, existing[node.name()].keys())?;
         let info = publish_node_info(node, &keys, now)?;
         let notary = node.notary_info(&keys);
-        let is_new_notary = (notary.as_ref())
+        let is_new_notary = notary
+            .as_ref()
             .is_some_and(|notary| parameters.notary(&notary.identity.name).is_none());
         // An HSM may have held the key before this run.
         let is_generated = node.configuration.crypto_services.identity.is_none()
@@ -513,8 +514,8 @@ fn distribute(
     let infos: Vec<_> = nodes
         .iter()
         .map(|node| (node_info_file(&node.name), node.info.signed.encode()))
-        .chain((members.0.iter()).map(|(name, it)| (node_info_file(name), it.signed.encode())))
-        .chain((plan.retired.iter()).map(|node| (node_info_file(node.name()), Vec::new())))
+        .chain(members.0.iter().map(|(name, it)| (node_info_file(name), it.signed.encode())))
+        .chain(plan.retired.iter().map(|node| (node_info_file(node.name()), Vec::new())))
         .collect();
     let update = parameters.proposal.as_ref().map(|update| update.encode());
     let parameters = parameters.signed.encode();

@@ -512,7 +512,7 @@ fn decode(
         );
     }
     let read_only = enterprise.boolean_or("readOnlyMode", false);
-    let shared = (notary.as_mut()).and_then(|notary| notary.shared_database.as_mut());
+    let shared = notary.as_mut().and_then(|notary| notary.shared_database.as_mut());
     for database in database.iter_mut().chain(shared) {
         database.read_only = read_only;
         if let Some(lease) = mutual_exclusion.as_ref().filter(|lease| lease.enabled) {

@@ -192,7 +192,7 @@ impl State {
         let bytes = encode(&Slot::V1(self.position.clone(), self.updates))?;
         let offset = (self.slot * SLOT_BYTES) as u64;
         fail::fail_point!("mark::before_write");
-        (self.file.iter()).try_for_each(|file| file.write_all_at(&bytes, offset))?;
+        self.file.iter().try_for_each(|file| file.write_all_at(&bytes, offset))?;
         fail::fail_point!("mark::after_write");
         Ok(())
     }

@@ -112,7 +112,7 @@ impl Schemas {
             }
             let mut indexed = tables.iter().filter(|it| it.table.selection.is_some());
             let overlaps = |other: &MappedTable| {
-                (other.schema.state_types.iter()).any(|it| schema.state_types.contains(it))
+                other.schema.state_types.iter().any(|it| schema.state_types.contains(it))
             };
             if table.selection.is_some() && indexed.any(overlaps) {
                 let reason = "another schema has a selection index for the same state type";

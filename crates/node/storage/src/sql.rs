@@ -651,7 +651,10 @@ impl<'a> Chunks<'a> {
             Text(Vec<Option<String>>),
             Bytes(Vec<Option<Vec<u8>>>),
         }
-        let mut arrays: Vec<Array> = (self.batch.columns.iter())
+        let mut arrays: Vec<Array> = self
+            .batch
+            .columns
+            .iter()
             .map(|(_, kind)| match kind {
                 Kind::Int => Array::Int(Vec::with_capacity(count)),
                 Kind::Text => Array::Text(Vec::with_capacity(count)),

@@ -91,7 +91,7 @@ impl WriteHealth {
             outage.since.elapsed() >= OUTAGE_REPORT_DELAY
                 && outage.last_attempt.elapsed() < OUTAGE_EXPIRY
         });
-        let hanging = (state.writing_since).filter(|since| since.elapsed() >= HANG_TIMEOUT);
+        let hanging = state.writing_since.filter(|since| since.elapsed() >= HANG_TIMEOUT);
         let ongoing = state.full_disk.as_ref().or(ongoing);
         ongoing.cloned().or(hanging.map(|since| Outage {
             since,
@@ -109,7 +109,7 @@ impl WriteHealth {
     /// failure.
     pub(crate) fn record_failure(&self, error: &Error) {
         let (reason, mut state) = (error_chain(error), lock(&self.0));
-        if (state.commits.as_ref()).is_none_or(|last| last.reason != reason) {
+        if state.commits.as_ref().is_none_or(|last| last.reason != reason) {
             warn!("the database could not commit; retrying: {reason}");
         }
         Outage::record(&mut state.commits, Instant::now(), reason);

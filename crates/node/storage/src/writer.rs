@@ -435,7 +435,7 @@ impl WriterService {
     pub fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
         let (store, fence) = (self.store.clone(), self.fence.clone());
         let space = self.health.clone().watch_space(store.clone());
-        let renewals = (self.health.clone()).probe(store, fence, self.heartbeats.clone());
+        let renewals = self.health.clone().probe(store, fence, self.heartbeats.clone());
         async move {
             tokio::join!(space, renewals);
         }
@@ -687,7 +687,7 @@ impl WriterService {
             }
         };
         let has_notary_decisions = units.iter().any(|unit| unit.notary.is_some());
-        (self.progress).begin_commit(&turn, partitions, has_notary_decisions);
+        self.progress.begin_commit(&turn, partitions, has_notary_decisions);
         self.changes.note_own_turn(turn.number, turn.previous);
         let operation = "committing";
         // If more jobs are queued, start the next transaction in the same round trip.

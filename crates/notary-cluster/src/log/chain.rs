@@ -205,7 +205,7 @@ fn configuration(envelopes: &[RawEnvelope]) -> Option<Arc<[u8]>> {
         return None;
     };
     let header = EnvelopeParts::parse(envelope).ok()?.channel_header;
-    (header.has_type(HeaderType::Config)).then(|| Arc::from(&envelope.encoded()[..]))
+    header.has_type(HeaderType::Config).then(|| Arc::from(&envelope.encoded()[..]))
 }
 
 /// Compiles the block validation policy in the encoded envelope of a configuration block.
@@ -220,7 +220,8 @@ fn validation_policy(configuration: &[u8], channel: &str) -> Result<Policy, Bloc
             found: parts.channel_header.channel_id,
         });
     }
-    let root = (ConfigEnvelope::decode(parts.data)?.config)
+    let root = ConfigEnvelope::decode(parts.data)?
+        .config
         .and_then(|config| config.channel_group)
         .ok_or(BlockFault::NoConfiguration)?;
     let capabilities = root.values.get(CAPABILITIES).map(|entry| &entry.value[..]);

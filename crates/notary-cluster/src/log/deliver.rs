@@ -104,7 +104,7 @@ impl Download {
             self.next.store(chain.next(), Ordering::Relaxed);
             // While the height is unknown, this block may be far from the end of the channel.
             if self.channel.height.load(Ordering::Relaxed) > 0 {
-                (self.channel.height).fetch_max(chain.next(), Ordering::Relaxed);
+                self.channel.height.fetch_max(chain.next(), Ordering::Relaxed);
             }
             let _ = self.output.unbounded_send((Ok(verified), budget));
         }
@@ -301,7 +301,10 @@ impl Reader {
             // A block in a ledger is committed, so it is safe to read without a leader. Otherwise
             // every election would end all streams.
             best_effort: true,
-            tls_certificate_hash: (channel.tls.credentials.as_ref())
+            tls_certificate_hash: channel
+                .tls
+                .credentials
+                .as_ref()
                 .map(|credentials| *SecureHash::sha256(credentials.certificate()).as_bytes()),
             ..SeekRequest::new(&channel.name, SeekTarget::Number(start), SeekTarget::Number(stop))
         };
@@ -381,10 +384,10 @@ impl Reader {
         let mut chain = self.download.chain.lock().await;
         if number < chain.next() {
             // This adds nothing to the chain, but detects a fork at its last block.
-            (chain.append(&newest)).map_err(|rejection| self.rejected(rejection))?;
-            (self.download.channel.height).fetch_max(chain.next(), Ordering::Relaxed);
+            chain.append(&newest).map_err(|rejection| self.rejected(rejection))?;
+            self.download.channel.height.fetch_max(chain.next(), Ordering::Relaxed);
         } else if chain.is_signed(&newest) {
-            (self.download.channel.height).fetch_max(height, Ordering::Relaxed);
+            self.download.channel.height.fetch_max(height, Ordering::Relaxed);
         }
         Ok(height)
     }

@@ -41,9 +41,8 @@ pub(super) struct Channel {
 impl Channel {
     /// Describes the problem of each orderer, if none of them delivers blocks.
     pub(super) fn deliver_problem(&self) -> Option<String> {
-        let problems: Option<Vec<String>> = (self.orderers.iter())
-            .map(|orderer| orderer.health().deliver_problem.clone())
-            .collect();
+        let problems: Option<Vec<String>> =
+            self.orderers.iter().map(|orderer| orderer.health().deliver_problem.clone()).collect();
         Some(problems?.join("; "))
     }
 
@@ -118,8 +117,8 @@ impl Health {
     /// Returns whether the orderer is unlikely to accept a record now.
     pub(super) fn is_suspect(&self) -> bool {
         self.broadcast_problem.is_some()
-            || (self.failed_at).is_some_and(|time| time.elapsed() < FAILURE_PENALTY)
-            || (self.waiting_since).is_some_and(|time| time.elapsed() >= SLOW_RESPONSE)
+            || self.failed_at.is_some_and(|time| time.elapsed() < FAILURE_PENALTY)
+            || self.waiting_since.is_some_and(|time| time.elapsed() >= SLOW_RESPONSE)
     }
 }
 

@@ -26,7 +26,8 @@ const AUTOMATIC_SPREAD: Duration = Duration::from_secs(15 * MINUTE);
 /// Rounds a number of seconds up to a length that suits a range or the distance between ticks.
 pub(super) fn round_up(seconds: u64) -> u64 {
     let parts = [1, 2, 5, 10, 15, 20, 30];
-    let mut lengths = (parts.into_iter())
+    let mut lengths = parts
+        .into_iter()
         .chain(parts.map(|minutes| minutes * MINUTE))
         .chain([1, 2, 3, 6, 12].map(|hours| hours * HOUR));
     let days = seconds.div_ceil(DAY).min(MAX_DAYS);

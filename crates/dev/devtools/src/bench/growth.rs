@@ -159,7 +159,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     network.stop().await?;
     let balances = held.each_ref().map(|held| held.quantity);
     let mut seen = BTreeSet::new();
-    let is_disjoint = (held.iter().flat_map(|held| &held.states)).all(|state| seen.insert(state));
+    let is_disjoint = held.iter().flat_map(|held| &held.states).all(|state| seen.insert(state));
     let compared = run.samples.last().zip(run.samples.get(1));
     let report = Report {
         machine,

@@ -329,7 +329,7 @@ fn read_commands() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || -> Result<()> {
         let (mut input, mut line) = (io::stdin().lock(), Vec::new());
-        while (input.by_ref().take(MAX_COMMAND_BYTES)).read_until(b'\n', &mut line)? > 0 {
+        while input.by_ref().take(MAX_COMMAND_BYTES).read_until(b'\n', &mut line)? > 0 {
             if !line.ends_with(b"\n") {
                 input.skip_until(b'\n')?;
             }

@@ -133,8 +133,8 @@ impl Demo {
                     let text = format!("{label} refused: its signed conflict names that payment");
                     self.timeline.record_now(text);
                 }
-                Some(error) => (self.timeline).check(false, &format!("{label} responded: {error}")),
-                None => (self.timeline).check(false, &format!("{label} signed the double spend")),
+                Some(error) => self.timeline.check(false, &format!("{label} responded: {error}")),
+                None => self.timeline.check(false, &format!("{label} signed the double spend")),
             }
         }
         self.payers.report(&mut self.timeline).await

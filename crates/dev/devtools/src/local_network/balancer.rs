@@ -56,7 +56,8 @@ impl Balancer {
         let first = backends.first().context("the node has no instance")?;
         let (sender, selected) = watch::channel(first.clone());
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
-        let listener = (TcpListener::bind(address).await)
+        let listener = TcpListener::bind(address)
+            .await
             .with_context(|| format!("the load balancer cannot listen on {address}"))?;
         let mut tasks = JoinSet::new();
         tasks.spawn(check_health(backends, sender));

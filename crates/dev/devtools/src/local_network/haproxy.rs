@@ -53,8 +53,7 @@ pub fn command(network: &LocalNetwork, organisation: &str, frontend: &Ports) -> 
             variables.push((format!("NODE{number}_{service}_PORT"), port.to_string()));
         }
     }
-    let lines: String =
-        (variables.iter()).map(|(name, value)| format!("{name}={value}\n")).collect();
+    let lines: String = variables.iter().map(|(name, value)| format!("{name}={value}\n")).collect();
     write_file(&network.path().join(ENV_FILE), &lines)?;
     let file = network.path().join(CONFIG_FILE);
     write_file(&file, CONFIGURATION)?;

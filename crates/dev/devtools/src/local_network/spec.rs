@@ -191,10 +191,10 @@ impl NodeSpec {
         notary_database: Option<&DatabaseLocation>,
     ) -> String {
         let advertised: Vec<_> = match &self.advertised {
-            Some(proxies) => (proxies.iter().map(|port| (Ipv4Addr::LOCALHOST, *port))).collect(),
+            Some(proxies) => proxies.iter().map(|port| (Ipv4Addr::LOCALHOST, *port)).collect(),
             None => ports.iter().map(|ports| (ports.host, ports.p2p)).collect(),
         };
-        let mut addresses = (advertised.iter()).map(|(host, port)| format!("\"{host}:{port}\""));
+        let mut addresses = advertised.iter().map(|(host, port)| format!("\"{host}:{port}\""));
         let first = addresses.next().unwrap_or_default();
         let additional = addresses.collect::<Vec<_>>().join(", ");
         let (name, ports) = (quote(&self.legal_name()), &ports[index]);

@@ -263,7 +263,7 @@ impl LocalOrderer {
         }
         // The operations endpoint opens before the other ports, and reports `starting` until they
         // are open.
-        (self.readiness().await).is_ok_and(|report| report["status"] != "starting")
+        self.readiness().await.is_ok_and(|report| report["status"] != "starting")
     }
 
     /// Builds the error message for a timed-out wait on this orderer, with the end of its log.

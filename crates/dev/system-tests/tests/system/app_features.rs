@@ -145,7 +145,8 @@ impl Scenario {
         let node = self.network.node("PartyA");
         until("a scheduled flow is delayed", async || {
             let (_, metrics) = node.get("/metrics").await.unwrap();
-            (metrics.lines())
+            metrics
+                .lines()
                 .any(|it| it.starts_with("quorate_scheduled_flow_delay") && !it.ends_with(" 0"))
         })
         .await;

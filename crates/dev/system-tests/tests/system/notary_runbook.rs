@@ -19,7 +19,7 @@ const PAYMENTS: u64 = 20;
 /// Returns the word after `prefix` in the output of a command that has succeeded.
 fn word_after(output: &CommandOutput, prefix: &str) -> Result<String> {
     ensure!(output.code == 0, "{}", output.text());
-    let (_, rest) = (output.out.split_once(prefix)).with_context(|| output.text())?;
+    let (_, rest) = output.out.split_once(prefix).with_context(|| output.text())?;
     let word = rest.chars().take_while(char::is_ascii_alphanumeric);
     Ok(word.collect())
 }

@@ -37,7 +37,7 @@ pub enum ReplicationMode {
 
 /// Returns a URL of `database` that selects the primary among the servers on the local `ports`.
 pub fn multi_host_url(ports: &[u16], database: &str) -> String {
-    let hosts: Vec<_> = (ports.iter().map(|port| format!("127.0.0.1:{port}"))).collect();
+    let hosts: Vec<_> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
     let hosts = hosts.join(",");
     format!("postgres://{USER}@{hosts}/{database}?targetServerType=primary")
 }

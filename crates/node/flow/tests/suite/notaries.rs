@@ -203,7 +203,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// Reports the unavailable workers, and runs the flows that are due.
 fn set_unavailable(harness: &mut Harness, workers: &[&str]) -> Vec<Action> {
     let workers = workers.iter().map(|worker| name(worker)).collect();
-    (harness.machine).set_unavailable_workers(harness.now, workers);
+    harness.machine.set_unavailable_workers(harness.now, workers);
     harness.run_event(Event::Tick)
 }
 
@@ -300,7 +300,7 @@ fn flow_that_is_not_in_memory_fails_over() {
         let (harness, flow) = start_notarisation(&WORKERS);
         let mut harness = restart(harness);
         let start = &harness.stored[&flow].start;
-        (harness.machine).expect_flow(flow, &start.class, &start.origin);
+        harness.machine.expect_flow(flow, &start.class, &start.origin);
         if fails_before {
             set_unavailable(&mut harness, &["Other"]);
         }

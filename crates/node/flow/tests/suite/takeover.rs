@@ -15,7 +15,7 @@ use crate::harness::{
 fn take_over(harness: Harness) -> Harness {
     let mut harness = harness.restarted();
     for (flow, Checkpoint { start, .. }) in &harness.stored {
-        (harness.machine).expect_flow(*flow, &start.class, &start.origin);
+        harness.machine.expect_flow(*flow, &start.class, &start.origin);
     }
     harness
 }

@@ -463,7 +463,7 @@ impl ReceiverLink<'_> {
     /// it reaches a failed batch, it rejects that batch and drops the later ones.
     async fn acknowledge_durable(&mut self) -> Result<(), CloseReason> {
         let mut durable = Vec::new();
-        while (wait_for_oldest(&mut self.unacknowledged).now_or_never()).is_some()
+        while wait_for_oldest(&mut self.unacknowledged).now_or_never().is_some()
             && let Some(mut batch) = self.unacknowledged.pop_front()
         {
             if let Some(Err(rejection)) = batch.outcome {

@@ -84,7 +84,7 @@ impl ClockCheck {
     pub(super) fn confirmed_by(&self, now: Reading) -> impl Iterator<Item = &String> {
         let is_valid =
             move |at: Reading| now.since(at).is_some_and(|age| age <= CONFIRMATION_VALIDITY);
-        (self.confirmations.iter()).filter_map(move |(worker, at)| is_valid(*at).then_some(worker))
+        self.confirmations.iter().filter_map(move |(worker, at)| is_valid(*at).then_some(worker))
     }
 
     pub(super) fn is_confirmed(&self, now: Reading) -> bool {

@@ -270,7 +270,7 @@ impl<'a> Follower<'a> {
             Ok(result) => result,
             Err(_) => {
                 let reason = format!("a commit has not finished within {SLOW_COMMIT:?}");
-                (self.shared).update(|view| view.failure = Some(NotServing::Database(reason)));
+                self.shared.update(|view| view.failure = Some(NotServing::Database(reason)));
                 commit.await
             }
         };

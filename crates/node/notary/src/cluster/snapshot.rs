@@ -362,7 +362,7 @@ impl Restore {
             return Err(SnapshotError::InitialDigest { snapshot, expected });
         }
         let is_of_database_provider = stored.has_spent_states && stored.head.pages == 0;
-        let has_other_start = (old.as_ref()).is_some_and(|old| old.initial_digest() != expected);
+        let has_other_start = old.as_ref().is_some_and(|old| old.initial_digest() != expected);
         if is_of_database_provider || has_other_start {
             return Err(SnapshotError::OtherHistory);
         }

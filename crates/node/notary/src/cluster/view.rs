@@ -194,7 +194,7 @@ impl View {
             return Err(failure.clone());
         }
         if self.start_height == 0 {
-            let cause = (self.read_problem.as_deref()).unwrap_or("no orderer has responded");
+            let cause = self.read_problem.as_deref().unwrap_or("no orderer has responded");
             return Err(NotServing::NoQuorum(cause.to_owned()));
         }
         let needed = self.start_height.max(height.saturating_sub(MAX_LAG)) - 1;
@@ -212,7 +212,9 @@ impl View {
             true => NotServing::CatchingUp,
             false => NotServing::LostSpends { required: required.pages, found: history.pages },
         };
-        let not_serving = (self.base(height).err())
+        let not_serving = self
+            .base(height)
+            .err()
             .or_else(|| self.dispute.clone().map(NotServing::Diverged))
             .or_else(|| self.read_problem.clone().map(NotServing::NoQuorum))
             .or_else(|| self.append_failure.clone().map(NotServing::NoQuorum))
@@ -345,7 +347,7 @@ impl Shared {
         self.metrics.lag.set(lag as i64);
         self.metrics.applied.set(status.block.unwrap_or(0) as i64);
         self.metrics.serving.set(status.not_serving.is_none().into());
-        (self.metrics.clock_problem).set(status.clock_problem.is_some().into());
+        self.metrics.clock_problem.set(status.clock_problem.is_some().into());
         self.status.send_if_modified(|old| {
             let kind = |it: &WorkerStatus| it.not_serving.as_ref().map(std::mem::discriminant);
             if kind(old) != kind(&status) {

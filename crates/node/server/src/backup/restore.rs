@@ -173,7 +173,10 @@ impl Backup {
         let identities = self.check_identity(configuration)?;
         let (entry, store_options, schemas, (owner_setting, owner)) = if options.shared_database {
             let shared = identities.shared_database(configuration);
-            let (entry, (shared, service)) = (self.manifest.entry(NOTARY_DATABASE).zip(shared))
+            let (entry, (shared, service)) = self
+                .manifest
+                .entry(NOTARY_DATABASE)
+                .zip(shared)
                 .ok_or(BackupError::NoSharedDatabase)?;
             let owner = (NOTARY_SETTING, service);
             (entry, shared.shared_store_options(), Vec::new(), owner)

@@ -358,7 +358,7 @@ struct Port {
 
 impl Port {
     fn conflicts_with(&self, other: &Self) -> bool {
-        let are_apart = (self.loopback.zip(other.loopback)).is_some_and(|(one, two)| one != two);
+        let are_apart = self.loopback.zip(other.loopback).is_some_and(|(one, two)| one != two);
         self.host == other.host && self.number == other.number && !are_apart
     }
 }

@@ -30,7 +30,7 @@ pub(super) fn decode(root: &Section<'_>, base: &Path) -> Option<NetworkServices>
             let reason = format!("must be at most {MAX_TOKEN_BYTES} printable ASCII characters");
             section.report_problem(TOKEN, reason);
         }
-        if (doorman_url.as_ref()).is_some_and(|url| !url.is_https() && !url.is_loopback()) {
+        if doorman_url.as_ref().is_some_and(|url| !url.is_https() && !url.is_loopback()) {
             section.report_warning(TOKEN, "is sent unencrypted; use an https doormanURL");
         }
     }

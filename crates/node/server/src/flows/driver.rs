@@ -698,7 +698,7 @@ impl FlowDriver {
             encode_change(flow, outcome.and_then(|it| self.final_record(flow, it)))
         });
         let lock = self.context.machine.pending_lock(flow).and_then(|(sequence, request)| {
-            (self.context.host).first_lock_attempt(flow, sequence, request)
+            self.context.host.first_lock_attempt(flow, sequence, request)
         });
         self.queue_commit(Some(flow), summary, move || {
             let mut unit = UnitOfWork::step(step.clone());

@@ -203,7 +203,7 @@ impl<'a> ActiveNode<'a> {
         let agreement = prepared.agreement.clone();
         let acceptor = Arc::new(ParametersAcceptor::new(agreement, writer.clone()));
         let activation = Arc::clone(&acceptor).run(services.core.shutdown().clone());
-        (services.core).spawn("network parameter activation", activation);
+        services.core.spawn("network parameter activation", activation);
         let operations = Arc::new(ActiveOperations {
             flows: flows.clone(),
             node_flows: NodeFlows::start(node_flows, &services.core),
@@ -218,7 +218,7 @@ impl<'a> ActiveNode<'a> {
             stop_when_drained: prepared.stop_when_drained.clone(),
         });
         let resumed_stop =
-            (prepared.stop_when_drained.borrow()).then(|| ActiveOperations::clone(&operations));
+            prepared.stop_when_drained.borrow().then(|| ActiveOperations::clone(&operations));
         let status = ServiceStatus {
             services: services.clone(),
             node_flows: Arc::clone(&operations.node_flows),

@@ -213,7 +213,7 @@ impl PreparedNode {
                  copies keep resetting each other"
             );
         }
-        let (writer, service) = (self.store).recovery_writer(fence.clone(), Relevance::default());
+        let (writer, service) = self.store.recovery_writer(fence.clone(), Relevance::default());
         // The writer service exits when the writer is dropped.
         let reset = async move {
             let ended_flows = restore::reset::<NodeError>(self, &writer).await?;

@@ -137,7 +137,8 @@ impl Node {
         };
         let bridge = configuration.external_bridge.as_ref();
         let broker = bridge.and_then(|bridge| bridge.broker.as_ref());
-        let broker = (broker.filter(|_| !configuration.read_only))
+        let broker = broker
+            .filter(|_| !configuration.read_only)
             .map(|broker| broker.load(certificate_clock(&clock)))
             .transpose()?;
         let mut store_options = configuration.database.store_options();

@@ -57,7 +57,7 @@ impl OfflineNode {
         let applications = Box::pin(prepared.app_loader.preview(&prepared.store)).await?;
         prepared.applications = Arc::new(applications);
         let mut node_infos = StoredNodeInfos::default();
-        (node_infos.load(&prepared.store, &prepared.map_handle)).await?;
+        node_infos.load(&prepared.store, &prepared.map_handle).await?;
         let mut router = QueryRouter::new();
         witness::serve(&mut router, &prepared.store, &prepared.network);
         notary_availability::serve(&mut router, || false);

@@ -179,7 +179,7 @@ fn targets(instances: &[Instance]) -> Option<Vec<PartitionSet>> {
     let mut targets = vec![PartitionSet::EMPTY; instances.len()];
     for (place, &index) in owners.iter().enumerate() {
         // Keeping the lowest numbers leaves the singleton jobs where they are.
-        targets[index] = (instances[index].partitions.iter().take(quota(place))).collect();
+        targets[index] = instances[index].partitions.iter().take(quota(place)).collect();
     }
     let free = free_partitions(instances);
     let kept = targets.iter().copied();

@@ -372,7 +372,9 @@ impl<'a> Standby<'a> {
     ) -> Result<(), NodeError> {
         let (expires_in, waits_for_promotion) = (*expires_in, self.waits_for_promotion());
         let holder = lease.holder.instance();
-        let mut report = (self.reporter.report(false, "standby"))
+        let mut report = self
+            .reporter
+            .report(false, "standby")
             .with_detail("holder", holder.clone())
             .with_detail("generation", lease.generation)
             .with_detail("heldSince", lease.acquired_at.to_string())

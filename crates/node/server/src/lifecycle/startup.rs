@@ -365,7 +365,7 @@ impl<'a> Startup<'a> {
         let prepared = self.prepared;
         let options = prepared.messaging_options()?;
         let notary_store = prepared.notary_database.as_ref().map(|shared| &shared.store);
-        let cluster = (self.notary_worker.get()).zip(prepared.configuration.notary_ordering());
+        let cluster = self.notary_worker.get().zip(prepared.configuration.notary_ordering());
         let witnesses = Witnesses::new(WitnessContext {
             router: router.clone(),
             identity: prepared.keys.legal_identity().key().clone(),
@@ -405,7 +405,7 @@ impl<'a> Startup<'a> {
         self.peers.connect(messaging.queries(), &queries);
         let needs_survey = prepared.configuration.notary.is_some() || !prepared.store.had_mark();
         let peers = self.peers.clone();
-        (witnesses.start(peers, needs_survey, &messaging, self.core)).await?;
+        witnesses.start(peers, needs_survey, &messaging, self.core).await?;
         Ok((messaging, options.max_message_bytes))
     }
 

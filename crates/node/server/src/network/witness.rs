@@ -451,7 +451,7 @@ impl OutboundQueue for Witnesses {
         let positions = Positions {
             own: self.context.own.1.borrow().clone(),
             shared: shared.and_then(|(_, position)| position.borrow().clone()),
-            pages: (self.context.history.as_ref()).map_or(0, WitnessedHistory::pages),
+            pages: self.context.history.as_ref().map_or(0, WitnessedHistory::pages),
         };
         // An empty witness would replace the one that the peer holds.
         positions.own.as_ref()?;

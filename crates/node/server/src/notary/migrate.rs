@@ -162,7 +162,9 @@ fn check_cluster<'a>(
         return Err(MigrationError::KeyInHsm);
     }
     let (notary, validating) = (spent.notary.name(), old.service.validating);
-    (worker.notary.as_ref())
+    worker
+        .notary
+        .as_ref()
         .filter(|new| new.service_legal_name.as_ref() == Some(notary))
         .filter(|new| new.service.validating == validating)
         .and_then(|new| new.ordering.as_ref())

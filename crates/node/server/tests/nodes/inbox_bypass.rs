@@ -86,7 +86,7 @@ async fn measure_commits_and_inbox_rows_per_payment() {
     for in_flight in [1, 16] {
         let before = counts().await;
         let payments = futures::stream::iter(0..PAYMENTS);
-        (payments.for_each_concurrent(in_flight, issue_and_pay)).await;
+        payments.for_each_concurrent(in_flight, issue_and_pay).await;
         let added = counts().await.into_iter().zip(before);
         let added = added.map(|(after, before)| (after - before) / f64::from(PAYMENTS));
         let added: Vec<f64> = added.collect();

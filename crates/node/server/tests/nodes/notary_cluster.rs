@@ -253,7 +253,7 @@ async fn stopped_worker_recovers_from_an_old_or_empty_database() {
         let worker_client = one.client().await;
         until("the worker has the request", async || {
             let queues = client.diagnostics().await.unwrap().queues;
-            let is_settled = (queues.iter()).all(|it| it.peer != name("One") || it.queued == 0);
+            let is_settled = queues.iter().all(|it| it.peer != name("One") || it.queued == 0);
             is_settled && !worker_client.flows().await.unwrap().is_empty()
         })
         .await;

@@ -159,7 +159,7 @@ impl<'a> Batch<'a> {
     async fn flush_deferred(&mut self) -> Result<(), Error> {
         let writes = std::mem::take(&mut self.deferred);
         if !writes.is_empty() {
-            let affected_rows = (self.combiner).execute(self.connection, "writing a batch", writes);
+            let affected_rows = self.combiner.execute(self.connection, "writing a batch", writes);
             self.affected_rows.extend(affected_rows.await?);
         }
         Ok(())
@@ -198,7 +198,7 @@ impl<'a> Batch<'a> {
         };
         if index >= self.read_rows.len() {
             let reads = std::mem::take(&mut self.deferred_reads);
-            let rows = (self.combiner).fetch(self.connection, "reading for a batch", reads);
+            let rows = self.combiner.fetch(self.connection, "reading for a batch", reads);
             self.read_rows.extend(rows.await?);
         }
         Ok(std::mem::take(&mut self.read_rows[index]))

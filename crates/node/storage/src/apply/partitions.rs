@@ -40,7 +40,7 @@ async fn release(batch: &mut Batch<'_>, set: PartitionSet) -> Result<(), Error> 
     let sql = "UPDATE partitions SET term = NULL
                WHERE term = $1 AND (($2 >> CAST(id AS INTEGER)) & 1) = 1";
     let parameters = values![&batch.fence.term, mask(set)];
-    let released = (batch.connection).execute("releasing partitions", sql, parameters);
+    let released = batch.connection.execute("releasing partitions", sql, parameters);
     released.await.map(drop)
 }
 
@@ -53,7 +53,7 @@ async fn claim(batch: &mut Batch<'_>, set: PartitionSet) -> Result<PartitionSet,
                        AND l.term = partitions.term AND l.term <> $1)
                RETURNING id";
     let parameters = values![&batch.fence.term, mask(set), NODE_RESOURCE];
-    let rows = (batch.connection).fetch("claiming partitions", sql, parameters);
+    let rows = batch.connection.fetch("claiming partitions", sql, parameters);
     let mut granted = PartitionSet::EMPTY;
     for row in rows.await? {
         let partition = u8::try_from(row.int(0)?).ok().and_then(Partition::new);

@@ -95,7 +95,7 @@ impl Expiry {
             let seen = unchanged.copied().unwrap_or((heartbeat, now));
             self.heartbeats.insert(instance, seen);
         }
-        let own = (leases.iter()).find(|lease| !lease.released && lease.holder == *observer);
+        let own = leases.iter().find(|lease| !lease.released && lease.holder == *observer);
         let previous = std::mem::replace(&mut self.own_renewal, own.map(|own| own.renewed_at));
         let (Some(own), Policy::Shared { update_interval, .. }) = (own, self.policy) else {
             return;

@@ -60,7 +60,7 @@ pub(super) async fn remove_tolerated(
     connection: &mut Connection,
 ) -> Result<(), Error> {
     let ours: BTreeMap<&str, u64> =
-        (known.iter()).map(|known| (known.component.as_str(), known.version)).collect();
+        known.iter().map(|known| (known.component.as_str(), known.version)).collect();
     let has_settings = applied.iter().any(|row| row.component == CORE);
     let mut kept = Vec::with_capacity(applied.len());
     for row in applied.drain(..) {

@@ -179,7 +179,10 @@ impl Combiner {
         returning: Returning,
     ) -> (Combination, Vec<usize>) {
         let lengths = needed.len()..=max_length(needed.len());
-        let shortest = (self.known.iter().enumerate())
+        let shortest = self
+            .known
+            .iter()
+            .enumerate()
             .filter(|(_, it)| it.returning == returning && lengths.contains(&it.parts.len()))
             .filter_map(|(index, it)| Some((it.parts.len(), index, it.positions(needed)?)))
             .min();

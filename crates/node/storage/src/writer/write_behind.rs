@@ -115,7 +115,7 @@ impl WriteBehind {
             let Some(peer) = self.peers.get_mut(&stored.message.peer) else {
                 continue;
             };
-            if (peer.buffered.front()).is_some_and(|first| Arc::ptr_eq(first, stored)) {
+            if peer.buffered.front().is_some_and(|first| Arc::ptr_eq(first, stored)) {
                 peer.buffered.pop_front();
                 peer.buffered_bytes -= stored.message.envelope.len();
                 self.buffered_bytes -= stored.message.envelope.len();
@@ -173,7 +173,7 @@ impl Writer {
             return None;
         }
         for (message, number) in messages.iter().cloned().zip(after + 1..) {
-            (peer.buffered).push_back(Arc::new(BufferedMessage { message, number }));
+            peer.buffered.push_back(Arc::new(BufferedMessage { message, number }));
         }
         peer.buffered_bytes += bytes;
         state.buffered_bytes += bytes;

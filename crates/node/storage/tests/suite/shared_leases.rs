@@ -39,12 +39,12 @@ pub(crate) fn releasing(released: PartitionSet) -> UnitOfWork {
 }
 
 pub(crate) fn set(ids: impl IntoIterator<Item = u8>) -> PartitionSet {
-    (ids.into_iter().map(|id| Partition::new(id).unwrap())).collect()
+    ids.into_iter().map(|id| Partition::new(id).unwrap()).collect()
 }
 
 async fn member(observer: &mut Candidate, machine: &str) -> Member {
     let mut members = observer.observe().await.unwrap().into_iter();
-    (members.find(|member| member.lease.holder.machine == machine)).unwrap()
+    members.find(|member| member.lease.holder.machine == machine).unwrap()
 }
 
 async fn leases(store: &Store) -> Vec<Lease> {

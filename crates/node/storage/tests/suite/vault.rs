@@ -445,7 +445,7 @@ impl Model {
             }
         }
         let compute = |aggregate: &Aggregate, states: &[&VaultState]| {
-            let values = (states.iter()).filter_map(|state| Self::field(state, aggregate.field()?));
+            let values = states.iter().filter_map(|state| Self::field(state, aggregate.field()?));
             let sum = values.clone().filter_map(|value| value.as_integer()).sum();
             match aggregate {
                 Aggregate::Count => AggregateValue::Integer(states.len() as i128),

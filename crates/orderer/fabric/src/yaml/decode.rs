@@ -122,7 +122,8 @@ impl Decoder<'_> {
                 let read = match &**text {
                     "true" | "True" | "TRUE" => "1".to_owned(),
                     "false" | "False" | "FALSE" => "0".to_owned(),
-                    text => (scalar::integer(text).map(|number| number.to_string()))
+                    text => scalar::integer(text)
+                        .map(|number| number.to_string())
                         .or_else(|| scalar::float(text).map(|number| number.to_string()))
                         .unwrap_or_else(|| text.to_owned()),
                 };
@@ -158,7 +159,8 @@ impl Decoder<'_> {
         let converted = || match self.context.dialect {
             Dialect::Strict => None,
             _ if text.is_empty() => Some(0),
-            _ => (scalar::float(text).map(|number| number as i128))
+            _ => scalar::float(text)
+                .map(|number| number as i128)
                 .or_else(|| scalar::boolean(text).map(i128::from)),
         };
         let number = exact

@@ -65,7 +65,7 @@ impl RateEstimator {
         let (since, from) = self.samples.front().copied().unwrap_or((now, height));
         let millis = u64::try_from(now.saturating_sub(since).as_millis()).unwrap_or(u64::MAX);
         let blocks = height.saturating_sub(from);
-        let rate = (blocks.saturating_mul(1000)).checked_div(millis);
+        let rate = blocks.saturating_mul(1000).checked_div(millis);
         let remaining = target.saturating_sub(height);
         let progress = Progress {
             height,

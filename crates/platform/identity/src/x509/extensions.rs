@@ -160,16 +160,16 @@ impl Extensions {
                 return Ok(understood);
             }
             CERTIFICATE_POLICIES => {
-                (self.policies.read_policies(value)).ok_or(Malformed("certificate policies"))?
+                self.policies.read_policies(value).ok_or(Malformed("certificate policies"))?
             }
             POLICY_MAPPINGS => {
-                (self.policies.read_mappings(value)).ok_or(Malformed("policy mappings"))?
+                self.policies.read_mappings(value).ok_or(Malformed("policy mappings"))?
             }
             POLICY_CONSTRAINTS => {
-                (self.policies.read_constraints(value)).ok_or(Malformed("policy constraints"))?
+                self.policies.read_constraints(value).ok_or(Malformed("policy constraints"))?
             }
             INHIBIT_ANY_POLICY => {
-                (self.policies.read_inhibit_any(value)).ok_or(Malformed("inhibit any policy"))?
+                self.policies.read_inhibit_any(value).ok_or(Malformed("inhibit any policy"))?
             }
             CRL_DISTRIBUTION_POINTS => {}
             _ => return Ok(false),

@@ -519,10 +519,10 @@ impl SigningKey {
     pub fn private_scalar(&self) -> Zeroizing<Vec<u8>> {
         let bytes = match &self.0.pair {
             KeyPair::Ecdsa(_, pair) => {
-                (pair.private_key().as_be_bytes()).map(|scalar| scalar.as_ref().to_vec())
+                pair.private_key().as_be_bytes().map(|scalar| scalar.as_ref().to_vec())
             }
             KeyPair::Ed25519(pair) => {
-                (pair.seed().and_then(|seed| seed.as_be_bytes())).map(|seed| seed.as_ref().to_vec())
+                pair.seed().and_then(|seed| seed.as_be_bytes()).map(|seed| seed.as_ref().to_vec())
             }
         };
         Zeroizing::new(bytes.expect("a key pair can export its private part"))

@@ -89,7 +89,9 @@ fn set_path(node: &mut Value, keys: &[&str], value: Value, origin: &Origin, repo
     };
     match &mut node.kind {
         Kind::Object(members) => {
-            let existing = (members.get_key_value(*key).map(|(known, _)| known))
+            let existing = members
+                .get_key_value(*key)
+                .map(|(known, _)| known)
                 .or_else(|| members.keys().find(|known| known.eq_ignore_ascii_case(key)));
             let name = existing.cloned().unwrap_or_else(|| (*key).to_owned());
             let empty = || Value::new(origin, Kind::Object(Object::new()));

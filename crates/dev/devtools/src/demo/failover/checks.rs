@@ -44,7 +44,9 @@ impl FailoverDemo {
                     (format!("{old} {}", change.reason), gap.to_string())
                 }
             };
-            let letters: Vec<&str> = (self.completed.iter())
+            let letters: Vec<&str> = self
+                .completed
+                .iter()
                 .filter(|payment| payment.served_by == [active; 2])
                 .filter_map(|payment| payment.letter)
                 .collect();

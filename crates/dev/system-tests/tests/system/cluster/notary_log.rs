@@ -136,7 +136,7 @@ async fn wait_for_append_error(network: &Network, log: &dyn Log, cause: &str) {
     until("appending fails", async || {
         let result = log.append(b"lost".to_vec(), false).await;
         let text = format!("{result:?}");
-        let names_all = (ALL.iter()).all(|number| text.contains(&address(network, *number)));
+        let names_all = ALL.iter().all(|number| text.contains(&address(network, *number)));
         (names_all && text.contains(cause)).then_some(()).ok_or(text)
     })
     .await;

@@ -101,7 +101,7 @@ async fn run_schedule(schedule: &[Step], mut rng: Xoshiro256PlusPlus) -> Result<
     };
     let b_to_a = Payer::new(&network, "PartyB", "PartyA", COINS).await?;
     let payers = [a_to_b, a_to_c, b_to_a];
-    let loads = (payers.clone()).map(|payer| Load::tolerant(payer, IN_FLIGHT, payment_interval()));
+    let loads = payers.clone().map(|payer| Load::tolerant(payer, IN_FLIGHT, payment_interval()));
 
     for step in schedule {
         println!("{step:?}");

@@ -61,7 +61,7 @@ impl Traffic {
             Payer::new(network, "PartyA", "PartyB", COINS).await?,
             Payer::with_client(client, network, "PartyB", "PartyA", COINS).await?,
         ];
-        let loads = (payers.clone()).map(|payer| Load::at_rate(payer, IN_FLIGHT, PAYMENT_INTERVAL));
+        let loads = payers.clone().map(|payer| Load::at_rate(payer, IN_FLIGHT, PAYMENT_INTERVAL));
         Ok(Self { payers, loads })
     }
 
@@ -73,7 +73,7 @@ impl Traffic {
     /// Returns the label of the instance to which PartyB's client is connected.
     pub(super) async fn serving_instance(&self, network: &Network) -> Result<String> {
         let name = self.payers[1].client.diagnostics().await?.instance;
-        let node = (network.nodes.iter()).find(|node| node.instance_name() == name);
+        let node = network.nodes.iter().find(|node| node.instance_name() == name);
         Ok(node.context("the instance is in the network")?.label.clone())
     }
 

@@ -88,7 +88,7 @@ async fn launch(mut party_b: NodeSpec) -> Result<(BTreeMap<String, Host>, Networ
     primary.trust(namespace::NETWORK)?;
     replica.trust(namespace::NETWORK)?;
     let mut hosts = BTreeMap::new();
-    let instances = (network.nodes.iter_mut()).filter(|node| node.organisation == "PartyB");
+    let instances = network.nodes.iter_mut().filter(|node| node.organisation == "PartyB");
     for (node, namespace) in instances.zip(namespaces) {
         let clock = JumpingClock::create(node.directory.join("clock-offset"))?;
         node.launcher = [namespace.launcher(), clock.launcher()].concat();
@@ -308,7 +308,7 @@ impl Chaos {
             let [partition, epoch, owner, client] = columns[..] else {
                 panic!("the query has four columns: {row}");
             };
-            let address = (self.hosts.get(owner)).map(|host| host.namespace.address().to_string());
+            let address = self.hosts.get(owner).map(|host| host.namespace.address().to_string());
             ensure!(
                 address.as_deref() == Some(client),
                 "{client} wrote to partition {partition} in epoch {epoch}, when {owner} owned it"

@@ -171,7 +171,7 @@ impl Network {
         on: &[usize],
     ) {
         let named: Vec<Consenter> =
-            (consenters.iter()).map(|number| self.consenters[*number].clone()).collect();
+            consenters.iter().map(|number| self.consenters[*number].clone()).collect();
         let edit = |config: &mut Config| set_consenters(config, &named);
         self.update(through, channel, edit, on).await;
     }

@@ -192,7 +192,8 @@ pub(crate) fn transaction_in(channel: &str, name: &str, signer: &LocalMsp) -> Ra
 /// Signs `update` with all `signers`. The first one also signs the envelope.
 pub(crate) fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> RawEnvelope {
     let config_update = update.encode_to_vec();
-    let signatures = (signers.iter())
+    let signatures = signers
+        .iter()
         .map(|signer| sign_update(&config_update, &nonce(), *signer).unwrap())
         .collect();
     let signed = ConfigUpdateEnvelope { config_update, signatures };

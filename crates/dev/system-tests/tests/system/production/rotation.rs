@@ -99,7 +99,7 @@ impl Rotation {
 
     async fn renew_with_doorman(&mut self, organisation: &str) -> Result<()> {
         let node = self.production.network.node(organisation);
-        (self.production.operator.register(node, &["--renew"])).await?;
+        self.production.operator.register(node, &["--renew"]).await?;
         self.roll_out_identity(organisation).await
     }
 
@@ -181,7 +181,7 @@ async fn intermediate_is_replaced_and_revoked() -> Result<()> {
 
     let operator = &rotation.production.operator;
     operator.run_root(&["revoke", "old-doorman.pem", "old-network-map.pem"]);
-    (operator.run(&["import-crl", "root-1/root.crl"])).assert_success(&[]);
+    operator.run(&["import-crl", "root-1/root.crl"]).assert_success(&[]);
     for node in &rotation.production.network.nodes {
         within(TIMEOUT, "the root's CRL arrives", async || {
             let (_, metrics) = node.get("/metrics").await?;

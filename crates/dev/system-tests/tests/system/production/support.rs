@@ -77,7 +77,7 @@ impl Operator {
 
     /// Returns the PEM file with the newest root's certificate.
     pub(crate) fn root_file(&self) -> PathBuf {
-        (self.directory).join(format!("root-{}/network-root.pem", self.root))
+        self.directory.join(format!("root-{}/network-root.pem", self.root))
     }
 
     /// Runs `quorate network` with `arguments` in the base directory.
@@ -137,7 +137,7 @@ impl Operator {
         let mut registration = Process::new(node.directory.join("registration.log"));
         let mut command = node.command(&["initial-registration", "-t"]);
         registration.spawn(command.arg(self.root_file()).args(arguments))?;
-        let id = (self.pending_request().await).with_context(|| registration.output_tail())?;
+        let id = self.pending_request().await.with_context(|| registration.output_tail())?;
         self.run(&["requests", "approve", &id]).assert_success(&[]);
         let status = registration.wait_or_kill(TIMEOUT).await?;
         let succeeded = status.is_some_and(|status| status.success());

@@ -319,7 +319,7 @@ impl<L: TestLog> Cluster<L> {
     pub(super) async fn wait_for(&self, worker: usize, condition: impl Fn(&WorkerStatus) -> bool) {
         poll::until("the worker has the expected status", async || {
             let status = self.status(worker);
-            (condition(&status).then_some(())).ok_or_else(|| format!("worker {worker}: {status:?}"))
+            condition(&status).then_some(()).ok_or_else(|| format!("worker {worker}: {status:?}"))
         })
         .await;
     }

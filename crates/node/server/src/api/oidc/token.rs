@@ -138,9 +138,8 @@ fn signed_claims(text: &str, header: &Header, keys: &[Jwk]) -> Option<Value> {
     let is_candidate = |Jwk { common, .. }: &&Jwk| {
         (header.kid.is_none() || header.kid == common.key_id)
             && matches!(common.public_key_use, None | Some(PublicKeyUse::Signature))
-            && (common.key_operations.as_ref()).is_none_or(|all| all.iter().any(is_for_signatures))
-            && (common.key_algorithm.as_ref())
-                .is_none_or(|algorithm| *algorithm == header.alg.into())
+            && common.key_operations.as_ref().is_none_or(|all| all.iter().any(is_for_signatures))
+            && common.key_algorithm.as_ref().is_none_or(|algorithm| *algorithm == header.alg.into())
     };
     keys.iter()
         .filter(is_candidate)

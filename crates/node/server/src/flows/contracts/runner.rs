@@ -60,7 +60,7 @@ impl ContractRunner {
             let _permit = permit;
             run()
         });
-        (ran.await).map_err(|failure| HostError::Transient(failure.to_string()))
+        ran.await.map_err(|failure| HostError::Transient(failure.to_string()))
     }
 }
 

@@ -389,7 +389,7 @@ fn transaction(me: &Party, salt: u8) -> SignedTransaction {
 async fn verification_waits_for_the_load_budget() {
     let node = TestNode::new().await;
     let flow = FlowId::from_bytes([1; 16]);
-    let ask = |request| (node.host).handle_request(flow, FlowCategory::Responder, 0, request);
+    let ask = |request| node.host.handle_request(flow, FlowCategory::Responder, 0, request);
     let data = vec![0; 1024 * 1024];
     let attachment = quorate_ledger::AttachmentId::new(SecureHash::sha256(&data));
     ask(HostRequest::StoreAttachment { data }).await.unwrap();

@@ -53,7 +53,7 @@ impl InboxCursors {
             self.advance(&head, *owned).await?;
             if !head.is_empty {
                 let (peer, mut start) = (&head.peer, 0);
-                count += (self.read(peer, &mut start, head.last_number, adopted)).await?;
+                count += self.read(peer, &mut start, head.last_number, adopted).await?;
             }
         }
         *owned = owned.union(adopted);
@@ -142,7 +142,7 @@ impl InboxCursors {
         if head.is_empty {
             *cursor = head.last_number.max(*cursor);
         }
-        (self.read(&head.peer, &mut cursor, head.last_number, owned)).await?;
+        self.read(&head.peer, &mut cursor, head.last_number, owned).await?;
         Ok(())
     }
 

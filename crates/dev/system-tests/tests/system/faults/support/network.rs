@@ -111,7 +111,7 @@ impl Network {
     /// A client with the addresses of all instances of a node.
     pub(crate) fn client(&self, organisation: &str) -> Result<Client> {
         let mut options = client_options(&[]);
-        (options.addresses).extend(self.instances(organisation).map(LocalNode::rpc_address));
+        options.addresses.extend(self.instances(organisation).map(LocalNode::rpc_address));
         Ok(Client::new(options)?)
     }
 
