@@ -32,7 +32,7 @@ use clap::{Args, Subcommand};
 use quorate_flow::App;
 use quorate_node::api::ConsoleHost;
 use quorate_node::config::NodeConfiguration;
-use quorate_node::control::{ControlRequest, NodeControl, check_not_running};
+use quorate_node::control::{NodeControl, check_not_running};
 use quorate_node::{
     FailureReason, LifecycleEvent, Node, NodeError, NodeOptions, wait_for_databases,
 };
@@ -202,18 +202,22 @@ pub(crate) async fn run(mut arguments: Arguments, apps: Vec<Arc<dyn App>>) -> Re
         Command::Hsm { command } => keys::run_hsm_command(&load()?, &command),
         Command::Status => control::status(location).await,
         Command::Promote { force } => {
-            control::run(location, ControlRequest::Promote { force }).await
+            control::change_role(location, async |node| node.promote(force).await).await
         }
-        Command::Handover => control::run(location, ControlRequest::HandOver).await,
+        Command::Handover => {
+            control::change_role(location, async |node| node.hand_over().await).await
+        }
         Command::Prefer { none: true, .. } => {
-            control::change(location, ControlRequest::PreferNone).await
+            control::change(location, async |node| node.prefer_none().await).await
         }
         Command::Prefer { instance, .. } => {
-            control::change(location, ControlRequest::Prefer { instance }).await
+            control::change(location, async |node| node.prefer(instance.as_deref()).await).await
         }
         Command::Drain { instance, off } => {
-            let drained = !off;
-            control::change(location, ControlRequest::Drain { instance, drained }).await
+            control::change(location, async |node| {
+                node.set_drained(instance.as_deref(), !off).await
+            })
+            .await
         }
         Command::Recover(arguments) => recover::run(arguments, load()?, apps).await,
         Command::Archive(arguments) => Box::pin(archive::run(arguments, load, apps)).await,
@@ -319,7 +323,8 @@ async fn serve(
     stop_on_signals(&tasks)?;
     let shutdown = tasks.shutdown().clone();
     let control = NodeControl::new(configuration.mutual_exclusion.enabled);
-    control.listen(&configuration.base_directory, Clock::system(), &tasks)?;
+    let legal_name = &configuration.my_legal_name;
+    control.listen(&configuration.base_directory, legal_name, &instance_release(), &tasks)?;
     heartbeat::spawn(control.clone(), Clock::system(), &tasks);
 
     let prepare = async || {

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use quorate_node::CORDAPPS_DIRECTORY;
-use quorate_node::control::{CONTROL_SOCKET, ControlRequest, send_request};
 use quorate_rpc::api::AppStatus;
+use quorate_rpc::control::{CONTROL_SOCKET, ControlClient, ControlError};
 use quorate_wasm::Package;
 use quorate_wasm::app::WasmApp;
 
@@ -121,9 +121,16 @@ async fn wait_for_node(
 ) -> Result<&'static str> {
     let hash = Some(package.hash());
     let socket = fs::canonicalize(node)?.join(CONTROL_SOCKET);
+    let client = ControlClient::new(node);
     let mut was_running = false;
     loop {
-        let response = match send_request(node, &ControlRequest::Apps).await {
+        let polled = match client.installed_apps().await {
+            Ok(listing) => client.report().await.map(|report| Some((listing, report.role))),
+            // The node has not loaded its applications yet.
+            Err(ControlError::Node(_)) => Ok(None),
+            Err(error) => Err(error),
+        };
+        let response = match polled {
             Ok(response) => response,
             Err(_) if SocketAddr::from_pathname(&socket).is_err() => {
                 return Ok(
@@ -131,15 +138,19 @@ async fn wait_for_node(
                      too long for a control socket",
                 );
             }
-            Err(error) => match error.source.kind() {
-                ErrorKind::NotFound | ErrorKind::ConnectionRefused if !was_running => {
-                    return Ok("copied; the node is not running, and validates it at startup");
-                }
-                _ => return Err(error).context("copied, but the result is unknown"),
-            },
+            Err(ControlError::Unreachable { source, .. })
+                if !was_running
+                    && matches!(
+                        source.kind(),
+                        ErrorKind::NotFound | ErrorKind::ConnectionRefused
+                    ) =>
+            {
+                return Ok("copied; the node is not running, and validates it at startup");
+            }
+            Err(error) => return Err(error).context("copied, but the result is unknown"),
         };
         was_running = true;
-        if let Some(listing) = response.apps {
+        if let Some((listing, role)) = response {
             let mut rejected = listing.rejected.iter();
             if let Some(rejected) =
                 rejected.find(|it| it.package == hash && it.file == package.file_name())
@@ -148,7 +159,7 @@ async fn wait_for_node(
                     bail!("rejected: {}", rejected.reason);
                 }
             } else if let Some(app) = listing.apps.iter().find(|it| it.package == hash)
-                && !matches!(response.role.as_str(), "starting" | "stopping")
+                && !matches!(role.as_str(), "starting" | "stopping")
             {
                 return Ok(match app.status {
                     AppStatus::Current => "installed",

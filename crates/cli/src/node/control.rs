@@ -2,12 +2,13 @@
 //! instance's control socket. They do not load the configuration, so they need no access to its
 //! secrets.
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use quorate_node::control::{self, ControlRequest, ControlResponse, InstanceStatus};
+use quorate_rpc::RpcResult;
+use quorate_rpc::api::InstanceStatus;
+use quorate_rpc::control::{ControlClient, ControlError};
 
 use super::configuration::NodeLocation;
 
@@ -15,39 +16,53 @@ use super::configuration::NodeLocation;
 /// operations.
 pub(super) const CONTROL_TIMEOUT: Duration = Duration::from_secs(35);
 
-/// Sends a request to the running instance's control socket and prints the response.
-pub(super) async fn run(location: &NodeLocation, request: ControlRequest) -> Result<ExitCode> {
-    let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
+/// Changes the role of the running instance, and prints its report and the outcome.
+pub(super) async fn change_role(
+    location: &NodeLocation,
+    change: impl AsyncFnOnce(&ControlClient) -> Result<String, ControlError>,
+) -> Result<ExitCode> {
+    let node = ControlClient::new(&location.base_dir()?);
+    let outcome = query_node(change(&node), CONTROL_TIMEOUT).await?;
+    show_report(&node).await?;
+    Ok(show_outcome(outcome))
+}
+
+/// Makes a change that concerns any instance of the node, and prints only the outcome.
+pub(super) async fn change(
+    location: &NodeLocation,
+    change: impl AsyncFnOnce(&ControlClient) -> Result<String, ControlError>,
+) -> Result<ExitCode> {
+    let node = ControlClient::new(&location.base_dir()?);
+    Ok(show_outcome(query_node(change(&node), CONTROL_TIMEOUT).await?))
+}
+
+/// Prints the running instance's report and, if it can read its database, all instances.
+pub(super) async fn status(location: &NodeLocation) -> Result<ExitCode> {
+    let node = ControlClient::new(&location.base_dir()?);
+    show_report(&node).await?;
+    match query_node(node.instances(), CONTROL_TIMEOUT).await? {
+        Err(error) => show!("\ncannot list the node's instances: {error}"),
+        Ok(instances) if instances.is_empty() => {}
+        Ok(instances) => show!("\n{}", instance_table(&instances)),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn show_report(node: &ControlClient) -> Result<()> {
+    let response = query_node(node.report(), CONTROL_TIMEOUT).await??;
     show!("role: {}", response.role);
     if let Some(report) = response.report.as_object() {
         for (name, value) in report.iter().filter(|(name, _)| *name != "status") {
             show!("{name}: {}", value.to_string().trim_matches('"'));
         }
     }
-    if !response.message.is_empty() {
-        show!("{}", response.message);
-    }
-    Ok(crate::exit_code(response.ok))
+    Ok(())
 }
 
-/// Sends a request that concerns any instance of the node, and prints only its result.
-pub(super) async fn change(location: &NodeLocation, request: ControlRequest) -> Result<ExitCode> {
-    let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
-    show!("{}", response.message);
-    Ok(crate::exit_code(response.ok))
-}
-
-/// Prints the running instance's report and, if it can read its database, all instances.
-pub(super) async fn status(location: &NodeLocation) -> Result<ExitCode> {
-    let code = run(location, ControlRequest::Status).await?;
-    let base = location.base_dir()?;
-    let response = query_node(&base, &ControlRequest::Instances, CONTROL_TIMEOUT).await?;
-    if !response.ok {
-        show!("\ncannot list the node's instances: {}", response.message);
-    } else if !response.instances.is_empty() {
-        show!("\n{}", instance_table(&response.instances));
-    }
-    Ok(code)
+fn show_outcome(outcome: RpcResult<String>) -> ExitCode {
+    let code = crate::exit_code(outcome.is_ok());
+    show!("{}", outcome.unwrap_or_else(|error| error.to_string()));
+    code
 }
 
 fn instance_table(instances: &[InstanceStatus]) -> String {
@@ -78,16 +93,16 @@ fn instance_table(instances: &[InstanceStatus]) -> String {
     lines.collect::<Vec<_>>().join("\n")
 }
 
-/// Sends a request to the running instance's control socket. The timeout is needed because a
-/// suspended process accepts the connection but never responds.
-pub(super) async fn query_node(
-    base: &Path,
-    request: &ControlRequest,
+/// Awaits a call on the control socket. The outer error means that the node did not respond. The
+/// timeout is needed because a suspended process accepts the connection but never responds.
+pub(super) async fn query_node<T>(
+    call: impl Future<Output = Result<T, ControlError>>,
     timeout: Duration,
-) -> Result<ControlResponse> {
-    let response = control::send_request(base, request);
-    match tokio::time::timeout(timeout, response).await {
-        Ok(response) => Ok(response?),
+) -> Result<RpcResult<T>> {
+    match tokio::time::timeout(timeout, call).await {
+        Ok(Ok(response)) => Ok(Ok(response)),
+        Ok(Err(ControlError::Node(error))) => Ok(Err(error)),
+        Ok(Err(unreachable)) => Err(unreachable.into()),
         Err(_) => bail!(
             "the node did not respond within {} s: it is suspended or hung",
             timeout.as_secs()

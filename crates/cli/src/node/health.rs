@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use quorate_identity::X500Name;
-use quorate_node::control::{self, ControlRequest, ControlResponse};
+use quorate_node::control;
+use quorate_rpc::api::HealthCheck;
+use quorate_rpc::control::{ControlClient, ControlError};
 use quorate_runtime::config::OnUnknownKeys;
 
 use super::configuration::NodeLocation;
@@ -33,8 +35,8 @@ pub(crate) enum NodeHealth {
 impl NodeHealth {
     /// Runs the self-check of the node in `base` through its control socket.
     pub(crate) async fn check(base: &Path, timeout: Duration) -> Self {
-        let response = control::send_request(base, &ControlRequest::Check);
-        match tokio::time::timeout(timeout, response).await {
+        let node = ControlClient::new(base);
+        match tokio::time::timeout(timeout, node.check_health()).await {
             Ok(Ok(response)) => response.into(),
             Ok(Err(error)) => Self::Failed(error.to_string()),
             Err(_) => Self::Failed(format!("the node did not respond within {timeout:?}")),
@@ -42,8 +44,8 @@ impl NodeHealth {
     }
 }
 
-impl From<ControlResponse> for NodeHealth {
-    fn from(response: ControlResponse) -> Self {
+impl From<HealthCheck> for NodeHealth {
+    fn from(response: HealthCheck) -> Self {
         if response.ok {
             return Self::Healthy;
         }
@@ -76,7 +78,9 @@ pub(super) async fn run(location: &NodeLocation) -> ExitCode {
             return ExitCode::from(UNKNOWN);
         }
     };
-    let response = query_node(&base, &ControlRequest::Check, HEALTH_CHECK_TIMEOUT).await;
+    let node = ControlClient::new(&base);
+    let response = query_node(node.check_health(), HEALTH_CHECK_TIMEOUT).await;
+    let response = response.and_then(|outcome| Ok(outcome?));
     let name = display_name(location, &base, response.as_ref().ok());
     let (code, level, text) = match response {
         Ok(response) => {
@@ -102,11 +106,7 @@ pub(super) async fn run(location: &NodeLocation) -> ExitCode {
 
 /// Returns the node's name for the health report. Uses the organisation reported by the node, then
 /// the one in its configuration, and finally the base directory.
-fn display_name(
-    location: &NodeLocation,
-    base: &Path,
-    response: Option<&ControlResponse>,
-) -> String {
+fn display_name(location: &NodeLocation, base: &Path, response: Option<&HealthCheck>) -> String {
     let reported =
         response.and_then(|response| response.report.get("node")?.as_str()?.parse().ok());
     let configured = || {
@@ -119,8 +119,11 @@ fn display_name(
 }
 
 fn is_permission_denied(error: &anyhow::Error) -> bool {
-    let unreachable = error.downcast_ref::<control::UnreachableError>();
-    unreachable.is_some_and(|error| error.source.kind() == io::ErrorKind::PermissionDenied)
+    matches!(
+        error.downcast_ref::<ControlError>(),
+        Some(ControlError::Unreachable { source, .. })
+            if source.kind() == io::ErrorKind::PermissionDenied
+    )
 }
 
 #[cfg(test)]
@@ -133,7 +136,7 @@ mod tests {
     fn notary_worker_that_does_not_sign_is_not_restarted() {
         let mut response = json!({ "ok": false, "message": "why", "role": "active", "report": {} });
         let health = |response: &serde_json::Value| {
-            NodeHealth::from(serde_json::from_value::<ControlResponse>(response.clone()).unwrap())
+            NodeHealth::from(serde_json::from_value::<HealthCheck>(response.clone()).unwrap())
         };
         assert_eq!(health(&response), NodeHealth::Failed("why".to_owned()));
         response["notaryWorker"] =

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail, ensure};
-use quorate_node::control::{ControlRequest, NodeControl};
+use quorate_node::control::NodeControl;
 use quorate_runtime::{Clock, Tasks};
 use sd_notify::NotifyState;
 
@@ -37,7 +37,7 @@ pub(super) fn spawn(control: NodeControl, clock: Clock, tasks: &Tasks) {
             }
             let response = tokio::select! {
                 () = shutdown.requested() => break,
-                response = control.handle(ControlRequest::Check, &clock) => response,
+                response = control.check_health(&clock) => response,
             };
             match policy.allow(Instant::now(), response.into()) {
                 Ok(()) => notify_systemd(&[NotifyState::Watchdog]),

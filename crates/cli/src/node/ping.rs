@@ -2,9 +2,10 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use clap::Args;
-use quorate_node::control::{ControlRequest, PingResult};
+use quorate_rpc::api::PingResult;
+use quorate_rpc::control::ControlClient;
 use quorate_runtime::tasks::error_chain;
 
 use super::configuration::NodeLocation;
@@ -45,8 +46,6 @@ pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> ExitCo
 }
 
 async fn request(arguments: Arguments, location: &NodeLocation) -> Result<Vec<PingResult>> {
-    let request = ControlRequest::Ping { name: arguments.name, notaries: arguments.notary };
-    let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
-    ensure!(response.ok, "{}", response.message);
-    Ok(response.pings)
+    let node = ControlClient::new(&location.base_dir()?);
+    Ok(query_node(node.ping(arguments.name, arguments.notary), CONTROL_TIMEOUT).await??)
 }

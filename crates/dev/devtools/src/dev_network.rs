@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
-use quorate_node::control::CONTROL_SOCKET;
+use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_testkit::poll;
 use quorate_wasm::Package;
 use rustix::process::{Pid, Signal, kill_process};

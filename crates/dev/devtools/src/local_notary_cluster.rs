@@ -10,8 +10,8 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use quorate_node::control::NotaryWorkerStatus;
 use quorate_notary_cluster::generate::{CHANNEL, ClusterPlan, Machine, generate};
+use quorate_rpc::api::NotaryWorkerStatus;
 use quorate_testkit::poll;
 use quorate_testkit::ports::free_port;
 

@@ -5,6 +5,7 @@
 //! [`StartFlow`], [`FlowStatus`] and [`VaultPage`].
 
 mod apps;
+mod control;
 mod failover;
 mod flows;
 mod ledger;
@@ -28,6 +29,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::apps::{AppStatus, InstalledApp, InstalledApps, RejectedPackage};
+pub use self::control::{
+    HealthCheck, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
+};
 pub use self::failover::{
     FailoverHistory, InstanceStatus, OwnershipPeriod, OwnershipTransfer, Partitions,
 };

@@ -3,11 +3,13 @@
 //! node.
 //!
 //! Start reading at [`methods`] for the list of RPC methods, at [`api`] for the data types, and at
-//! [`Client`] for making calls. Only the node's gRPC server needs [`wire`].
+//! [`Client`] for making calls. Only the node's gRPC server needs [`wire`]. The operator's
+//! local commands use [`control`].
 
 pub mod api;
 mod calls;
 mod client;
+pub mod control;
 mod error;
 pub mod methods;
 pub mod wire;

@@ -15,7 +15,8 @@
 //! | `policy` | `default`, or `custom` if `methods/policy.rs` overrides parts of [`Call`]. |
 //!
 //! `grpc: custom` marks a method that streams or shares its `rpc` line with another method. Its
-//! client function and gRPC handler are written by hand.
+//! client function and gRPC handler are written by hand. `grpc: none` goes with
+//! [`local_only`](MethodSpec::local_only), and the client function is in [`crate::control`].
 //!
 //! Methods that Corda also has use Corda's names, so that existing `permissions` settings in
 //! `node.conf` and familiar shell commands keep working.
@@ -36,7 +37,7 @@ use self::declare::{grpc_binding, methods, policy};
 pub use self::policy::{Access, Call, check_attachment_size};
 pub use self::signature::Signature;
 pub use self::spec::{
-    CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS, HttpVerb, MethodSpec, UnknownMethodError,
+    CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS, HTTP_PREFIX, HttpVerb, MethodSpec, UnknownMethodError,
 };
 use self::spec::{FLOW_RPC_OPS, FLOW_STATUS_RPC_OPS};
 use crate::api;
@@ -869,6 +870,90 @@ methods! {
         aliases: &["gracefulShutdown", "shutdown"],
         idempotent: false,
         http_status: 202,
+    }
+
+    /// Returns the instance's role and readiness report. Needs no database.
+    InstanceReport {
+        call: fn instance_report() -> api::InstanceReport,
+        name: "instanceReport",
+        help: "Show the instance's role and readiness report",
+        read_only: true,
+        http: Get "/local/report",
+        grpc: none,
+        policy: default,
+        local_only: true,
+    }
+
+    /// Allows this standby to take the lease, and describes what happens next. Returns `CONFLICT` in
+    /// any other role, and in hot-hot.
+    Promote {
+        call: fn promote(
+            /// Whether the standby fences off the lease holder instead of waiting for the lease.
+            force: bool,
+        ) -> String,
+        name: "promote",
+        help: "Allow a standby to become the active instance",
+        read_only: false,
+        http: Post "/local/promote",
+        grpc: none,
+        policy: default,
+        idempotent: false,
+        local_only: true,
+    }
+
+    /// Runs the instance's self-check. An active instance runs a flow that sends messages to its own
+    /// node. A standby reports anything that would prevent it from taking over.
+    CheckHealth {
+        call: fn check_health() -> api::HealthCheck,
+        name: "checkHealth",
+        help: "Run the instance's self-check",
+        read_only: true,
+        http: Get "/local/health",
+        grpc: none,
+        policy: default,
+        local_only: true,
+    }
+
+    /// Checks that peers respond, or that notaries sign. Returns `CONFLICT` unless the instance is
+    /// active and the network map has a target.
+    Ping {
+        call: fn ping(
+            /// The legal name or organisation of the peer or notary. Defaults to all of them.
+            name: Option<String>,
+            /// Whether notaries are asked for a signature, instead of peers for a response.
+            notaries: bool,
+        ) -> Vec<api::PingResult>,
+        name: "ping",
+        help: "Check that peers respond, or that notaries sign",
+        read_only: false,
+        http: Post "/local/ping",
+        grpc: none,
+        policy: default,
+        local_only: true,
+    }
+
+    /// Returns the results of the health checks, and the metrics.
+    MonitoringSnapshot {
+        call: fn monitoring_snapshot() -> api::MonitoringSnapshot,
+        name: "monitoringSnapshot",
+        help: "Show the health checks and the metrics",
+        read_only: true,
+        http: Get "/local/monitoring",
+        grpc: none,
+        policy: default,
+        local_only: true,
+    }
+
+    /// Returns the status of a notary cluster's worker. Only an active instance has one.
+    NotaryWorkerStatus {
+        call: fn notary_worker_status() -> api::NotaryWorkerStatus,
+        name: "notaryWorkerStatus",
+        help: "Show the status of a notary cluster's worker",
+        read_only: true,
+        http: Get "/local/notary-worker",
+        grpc: none,
+        policy: default,
+        local_only: true,
     }
 }
 

@@ -19,6 +19,8 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::node_keys::{NODE_KEY_STORE, SSL_KEY_STORE, TRUST_STORE};
+use quorate_rpc::api::MonitoringSnapshot;
+use quorate_rpc::control::ControlClient;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::migrate::{self, MigrationState};
@@ -28,7 +30,6 @@ use self::redactor::Redactor;
 use crate::config::NodeConfiguration;
 use crate::keys::stored;
 use crate::lifecycle::LEASE_RESOURCE;
-use crate::lifecycle::control::{self, ControlRequest, ControlResponse, Diagnostics};
 
 /// The directory in the archive that holds all items.
 const ROOT: &str = "quorate-support";
@@ -77,7 +78,7 @@ pub async fn write_support_bundle(
     bundle.add("certificates.txt", certificates(configuration));
     bundle.add("status.json", with_timeout(status(base)).await);
     match with_timeout(diagnostics(base)).await {
-        Ok(Diagnostics { health, metrics }) => {
+        Ok(MonitoringSnapshot { health, metrics }) => {
             bundle.add("health.json", Ok(serde_json::to_string_pretty(&health)?));
             bundle.add("metrics.txt", Ok(metrics));
         }
@@ -198,14 +199,12 @@ fn certificates(configuration: &NodeConfiguration) -> Collected {
 
 /// Returns the running instance's role and the result of its self-check.
 async fn status(base: &Path) -> Collected {
-    let response = control::send_request(base, &ControlRequest::Check).await?;
+    let response = ControlClient::new(base).check_health().await?;
     Ok(serde_json::to_string_pretty(&response)?)
 }
 
-async fn diagnostics(base: &Path) -> Collected<Diagnostics> {
-    let response = control::send_request(base, &ControlRequest::Diagnostics).await?;
-    let ControlResponse { diagnostics, message, .. } = response;
-    Ok(diagnostics.ok_or(message)?)
+async fn diagnostics(base: &Path) -> Collected<MonitoringSnapshot> {
+    Ok(ControlClient::new(base).monitoring_snapshot().await?)
 }
 
 async fn database(options: Options) -> Collected {

@@ -2,19 +2,17 @@
 
 use std::process::ExitCode;
 
-use anyhow::{Result, bail};
-use quorate_node::control::ControlRequest;
+use anyhow::{Result, anyhow};
+use quorate_rpc::control::ControlClient;
 
 use crate::node::configuration::NodeLocation;
 use crate::node::control::{CONTROL_TIMEOUT, query_node};
 
 /// Prints the worker's status. The exit code is 0 only if the worker signs.
 pub(super) async fn run(location: &NodeLocation, json: bool) -> Result<ExitCode> {
-    let request = ControlRequest::NotaryWorker;
-    let response = query_node(&location.base_dir()?, &request, CONTROL_TIMEOUT).await?;
-    let Some(status) = response.notary_worker else {
-        bail!("no notary worker is active here: {}", response.message);
-    };
+    let node = ControlClient::new(&location.base_dir()?);
+    let status = query_node(node.notary_worker_status(), CONTROL_TIMEOUT).await?;
+    let status = status.map_err(|error| anyhow!("no notary worker is active here: {error}"))?;
     if json {
         show!("{}", serde_json::to_string(&status)?);
         return Ok(crate::exit_code(status.serving));

@@ -13,13 +13,13 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use quorate_cash::{Amount, Currency, Issue, IssueResult, Payment, PaymentResult};
 use quorate_flow::Flow;
 use quorate_identity::X500Name;
 use quorate_ledger::TxId;
-use quorate_node::control::{self, ControlRequest};
 use quorate_rpc::api::{ClientId, FlowId};
+use quorate_rpc::control::ControlClient;
 use quorate_rpc::{Client, RunningFlow};
 use quorate_storage::{Store, lease};
 use rustix::process::Signal;
@@ -472,10 +472,9 @@ impl FailoverDemo {
         let before = self.monitor.terms().len();
         let directory = self.network.node(active).directory.clone();
         self.timeline.record_now(format!("handover requested from {active}"));
-        let response = control::send_request(&directory, &ControlRequest::HandOver).await?;
-        let message = &response.message;
+        let handed_over = ControlClient::new(&directory).hand_over().await;
+        let message = handed_over.with_context(|| format!("{active} did not hand over"))?;
         self.timeline.record_now(format!("{active}: {message}"));
-        ensure!(response.ok, "{active} did not hand over: {message}");
         self.wait_for_takeover(before, active, "handed over").await?;
         self.check_standby(active).await?;
         self.check_lease().await

@@ -88,11 +88,22 @@ macro_rules! methods {
             )*
         }
 
-        /// Runs `visitor` for each RPC method, in declaration order.
+        /// Runs `visitor` for each of [`Method::all`], in declaration order.
         pub fn visit_all(visitor: &mut impl Visitor) {
             $(
-                visitor.visit::<$Name>();
-                grpc_binding!(visit visitor, $Name, $grpc);
+                if !Method::$Name.spec().local_only {
+                    visitor.visit::<$Name>();
+                    grpc_binding!(visit visitor, $Name, $grpc);
+                }
+            )*
+        }
+
+        /// Runs `visitor` for each method that only the control socket serves.
+        pub fn visit_local_only(visitor: &mut impl Visitor) {
+            $(
+                if Method::$Name.spec().local_only {
+                    visitor.visit::<$Name>();
+                }
             )*
         }
 
@@ -139,10 +150,12 @@ macro_rules! policy {
 /// Expands the `grpc` key of an RPC method's entry to a client function and a request conversion.
 macro_rules! grpc_binding {
     (visit $visitor:ident, $Name:ident, custom) => {};
+    (visit $visitor:ident, $Name:ident, none) => {};
     (visit $visitor:ident, $Name:ident, $grpc:tt) => {
         $visitor.visit_grpc::<$Name>()
     };
     (custom, $($signature:tt)*) => {};
+    (none, $($signature:tt)*) => {};
     (
         { $Rpc:ident($Request:ident $({ $($fields:tt)* })?) -> $Reply:ident },
         $(#[$doc:meta])* $Name:ident: fn $function:ident($($field:ident: $Type:ty),*)

@@ -13,6 +13,9 @@ pub const FLOW_MANAGER_RPC_OPS: &str = "net.corda.core.messaging.flows.FlowManag
 pub(super) const FLOW_RPC_OPS: &str = "net.corda.client.rpc.proxy.FlowRPCOps";
 pub(super) const FLOW_STATUS_RPC_OPS: &str = "net.corda.client.rpc.proxy.NodeFlowStatusRpcOps";
 
+/// The prefix of the HTTP paths of all RPC methods.
+pub const HTTP_PREFIX: &str = "/api/v1";
+
 /// An HTTP request method, as distinct from an RPC [`Method`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HttpVerb {
@@ -57,6 +60,9 @@ pub struct MethodSpec {
     pub idempotent: bool,
     /// Whether the RPC method is served even if the node instance is not ready or is overloaded.
     pub always_available: bool,
+    /// Whether only the control socket serves the method. No permission grants it, and it is absent
+    /// from gRPC, the web port, the OpenAPI document and the shell.
+    pub local_only: bool,
 }
 
 impl MethodSpec {
@@ -80,14 +86,16 @@ impl MethodSpec {
             admin_only: false,
             idempotent: true,
             always_available: false,
+            local_only: false,
         }
     }
 }
 
 impl Method {
-    /// Iterates over all RPC methods, in the order in which the shell's help lists them.
+    /// Iterates over the RPC methods that users can be permitted to call, in the order in which the
+    /// shell's help lists them. This omits the [local-only](MethodSpec::local_only) methods.
     pub fn all() -> impl Iterator<Item = Self> {
-        METHODS.iter().map(|(method, _)| *method)
+        METHODS.iter().filter(|(_, spec)| !spec.local_only).map(|(method, _)| *method)
     }
 
     /// Returns the RPC method's properties, such as its name, help text and HTTP route.
@@ -152,5 +160,12 @@ mod tests {
             }
         }
         assert!("vaultquery".parse::<Method>().is_err());
+    }
+
+    #[test]
+    fn local_only_methods_have_no_name_for_users() {
+        for (_, spec) in METHODS.iter().filter(|(_, spec)| spec.local_only) {
+            assert!(spec.name.parse::<Method>().is_err(), "{}", spec.name);
+        }
     }
 }

@@ -110,6 +110,8 @@ pub enum UsersError {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Permissions {
     all: bool,
+    /// Whether local-only methods are allowed. No configured permission sets this.
+    local: bool,
     /// The RPC operations that the user may invoke, by name or by prefix (`vault*`). `start` holds
     /// the permitted flows in the same form.
     invoke: Patterns,
@@ -208,6 +210,9 @@ impl Permissions {
     }
 
     pub(super) fn may_invoke(&self, method: Method) -> bool {
+        if method.spec().local_only {
+            return self.local;
+        }
         let matches_pattern = || method.names().any(|name| self.invoke.matches(name));
         self.all
             || self.is_granted_by_name(method)
@@ -232,9 +237,10 @@ impl Permissions {
 pub struct Caller {
     /// The name of the authenticated user.
     pub user: Arc<str>,
-    /// The IP address and port that the call came from.
+    /// The IP address and port that the call came from, or the name of the control socket.
     pub origin: String,
-    /// The interface that the call came through: gRPC, JSON over HTTP or the console.
+    /// The interface that the call came through: gRPC, JSON over HTTP, the console or the control
+    /// socket.
     pub interface: &'static str,
     /// The trace span of this RPC call and its parent span, if tracing is enabled.
     pub trace: Option<FlowTrace>,
@@ -250,6 +256,19 @@ impl fmt::Debug for Caller {
 }
 
 impl Caller {
+    /// Returns the caller on the control socket. A configured user's name cannot contain a colon,
+    /// and an OIDC user's name has another prefix.
+    pub(super) fn local_operator() -> Self {
+        Self {
+            user: "local:operator".into(),
+            origin: quorate_rpc::control::CONTROL_SOCKET.to_owned(),
+            interface: super::SOCKET_INTERFACE,
+            trace: None,
+            expires_at: None,
+            permissions: Arc::new(Permissions { all: true, local: true, ..Permissions::default() }),
+        }
+    }
+
     /// Returns an error that names the missing permission, unless the RPC user may invoke `method`.
     pub(super) fn require(&self, method: Method) -> Result<(), RpcError> {
         if self.permissions.may_invoke(method) {
@@ -401,6 +420,10 @@ impl Users {
             .then(|| (name.clone(), entry.permissions.clone()))
     }
 }
+
+/// Marks the requests that arrive on the control socket, whose file mode has authenticated them.
+#[derive(Clone)]
+pub(super) struct LocalConnection;
 
 /// The state of one client connection: its peer address and the user who has logged in on it.
 #[derive(Clone)]
@@ -768,6 +791,8 @@ mod tests {
         let caller_for = |name| authenticate(&authenticator, Some(&header(name, "pa:ss"))).unwrap();
         let ops = caller_for("ops");
         assert!(Method::all().all(|method| ops.require(method).is_ok()));
+        assert!(ops.require(Method::Promote).is_err());
+        assert!(Caller::local_operator().require(Method::Promote).is_ok());
         ops.require_start("any.Flow").unwrap();
         let app = caller_for("app");
         app.require(Method::VaultQuery).unwrap();

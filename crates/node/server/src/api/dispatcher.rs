@@ -20,9 +20,9 @@ use quorate_runtime::traces::{Span, SpanKind};
 use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::access::{Authenticator, Caller, Connection};
+use super::access::{Authenticator, Caller, Connection, LocalConnection};
 use super::oidc::{Oidc, bearer_token};
-use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions};
+use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
 
 /// The maximum number of RPC calls that the node executes concurrently.
 const MAX_CONCURRENT_CALLS: usize = 4096;
@@ -126,6 +126,9 @@ impl RpcDispatcher {
         request: &Parts,
         interface: &'static str,
     ) -> RpcResult<Caller> {
+        if request.extensions.get::<LocalConnection>().is_some() {
+            return Ok(Caller::local_operator());
+        }
         let connection = request
             .extensions
             .get::<Connection>()
@@ -405,7 +408,10 @@ impl RpcDispatcher {
     ) -> RpcResult<T> {
         let started_at = self.clock.now_micros();
         let outcome = work.await;
-        log_call(caller, method.name(), subject, &outcome);
+        // Watchdogs and probes poll the control socket, which would fill the audit log.
+        if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
+            log_call(caller, method.name(), subject, &outcome);
+        }
         if let Some(trace) = &caller.trace {
             let mut attributes = vec![
                 ("rpc.system", "quorate".to_owned()),

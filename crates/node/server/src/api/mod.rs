@@ -4,7 +4,8 @@
 //! [`WebServer`] build their routes from that table and only translate requests. Both pass every
 //! call to one [`RpcDispatcher`], which checks credentials, permissions and limits, and writes the
 //! audit log. The dispatcher then calls the node's [`NodeOperations`]. The web console is a third
-//! transport, in the same process: see [`ConsoleHost`].
+//! transport, in the same process: see [`ConsoleHost`]. The [`ControlSocket`] serves the HTTP routes
+//! to local commands.
 //!
 //! `queries` implements the methods that need only the database and the network map. `operations`
 //! (the active instance) and `read_only` implement what differs, and fall back to `queries`.
@@ -23,6 +24,7 @@ pub(crate) mod queries;
 pub(crate) mod read_only;
 pub(crate) mod restored_ids;
 pub(crate) mod rpc_audit;
+mod socket;
 mod web;
 
 use std::sync::Arc;
@@ -39,6 +41,7 @@ pub use dispatcher::RpcDispatcher;
 pub use grpc::RpcServer;
 pub use listen::ListenOptions;
 pub use oidc::{Oidc, OidcCallback, OidcClient, OidcSettings};
+pub use socket::ControlSocket;
 pub use web::WebServer;
 
 /// The functions that the RPC dispatcher needs from a node, in addition to the RPC methods.
@@ -93,6 +96,9 @@ pub const WEB_INTERFACE: &str = "JSON over HTTP";
 
 /// The interface name in the audit records of the web console's calls.
 pub const CONSOLE_INTERFACE: &str = "console";
+
+/// The interface name of calls on the control socket.
+pub const SOCKET_INTERFACE: &str = "control socket";
 
 /// The settings shared by the gRPC and HTTP servers.
 pub struct RpcOptions {

@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 /// The path prefix of all API routes.
-pub(super) const PREFIX: &str = "/api/v1";
+pub(super) const PREFIX: &str = methods::HTTP_PREFIX;
 
 const SCHEMAS_PATH: &str = "#/components/schemas/";
 

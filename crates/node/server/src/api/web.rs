@@ -77,7 +77,7 @@ impl WebServer {
         let shutdown = owner.shutdown().clone();
         let state = ServerState { dispatcher, shutdown };
         let console = self.console.map(|console| console.routes(Some(state.clone())));
-        let router = router(state).merge(console.unwrap_or_default());
+        let router = router(state, Router::new()).merge(console.unwrap_or_default());
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         self.port.serve(&owner, move |stream, connection| {
@@ -87,8 +87,15 @@ impl WebServer {
     }
 }
 
-fn router(web: ServerState) -> Router {
+/// Returns the routes of the web port, and those of the local-only methods.
+pub(super) fn local_router(web: ServerState) -> Router {
     let mut routes = ApiRoutes(Router::new());
+    methods::visit_local_only(&mut routes);
+    router(web, routes.0)
+}
+
+fn router(web: ServerState, additional: Router<ServerState>) -> Router {
+    let mut routes = ApiRoutes(additional);
     methods::visit_all(&mut routes);
     let ApiRoutes(router) = routes;
     router
@@ -161,7 +168,7 @@ async fn respond<C: Call>(web: &ServerState, caller: &Caller, request: C) -> Rep
 }
 
 /// An HTTP error response with the body `{"error": {"code", "message", "retryable", "remedy"}}`.
-struct ErrorResponse(RpcError);
+pub(super) struct ErrorResponse(pub(super) RpcError);
 
 impl From<RpcError> for ErrorResponse {
     fn from(error: RpcError) -> Self {

@@ -16,10 +16,10 @@ use quorate_identity::Party;
 use quorate_notary::cluster::{
     Log, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
 };
+use quorate_rpc::api::NotaryWorkerStatus;
 use quorate_runtime::tasks::{blocking, error_chain};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer, migrate};
-use serde::{Deserialize, Serialize};
 
 use super::notary::retry_while_locked;
 use super::prepared::PreparedNode;
@@ -46,38 +46,16 @@ pub type LogConnector = Arc<
         + Sync,
 >;
 
-/// The status of a notary cluster's worker, as `quorate notary status` prints it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct NotaryWorkerStatus {
-    /// Whether the worker signs.
-    pub serving: bool,
-    /// Why the worker does not sign, with the error code.
-    pub reason: Option<String>,
-    /// The number of the last block that the worker has applied.
-    pub block: Option<u64>,
-    /// The number of blocks that the channel is known to have.
-    pub log_height: u64,
-    /// The number of pages in the history of spent states.
-    pub pages: u64,
-    /// The digest of those pages, in hexadecimal. Workers with equal `pages` have equal digests.
-    pub digest: String,
-    /// Why the worker decides no transaction that has a time window.
-    pub clock_problem: Option<String>,
-}
-
-impl From<&WorkerStatus> for NotaryWorkerStatus {
-    fn from(status: &WorkerStatus) -> Self {
-        let failure = status.not_serving.clone().map(NodeError::NotaryNotServing);
-        Self {
-            serving: failure.is_none(),
-            reason: failure.map(|failure| failure.message_with_code()),
-            block: status.block,
-            log_height: status.log_height,
-            pages: status.history.pages,
-            digest: status.history.digest.to_string(),
-            clock_problem: status.clock_problem.clone(),
-        }
+pub(super) fn worker_status(status: &WorkerStatus) -> NotaryWorkerStatus {
+    let failure = status.not_serving.clone().map(NodeError::NotaryNotServing);
+    NotaryWorkerStatus {
+        serving: failure.is_none(),
+        reason: failure.map(|failure| failure.message_with_code()),
+        block: status.block,
+        log_height: status.log_height,
+        pages: status.history.pages,
+        digest: status.history.digest.to_string(),
+        clock_problem: status.clock_problem.clone(),
     }
 }
 

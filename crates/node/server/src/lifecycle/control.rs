@@ -1,35 +1,28 @@
-//! The control socket, through which a local operator queries the running process, promotes it,
-//! requests a handover, drains or prefers an instance, runs a self-check or pings peers.
+//! The handle through which an operator queries the running process, promotes it, requests a
+//! handover, runs a self-check or pings peers.
 //!
-//! The socket is a Unix domain socket in the node's base directory, accessible only to the
-//! process's user. Each request and each response is one line of JSON. The socket is available in
-//! every role, even while no other port is open.
+//! It exists before the database is open, and works in every role. `instance_api` offers it as RPC
+//! methods, on the control socket and to the console.
 
-use std::collections::BTreeMap;
-use std::io;
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
 use quorate_notary::cluster::WorkerStatus;
-use quorate_rpc::api::InstalledApps;
-pub use quorate_rpc::api::InstanceStatus;
-use quorate_runtime::listener::accept_loop;
+use quorate_rpc::api::{
+    HealthCheck, InstalledApps, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
+};
+use quorate_rpc::control::{CONTROL_SOCKET, STARTUP_TIMEOUT, still_starting};
 use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
 use quorate_runtime::tasks::{error_chain, lock};
-use quorate_runtime::{Clock, Metrics, Tasks};
+use quorate_runtime::{Clock, Metrics};
 use quorate_storage::{Outage, WriteHealth};
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{UnixListener, UnixStream};
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, watch};
 
-pub use super::cluster_worker::NotaryWorkerStatus;
+use super::cluster_worker::worker_status;
 use super::instances::{Instances, InstancesError};
-pub use super::ping::PingResult;
 use super::ping::Pinger;
 use crate::config::Mode;
 use crate::cordapps::AppLoader;
@@ -42,51 +35,18 @@ use crate::network::peer_queries::PeerClient;
 /// The name of the file in a new base directory that shows an unfinished restore.
 pub(crate) const RESTORE_MARKER: &str = "restore-in-progress";
 
-/// The file name of the control socket in the node's base directory.
-pub const CONTROL_SOCKET: &str = "control.sock";
-
-/// The maximum length of a Unix socket path on Linux, in bytes.
-const MAX_SOCKET_PATH_BYTES: usize = 107;
-
-/// The maximum length of a request, in bytes.
-const MAX_LINE_BYTES: u64 = 64 * 1024;
-
-/// The maximum length of a response, in bytes. It may hold all metrics, or a result for each peer.
-const MAX_RESPONSE_BYTES: u64 = 32 * 1024 * 1024;
-
-/// The maximum number of concurrent connections to the node's local control socket.
-const MAX_CONNECTIONS: usize = 16;
-
-/// The time limit for one connection to the node's control socket, from request to response.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
-
 /// How long a node's health self-check may take before it counts as failed.
 pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// How long an operator's handover request waits for the active instance to release its lease.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long an operator's handover request waits for another instance to take over before it
-/// responds. A standby normally takes over within a second.
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a request about the node's instances waits for the database.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a request to drain or prefer an instance waits for this instance to start.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The `/readyz` field that names this instance. It is absent until the instance has a role.
-pub(super) const INSTANCE_KEY: &str = "instance";
+pub(super) const INSTANCE_KEY: &str = InstanceReport::INSTANCE_KEY;
+pub(super) const HANDED_OVER_KEY: &str = InstanceReport::HANDED_OVER_KEY;
+pub(super) const TAKEOVER_IN_KEY: &str = InstanceReport::TAKEOVER_IN_KEY;
 
 /// The `/readyz` field that gives the reason why this instance cannot serve or take over now.
 pub(crate) const FAILURE_KEY: &str = quorate_runtime::operations::FAILURE_KEY;
-
-/// The `/readyz` field that is set after an operator's handover, while no instance is active.
-pub(crate) const HANDED_OVER_KEY: &str = "handedOver";
-
-/// The `/readyz` field that gives the milliseconds until this instance may become active again.
-pub(crate) const TAKEOVER_IN_KEY: &str = "takeoverInMillis";
 
 /// The role that `/readyz` and `quorate node status` report for a read-only node.
 pub(crate) const READ_ONLY: &str = "read-only";
@@ -101,107 +61,6 @@ pub(crate) enum Promotion {
     WhenFree,
     /// The standby becomes active immediately and fences off the current lease holder.
     Force,
-}
-
-/// A request from an operator to the running node process.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "command", rename_all = "camelCase", deny_unknown_fields)]
-pub enum ControlRequest {
-    /// Returns the instance's role, and which instance has held the lease since when.
-    Status,
-    /// Allows this standby instance to take the lease and become the node's active instance.
-    Promote {
-        /// Whether the standby becomes active immediately, without waiting for the lease to expire.
-        force: bool,
-    },
-    /// Makes this active instance release the lease, so that another instance takes over.
-    HandOver,
-    /// Lists all instances of the node. Unlike `Status`, this needs the database.
-    Instances,
-    /// Makes an instance the one that is active whenever it can be, in hot-warm.
-    Prefer {
-        /// A machine name, or `machine:base_directory`. `None` means this instance.
-        instance: Option<String>,
-    },
-    /// Clears the preference for an instance.
-    PreferNone,
-    /// Drains an instance, which moves its work to the others, or lets it take work again.
-    Drain {
-        /// A machine name, or `machine:base_directory`. `None` means this instance.
-        instance: Option<String>,
-        /// Whether the instance is drained from now on.
-        drained: bool,
-    },
-    /// Runs the node instance's health self-check.
-    Check,
-    /// Checks that peers respond, or that notaries sign. Only an active instance can do this.
-    Ping {
-        /// The legal name or organisation of the peer or notary, or `None` for all of them.
-        name: Option<String>,
-        /// Whether notaries are asked for a signature, instead of peers for a response.
-        notaries: bool,
-    },
-    /// Returns the results of the health checks, and the metrics.
-    Diagnostics,
-    /// Returns the status of a notary cluster's worker. Only an active instance has one.
-    NotaryWorker,
-    /// Lists the applications that this instance runs, and the packages that it has rejected.
-    Apps,
-}
-
-/// The data that the operations endpoint serves, which may be disabled.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Diagnostics {
-    /// `OK` or the failure of each health check, by component.
-    pub health: BTreeMap<String, String>,
-    /// All metrics, in the Prometheus text format.
-    pub metrics: String,
-}
-
-/// The node process's response to a [`ControlRequest`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ControlResponse {
-    /// Whether the operator's request succeeded or, for a health check, the node is healthy.
-    pub ok: bool,
-    /// A human-readable description of the result of the operator's control request.
-    pub message: String,
-    /// The instance's role: `active`, `standby`, `read-only`, `quarantined`, `starting` or
-    /// `stopping`.
-    pub role: String,
-    /// The readiness report, as served at `/readyz`.
-    pub report: serde_json::Value,
-    /// The results of [`ControlRequest::Ping`], which may include failures even if `ok` is true.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub pings: Vec<PingResult>,
-    /// The result of [`ControlRequest::Diagnostics`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub diagnostics: Option<Diagnostics>,
-    /// The result of [`ControlRequest::Instances`].
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub instances: Vec<InstanceStatus>,
-    /// The result of [`ControlRequest::NotaryWorker`]. [`ControlRequest::Check`] sets it if the
-    /// only failure is that the worker does not sign, which a restart would not change.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub notary_worker: Option<NotaryWorkerStatus>,
-    /// The result of [`ControlRequest::Apps`].
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub apps: Option<InstalledApps>,
-}
-
-/// The node process could not be reached through its control socket.
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "no node responds at {}; check that it is running, with this base directory and as this \
-     user",
-    .socket.display()
-)]
-pub struct UnreachableError {
-    /// The path of the control socket.
-    pub socket: PathBuf,
-    /// The underlying I/O error.
-    #[source]
-    pub source: io::Error,
 }
 
 /// The reason why a control request failed. Its text is sent to the operator.
@@ -231,14 +90,9 @@ pub(super) enum RequestError {
     Instances(InstancesError),
     #[error("the database did not respond within {DATABASE_TIMEOUT:?}")]
     DatabaseTimeout,
-    #[error("the handover has not finished: this instance has not stepped down yet; see its log")]
-    StillActive,
     #[error("this instance is {0}")]
     InTransition(String),
-    #[error(
-        "this instance has not finished starting after {STARTUP_TIMEOUT:?}; see `quorate node \
-         status` and its log, and repeat the command once it has started"
-    )]
+    #[error("{}", still_starting())]
     StillStarting,
     #[error("cannot ping: this instance is {0}; run the command on an active instance")]
     CannotPing(String),
@@ -405,68 +259,29 @@ impl NodeControl {
         self.inner.report.send_replace(report.clone());
     }
 
-    /// Executes a control request and returns the response.
-    pub async fn handle(&self, request: ControlRequest, clock: &Clock) -> ControlResponse {
-        let (mut pings, mut diagnostics, mut instances) = (Vec::new(), None, Vec::new());
-        let (mut notary_worker, mut apps) = (None, None);
-        let outcome = match request {
-            ControlRequest::Status => Ok(String::new()),
-            ControlRequest::Promote { force } => self.promote(force),
-            ControlRequest::HandOver => self.hand_over().await,
-            ControlRequest::Instances => {
-                let listed = self.with_instances(Instances::list).await;
-                listed.map(|all| instances = all).map(|()| String::new())
-            }
-            ControlRequest::Prefer { instance } => {
-                self.change_instances(|all| all.prefer(instance.as_deref())).await
-            }
-            ControlRequest::PreferNone => self.change_instances(Instances::prefer_none).await,
-            ControlRequest::Drain { instance, drained } => {
-                self.change_instances(|all| all.set_drained(instance.as_deref(), drained)).await
-            }
-            ControlRequest::Check => self.check(clock).await.and_then(|summary| {
-                notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
-                let failure = notary_worker.as_ref().and_then(|it| it.reason.clone());
-                failure.map_or(Ok(summary), |reason| Err(RequestError::NotSigning(reason)))
-            }),
-            ControlRequest::Apps => self.apps().map(|listed| {
-                apps = Some(listed);
-                String::new()
-            }),
-            ControlRequest::NotaryWorker => self.notary_worker().map(|status| {
-                notary_worker = Some(status);
-                String::new()
-            }),
-            ControlRequest::Ping { name, notaries } => {
-                let pinged = self.ping(name.as_deref(), notaries, clock).await;
-                pinged.map(|results| pings = results).map(|()| String::new())
-            }
-            ControlRequest::Diagnostics => {
-                let collected = self.diagnostics().await;
-                collected.map(|found| diagnostics = Some(found)).map(|()| String::new())
-            }
-        };
-        let report = self.inner.report.borrow().clone();
-        let (ok, message) = match outcome {
-            Ok(message) => (true, message),
-            Err(error) => (false, error.to_string()),
-        };
-        ControlResponse {
-            ok,
-            message,
-            role: report.status.clone(),
-            report: report.to_json(),
-            pings,
-            diagnostics,
-            instances,
-            notary_worker,
-            apps,
-        }
+    /// Returns the instance's role and readiness report.
+    pub fn report(&self) -> InstanceReport {
+        let report = self.inner.report.borrow();
+        InstanceReport { role: report.status.clone(), report: report.to_json() }
     }
 
-    fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {
+    /// Runs the instance's self-check, for at most [`SELF_CHECK_TIMEOUT`].
+    pub async fn check_health(&self, clock: &Clock) -> HealthCheck {
+        let mut notary_worker = None;
+        let outcome = self.check(clock).await.and_then(|summary| {
+            notary_worker = self.notary_worker().ok().filter(|worker| !worker.serving);
+            let failure = notary_worker.as_ref().and_then(|it| it.reason.clone());
+            failure.map_or(Ok(summary), |reason| Err(RequestError::NotSigning(reason)))
+        });
+        let InstanceReport { role, report } = self.report();
+        let ok = outcome.is_ok();
+        let message = outcome.unwrap_or_else(|error| error.to_string());
+        HealthCheck { ok, message, role, report, notary_worker }
+    }
+
+    pub(super) fn notary_worker(&self) -> Result<NotaryWorkerStatus, RequestError> {
         if let Some(worker) = lock(&self.inner.notary_worker).as_ref() {
-            return Ok(NotaryWorkerStatus::from(&*worker.borrow()));
+            return Ok(worker_status(&worker.borrow()));
         }
         match (self.role(), self.quarantine().or_else(|| self.standby_failure())) {
             (_, Some(failure)) => Err(RequestError::CannotTakeOver(failure)),
@@ -510,7 +325,7 @@ impl NodeControl {
         }
     }
 
-    async fn ping(
+    pub(super) async fn ping(
         &self,
         name: Option<&str>,
         notaries: bool,
@@ -526,20 +341,20 @@ impl NodeControl {
         Ok(results)
     }
 
-    async fn diagnostics(&self) -> Result<Diagnostics, RequestError> {
+    pub(super) async fn monitoring_snapshot(&self) -> Result<MonitoringSnapshot, RequestError> {
         let Some((health, metrics)) = self.inner.monitoring.get() else {
             return Err(RequestError::InTransition(self.role()));
         };
         let checks = health.run().await.into_iter();
         let health = checks.map(|(component, outcome)| (component, describe_check(&outcome)));
-        Ok(Diagnostics { health: health.collect(), metrics: metrics.render() })
+        Ok(MonitoringSnapshot { health: health.collect(), metrics: metrics.render() })
     }
 
     pub(super) fn role(&self) -> String {
         self.inner.report.borrow().status.clone()
     }
 
-    fn promote(&self, force: bool) -> Result<String, RequestError> {
+    pub(super) fn promote(&self, force: bool) -> Result<String, RequestError> {
         self.check_one_is_active()?;
         if self.role() != "standby" {
             return Err(RequestError::NotStandby(self.role()));
@@ -557,9 +372,9 @@ impl NodeControl {
         Ok(message.to_owned())
     }
 
-    /// Starts a handover without waiting for it. If `term` is set, this instance must have that name
-    /// and lease generation.
-    pub(super) fn request_handover(&self, term: Option<(&str, u64)>) -> Result<(), RequestError> {
+    /// Starts a handover without waiting for it. This instance must have the given name and lease
+    /// generation.
+    pub(super) fn request_handover(&self, name: &str, generation: u64) -> Result<(), RequestError> {
         self.check_one_is_active()?;
         // The borrow blocks role changes, so the request cannot reach a later term.
         let report = self.inner.report.borrow();
@@ -569,45 +384,12 @@ impl NodeControl {
         if !self.inner.exclusive {
             return Err(RequestError::NoStandby);
         }
-        if let Some((name, generation)) = term {
-            let is_own = self.inner.instances.get().is_some_and(|it| it.is_own(name));
-            if !is_own || report.detail.get("generation") != Some(&generation.into()) {
-                return Err(RequestError::OtherTerm);
-            }
+        let is_own = self.inner.instances.get().is_some_and(|it| it.is_own(name));
+        if !is_own || report.detail.get("generation") != Some(&generation.into()) {
+            return Err(RequestError::OtherTerm);
         }
         self.inner.handover.notify_one();
         Ok(())
-    }
-
-    async fn hand_over(&self) -> Result<String, RequestError> {
-        let mut report = self.inner.report.subscribe();
-        self.request_handover(None)?;
-        let stepped_down = report.wait_for(|report| report.status == "standby");
-        let stepped_down = tokio::time::timeout(HANDOVER_TIMEOUT, stepped_down)
-            .await
-            .is_ok_and(|report| report.is_ok());
-        if !stepped_down {
-            return Err(RequestError::StillActive);
-        }
-        let taken_over = report.wait_for(|report| !report.detail.contains_key(HANDED_OVER_KEY));
-        let _ = tokio::time::timeout(SUCCESSOR_TIMEOUT, taken_over).await;
-        Ok(match self.no_active_instance_notice() {
-            Some(notice) => format!("this instance has released the lease, and {notice}"),
-            None => "this instance has released the lease and is now a standby".to_owned(),
-        })
-    }
-
-    /// Returns a warning for the operator if this instance handed over the active role and no other
-    /// instance has taken it.
-    fn no_active_instance_notice(&self) -> Option<String> {
-        let report = self.inner.report.borrow();
-        report.detail.get(HANDED_OVER_KEY)?;
-        let delay_millis = report.detail.get(TAKEOVER_IN_KEY)?.as_u64()?;
-        Some(format!(
-            "NO INSTANCE IS ACTIVE: unless another instance takes over, this one becomes \
-             active again in {} s, or after `quorate node promote`",
-            delay_millis.div_ceil(1_000)
-        ))
     }
 
     /// Runs the node's health self-check. An active instance runs a flow that sends messages to its
@@ -618,10 +400,12 @@ impl NodeControl {
         }
         let Some((flows, writes)) = lock(&self.inner.serving).clone() else {
             return match self.role().as_str() {
-                "standby" => match (self.standby_failure(), self.no_active_instance_notice()) {
-                    (Some(failure), _) => Err(RequestError::CannotTakeOver(failure)),
-                    (None, notice) => Ok(notice.unwrap_or_else(|| "standing by".to_owned())),
-                },
+                "standby" => {
+                    match (self.standby_failure(), self.report().no_active_instance_notice()) {
+                        (Some(failure), _) => Err(RequestError::CannotTakeOver(failure)),
+                        (None, notice) => Ok(notice.unwrap_or_else(|| "standing by".to_owned())),
+                    }
+                }
                 READ_ONLY => Ok("serving read-only queries".to_owned()),
                 role => Err(RequestError::InTransition(role.to_owned())),
             };
@@ -646,59 +430,6 @@ impl NodeControl {
         let millis = start_time.elapsed().as_millis();
         Ok(format!("{summary} ({millis} ms)"))
     }
-
-    /// Opens the control socket in `base_directory` and serves requests until `tasks` is stopped.
-    ///
-    /// A socket left by a dead process is replaced. A socket that a running process serves is left
-    /// alone, and an error is returned.
-    pub fn listen(
-        &self,
-        base_directory: &Path,
-        clock: Clock,
-        tasks: &Tasks,
-    ) -> Result<(), NodeError> {
-        let path = base_directory.join(CONTROL_SOCKET);
-        if path.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
-            // Only the local operator commands need the socket, so the node can still run.
-            tracing::warn!(
-                path = %path.display(),
-                "the control socket is disabled, because its path is longer than \
-                 {MAX_SOCKET_PATH_BYTES} bytes; move the base directory to a shorter path to \
-                 use `quorate node status`, `promote`, `handover`, `health` and the watchdog"
-            );
-            return Ok(());
-        }
-        check_not_running(base_directory)?;
-        let listener = bind_socket(&path).map_err(NodeError::ControlSocket)?;
-        let owner = tasks.child("control");
-        let (control, connection_tasks) = (self.clone(), owner.clone());
-        owner.spawn("accept", async move {
-            // Only the node's own user can connect, so further clients wait and none is evicted.
-            let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-            let accept = || async {
-                let permit = permits.clone().acquire_owned().await;
-                let (stream, _) = listener.accept().await?;
-                Ok(((stream, permit), "a local client"))
-            };
-            accept_loop("control socket", &connection_tasks, accept, |(stream, permit), _| {
-                let (control, clock) = (control.clone(), clock.clone());
-                Some(async move {
-                    let _permit = permit;
-                    let exchange = serve_connection(stream, &control, &clock);
-                    match tokio::time::timeout(CONNECTION_TIMEOUT, exchange).await {
-                        Ok(Ok(())) => {}
-                        Ok(Err(error)) => {
-                            tracing::debug!(%error, "a control socket connection closed early");
-                        }
-                        Err(_) => tracing::debug!("a control socket connection timed out"),
-                    }
-                })
-            })
-            .await;
-            let _ = std::fs::remove_file(&path);
-        });
-        Ok(())
-    }
 }
 
 /// Returns the failure in `report`, if whether it is a quarantine matches `is_quarantined`.
@@ -716,61 +447,6 @@ pub fn check_not_running(base_directory: &Path) -> Result<(), NodeError> {
         Ok(_) => Err(NodeError::AlreadyRunning { base_directory: base_directory.to_owned() }),
         Err(_) => Ok(()),
     }
-}
-
-fn bind_socket(socket: &Path) -> io::Result<UnixListener> {
-    match std::fs::remove_file(socket) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = UnixListener::bind(socket)?;
-    std::fs::set_permissions(socket, std::fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
-}
-
-async fn serve_connection(
-    stream: UnixStream,
-    control: &NodeControl,
-    clock: &Clock,
-) -> io::Result<()> {
-    let (read, mut write) = stream.into_split();
-    let mut line = String::new();
-    BufReader::new(read.take(MAX_LINE_BYTES)).read_line(&mut line).await?;
-    let response = match serde_json::from_str(&line) {
-        Ok(request) => control.handle(request, clock).await,
-        Err(error) => ControlResponse {
-            ok: false,
-            message: format!("invalid control request: {error}"),
-            role: control.role(),
-            report: serde_json::Value::Null,
-            pings: Vec::new(),
-            diagnostics: None,
-            instances: Vec::new(),
-            notary_worker: None,
-            apps: None,
-        },
-    };
-    let mut text = serde_json::to_vec(&response)?;
-    text.push(b'\n');
-    write.write_all(&text).await
-}
-
-/// Sends a request to the node process running in `base_directory` and returns its response.
-pub async fn send_request(
-    base_directory: &Path,
-    request: &ControlRequest,
-) -> Result<ControlResponse, UnreachableError> {
-    let socket = base_directory.join(CONTROL_SOCKET);
-    let response = async {
-        let mut stream = UnixStream::connect(&socket).await?;
-        let mut text = serde_json::to_vec(request)?;
-        text.push(b'\n');
-        stream.write_all(&text).await?;
-        let mut line = String::new();
-        BufReader::new(stream.take(MAX_RESPONSE_BYTES)).read_line(&mut line).await?;
-        Ok(serde_json::from_str(&line)?)
-    };
-    response.await.map_err(|source| UnreachableError { socket, source })
 }
 
 #[cfg(test)]

@@ -72,10 +72,6 @@ impl Instances {
         }
     }
 
-    pub(super) async fn list(&self) -> Result<Vec<InstanceStatus>, InstancesError> {
-        Ok(self.statuses(&self.members().await?))
-    }
-
     pub(super) async fn history(&self) -> Result<api::FailoverHistory, InstancesError> {
         let members = self.members().await?;
         let timeline = lease::timeline(&self.store, &members).await?;
@@ -107,55 +103,39 @@ impl Instances {
         members.iter().map(status).collect()
     }
 
-    /// Makes the instance `name`, or this one, the preferred instance.
-    pub(super) async fn prefer(&self, name: Option<&str>) -> Result<String, InstancesError> {
+    /// Makes the instance `name` the preferred instance.
+    pub(super) async fn prefer(&self, name: &str) -> Result<(), InstancesError> {
         self.check_has_preference()?;
         let instance = self.resolve(name).await?;
-        if !lease::set_preferred(&self.store, LEASE_RESOURCE, Some(&instance)).await? {
-            return Err(InstancesError::Unknown(instance));
+        match lease::set_preferred(&self.store, LEASE_RESOURCE, Some(&instance)).await? {
+            true => Ok(()),
+            false => Err(InstancesError::Unknown(instance)),
         }
-        Ok(format!(
-            "{instance} is the preferred instance; it takes over once it has been running for \
-             highAvailability.failbackDelay"
-        ))
-    }
-
-    pub(super) async fn prefer_none(&self) -> Result<String, InstancesError> {
-        self.check_has_preference()?;
-        lease::set_preferred(&self.store, LEASE_RESOURCE, None).await?;
-        Ok("no instance is preferred".to_owned())
     }
 
     /// Clears the preference if it is for the instance `name`.
     pub(super) async fn clear_preferred(&self, name: &str) -> Result<(), InstancesError> {
         self.check_has_preference()?;
-        let instance = self.resolve(Some(name)).await?;
+        let instance = self.resolve(name).await?;
         Ok(lease::clear_preferred(&self.store, LEASE_RESOURCE, &instance).await?)
     }
 
-    /// Sets or clears the drained flag of the instance `name`, or of this one.
+    /// Sets or clears the drained flag of the instance `name`.
     pub(super) async fn set_drained(
         &self,
-        name: Option<&str>,
+        name: &str,
         drained: bool,
-    ) -> Result<String, InstancesError> {
+    ) -> Result<(), InstancesError> {
         if self.is_read_only {
             return Err(InstancesError::ReadOnly);
         } else if self.mode == Mode::HotCold {
             return Err(InstancesError::NoDraining);
         }
         let instance = self.resolve(name).await?;
-        if !lease::set_drained(&self.store, LEASE_RESOURCE, &instance, drained).await? {
-            return Err(InstancesError::Unknown(instance));
+        match lease::set_drained(&self.store, LEASE_RESOURCE, &instance, drained).await? {
+            true => Ok(()),
+            false => Err(InstancesError::Unknown(instance)),
         }
-        let can_work = |member: &Member| !member.lease.drained && state_of(member) != State::Gone;
-        Ok(if !drained {
-            format!("{instance} takes work again")
-        } else if self.members().await?.iter().any(can_work) {
-            format!("{instance} is drained; it can be stopped once it is a standby")
-        } else {
-            format!("{instance} is drained, but keeps working until another instance can take over")
-        })
     }
 
     fn check_has_preference(&self) -> Result<(), InstancesError> {
@@ -167,10 +147,7 @@ impl Instances {
     }
 
     /// Returns the full name of the instance that an operator has named in full or by its machine.
-    async fn resolve(&self, name: Option<&str>) -> Result<String, InstancesError> {
-        let Some(name) = name else {
-            return Ok(self.holder.instance());
-        };
+    async fn resolve(&self, name: &str) -> Result<String, InstancesError> {
         let leases = lease::all(&self.store, LEASE_RESOURCE).await?;
         let holders = leases.into_iter().map(|lease| lease.holder);
         let mut found =

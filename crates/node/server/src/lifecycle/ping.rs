@@ -6,9 +6,9 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use quorate_flow::standard::CheckNotary;
 use quorate_identity::X500Name;
+use quorate_rpc::api::PingResult;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -25,19 +25,6 @@ const TARGET_TIMEOUT: Duration = Duration::from_secs(5);
 const START_DEADLINE: Duration = Duration::from_secs(20);
 
 const MAX_CONCURRENT_CHECKS: usize = 64;
-
-/// The result of checking one peer or notary worker.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PingResult {
-    /// The legal name of the node that was checked.
-    pub node: X500Name,
-    /// The notary that was asked to sign, or `None` for a round trip to a peer.
-    pub notary: Option<X500Name>,
-    /// The duration of the check.
-    pub elapsed: Duration,
-    /// The reason why the check failed, or `None` if it succeeded.
-    pub failure: Option<String>,
-}
 
 /// The services of the active instance that the checks use.
 #[derive(Clone)]

@@ -9,7 +9,8 @@ use quorate_storage::Store;
 use tokio::time::{Instant, timeout};
 
 use super::active::{ServiceStatus, ServiceTasks};
-use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, NotaryWorkerStatus, QUARANTINED};
+use super::cluster_worker::worker_status;
+use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, QUARANTINED};
 use super::instance::Node;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
@@ -210,7 +211,7 @@ impl Reporter {
         if let Some(worker) = status.notary_worker.clone() {
             self.control.set_notary_worker(worker.clone());
             self.health.register(NOTARY_LOG, move || {
-                let status = NotaryWorkerStatus::from(&*worker.borrow());
+                let status = worker_status(&worker.borrow());
                 let failure = status.reason.or(status.clock_problem);
                 async move { failure.map_or(Ok(()), |reason| Err(reason.into())) }
             });

@@ -3,7 +3,7 @@
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::time::{Duration, Instant};
 
-use quorate_node::control::{ControlRequest, NodeControl};
+use quorate_node::control::NodeControl;
 use quorate_node::wait_for_databases;
 use quorate_runtime::Clock;
 use quorate_runtime::operations::{Health, Readiness};
@@ -43,8 +43,7 @@ fn node_on(organisation: &'static str, ports: &[u16]) -> NodeSpec {
 }
 
 async fn role(node: &ActiveNode) -> String {
-    let status = node.control.handle(ControlRequest::Status, &Clock::system()).await;
-    status.role
+    node.socket.report().await.unwrap().role
 }
 
 /// Waits until `/readyz` and `/healthz` both return `status`.
@@ -94,7 +93,7 @@ async fn idle_node_reports_full_disk() {
         CREATE TRIGGER no_room BEFORE UPDATE ON leases FOR EACH ROW EXECUTE FUNCTION no_room()";
     world.sql("Idle", fill).await;
     wait_for_status(&node, 503, DETECTION_LIMIT).await;
-    let check = node.control.handle(ControlRequest::Check, &Clock::system()).await;
+    let check = node.control.check_health(&Clock::system()).await;
     assert_contains(&check.message, "disk_full");
     world.sql("Idle", "DROP FUNCTION no_room CASCADE").await;
     wait_for_status(&node, 200, TIMEOUT).await;

@@ -8,10 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::control::ControlRequest;
 use quorate_node::write_support_bundle;
+use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_runtime::{Clock, Tasks};
 use quorate_testkit::poll::until;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
 
 use crate::world::*;
 
@@ -97,7 +99,7 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
     let world = TestNetwork::new(specs).await;
     let (a, base) = (world.start("PartyA").await, world.directory("PartyA"));
     let tasks = Tasks::new("");
-    a.control.listen(&base, Clock::system(), &tasks).unwrap();
+    a.control.listen(&base, &name("PartyA"), "1.2.3", &tasks).unwrap();
     let client = a.client().await;
     issue(&client, "987654").await;
     start_flow(&client, "cash.Payment", payment("987654", "PartyB")).await;
@@ -125,12 +127,10 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
     }
     assert!(!files["database.txt"].contains("GBP"));
 
-    let clock = Clock::system();
-    let stepped_down = until("the instance is a standby", async || {
-        a.control.handle(ControlRequest::Status, &clock).await.role == "standby"
-    });
+    let stepped_down =
+        until("the instance is a standby", async || a.control.report().role == "standby");
     tokio::select! {
-        _ = a.control.handle(ControlRequest::HandOver, &clock) => {}
+        _ = a.socket.hand_over() => {}
         _ = stepped_down => {}
     }
     let text = metrics().await;
@@ -139,9 +139,7 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
         assert!(text.contains(&line), "{gauge}: {text}");
     }
     assert!(!text.contains("quorate_p2p_outbound_queue_length{"));
-    let (name, notaries) = (None, false);
-    let ping = ControlRequest::Ping { name, notaries };
-    let refusal = a.control.handle(ping, &clock).await.message;
+    let refusal = a.socket.ping(None, false).await.unwrap_err().to_string();
     assert!(refusal.contains("this instance is standby"), "{refusal}");
     tasks.stop(Duration::from_secs(5)).await;
     a.stop().await;
@@ -154,10 +152,13 @@ async fn ping_reports_each_peer_and_notary() {
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
     let ping = async |name: Option<&str>, notaries| {
         let name = name.map(str::to_owned);
-        let request = ControlRequest::Ping { name, notaries };
-        let response = a.control.handle(request, &Clock::system()).await;
-        assert_eq!(response.ok, !response.pings.is_empty(), "{response:?}");
-        let results = response.pings.into_iter();
+        let results = match a.socket.ping(name, notaries).await {
+            Ok(results) => results.into_iter(),
+            Err(error) => {
+                assert!(error.to_string().contains("has no such"), "{error}");
+                return Vec::new();
+            }
+        };
         Vec::from_iter(results.map(|result| (result.node, result.failure.is_none())))
     };
     let (up, down) = (|| (name("Notary"), true), || (name("PartyB"), false));
@@ -168,4 +169,34 @@ async fn ping_reports_each_peer_and_notary() {
     assert!(ping(Some("PartyB"), true).await.is_empty());
     assert!(ping(Some("PartyC"), false).await.is_empty());
     stop_all([a, notary]).await;
+}
+
+/// Sends one HTTP request to a node's control socket, and returns the whole response.
+async fn raw_control_request(node: &ActiveNode, request: &str) -> String {
+    let path = node.socket_directory.path().join(CONTROL_SOCKET);
+    let mut stream = UnixStream::connect(path).await.unwrap();
+    stream.write_all(request.as_bytes()).await.unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    response
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn control_socket_and_web_port_serve_different_methods() {
+    let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
+    let a = world.start("PartyA").await;
+    for (request, expected) in [
+        ("GET /api/v1/local/report HTTP/1.1", r#""role":"active""#),
+        ("GET /api/v1/apps HTTP/1.1", "200 OK"),
+        ("GET /api/v1/flows HTTP/1.1", "the control socket does not serve"),
+        ("POST /api/v1/local/ping HTTP/1.1\r\nContent-Length: 65537", "TOO_LARGE"),
+        ("not HTTP", "400 Bad Request"),
+    ] {
+        let response = raw_control_request(&a, &format!("{request}\r\n\r\n")).await;
+        assert!(response.contains(expected), "{request}: {response}");
+    }
+    let web = a.addresses.web.unwrap();
+    assert_eq!(http(web, "GET", "/api/v1/local/report", None, "").await.0, 404);
+    assert_eq!(http(web, "GET", "/api/v1/apps", None, "").await.0, 401);
+    a.stop().await;
 }

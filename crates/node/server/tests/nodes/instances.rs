@@ -15,7 +15,6 @@ use std::path::PathBuf;
 use quorate_flow::Partition;
 use quorate_ledger::network::NetworkHostAndPort;
 use quorate_node::config::Mode;
-use quorate_node::control::{ControlRequest, ControlResponse};
 use quorate_rpc::{Client, Options, Password};
 use quorate_storage::DatabaseUrl;
 use quorate_testkit::poll::until;
@@ -128,8 +127,8 @@ impl TestNetwork {
         // cannot be preferred or drained, and the other instances do not count on it.
         let prefix = format!("{}:", instance.machine);
         until("the instance is in the database", async || {
-            let listed = instance.node.send_control(ControlRequest::Instances).await;
-            let mut listed = listed.instances.iter();
+            let listed = instance.node.socket.instances().await.unwrap_or_default();
+            let mut listed = listed.iter();
             listed.any(|it| it.instance.starts_with(&prefix) && it.role != "waiting")
         })
         .await;
@@ -166,7 +165,7 @@ impl Instance {
 
     /// Returns the number of partitions that the instance serves.
     pub(crate) async fn partitions(&self) -> usize {
-        let status = self.node.send_control(ControlRequest::Status).await;
+        let status = self.node.socket.report().await.unwrap();
         status.report["partitions"].as_u64().unwrap_or(0) as usize
     }
 
@@ -175,22 +174,14 @@ impl Instance {
         until(&description, async || self.node.role().await == role).await;
     }
 
-    /// Sends a control request that must succeed.
-    pub(crate) async fn command(&self, request: ControlRequest) -> ControlResponse {
-        let response = self.node.send_control(request).await;
-        assert!(response.ok, "{response:?}");
-        response
-    }
-
     /// Drains the instance, or ends that. Does not wait for the partitions to move.
     pub(crate) async fn set_drained(&self, drained: bool) {
-        let instance = None;
-        self.command(ControlRequest::Drain { instance, drained }).await;
+        self.node.socket.set_drained(None, drained).await.unwrap();
     }
 
     /// Makes this instance the preferred one. Does not wait for the switch.
     pub(crate) async fn prefer(&self) {
-        self.command(ControlRequest::Prefer { instance: None }).await;
+        self.node.socket.prefer(None).await.unwrap();
     }
 }
 

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use quorate_node::NodeError;
-use quorate_node::control::ControlRequest;
 use quorate_rpc::api::FlowState;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{AcquireOutcome, Candidate, Holder, Policy};
@@ -71,7 +70,7 @@ async fn failed_renewal_closes_ports_before_lease_expires() {
     assert!(blocked.elapsed() < WAIT, "{:?}", blocked.elapsed());
     // The instance steps down without waiting for the database to recover.
     until("the instance is an unhealthy standby", async || {
-        let check = a.control.handle(ControlRequest::Check, &Clock::system()).await;
+        let check = a.control.check_health(&Clock::system()).await;
         check.role == "standby" && check.message.contains("[errorCode=database]")
     })
     .await;
@@ -91,25 +90,20 @@ async fn handover_without_standby_is_reported() {
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let clock = Clock::system();
     // Without mutual exclusion, no standby can exist.
-    let rejected = b.control.handle(ControlRequest::HandOver, &clock).await;
-    assert_eq!((rejected.ok, rejected.role.as_str()), (false, "active"));
-    assert_contains(&rejected.message, "no instance would be active");
+    let rejected = b.socket.hand_over().await.unwrap_err();
+    assert_contains(&rejected, "no instance would be active");
+    assert_eq!(b.control.report().role, "active");
 
     // With mutual exclusion, a standby might exist.
-    for request in [ControlRequest::HandOver, ControlRequest::Check] {
-        let response = a.control.handle(request, &clock).await;
-        assert_contains(&response.message, "NO INSTANCE IS ACTIVE");
-        assert_eq!(response.report["handedOver"], true);
-    }
-    let listed = a.control.handle(ControlRequest::Instances, &clock).await;
-    assert_ne!(listed.instances[0].role, "down");
-    let promote = ControlRequest::Promote { force: false };
-    assert!(a.control.handle(promote, &clock).await.ok);
-    within(TIMEOUT, "the instance is active again", async || {
-        a.control.handle(ControlRequest::Status, &clock).await.role == "active"
-    })
-    .await
-    .unwrap();
+    assert_contains(&a.socket.hand_over().await.unwrap(), "NO INSTANCE IS ACTIVE");
+    let check = a.control.check_health(&clock).await;
+    assert_contains(&check.message, "NO INSTANCE IS ACTIVE");
+    assert_eq!(check.report["handedOver"], true);
+    assert_ne!(a.socket.instances().await.unwrap()[0].role, "down");
+    a.socket.promote(false).await.unwrap();
+    within(TIMEOUT, "the instance is active again", async || a.control.report().role == "active")
+        .await
+        .unwrap();
     stop_all([a, b]).await;
 }
 
@@ -143,15 +137,11 @@ async fn safe_start_pauses_flows_once_per_process() {
     let one_resumed = [FlowState::Suspended, FlowState::Paused];
     until("one flow has resumed", async || states().await == one_resumed).await;
 
-    let clock = Clock::system();
-    a.control.handle(ControlRequest::HandOver, &clock).await;
-    let promote = ControlRequest::Promote { force: false };
-    assert!(a.control.handle(promote, &clock).await.ok);
-    within(TIMEOUT, "the instance is active again", async || {
-        a.control.handle(ControlRequest::Status, &clock).await.role == "active"
-    })
-    .await
-    .unwrap();
+    a.socket.hand_over().await.unwrap();
+    a.socket.promote(false).await.unwrap();
+    within(TIMEOUT, "the instance is active again", async || a.control.report().role == "active")
+        .await
+        .unwrap();
     until("one flow has resumed", async || states().await == one_resumed).await;
     a.stop().await;
 }
@@ -170,7 +160,7 @@ async fn standby_that_cannot_acquire_lease_is_unhealthy() {
     let standby = world.launch("Hindered", &directory, world.apps("Hindered"));
     let standby = standby.await.unwrap();
     until("the instance is on standby", async || standby.role().await == "standby").await;
-    let check = standby.send_control(ControlRequest::Check).await;
+    let check = standby.socket.check_health().await.unwrap();
     assert!(!check.ok, "{check:?}");
     for expected in ["disk_full", "[errorCode=database]"] {
         assert_contains(&check.message, expected);

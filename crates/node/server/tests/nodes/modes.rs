@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use quorate_ledger::StateRef;
 use quorate_node::NodeError;
 use quorate_node::config::Mode;
-use quorate_node::control::ControlRequest;
 use quorate_rpc::api::ClientId;
 use quorate_rpc::{Client, RunningFlow};
 use quorate_testkit::poll::until;
@@ -163,8 +162,7 @@ async fn preferred_instance_returns_after_failback_delay() {
     let spec = node_spec("PartyA").in_mode(Mode::HotWarm).with(&delay);
     let world = TestNetwork::new(vec![spec]).await;
     let [one, two] = world.start_instances("PartyA").await;
-    let instance = Some(one.machine.clone());
-    two.command(ControlRequest::Prefer { instance }).await;
+    two.node.socket.prefer(Some(&one.machine)).await.unwrap();
     one.stop().await;
     two.wait_for_role("active").await;
 
@@ -175,7 +173,7 @@ async fn preferred_instance_returns_after_failback_delay() {
 
     // A handover starts the delay again.
     let handed_over = Instant::now();
-    one.command(ControlRequest::HandOver).await;
+    one.node.socket.hand_over().await.unwrap();
     one.wait_for_role("active").await;
     assert!(handed_over.elapsed() >= DELAY, "{:?}", handed_over.elapsed());
     assert_eq!(metric(&two, "quorate_lease_terms_total").await, 2.0);
@@ -187,7 +185,7 @@ async fn hot_warm_instance_is_drained_and_promoted() {
     let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotWarm)]).await;
     let [one, two, three] = world.start_instances("PartyA").await;
     // The fenced instance becomes a standby instead of exiting.
-    two.command(ControlRequest::Promote { force: true }).await;
+    two.node.socket.promote(true).await.unwrap();
     two.wait_for_role("active").await;
     one.wait_for_role("standby").await;
 
@@ -249,7 +247,7 @@ async fn survive_loss_of_database(mode: Mode) {
     one.database.as_ref().unwrap().cut();
     one.database.as_ref().unwrap().resume();
     until("the instance is healthy again", async || {
-        one.node.send_control(ControlRequest::Check).await.ok
+        one.node.socket.check_health().await.unwrap().ok
     })
     .await;
     match mode {
@@ -308,7 +306,7 @@ async fn hot_hot_instances_join_drain_and_stop_during_payments() {
 
     // An instance that is slow to record its departure counts as a standby until its lease lapses.
     let listed = until("the stopped instance is down", async || {
-        let listed = one.command(ControlRequest::Instances).await.instances;
+        let listed = one.node.socket.instances().await.unwrap();
         (listed[2].role == "down").then_some(listed)
     })
     .await;
@@ -380,16 +378,14 @@ async fn instances_of_notary_worker_do_not_fence_each_other() {
 async fn hot_hot_refuses_what_needs_one_active_instance() {
     let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotHot)]).await;
     let [one] = world.start_instances("PartyA").await;
-    let (instance, drained) = (Some("m9".to_owned()), true);
-    for (request, expected) in [
-        (ControlRequest::HandOver, "quorate node drain"),
-        (ControlRequest::Promote { force: true }, "quorate node drain"),
-        (ControlRequest::PreferNone, "only hot-warm"),
-        (ControlRequest::Drain { instance, drained }, "no instance 'm9'"),
+    let socket = &one.node.socket;
+    for (outcome, expected) in [
+        (socket.hand_over().await, "quorate node drain"),
+        (socket.promote(true).await, "quorate node drain"),
+        (socket.prefer_none().await, "only hot-warm"),
+        (socket.set_drained(Some("m9"), true).await, "no instance 'm9'"),
     ] {
-        let response = one.node.send_control(request).await;
-        assert!(!response.ok);
-        assert_contains(&response.message, expected);
+        assert_contains(&outcome.unwrap_err(), expected);
     }
     let mut paused = load_configuration(&world.instance_directory("PartyA", 1));
     paused.pause_all_flows = true;
@@ -405,8 +401,6 @@ async fn prefer_waits_for_the_instance_to_start() {
     let (directory, apps) = (world.instance_directory("PartyA", 0), world.apps("PartyA"));
     let started = world.launch_release("PartyA", &directory, apps, "1.2.3");
     let node = started.await.unwrap();
-    let prefer = ControlRequest::Prefer { instance: None };
-    let response = node.send_control(prefer).await;
-    assert!(response.ok, "{}", response.message);
+    node.socket.prefer(None).await.unwrap();
     node.stop().await;
 }

@@ -8,13 +8,13 @@ use futures::stream::BoxStream;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_identity::{SealingKey, SecureHash};
 use quorate_ledger::StateRef;
-use quorate_node::control::{ControlRequest, NotaryWorkerStatus};
 use quorate_node::network::peer_queries::PendingQueries;
 use quorate_node::notary::{self, Acceptance, NotaryCommandError, snapshot};
 use quorate_node::recovery::{RecoveryOptions, recover_node};
 use quorate_node::{LogConnector, NodeError};
 use quorate_notary::cluster::{Log, LogBlock, LogError, LogPosition};
 use quorate_rpc::Client;
+use quorate_rpc::api::NotaryWorkerStatus;
 use quorate_runtime::Clock;
 use quorate_testkit::poll::until;
 use quorate_testkit::{assert_contains, directory, tier};
@@ -118,9 +118,7 @@ impl Cluster {
 }
 
 async fn status(worker: &ActiveNode) -> Option<NotaryWorkerStatus> {
-    let clock = Clock::system();
-    let response = worker.control.handle(ControlRequest::NotaryWorker, &clock);
-    response.await.notary_worker
+    worker.socket.notary_worker_status().await.ok()
 }
 
 /// Waits until all `workers` sign and have the same history of `pages` pages.
@@ -162,7 +160,7 @@ async fn three_workers_notarise_payments() {
     let liveness = http(one.operations, "GET", "/healthz?exclude=notary-log", None, "").await;
     assert_eq!(liveness.0, 200, "{}", liveness.1);
     let clock = Clock::system();
-    let check = one.control.handle(ControlRequest::Check, &clock).await;
+    let check = one.control.check_health(&clock).await;
     assert_eq!((check.ok, check.role.as_str()), (false, "active"));
     assert!(!check.notary_worker.unwrap().serving);
 
@@ -177,9 +175,9 @@ async fn three_workers_notarise_payments() {
     wait_until_agreed(&[&one, &two, &three], 3).await;
     assert_cluster_metrics(&one).await;
     assert_eq!(http(one.operations, "GET", "/healthz", None, "").await.0, 200);
-    assert!(one.control.handle(ControlRequest::Check, &clock).await.ok);
-    let other = a.control.handle(ControlRequest::NotaryWorker, &clock).await;
-    assert_contains(&other.message, "not a worker");
+    assert!(one.control.check_health(&clock).await.ok);
+    let other = a.socket.notary_worker_status().await.unwrap_err();
+    assert_contains(&other, "not a worker");
 
     // A recovery compares the vault with the notary's signed status.
     let options = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
@@ -427,8 +425,8 @@ async fn worker_with_a_vault_waits_for_the_operator() {
         replace_database(database.path(), &base);
         let one = cluster.launch("One").await;
         until("the worker is quarantined", async || one.role().await == "quarantined").await;
-        let status = one.send_control(ControlRequest::NotaryWorker).await;
-        assert_contains(&status.message, "vault states needs `quorate node recover`");
+        let status = one.socket.notary_worker_status().await.unwrap_err();
+        assert_contains(&status, "vault states needs `quorate node recover`");
         one.stop().await;
         let _ = std::fs::remove_file(&marker);
     }

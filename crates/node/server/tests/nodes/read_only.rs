@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use quorate_node::control::ControlRequest;
 use quorate_rpc::api::{ClientId, FlowControl, FlowKey, Role};
 use quorate_rpc::{Client, ErrorCode, Options, Password};
 use quorate_testkit::assert_contains;
@@ -46,7 +45,7 @@ enterpriseConfiguration {{ readOnlyMode = true }}
     let options = Options::new([address], "admin", Password::new("secret"));
     let reader = Client::connect(options).await.unwrap();
     // The watchdog's health check passes.
-    assert!(reports.send_control(ControlRequest::Check).await.ok);
+    assert!(reports.socket.check_health().await.unwrap().ok);
     let diagnostics = reader.diagnostics().await.unwrap();
     assert_eq!(diagnostics.role, Role::ReadOnly);
     // The active instance still holds the lease.

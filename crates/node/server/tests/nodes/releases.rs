@@ -8,10 +8,8 @@ use quorate_flow::{App, FlowRegistry, SideEffect};
 use quorate_ledger::schema::{Column, ColumnKind, ColumnValue, MappedSchema, Mapper, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_ledger::{Contract, TransactionState};
-use quorate_node::control::ControlRequest;
 use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
-use quorate_runtime::Clock;
 use quorate_storage::{Store, migrate};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -143,8 +141,7 @@ async fn rolling_upgrade_with_migration_during_payments() {
         let payer = payer.clone();
         tokio::spawn(async move { pay(&payer, "30.00", "PartyB").await.unwrap() })
     };
-    let response = b.control.handle(ControlRequest::HandOver, &Clock::system()).await;
-    assert!(response.ok, "{}", response.message);
+    b.socket.hand_over().await.unwrap();
     let second = standby.wait_until_active().await.unwrap();
     paying.await.unwrap();
     let owner = second.client().await;

@@ -6,7 +6,6 @@ use std::alloc::System;
 use std::time::{Duration, Instant};
 
 use quorate_node::config::Mode;
-use quorate_node::control::ControlRequest;
 use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::poll::within;
 use quorate_testkit::{machine, tier};
@@ -79,7 +78,7 @@ async fn switch(from: &Instance, to: &Instance) -> Duration {
 /// Makes `to` fence `from`, which then aborts its services instead of stopping them gracefully.
 async fn take_over(from: &Instance, to: &Instance) {
     to.set_drained(false).await;
-    to.command(ControlRequest::Promote { force: true }).await;
+    to.node.socket.promote(true).await.unwrap();
     to.wait_for_role("active").await;
     from.wait_for_role("standby").await;
 }

@@ -4,7 +4,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use quorate_node::NodeError;
-use quorate_node::control::ControlRequest;
 use quorate_runtime::Clock;
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
 use quorate_storage::{Relevance, Store, UnitOfWork};
@@ -102,13 +101,13 @@ async fn idle_node_waits_for_recovery_when_its_generation_goes_back() {
     // The probes report the quarantine while the instance is still stopping its services.
     let clock = Clock::system();
     let health = until("the instance has stopped serving", async || {
-        let health = a.control.handle(ControlRequest::Check, &clock).await;
+        let health = a.control.check_health(&clock).await;
         (health.role != "stopping").then_some(health)
     })
     .await;
     assert_eq!((health.ok, health.role.as_str()), (false, "quarantined"));
     assert_contains(&health.message, "quorate node recover");
-    assert!(!reports.send_control(ControlRequest::Check).await.ok);
+    assert!(!reports.socket.check_health().await.unwrap().ok);
     for address in [a.addresses.p2p, a.addresses.rpc.unwrap()] {
         assert!(TcpStream::connect(address).await.is_err());
     }
@@ -140,8 +139,7 @@ async fn standby_does_not_take_over_a_rolled_back_database() {
 
     world.sql("PartyA", RESTORE).await;
     wait_for_quarantine(standby.operations, "quorate node recover").await;
-    let promoted = standby.send_control(ControlRequest::Promote { force: true });
-    assert!(!promoted.await.ok);
+    standby.socket.promote(true).await.unwrap_err();
     standby.stop().await;
 }
 

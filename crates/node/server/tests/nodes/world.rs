@@ -15,8 +15,9 @@ use quorate_ledger::vault::{Aggregate, AggregateQuery, Field};
 use quorate_ledger::{Timestamp, TxId};
 use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
 use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::control::{ControlRequest, ControlResponse, NodeControl};
+use quorate_node::control::NodeControl;
 use quorate_node::{LifecycleEvent, ListenAddresses, LogConnector, Node, NodeError, NodeOptions};
+use quorate_rpc::control::ControlClient;
 use quorate_rpc::{Client, ClientError, Options, Password, RunningFlow};
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};
 use quorate_runtime::telemetry::LogControl;
@@ -325,6 +326,7 @@ database {{ runMigration = true }}
             clock: Clock::system(),
         };
         let operations = endpoint.start(&tasks, "127.0.0.1:0").await.unwrap();
+        let legal_name = configuration.my_legal_name.clone();
         let node = Node::prepare(NodeOptions {
             configuration,
             apps,
@@ -340,6 +342,10 @@ database {{ runMigration = true }}
         })
         .await?;
         let control = node.control();
+        // Tests copy base directories and start several instances in one, so the socket is elsewhere.
+        let socket_directory = tempfile::tempdir().unwrap();
+        control.listen(socket_directory.path(), &legal_name, release, &tasks).unwrap();
+        let socket = ControlClient::new(socket_directory.path());
         let (active, wait_until_active) = oneshot::channel();
         let run = {
             let tasks = tasks.clone();
@@ -355,7 +361,16 @@ database {{ runMigration = true }}
                 .await
             })
         };
-        Ok(StartedNode { organisation, wait_until_active, operations, control, tasks, run })
+        Ok(StartedNode {
+            organisation,
+            wait_until_active,
+            operations,
+            control,
+            socket,
+            socket_directory,
+            tasks,
+            run,
+        })
     }
 
     /// Starts several nodes at once.
@@ -379,7 +394,9 @@ pub(crate) struct StartedNode {
     organisation: &'static str,
     wait_until_active: oneshot::Receiver<ListenAddresses>,
     pub(crate) operations: SocketAddr,
-    control: NodeControl,
+    pub(crate) control: NodeControl,
+    pub(crate) socket: ControlClient,
+    socket_directory: tempfile::TempDir,
     tasks: Tasks,
     run: JoinHandle<Result<(), NodeError>>,
 }
@@ -402,6 +419,8 @@ impl StartedNode {
             addresses,
             operations: self.operations,
             control: self.control,
+            socket: self.socket,
+            socket_directory: self.socket_directory,
             tasks: self.tasks,
             run: self.run,
         })
@@ -420,13 +439,8 @@ impl StartedNode {
         stop_tasks(&self.tasks, self.organisation).await;
     }
 
-    /// Sends a local control request to the instance and returns the response.
-    pub(crate) async fn send_control(&self, request: ControlRequest) -> ControlResponse {
-        self.control.handle(request, &Clock::system()).await
-    }
-
     pub(crate) async fn role(&self) -> String {
-        self.send_control(ControlRequest::Status).await.role
+        self.socket.report().await.map_or_else(|error| error.to_string(), |report| report.role)
     }
 }
 
@@ -436,6 +450,8 @@ pub(crate) struct ActiveNode {
     pub(crate) addresses: ListenAddresses,
     pub(crate) operations: SocketAddr,
     pub(crate) control: NodeControl,
+    pub(crate) socket: ControlClient,
+    pub(crate) socket_directory: tempfile::TempDir,
     tasks: Tasks,
     run: JoinHandle<Result<(), NodeError>>,
 }

@@ -21,7 +21,8 @@ fn serve_fake_node(base: &BaseDirectory, response: Option<&'static str>) {
             };
             let mut request = [0; 1024];
             let _ = stream.read(&mut request);
-            let _ = writeln!(stream, "{response}");
+            let length = response.len();
+            let _ = write!(stream, "HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{response}");
         }
     });
 }
