@@ -9,6 +9,8 @@
 //! The crate contains only business rules. The node provides keys, the vault, networking and
 //! notarisation. Start reading at the command table in [`cash`], and continue with [`flows`].
 
+#![warn(missing_docs)]
+
 mod amount;
 mod balance;
 pub mod cash;

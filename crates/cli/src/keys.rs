@@ -11,7 +11,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::password_hash::PasswordHash;
 use quorate_identity::{KeyStore, KeyStoreError, key_file, x509};
-use quorate_node::api::MAX_CREDENTIAL_BYTES;
+use quorate_node_api::MAX_CREDENTIAL_BYTES;
 
 use crate::password_file;
 
@@ -173,7 +173,7 @@ fn import(arguments: &ImportArguments) -> Result<()> {
             entry = key_file::with_certificates(existing, entry.certificates)
                 .with_context(|| format!("cannot replace the certificates of \"{alias}\""))?;
         }
-        let backup = quorate_node::keys::back_up(&path)
+        let backup = quorate_node_keys::back_up(&path)
             .with_context(|| format!("cannot back up {}", path.display()))?;
         show!("The previous key store is kept as {}.", backup.display());
     }
@@ -252,7 +252,7 @@ pub(crate) fn lock(store: &Path) -> Result<(PathBuf, File)> {
     let path = store.canonicalize().or_else(|_| std::path::absolute(store));
     let path = path.with_context(context)?;
     let directory = path.parent().with_context(context)?;
-    let lock = quorate_node::keys::open_lock(directory).with_context(context)?;
+    let lock = quorate_node_keys::open_lock(directory).with_context(context)?;
     lock.lock().with_context(context)?;
     Ok((path, lock))
 }

@@ -30,12 +30,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, Subcommand};
 use quorate_flow::App;
-use quorate_node::api::ConsoleHost;
-use quorate_node::config::NodeConfiguration;
 use quorate_node::control::{NodeControl, check_not_running};
 use quorate_node::{
     FailureReason, LifecycleEvent, Node, NodeError, NodeOptions, wait_for_databases,
 };
+use quorate_node_api::ConsoleHost;
+use quorate_node_config::NodeConfiguration;
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::listener::Listener;
 use quorate_runtime::operations::{Health, Operations, Readiness, Version};

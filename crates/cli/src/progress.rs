@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use quorate_node::network::peer_queries::PendingQueries;
+use quorate_node_network::peer_queries::PendingQueries;
 
 /// How often a command names the members that it is waiting for.
 const WAITING_INTERVAL: Duration = Duration::from_secs(5);

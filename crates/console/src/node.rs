@@ -16,7 +16,7 @@ use axum::Router;
 use axum::extract::Request;
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
-use quorate_node::api::ConsolePort;
+use quorate_node_api::ConsolePort;
 
 use self::session::Session;
 use crate::page::{NavItem, PageError};
@@ -47,7 +47,7 @@ static NAVIGATION: [NavItem; 6] = [
     },
 ];
 
-/// Returns the pages of a node, for [`quorate_node::api::ConsoleHost`].
+/// Returns the pages of a node, for [`quorate_node_api::ConsoleHost`].
 pub fn router() -> Router {
     let web_port_only = Router::new()
         .merge(flows::routes())

@@ -11,7 +11,7 @@ use quorate_identity::key_store::Entry;
 use quorate_identity::{
     CertificatePath, Identity, KeyPair, KeyStore, KeyStoreError, SignatureScheme, SigningKey,
 };
-use quorate_node::keys::hsm::HsmConfiguration;
+use quorate_node_keys::hsm::HsmConfiguration;
 use quorate_runtime::Secret;
 
 /// Where the keys of the signers or of the root CA are stored.
@@ -53,7 +53,7 @@ impl From<KeyStoreError> for CaKeysError {
 
 /// Creates `directory` if necessary, and excludes other writers until the result is dropped.
 pub(crate) fn lock(directory: &Path) -> Result<File, CaKeysError> {
-    quorate_node::keys::open_lock(directory)
+    quorate_node_keys::open_lock(directory)
         .and_then(|file| file.lock().map(|()| file))
         .map_err(|source| CaKeysError::Io(directory.to_owned(), source))
 }

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use quorate_node::config::{
+use quorate_node_config::{
     ConfigurationError, DatabaseConfiguration, LoadOptions, decode_database, decode_hsm,
 };
-use quorate_node::keys::hsm::HsmConfiguration;
+use quorate_node_keys::hsm::HsmConfiguration;
 use quorate_runtime::config::{
     DecodeSummary, Report, Section, apply_environment, expand_dotted_keys, substitution_variables,
 };

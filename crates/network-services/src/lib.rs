@@ -3,7 +3,7 @@
 //!
 //! All state is in the database. Any number of server instances and operator commands work on it
 //! at the same time, each through its own [`Registry`]. The signed formats are in `quorate-ledger`,
-//! and the members' side is in `quorate-node`.
+//! and the members' side is in `quorate-node-network`.
 //!
 //! Each module imports only modules below it in this table.
 //!

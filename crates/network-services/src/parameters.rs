@@ -7,7 +7,6 @@ use quorate_ledger::network::{
     SignedParametersUpdate,
 };
 use quorate_ledger::{PLATFORM_VERSION, Timestamp};
-use quorate_node::bootstrap::replace_notaries;
 use quorate_storage::network::{Filter, Session};
 use serde::Serialize;
 
@@ -256,7 +255,7 @@ async fn apply(
         contracts: changes.contracts.as_ref().unwrap_or(&old.contracts).clone(),
         ..old.clone()
     };
-    replace_notaries(&mut new, notaries, &changes.distrusted_notaries);
+    new.replace_notaries(notaries, &changes.distrusted_notaries);
     for name in &changes.distrusted_notaries {
         let mut trusted = old.notaries.iter().map(|it| &it.identity).chain(&old.former_notaries);
         if !trusted.any(|it| it.name == *name && !new.is_or_was_notary(it)) {

@@ -24,7 +24,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use quorate_fabric::msp::LocalMsp;
 use quorate_identity::UnixTime;
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_node::config::{OrderingConfiguration, read_ordering_file};
+use quorate_node_config::{OrderingConfiguration, read_ordering_file};
 use quorate_notary::cluster::{Log, LogBlock, LogError, LogPosition};
 use quorate_orderer_admin::grpc::Destination;
 use quorate_runtime::tasks::error_chain;

@@ -9,8 +9,8 @@ use clap::Args;
 use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
-use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
-use quorate_node::config::read_contract_policy;
+use quorate_node_bootstrap::{BootstrapOptions, ProposalOptions, bootstrap};
+use quorate_node_config::read_contract_policy;
 use quorate_runtime::{Clock, Entropy};
 
 #[derive(Args)]

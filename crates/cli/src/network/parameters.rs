@@ -10,7 +10,7 @@ use quorate_ledger::Timestamp;
 use quorate_ledger::network::{NetworkParameters, SignedNodeInfo};
 use quorate_network_services::Registry;
 use quorate_network_services::parameters::{self, Changes, Notary};
-use quorate_node::config::read_contract_policy;
+use quorate_node_config::read_contract_policy;
 
 use super::{ServiceLocation, read_document};
 use crate::shell::output::OutputFormat;

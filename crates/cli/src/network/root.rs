@@ -8,7 +8,7 @@ use clap::{Args, Subcommand};
 use quorate_identity::{Certificate, Csr, UnixTime, X500Name};
 use quorate_network_services::root::{CERTIFICATE_FILE, CRL_FILE, Root, write_public};
 use quorate_network_services::signers::SignerOptions;
-use quorate_node::config::load_hsm_file;
+use quorate_node_config::load_hsm_file;
 use quorate_runtime::Secret;
 
 use super::read_document;

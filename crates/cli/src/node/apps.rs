@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_flow::App;
 use quorate_node::NodeError;
-use quorate_node::config::NodeConfiguration;
+use quorate_node_config::NodeConfiguration;
 use quorate_storage::Store;
 use quorate_storage::migrate::{self, MigrationState};
 

@@ -9,9 +9,9 @@ use clap::{Args, Subcommand};
 use indicatif::HumanBytes;
 use quorate_flow::App;
 use quorate_ledger::Timestamp;
-use quorate_node::archive::{self, ArchiveSummary, VerifiedArchive};
-use quorate_node::config::NodeConfiguration;
-use quorate_node::maintenance::Period;
+use quorate_node_admin::archive::{self, ArchiveSummary, VerifiedArchive};
+use quorate_node_config::NodeConfiguration;
+use quorate_node_maintenance::Period;
 use quorate_runtime::Clock;
 
 use super::recover::with_node_options;

@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result};
 use clap::Args;
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use quorate_flow::App;
-use quorate_node::backup::{self, Backup, RestoreOptions};
-use quorate_node::config::NodeConfiguration;
+use quorate_node_admin::backup::{self, Backup, RestoreOptions};
+use quorate_node_config::NodeConfiguration;
 use quorate_runtime::Clock;
 
 use super::apps;
@@ -129,7 +129,13 @@ pub(super) async fn write_support_bundle(
     let default = || format!("quorate-support-{}.tar.gz", clock.now_seconds()).into();
     let file = arguments.to.unwrap_or_else(default);
     let version = format!("quorate {} ({})", crate::RELEASE, crate::REVISION);
-    let written = quorate_node::write_support_bundle(configuration, &version, &clock, &file).await;
+    let written = quorate_node_admin::support_bundle::write_support_bundle(
+        configuration,
+        &version,
+        &clock,
+        &file,
+    )
+    .await;
     for item in written.with_context(|| format!("cannot create {}", file.display()))? {
         show!("Not included: {item}");
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use anyhow::Result;
 use clap::Args;
 use quorate_identity::obfuscation::ObfuscationKey;
-use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
+use quorate_node_config::{FILE_NAME, LoadOptions, NodeConfiguration};
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::host;
 use zeroize::Zeroizing;

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 use anyhow::{Result, bail};
 use clap::Subcommand;
 use quorate_identity::node_keys::KeyPurpose;
-use quorate_node::config::{FILE_NAME, NodeConfiguration};
-use quorate_node::keys::{BACKUP_SUFFIX, hsm, renew_certificates};
-use quorate_node::network::map::node_info_file;
+use quorate_node_config::{FILE_NAME, NodeConfiguration};
+use quorate_node_keys::{BACKUP_SUFFIX, hsm, renew_certificates};
+use quorate_node_network::map::node_info_file;
 
 #[derive(Subcommand)]
 pub(super) enum HsmCommand {

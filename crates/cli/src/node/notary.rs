@@ -14,10 +14,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use clap::{Args, Subcommand};
 use quorate_flow::App;
-use quorate_node::bootstrap::BootstrapReport;
-use quorate_node::config::NodeConfiguration;
-use quorate_node::network::peer_queries::PendingQueries;
-use quorate_node::notary::{self, Acceptance, NotaryCommandError};
+use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError};
+use quorate_node_bootstrap::BootstrapReport;
+use quorate_node_config::NodeConfiguration;
+use quorate_node_network::peer_queries::PendingQueries;
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_runtime::tasks::error_chain;
 

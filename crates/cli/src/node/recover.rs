@@ -9,10 +9,10 @@ use clap::Args;
 use quorate_flow::App;
 use quorate_identity::X500Name;
 use quorate_node::NodeOptions;
-use quorate_node::config::NodeConfiguration;
-use quorate_node::recovery::{
+use quorate_node_admin::recovery::{
     Examples, MemberReport, NotaryReport, RecoveryOptions, RecoveryReport, recover_node,
 };
+use quorate_node_config::NodeConfiguration;
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 

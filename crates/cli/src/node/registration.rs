@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use clap::Args;
 use quorate_identity::{CertRole, CertificatePath, key_file};
-use quorate_node::config::NodeConfiguration;
-use quorate_node::keys::BACKUP_SUFFIX;
-use quorate_node::keys::registration::{Mode, Registration, Request};
-use quorate_node::network::doorman::{DoormanClient, DoormanError, RequestStatus};
+use quorate_node_config::NodeConfiguration;
+use quorate_node_keys::BACKUP_SUFFIX;
+use quorate_node_keys::registration::{Mode, Registration, Request};
+use quorate_node_network::doorman::{DoormanClient, DoormanError, RequestStatus};
 use quorate_runtime::backoff::Backoff;
 use quorate_runtime::tasks::error_chain;
 

@@ -11,7 +11,7 @@ use quorate_identity::node_keys::{KeyPurpose, NODE_KEY_STORE, SSL_KEY_STORE, TRU
 use quorate_identity::{
     Certificate, CertificateAuthority, CertificatePath, KeyStore, KeyStoreError, TrustStore,
 };
-use quorate_node::config::NodeConfiguration;
+use quorate_node_config::NodeConfiguration;
 use zeroize::Zeroizing;
 
 use crate::password_file;

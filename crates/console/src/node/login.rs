@@ -13,7 +13,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use cookie::{Cookie, SameSite};
 use quorate_identity::SecureHash;
-use quorate_node::api::{ConsoleApi, OidcCallback};
+use quorate_node_api::{ConsoleApi, OidcCallback};
 use quorate_rpc::RpcError;
 use serde::Deserialize;
 

@@ -6,7 +6,7 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use quorate_identity::{HmacKey, X500Name};
-use quorate_node::api::{ConsoleApi, ConsolePort, ConsoleUser};
+use quorate_node_api::{ConsoleApi, ConsolePort, ConsoleUser};
 use quorate_rpc::RpcError;
 
 use crate::page::PageError;

@@ -22,7 +22,7 @@ use anyhow::{Context, Result, ensure};
 use quorate_cash::CashApp;
 use quorate_flow::{App as _, Partition};
 use quorate_identity::X500Name;
-use quorate_node::config::{LoadOptions, NodeConfiguration};
+use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::{Options, Password};
 use quorate_testkit::postgres::{Postgres, PostgresOptions};
 use quorate_testkit::{directory, poll};
@@ -32,7 +32,7 @@ use crate::network_dir::NetworkDir;
 
 pub use balancer::Balancer;
 pub use node::LocalNode;
-pub use quorate_node::config::Mode;
+pub use quorate_node_config::Mode;
 pub use spec::{DatabaseLocation, Engine, NetworkSpec, NodeSpec, Ports, Program, RPC_USER, Role};
 pub(crate) use spec::{NOTARY_SERVICE, REPLACE_CASH};
 

@@ -13,7 +13,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use quorate_identity::{SecureHash, X500Name};
 use quorate_ledger::network::{SignedNodeInfo, SignedParametersAck};
-use quorate_node::network::services::{SUBMISSION_TOKEN_HEADER, zip_chain};
+use quorate_node_network::services::{SUBMISSION_TOKEN_HEADER, zip_chain};
 use quorate_runtime::Metrics;
 use quorate_runtime::listener::client;
 use quorate_runtime::metrics::families::IntCounterVec;

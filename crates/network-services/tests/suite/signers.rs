@@ -10,7 +10,7 @@ use quorate_network_services::root::{CRL_FILE, Root, RootError};
 use quorate_network_services::signers::{
     self, CaKeysError, Role, SignerOptions, Signers, SignersError,
 };
-use quorate_node::keys::hsm::HsmConfiguration;
+use quorate_node_keys::hsm::HsmConfiguration;
 use quorate_runtime::Secret;
 use quorate_testkit::softhsm;
 use tempfile::TempDir;

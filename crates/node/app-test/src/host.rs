@@ -1,4 +1,4 @@
-//! Answers the requests of flows, as `flows/host` in `quorate-node` does.
+//! Answers the requests of flows, as `host` in `quorate-node-flow-runner` does.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -65,6 +65,7 @@
 //! - Transactions that a failed flow leaves in flight stay so until the test runs
 //!   [`RecoverFinality`](quorate_flow::standard::RecoverFinality).
 
+#![warn(missing_docs)]
 #![allow(clippy::panic)] // A panic is how a test fails.
 
 mod contracts;

@@ -17,6 +17,7 @@
 //! The API for applications also compiles to WebAssembly. There, each operation is a call to the
 //! node through the [`abi`]. See [`export_app!`].
 
+#![warn(missing_docs)]
 // The shared modules contain helpers that only the flow machine uses.
 #![cfg_attr(target_family = "wasm", allow(dead_code))]
 

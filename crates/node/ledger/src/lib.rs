@@ -15,6 +15,7 @@
 //! A WebAssembly application gets everything except signing, notarisation and certificates. The node
 //! calls its contracts through [`contract_abi`].
 
+#![warn(missing_docs)]
 // The private helpers of the signing functions are unused there.
 #![cfg_attr(target_family = "wasm", allow(dead_code))]
 

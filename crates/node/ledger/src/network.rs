@@ -563,6 +563,23 @@ impl NetworkParameters {
         let size = self.max_transaction_size;
         check_size("maxTransactionSize", size, 1, MAX_TRANSACTION_BYTES)
     }
+
+    /// Makes `notaries` the current notaries. Removed notaries become former notaries,
+    /// because their signatures appear in backchains that other nodes have yet to verify. Former
+    /// notaries with a `distrusted` name are dropped.
+    pub fn replace_notaries(&mut self, notaries: Vec<NotaryInfo>, distrusted: &[X500Name]) {
+        let previous = std::mem::replace(&mut self.notaries, notaries);
+        // Applications use the first notary by default, so new notaries go after the existing ones.
+        self.notaries.sort_by_key(|notary| {
+            let mut existing = previous.iter();
+            let position = existing.position(|known| known.identity.name == notary.identity.name);
+            position.unwrap_or(usize::MAX)
+        });
+        let mut former = std::mem::take(&mut self.former_notaries);
+        former.extend(previous.into_iter().map(|notary| notary.identity));
+        former.retain(|notary| !self.is_notary(notary) && !distrusted.contains(&notary.name));
+        self.former_notaries = former;
+    }
 }
 
 /// Encoded network parameters with a signature and the signer's certificate path, as stored in the

@@ -6,6 +6,8 @@
 //! [`Client`] for making calls. Only the node's gRPC server needs [`wire`]. The operator's
 //! local commands use [`control`].
 
+#![warn(missing_docs)]
+
 pub mod api;
 mod calls;
 mod client;

@@ -12,6 +12,9 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::App;
 use quorate_ledger::schema::MappedSchema;
+use quorate_node_config::NodeConfiguration;
+use quorate_node_flow_runner::applications::{Applications, LoadedPackage, LoadedPackages};
+use quorate_node_flow_runner::catalog::{Catalog, Entry};
 use quorate_rpc::api::{AppStatus, InstalledApps, RejectedPackage};
 use quorate_runtime::tasks::{blocking, error_chain, lock};
 use quorate_storage::{CommitError, RejectionError, Store, Writer};
@@ -20,19 +23,17 @@ use quorate_wasm::package::Package;
 use self::admission::Plan;
 pub(crate) use self::admission::Refusal;
 pub use self::directory::CORDAPPS_DIRECTORY;
-pub(crate) use self::directory::{PackageFile, list_packages};
-use crate::config::NodeConfiguration;
+pub(crate) use self::directory::PackageFile;
+pub use self::directory::list_packages;
 use crate::error::NodeError;
-use crate::flows::applications::{Applications, LoadedPackage, LoadedPackages};
-use crate::flows::catalog::{Catalog, Entry};
 
 /// The delay before a file is tried again, if the cause of its rejection may clear.
 const RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The applications that one state of the catalog describes.
 #[derive(Clone)]
-pub(crate) struct AppSet {
-    pub(crate) applications: Arc<Applications>,
+pub struct AppSet {
+    pub applications: Arc<Applications>,
     loaded: LoadedPackages,
     /// The stored packages that are left out, or that reject their settings.
     failures: Vec<RejectedPackage>,
@@ -50,7 +51,7 @@ struct Scan {
 }
 
 /// Loads and installs the packages of one process. All methods are cancellation-safe.
-pub(crate) struct AppLoader {
+pub struct AppLoader {
     configuration: NodeConfiguration,
     built_in: Vec<Arc<dyn App>>,
     latest: Mutex<AppSet>,
@@ -60,7 +61,7 @@ pub(crate) struct AppLoader {
 
 impl AppLoader {
     /// Creates a loader that has only the applications that are built in.
-    pub(crate) fn new(
+    pub fn new(
         configuration: &NodeConfiguration,
         built_in: &[Arc<dyn App>],
     ) -> Result<Arc<Self>, NodeError> {
@@ -80,7 +81,7 @@ impl AppLoader {
 
     /// Returns the applications that the database now lists. It costs one query if they are
     /// unchanged. A package that fails to load is reported and left out, so that the node can start.
-    pub(crate) async fn load(&self, store: &Store) -> Result<AppSet, NodeError> {
+    pub async fn load(&self, store: &Store) -> Result<AppSet, NodeError> {
         let catalog = Catalog::read(store).await?;
         let latest = lock(&self.latest).clone();
         if latest.applications.catalog == catalog {

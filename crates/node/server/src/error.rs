@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use quorate_identity::rpc_tls::RpcTlsError;
 use quorate_identity::{UnixTime, X500Name};
+use quorate_node_flow_runner::applications::AppError;
+use quorate_node_network::map_service::MapServiceError;
 use quorate_runtime::http_client::HttpError;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Error as StoreError, SchemaError};
-
-use crate::flows::applications::AppError;
-use crate::network::map_service::MapServiceError;
 
 /// An error that prevents a node from starting or forces it to stop serving.
 #[derive(Debug, thiserror::Error)]
@@ -28,10 +27,10 @@ pub enum NodeError {
     AppsChanged,
     /// The configuration has settings that an installed application rejects.
     #[error(transparent)]
-    AppSettings(#[from] crate::config::AppSettingsError),
+    AppSettings(#[from] quorate_node_config::AppSettingsError),
     /// The node's keys or certificates are missing or invalid.
     #[error(transparent)]
-    Keys(#[from] crate::keys::NodeKeysError),
+    Keys(#[from] quorate_node_keys::NodeKeysError),
     /// One of the node's certificates has expired since the process started.
     #[error(
         "a certificate of this node expired at {0}, so peers reject it; run `quorate node \
@@ -55,7 +54,7 @@ pub enum NodeError {
     CannotSign(String),
     /// The network map cannot be loaded.
     #[error(transparent)]
-    NetworkMap(#[from] crate::network::map::NetworkMapError),
+    NetworkMap(#[from] quorate_node_network::map::NetworkMapError),
     /// The node has no cached network map, and the service provides no usable one.
     #[error("cannot load the network map; check networkServices, and that the service is running")]
     MapService(#[source] MapServiceError),
@@ -73,7 +72,7 @@ pub enum NodeError {
     RpcBind(#[from] quorate_runtime::listener::BindError),
     /// The configured RPC users are invalid.
     #[error("rpcUsers is invalid")]
-    Users(#[from] crate::api::UsersError),
+    Users(#[from] quorate_node_api::UsersError),
     /// The HTTP client for the OIDC provider cannot be created.
     #[error("cannot use oidc.caCertificatesPath")]
     Oidc(#[source] quorate_runtime::http_client::HttpError),
@@ -172,17 +171,8 @@ pub enum NodeError {
         other: X500Name,
     },
     /// The keys that encrypt a notary cluster's records cannot be loaded.
-    #[error(
-        "cannot load the record keys in {} (notary.ordering.recordKeys): {reason}; copy the file \
-         from another worker",
-        .path.display()
-    )]
-    RecordKeys {
-        /// The file of record keys.
-        path: PathBuf,
-        /// What is wrong with the file.
-        reason: String,
-    },
+    #[error(transparent)]
+    RecordKeys(#[from] quorate_node_config::RecordKeysError),
     /// The client for a notary cluster's ordering channel cannot be created.
     #[error("cannot use the ordering channel in notary.ordering")]
     NotaryLog(#[source] Box<dyn std::error::Error + Send + Sync>),
@@ -391,7 +381,7 @@ impl NodeError {
                 FailureReason::permanent("notary-database")
             }
             Self::NotaryReplica => FailureReason::permanent("notary-database"),
-            Self::RecordKeys { .. } | Self::NotaryLog(_) => FailureReason::permanent("notary-log"),
+            Self::RecordKeys(_) | Self::NotaryLog(_) => FailureReason::permanent("notary-log"),
             Self::NotaryNotServing(_) => FailureReason::transient("notary-not-serving"),
             Self::NotaryNotInitialised { .. } => FailureReason::transient("notary-not-initialised"),
             Self::NotarySealed => FailureReason::permanent("notary-sealed"),
@@ -449,7 +439,7 @@ impl NodeError {
     }
 
     /// Formats the whole error chain and the error code on one line, for operators.
-    pub(crate) fn message_with_code(&self) -> String {
+    pub fn message_with_code(&self) -> String {
         format!("{} [errorCode={}]", error_chain(self), self.reason().code)
     }
 }

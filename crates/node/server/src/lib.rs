@@ -5,53 +5,33 @@
 //! The crate knows nothing about the ordering service or Fabric. A worker of a notary cluster gets
 //! its channel from a [`LogConnector`].
 //!
+//! The services themselves are in the `quorate-node-*` crates: the flow runner, the network, the
+//! API servers, keys, maintenance and the configuration. The commands that back up and recover a
+//! node are in `quorate-node-admin`, and open it as an [`OfflineNode`].
+//!
 //! Each module imports only modules below it in this table.
 //!
 //! | Module | Responsibility |
 //! |---|---|
-//! | [`archive`] | `quorate node archive`, which moves unneeded history to files and back |
-//! | [`backup`] | Backs up and restores a node |
-//! | `support_bundle` | Collects diagnostic information, without secrets |
-//! | [`recovery`] | `quorate node recover`, which fetches lost transactions from other members |
-//! | [`notary`] | The commands that initialise, recover, migrate and snapshot a notary |
 //! | `lifecycle` | Startup, the standby, active and read-only roles, the [`control`] socket |
-//! | [`bootstrap`] | Generates the directories, keys and parameters of a whole network |
 //! | [`cordapps`] | Loads application packages from the database, and installs new ones |
-//! | [`config`] | Decodes `node.conf` into the options of the modules below |
+//! | `api` | Implements the RPC methods |
 //! | `error` | [`NodeError`] and its error codes |
-//! | [`api`] | The gRPC and HTTP servers, and the operations that they offer |
-//! | `flows` | Runs the flow state machine and serves the requests of flows |
-//! | [`network`] | The network map, parameter updates and message routing |
-//! | [`keys`] | Loads the node's keys from key stores and HSMs, and registers them |
-//! | [`maintenance`] | Scheduled database cleanup |
-//! | `metrics` | Prometheus metrics |
+//! | `metrics` | The Prometheus metrics of the instance's role |
 //!
 //! Start reading at [`Node::prepare`] and [`Node::run`].
 
-pub mod api;
-pub mod archive;
-pub mod backup;
-pub mod bootstrap;
-pub mod config;
+mod api;
 pub mod cordapps;
 mod error;
-mod flows;
-pub mod keys;
 mod lifecycle;
-pub mod maintenance;
 mod metrics;
-pub mod network;
-pub mod notary;
-pub mod recovery;
-mod support_bundle;
 
 pub use cordapps::CORDAPPS_DIRECTORY;
 pub use error::{FailureReason, NodeError};
-pub use flows::applications::AppError;
-pub use flows::monitor::FlowMonitorOptions;
-pub use flows::system::NotaryHealthCheck;
 pub use lifecycle::{
-    LifecycleEvent, ListenAddresses, LogConnector, Node, NodeOptions, OfflineNode, RecoveryError,
-    clear_network_cache, control, mark_restored, wait_for_databases, write_node_info,
+    IDENTITY_SETTING, LEASE_RESOURCE, LifecycleEvent, ListenAddresses, LogConnector,
+    NOTARY_SETTING, Node, NodeOptions, OfflineNode, RecoveryError, SpentStates,
+    clear_network_cache, control, mark_restored, restore, seal, wait_for_databases,
+    write_node_info,
 };
-pub use support_bundle::write_support_bundle;

@@ -5,14 +5,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_identity::NameError;
-use quorate_node::config::ConfigurationError;
+use quorate_node_config::ConfigurationError;
 use quorate_orderer_admin::crypto_material::CryptoError;
 use quorate_orderer_admin::genesis::GenesisError;
 use quorate_orderer_admin::reconfigure::ReconfigureError;
 
 /// The reason why a cluster cannot be generated or changed.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum GenerateError {
     #[error(
         "a cluster cannot have {0} machines; use three to tolerate the loss of one, or five to \

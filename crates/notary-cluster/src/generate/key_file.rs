@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use quorate_atomic_file::SECRET_MODE;
 use quorate_identity::SealingKey;
-use quorate_node::config::read_record_keys;
+use quorate_node_config::read_record_keys;
 use zeroize::Zeroizing;
 
 use super::{GenerateError, Result};

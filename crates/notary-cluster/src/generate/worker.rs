@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use quorate_identity::X500Name;
-use quorate_node::config::{FILE_NAME, LoadOptions, NodeConfiguration};
+use quorate_node_config::{FILE_NAME, LoadOptions, NodeConfiguration};
 use quorate_runtime::Entropy;
 use quorate_runtime::hocon::quote;
 use serde::{Deserialize, Serialize};

@@ -14,8 +14,8 @@ use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, ChannelHeader, HeaderType};
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
 use quorate_identity::{SealingKey, UnixTime};
-use quorate_node::bootstrap::{BootstrapError, BootstrapOptions, BootstrapReport, bootstrap};
-use quorate_node::config::{LoadOptions, NodeConfiguration};
+use quorate_node_bootstrap::{BootstrapError, BootstrapOptions, BootstrapReport, bootstrap};
+use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_notary::cluster::MAX_RECORD_BYTES;
 use quorate_notary_cluster::generate::{
     CHANNEL, ClusterAdmin, ClusterPlan, GenerateError, Machine, WorkerAddress, generate,

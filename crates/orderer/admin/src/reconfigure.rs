@@ -97,7 +97,6 @@ pub enum Outcome {
 /// A progress event reported while a channel's configuration is changed. In the events about an
 /// orderer that joins the channel, `address` is the `host:port` of its cluster service.
 #[derive(Clone, Copy)]
-#[allow(missing_docs, reason = "the variants' documentation covers their fields")]
 pub enum Event<'a> {
     /// No update is needed, because the channel already has the requested configuration.
     Unchanged,

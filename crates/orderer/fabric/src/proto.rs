@@ -3,7 +3,7 @@
 //! Decoding and re-encoding these types drops unknown fields. Always hash, sign and forward the
 //! bytes as they were received.
 
-#![allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
+#![allow(unreachable_pub, clippy::all, clippy::pedantic)]
 
 /// Envelopes, blocks, channel configuration, policies and principals.
 pub mod common {

@@ -10,6 +10,8 @@
 //! A WebAssembly application gets only hashes, public keys, signatures, names and parties. Their
 //! cryptography then runs in the node, through `quorate-guest`.
 
+#![warn(missing_docs)]
+
 pub mod ca;
 pub mod certificate;
 pub mod crl;

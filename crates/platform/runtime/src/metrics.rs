@@ -165,6 +165,11 @@ impl fmt::Debug for Metrics {
     }
 }
 
+/// Converts a count to the value of a Prometheus gauge, saturating at the maximum.
+pub fn gauge_value(count: impl TryInto<i64>) -> i64 {
+    count.try_into().unwrap_or(i64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,8 +3,9 @@
 //! The default layout matches Corda's logs: `[INFO ] 2019-05-23T07:15:11,450Z [thread]
 //! messaging.peers - connected {peer=…}`. Control characters in messages and values are escaped to
 //! prevent log injection. Levels are set by a [`LogSpec`] in Fabric's notation, such as
-//! `messaging,node.flows=debug:info`. A logger's name is its module path with dots and without the
-//! `quorate_` prefix, so `quorate_node::flows` becomes `node.flows`.
+//! `messaging,node.network=debug:info`. A logger's name is its module path with dots and without
+//! the `quorate_` prefix. The `quorate-node-*` crates are below `node`, so
+//! `quorate_node_network::router` becomes `node.network.router`.
 //!
 //! The orderer uses [Fabric's layout](FabricFormat) instead, sets Fabric's logger names as explicit
 //! targets (`orderer.consensus.etcdraft`), and parses specifications [as Fabric
@@ -357,13 +358,13 @@ mod tests {
         let path = dir.path().join("node.log");
         let (dispatch, control) = build(&file_options(&path)).unwrap();
         let log_both = || {
-            tracing::debug!(target: "quorate_node::flows", "a");
+            tracing::debug!(target: "quorate_node_network::router", "a");
             tracing::debug!(target: "quorate_messaging", "b");
         };
         tracing::dispatcher::with_default(&dispatch, || {
             log_both();
             assert!(lines(&path).is_empty());
-            control.set("node.flows=debug:info".parse().unwrap());
+            control.set("node.network=debug:info".parse().unwrap());
             log_both();
             assert_eq!(lines(&path).len(), 1);
             control.set("node=error:debug".parse().unwrap());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use quorate_identity::X500Name;
-use quorate_node::network::map::node_info_file;
+use quorate_node_network::map::node_info_file;
 use quorate_notary_cluster::generate::{
     ClusterAdmin, ClusterPlan, Machine, WorkerAddress, generate,
 };

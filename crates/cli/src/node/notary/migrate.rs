@@ -6,8 +6,9 @@ use std::process::ExitCode;
 use anyhow::{Context as _, Result};
 use clap::Args;
 use quorate_node::NodeOptions;
-use quorate_node::config::NodeConfiguration;
-use quorate_node::notary::{self, SEAL_FILE};
+use quorate_node::seal::SEAL_FILE;
+use quorate_node_admin::notary;
+use quorate_node_config::NodeConfiguration;
 
 use super::snapshot::print_snapshot;
 use crate::node::configuration::load_options;

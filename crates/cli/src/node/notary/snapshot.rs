@@ -8,7 +8,7 @@ use clap::Subcommand;
 use indicatif::HumanBytes;
 use quorate_identity::SecureHash;
 use quorate_node::NodeOptions;
-use quorate_node::notary::snapshot::{self, Snapshot};
+use quorate_node_admin::notary::snapshot::{self, Snapshot};
 
 use crate::progress::Progress;
 

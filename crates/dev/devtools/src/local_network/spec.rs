@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_runtime::hocon::quote;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::postgres::{self, Postgres, ReplicationMode};

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use quorate_devtools::local_network::{Engine, NetworkSpec};
 use quorate_devtools::local_notary_cluster::LocalNotaryCluster;
-use quorate_node::config::{LoadOptions, NodeConfiguration, OrderingConfiguration};
+use quorate_node_config::{LoadOptions, NodeConfiguration, OrderingConfiguration};
 use quorate_notary::cluster::Log;
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_testkit::ports::free_port;

@@ -7,6 +7,12 @@ use std::time::Duration;
 use quorate_flow::{FlowId, FlowStart, FlowStartError, FlowView};
 use quorate_identity::SecureHash;
 use quorate_ledger::{Attachment, AttachmentId};
+use quorate_node_api::{AuditedCall, Caller, NodeOperations, stopping_error, store_error};
+use quorate_node_flow_runner::catalog::Catalog;
+use quorate_node_flow_runner::driver::{DriverHandle, StartError, is_owner, rpc_origin};
+use quorate_node_flow_runner::host::FlowHost;
+use quorate_node_flow_runner::node_flows::{FoundFlow, NodeFlows, NodeFlowsError, Request};
+use quorate_node_network::agreement::ParametersAcceptor;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::tasks::error_chain;
@@ -15,19 +21,12 @@ use quorate_storage::{CommitError, NewAttachment, Topic, UnitOfWork, Writer};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::dispatcher::stopping_error;
 use super::queries::{
-    Queries, client_id, flow_id, flow_not_found, status_from_record, store_error, to_api_client_id,
+    Queries, client_id, flow_id, flow_not_found, status_from_record, to_api_client_id,
     to_api_flow_id, to_api_flow_state,
 };
 use super::restored_ids::RestoredIds;
 use super::rpc_audit::RpcAudit;
-use super::{AuditedCall, Caller, NodeOperations};
-use crate::flows::catalog::Catalog;
-use crate::flows::driver::{DriverHandle, StartError, is_owner, rpc_origin};
-use crate::flows::host::FlowHost;
-use crate::flows::node_flows::{FoundFlow, NodeFlows, NodeFlowsError, Request};
-use crate::network::agreement::ParametersAcceptor;
 
 /// The advice returned to a client whose flow was rejected because the node is draining.
 const DRAINING_REMEDY: &str = "to turn draining mode off, run \

@@ -12,20 +12,20 @@ use quorate_flow::{ClientId, FlowId, FlowOutcome, FlowStatus, PartitionSet, desc
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{AggregateQuery, Cursor, Group, VaultQuery, VaultUpdate};
 use quorate_ledger::{AttachmentId, PLATFORM_VERSION, StateAndRef, Timestamp, TxId};
+use quorate_node_api::{Caller, check_cursor, store_error};
+use quorate_node_flow_runner::applications::Applications;
+use quorate_node_flow_runner::driver::{failure_message, is_owner, rpc_origin};
+use quorate_node_flow_runner::node_flows::is_draining;
+use quorate_node_network::agreement::{AgreementFollower, accepted_hash};
+use quorate_node_network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::Clock;
-use quorate_runtime::tasks::{blocking, error_chain};
+use quorate_runtime::tasks::blocking;
 use quorate_storage::{AttachmentFilter, FlowRecord, Store};
 use tokio::sync::watch;
 
 use self::state_reader::StateReader;
-use super::Caller;
-use crate::flows::applications::Applications;
-use crate::flows::driver::{failure_message, is_owner, rpc_origin};
-use crate::flows::node_flows::is_draining;
-use crate::network::agreement::{AgreementFollower, accepted_hash};
-use crate::network::map::{NetworkSnapshot, PARAMETERS_UPDATE_FILE, ParametersProposal};
 
 /// The number of finished flows read per query. One response holds at most [`MAX_FINISHED_FLOWS`],
 /// and the client pages through the rest.
@@ -565,25 +565,6 @@ impl Operations<Caller> for Queries {
     }
 }
 
-/// Checks that a vault cursor belongs to the database's `incarnation`, and returns it with that
-/// incarnation. A cursor before the first update belongs to every incarnation.
-pub(super) fn check_cursor(
-    cursor: api::VaultCursor,
-    incarnation: u64,
-) -> RpcResult<api::VaultCursor> {
-    if cursor.incarnation == incarnation || cursor.position == 0 {
-        return Ok(api::VaultCursor::new(incarnation, cursor.position));
-    }
-    let message = format!(
-        "cursor {cursor} is from before this node's database was restored: updates before it may \
-         have been lost, and updates after it would be skipped"
-    );
-    Err(RpcError::new(ErrorCode::StaleCursor, message).with_remedy(
-        "discard what you derived from the updates; then track from now and query the vault \
-         again, or track from cursor 0",
-    ))
-}
-
 pub(crate) fn status_from_record(record: FlowRecord) -> api::FlowStatus {
     let (result, error) = match record.outcome {
         Some(FlowOutcome::Completed { result }) => (serde_json::from_str(&result).ok(), None),
@@ -645,11 +626,6 @@ pub(crate) fn flow_id(id: &api::FlowId) -> RpcResult<FlowId> {
 
 pub(crate) fn client_id(id: &api::ClientId) -> RpcResult<ClientId> {
     ClientId::new(id.as_str()).map_err(|e| RpcError::invalid(e.to_string()))
-}
-
-pub(super) fn store_error(error: quorate_storage::Error) -> RpcError {
-    let code = if error.is_transient() { ErrorCode::Overloaded } else { ErrorCode::Internal };
-    RpcError::new(code, error_chain(&error))
 }
 
 fn query_error(error: quorate_storage::Error) -> RpcError {

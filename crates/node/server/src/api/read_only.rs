@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
+use quorate_node_api::{Caller, NodeOperations};
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
 use quorate_runtime::{Shutdown, ShutdownReason};
 use tokio::time::{Instant, sleep};
 
 use super::queries::{Queries, client_id, flow_id, flow_not_found};
-use super::{Caller, NodeOperations};
 
 /// How often a read-only node polls the database while a client waits for an update.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

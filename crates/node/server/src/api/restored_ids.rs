@@ -7,10 +7,9 @@
 use quorate_flow::{ClientId, ClientTag};
 use quorate_identity::HmacKey;
 use quorate_ledger::TxId;
+use quorate_node_api::store_error;
 use quorate_rpc::{ErrorCode, RpcError, RpcResult};
 use quorate_storage::Store;
-
-use super::queries::store_error;
 
 /// Detects the client ids that may belong to lost flows. Cheap to clone.
 #[derive(Clone)]

@@ -4,13 +4,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use prometheus::IntCounter;
+use quorate_node_api::AuditedCall;
 use quorate_rpc::{ErrorCode, RpcError};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{CommitError, InvocationId, RpcInvocation, UnitOfWork, Writer};
 use tokio::sync::Semaphore;
-
-use super::AuditedCall;
 
 /// The maximum number of audit records waiting to be committed.
 const MAX_PENDING: usize = 4_096;

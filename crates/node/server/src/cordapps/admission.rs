@@ -7,21 +7,22 @@ use std::time::Instant;
 use quorate_flow::App;
 use quorate_identity::SecureHash;
 use quorate_ledger::schema::MappedSchema;
+use quorate_node_config::{AppSettingsError, NodeConfiguration};
+use quorate_node_flow_runner::applications::{
+    AppError, Applications, LoadedPackage, LoadedPackages,
+};
+use quorate_node_flow_runner::catalog::{Catalog, Entry};
 use quorate_runtime::tasks::TaskFailure;
 use quorate_storage::{Error as StoreError, SchemaError, UnitOfWork};
 use quorate_wasm::package::{Package, PackageError};
 use quorate_wasm::{LoadError, WasmApp};
-
-use crate::config::{AppSettingsError, NodeConfiguration};
-use crate::flows::applications::{AppError, Applications, LoadedPackage, LoadedPackages};
-use crate::flows::catalog::{Catalog, Entry};
 
 /// The maximum number of installed packages. Every instance keeps all of them in memory.
 const MAX_PACKAGES: usize = 1_000;
 
 /// The reason why a package is not installed or not loaded.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Refusal {
+pub enum Refusal {
     #[error("cannot read it")]
     Io(#[from] std::io::Error),
     #[error(transparent)]

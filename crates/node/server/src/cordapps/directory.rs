@@ -14,15 +14,15 @@ pub const CORDAPPS_DIRECTORY: &str = "cordapps";
 
 /// A file at the time of a listing. Two values differ if the file has changed in between.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct PackageFile {
-    pub(crate) path: PathBuf,
+pub struct PackageFile {
+    pub path: PathBuf,
     /// The inode, the size and the change time.
     stamp: Result<(u64, u64, i64, i64), ErrorKind>,
 }
 
 /// Lists the `.qapp` files that are not hidden. An unreadable directory is listed as one unreadable
 /// file, so that it is reported in the same way.
-pub(crate) fn list_packages(directory: &Path) -> Vec<PackageFile> {
+pub fn list_packages(directory: &Path) -> Vec<PackageFile> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
@@ -48,12 +48,12 @@ pub(crate) fn list_packages(directory: &Path) -> Vec<PackageFile> {
 }
 
 impl PackageFile {
-    pub(crate) fn name(&self) -> String {
+    pub fn name(&self) -> String {
         self.path.file_name().unwrap_or_default().to_string_lossy().into_owned()
     }
 
     /// Reads the package, and verifies its hashes and signatures.
-    pub(crate) fn read(&self) -> Result<Package, Refusal> {
+    pub fn read(&self) -> Result<Package, Refusal> {
         self.stamp.map_err(io::Error::from)?;
         Ok(Package::read(&self.path)?)
     }

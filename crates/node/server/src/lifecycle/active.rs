@@ -11,6 +11,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use quorate_messaging::Handle as Messaging;
+use quorate_node_flow_runner::driver::DriverHandle;
+use quorate_node_flow_runner::node_flows::{NodeFlows, NodeFlowsContext, is_draining};
+use quorate_node_network::agreement::ParametersAcceptor;
+use quorate_node_network::router::MessageRouter;
 use quorate_notary::cluster::WorkerStatus;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::StopReport;
@@ -29,10 +33,6 @@ use crate::api::operations::ActiveOperations;
 use crate::api::restored_ids::RestoredIds;
 use crate::api::rpc_audit::RpcAudit;
 use crate::error::NodeError;
-use crate::flows::driver::DriverHandle;
-use crate::flows::node_flows::{NodeFlows, NodeFlowsContext, is_draining};
-use crate::network::agreement::ParametersAcceptor;
-use crate::network::router::MessageRouter;
 
 /// How long all services together may take to stop after this node instance fails or loses its
 /// lease. This is enough to close connections cleanly.

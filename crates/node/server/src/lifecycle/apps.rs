@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use quorate_node_config::NodeConfiguration;
+use quorate_node_flow_runner::applications::Applications;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{CommitError, Error as StoreError, Store, Topic, Writer, migrate};
@@ -15,10 +17,8 @@ use tokio::time::sleep;
 
 use super::notary::retry_while_locked;
 use super::prepared::PreparedNode;
-use crate::config::NodeConfiguration;
 use crate::cordapps::{AppLoader, Refusal};
 use crate::error::NodeError;
-use crate::flows::applications::Applications;
 
 /// Loads the stored packages, and checks or migrates the schema as `configuration` requires. Returns
 /// `store` with the applications' schemas.

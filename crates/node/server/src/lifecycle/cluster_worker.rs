@@ -6,13 +6,12 @@
 //! quarantined like every other node. Deciding requests is left to [`Worker`].
 
 use std::error::Error;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_identity::Party;
+use quorate_node_config::OrderingConfiguration;
 use quorate_notary::cluster::{
     Log, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
 };
@@ -24,7 +23,6 @@ use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, 
 use super::notary::retry_while_locked;
 use super::prepared::PreparedNode;
 use super::restore;
-use crate::config::{OrderingConfiguration, read_record_keys};
 use crate::error::NodeError;
 
 /// The file in the base directory that shows that the worker's vault has held states. A wiped
@@ -56,21 +54,6 @@ pub(super) fn worker_status(status: &WorkerStatus) -> NotaryWorkerStatus {
         pages: status.history.pages,
         digest: status.history.digest.to_string(),
         clock_problem: status.clock_problem.clone(),
-    }
-}
-
-impl OrderingConfiguration {
-    /// Reads the record keys of the cluster that provides `notary`.
-    ///
-    /// # Errors
-    /// Returns [`NodeError::RecordKeys`] if [`read_record_keys`] fails.
-    pub fn load_record_keys(&self, notary: &Party) -> Result<RecordKeys, NodeError> {
-        let bind = |keys| RecordKeys::new(&self.channel, notary, keys).map_err(io::Error::other);
-        let keys = read_record_keys(&self.record_keys).and_then(bind);
-        keys.map_err(|cause| NodeError::RecordKeys {
-            path: self.record_keys.clone(),
-            reason: cause.to_string(),
-        })
     }
 }
 

@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
+use quorate_node_keys::describe_identity;
 use semver::Version;
 use serde::{Deserialize, Serialize};
 
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
-use crate::keys::describe_identity;
 
 /// What the instances of a node must agree on. Other releases read it, so a new field needs a
 /// default.

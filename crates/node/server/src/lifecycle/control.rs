@@ -10,6 +10,11 @@ use std::time::{Duration, Instant};
 
 use quorate_flow::FlowStartError;
 use quorate_flow::standard::SelfCheck;
+use quorate_node_config::Mode;
+use quorate_node_flow_runner::driver::StartError;
+use quorate_node_flow_runner::node_flows::NodeFlows;
+use quorate_node_flow_runner::system::{SystemFlowError, run_flow};
+use quorate_node_network::peer_queries::PeerClient;
 use quorate_notary::cluster::WorkerStatus;
 use quorate_rpc::api::{
     HealthCheck, InstalledApps, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
@@ -24,16 +29,11 @@ use tokio::sync::{Notify, watch};
 use super::cluster_worker::worker_status;
 use super::instances::{Instances, InstancesError};
 use super::ping::Pinger;
-use crate::config::Mode;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
-use crate::flows::driver::StartError;
-use crate::flows::node_flows::NodeFlows;
-use crate::flows::system::{SystemFlowError, run_flow};
-use crate::network::peer_queries::PeerClient;
 
 /// The name of the file in a new base directory that shows an unfinished restore.
-pub(crate) const RESTORE_MARKER: &str = "restore-in-progress";
+pub const RESTORE_MARKER: &str = "restore-in-progress";
 
 /// How long a node's health self-check may take before it counts as failed.
 pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -65,7 +65,7 @@ pub(crate) enum Promotion {
 
 /// The reason why a control request failed. Its text is sent to the operator.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum RequestError {
+pub enum RequestError {
     #[error("cannot promote: this instance is {0}, not a standby")]
     NotStandby(String),
     #[error("cannot hand over: this instance is {0}, not active")]
@@ -232,7 +232,7 @@ impl NodeControl {
     }
 
     /// Returns the error that this instance reports while its database is quarantined.
-    pub(crate) fn quarantine(&self) -> Option<String> {
+    pub fn quarantine(&self) -> Option<String> {
         reported_failure(&self.inner.report.borrow(), true)
     }
 
@@ -255,7 +255,7 @@ impl NodeControl {
         });
     }
 
-    pub(crate) fn publish(&self, report: &ReadinessReport) {
+    pub fn publish(&self, report: &ReadinessReport) {
         self.inner.report.send_replace(report.clone());
     }
 
@@ -341,7 +341,7 @@ impl NodeControl {
         Ok(results)
     }
 
-    pub(super) async fn monitoring_snapshot(&self) -> Result<MonitoringSnapshot, RequestError> {
+    pub async fn monitoring_snapshot(&self) -> Result<MonitoringSnapshot, RequestError> {
         let Some((health, metrics)) = self.inner.monitoring.get() else {
             return Err(RequestError::InTransition(self.role()));
         };

@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 
 use quorate_identity::{Crl, NodeKeys, PathError, TrustStore, UnixTime};
+use quorate_node_network::map::revoked_certificates;
 use quorate_runtime::Tasks;
 use quorate_storage::{Store, UnitOfWork, Writer};
 
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
-use crate::network::map::revoked_certificates;
 
 /// The prefix of the settings that hold CRLs, as PEM. The CRL's hash follows it.
 const SETTING_PREFIX: &str = "crl/";

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node_config::{DatabaseConfiguration, NodeConfiguration};
 use quorate_runtime::operations::{Health, Readiness, ReadinessReport};
 use quorate_runtime::{Shutdown, Tasks};
 use quorate_storage::{Engine, Store};
@@ -10,7 +11,6 @@ use tokio::time::{Instant, sleep};
 
 use super::control::{FAILURE_KEY, NodeControl};
 use super::prepared::PreparedNode;
-use crate::config::{DatabaseConfiguration, NodeConfiguration};
 use crate::error::NodeError;
 
 /// The delay between attempts to reach a database at startup.

@@ -11,6 +11,13 @@ use quorate_flow::App;
 use quorate_identity::{NodeKeys, UnixTime};
 use quorate_ledger::Timestamp;
 use quorate_messaging::Broker;
+use quorate_node_api::{ConsoleHost, Oidc};
+use quorate_node_config::NodeConfiguration;
+use quorate_node_flow_runner::http::HttpEffect;
+use quorate_node_keys::load_or_create;
+use quorate_node_network::agreement::AgreementFollower;
+use quorate_node_network::map::{MapListing, NetworkMap, NetworkMapError};
+use quorate_node_network::map_service::{MapContext, MapFollower};
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
@@ -25,15 +32,8 @@ use super::prepared::{
     LEASE_RESOURCE, PreparedNode, certificate_clock, load_rpc_tls, unrecorded_identities,
 };
 use crate::api::queries::InstanceInfo;
-use crate::api::{ConsoleHost, Oidc};
-use crate::config::NodeConfiguration;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
-use crate::flows::http::HttpEffect;
-use crate::keys::load_or_create;
-use crate::network::agreement::AgreementFollower;
-use crate::network::map::{MapListing, NetworkMap, NetworkMapError};
-use crate::network::map_service::{MapContext, MapFollower};
 
 /// The configuration and process-wide services from which a node is built.
 pub struct NodeOptions {

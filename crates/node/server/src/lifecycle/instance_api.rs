@@ -8,6 +8,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 
 use quorate_identity::X500Name;
+use quorate_node_api::{
+    AuditedCall, Caller, ControlSocket, NodeOperations, RpcOptions, Users, new_dispatcher,
+};
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
@@ -18,9 +21,6 @@ use super::control::{NodeControl, RequestError, check_not_running};
 use super::instance::Node;
 use super::instances::{Instances, InstancesError};
 use super::overview::Overview;
-use crate::api::{
-    AuditedCall, Caller, ControlSocket, NodeOperations, RpcOptions, Users, new_dispatcher,
-};
 use crate::error::NodeError;
 
 /// The maximum length of a Unix socket path on Linux, in bytes.

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use quorate_node_config::Mode;
 use quorate_rpc::api::{self, InstanceStatus, Partitions};
 use quorate_storage::lease::{self, Candidate, Holder, Member, Policy};
 use quorate_storage::{Error as StoreError, Store};
@@ -12,7 +13,6 @@ use quorate_storage::{Error as StoreError, Store};
 use super::membership::{Profile, lease_policy, state_of};
 use super::placement::State;
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
-use crate::config::Mode;
 
 /// How long a node instance waits to retake the lease after an operator made it hand over.
 pub(super) const HANDOVER_BACKOFF: Duration = Duration::from_secs(30);
@@ -22,7 +22,7 @@ const MAX_QUOTED_CHARS: usize = 300;
 
 /// The reason why a command failed. Its text is sent to the operator.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum InstancesError {
+pub enum InstancesError {
     #[error("only hot-warm has a preferred instance, but this node runs {0}")]
     NoPreference(Mode),
     #[error(
@@ -41,7 +41,7 @@ pub(super) enum InstancesError {
 }
 
 /// The lease rows of a node's instances.
-pub(super) struct Instances {
+pub(crate) struct Instances {
     store: Store,
     holder: Holder,
     policy: Policy,
@@ -89,7 +89,7 @@ impl Instances {
     }
 
     /// Returns whether `name` is the full name or the machine of this instance.
-    pub(super) fn is_own(&self, name: &str) -> bool {
+    pub(crate) fn is_own(&self, name: &str) -> bool {
         self.holder.machine == name || self.holder.instance() == name
     }
 

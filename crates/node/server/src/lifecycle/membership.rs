@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use quorate_ledger::network::NetworkHostAndPort;
+use quorate_node_config::{Mode, MutualExclusion};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Lease, Member, Policy};
 use quorate_storage::{Error as StoreError, Fence, Store, migrate};
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,6 @@ use serde::{Deserialize, Serialize};
 use super::compatibility::Compatibility;
 use super::placement::{self, Instance, State, Step, SwitchBackoff};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
-use crate::config::{Mode, MutualExclusion};
 use crate::error::NodeError;
 use crate::metrics::RoleMetrics;
 

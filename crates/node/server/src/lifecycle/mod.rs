@@ -4,7 +4,12 @@
 //! [`Node`], and `roles` alternates between `standby` and `active`, which starts and stops the
 //! services with the steps in `startup`. `membership` reads the leases of all instances, `placement`
 //! decides what this one does, `ownership` adopts and releases its partitions, and `takeover`
-//! restores their flows. Start reading at [`Node::run`].
+//! restores their flows. `compatibility` compares instances, and `apps` switches to new packages
+//! between lease terms. `overview` computes the node's health and warnings. `cluster_worker` runs a
+//! notary cluster's worker. `offline` opens a node in a command's process, and `restore` has the
+//! steps that all recoveries share.
+//!
+//! Start reading at [`Node::run`].
 
 mod active;
 mod apps;
@@ -30,10 +35,10 @@ mod prepared;
 mod quarantine;
 mod renewal;
 mod reporting;
-pub(crate) mod restore;
+pub mod restore;
 mod roles;
 mod rpc_servers;
-pub(crate) mod seal;
+pub mod seal;
 mod settings;
 mod spent_states;
 mod standby;
@@ -48,7 +53,7 @@ pub use offline::OfflineNode;
 pub use reporting::LifecycleEvent;
 pub use restore::{RecoveryError, mark_restored};
 pub use rpc_servers::ListenAddresses;
-pub(crate) use spent_states::SpentStates;
+pub use spent_states::SpentStates;
 
-pub(crate) use notary::NOTARY_SETTING;
-pub(crate) use prepared::{IDENTITY_SETTING, LEASE_RESOURCE};
+pub use notary::NOTARY_SETTING;
+pub use prepared::{IDENTITY_SETTING, LEASE_RESOURCE};

@@ -1,9 +1,10 @@
 //! `quorate node clear-network-cache`.
 
+use quorate_node_network::map_service::clearing_unit;
+
 use super::instance::NodeOptions;
 use super::offline::OfflineNode;
 use super::restore::{RecoveryError, with_lease};
-use crate::network::map_service::clearing_unit;
 
 /// Deletes the network map and all node infos from a stopped node's database, and returns the number
 /// of node infos. CRLs and the network parameters in effect are kept.

@@ -14,6 +14,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use quorate_identity::{NodeKeys, X500Name};
+use quorate_node_config::{DatabaseConfiguration, Mode, NodeConfiguration};
+use quorate_node_keys::describe_identity;
+use quorate_node_network::map::NetworkSnapshot;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{Candidate, Holder, Policy};
@@ -24,13 +27,10 @@ use quorate_storage::{
 use tokio::sync::watch;
 
 use super::membership::lease_policy;
-use crate::config::{DatabaseConfiguration, Mode, NodeConfiguration};
 use crate::error::NodeError;
-use crate::keys::describe_identity;
-use crate::network::map::NetworkSnapshot;
 
 /// The key of the setting that records which notary owns a database of spent states.
-pub(crate) const NOTARY_SETTING: &str = "notary";
+pub const NOTARY_SETTING: &str = "notary";
 
 /// How long a worker waits while another worker migrates the shared database.
 const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_secs(30);

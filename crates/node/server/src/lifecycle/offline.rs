@@ -14,6 +14,10 @@ use quorate_messaging::{
     BindError, DeliveryError, Durable, Epoch, Inbound, Incoming, Messaging, OutboundQueue,
     Outgoing, QueueError,
 };
+use quorate_node_flow_runner::node_info_exchange::StoredNodeInfos;
+use quorate_node_flow_runner::notary_availability;
+use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
+use quorate_node_network::witness;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::Holder;
@@ -21,10 +25,6 @@ use quorate_storage::lease::Holder;
 use super::instance::{Node, NodeOptions};
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
-use crate::flows::node_info_exchange::StoredNodeInfos;
-use crate::flows::notary_availability;
-use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
-use crate::network::witness;
 
 /// How long the peer connections of an offline node may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,9 +32,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A node that is open in a command's process. It can query peers and respond to their queries.
 pub struct OfflineNode {
     /// The configuration, keys, applications, network map and stores.
-    pub(crate) prepared: PreparedNode,
+    pub prepared: PreparedNode,
     /// Identifies this process, for a command that takes the lease.
-    pub(crate) holder: Holder,
+    pub holder: Holder,
     peers: PeerClient,
     server: Arc<QueryServer>,
     messaging: Tasks,

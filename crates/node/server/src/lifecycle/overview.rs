@@ -16,6 +16,8 @@ use std::time::Duration;
 
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
+use quorate_node_flow_runner::system::notary_workers;
+use quorate_node_network::map::NetworkSnapshot;
 use quorate_rpc::api;
 use quorate_runtime::{Clock, Tasks};
 use quorate_storage::lease::Holder;
@@ -29,8 +31,6 @@ use self::stored::{Stored, StoredReader};
 use super::control::NodeControl;
 use super::prepared::PreparedNode;
 use crate::api::queries::InstanceInfo;
-use crate::flows::system::notary_workers;
-use crate::network::map::NetworkSnapshot;
 
 /// The maximum number of peers that are listed and probed.
 const MAX_PEERS: usize = 8;

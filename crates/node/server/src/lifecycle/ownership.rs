@@ -8,6 +8,8 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 
 use quorate_flow::{Partition, PartitionSet};
+use quorate_node_api::RpcDispatcher;
+use quorate_node_network::router::MessageRouter;
 use quorate_runtime::Tasks;
 use quorate_storage::UnitOfWork;
 use tokio::sync::watch;
@@ -16,11 +18,9 @@ use super::rpc_servers::{ListenAddresses, start_rpc_servers};
 use super::settings::SharedSettings;
 use super::startup::{STOP_TIMEOUT, Startup};
 use super::takeover::take_over_flows;
-use crate::api::RpcDispatcher;
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
 use crate::metrics::{PartitionMetrics, reset_singleton_gauges};
-use crate::network::router::MessageRouter;
 
 /// The partitions that an active instance serves.
 ///

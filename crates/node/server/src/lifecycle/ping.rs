@@ -6,16 +6,15 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use quorate_flow::standard::CheckNotary;
 use quorate_identity::X500Name;
+use quorate_node_flow_runner::node_flows::NodeFlows;
+use quorate_node_flow_runner::system::{notary_workers, run_flow};
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::peer_queries::{PeerClient, Ping};
 use quorate_rpc::api::PingResult;
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
-
-use crate::flows::node_flows::NodeFlows;
-use crate::flows::system::{notary_workers, run_flow};
-use crate::network::map::NetworkSnapshot;
-use crate::network::peer_queries::{PeerClient, Ping};
 
 /// The time limit for one peer or notary worker.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(5);

@@ -8,9 +8,8 @@ use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{Partition, PartitionSet};
+use quorate_node_config::Mode;
 use quorate_runtime::Backoff;
-
-use crate::config::Mode;
 
 /// The most partitions that move in one step of a rebalancing. Their flows pause until the new
 /// owner has restored them.

@@ -8,6 +8,16 @@ use std::sync::atomic::AtomicBool;
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
 use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime, x509};
+use quorate_node_api::{ConsoleHost, Oidc};
+use quorate_node_config::{NodeConfiguration, RpcTls};
+use quorate_node_flow_runner::applications::Applications;
+use quorate_node_flow_runner::contracts::Contracts;
+use quorate_node_flow_runner::http::HttpEffect;
+use quorate_node_keys::describe_identity;
+use quorate_node_network::agreement::AgreementFollower;
+use quorate_node_network::map::{MapHandle, NetworkSnapshot};
+use quorate_node_network::map_service::MapService;
+use quorate_node_network::peer_queries::PeerClient;
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{Store, Writer};
 use tokio::sync::watch;
@@ -16,26 +26,16 @@ use super::cluster_worker::NotaryCluster;
 use super::instance_api::InstanceOperations;
 use super::notary::SharedNotaryDatabase;
 use crate::api::queries::{InstanceInfo, Queries};
-use crate::api::{ConsoleHost, Oidc};
-use crate::config::{NodeConfiguration, RpcTls};
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
-use crate::flows::applications::Applications;
-use crate::flows::contracts::Contracts;
-use crate::flows::http::HttpEffect;
-use crate::keys::describe_identity;
-use crate::network::agreement::AgreementFollower;
-use crate::network::map::{MapHandle, NetworkSnapshot};
-use crate::network::map_service::MapService;
-use crate::network::peer_queries::PeerClient;
 
 /// The name under which the database stores the leases of a node's instances.
-pub(crate) const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
+pub const LEASE_RESOURCE: &str = quorate_storage::lease::NODE_RESOURCE;
 
 /// The parts of a node that are set up before it tries to take the lease and become active.
-pub(crate) struct PreparedNode {
-    pub(crate) configuration: NodeConfiguration,
-    pub(crate) keys: NodeKeys,
+pub struct PreparedNode {
+    pub configuration: NodeConfiguration,
+    pub keys: NodeKeys,
     /// The TLS identity for the link to the firewall bridges, if that link has its own keys.
     pub(crate) bridge_link: Option<TlsParty>,
     /// The connections to the external brokers. A standby has them too, so that it takes over only
@@ -47,20 +47,20 @@ pub(crate) struct PreparedNode {
     /// When the certificate in `rpc_tls` expires.
     pub(super) rpc_tls_expiry: Option<UnixTime>,
     /// Replaced together with `store`, and only between lease terms.
-    pub(crate) applications: Arc<Applications>,
+    pub applications: Arc<Applications>,
     pub(super) app_loader: Arc<AppLoader>,
-    pub(crate) store: Store,
+    pub store: Store,
     /// The shared database of spent states, if this node is one of several notary workers.
     pub(crate) notary_database: Option<SharedNotaryDatabase>,
     /// The ordering channel and record keys of a notary cluster's worker. A command has none.
     pub(super) notary_cluster: Option<NotaryCluster>,
-    pub(crate) network: watch::Receiver<Arc<NetworkSnapshot>>,
+    pub network: watch::Receiver<Arc<NetworkSnapshot>>,
     pub(crate) agreement: AgreementFollower,
     /// Submits node infos and revocations to the network map.
     pub(crate) map_handle: MapHandle,
     pub(super) map_service: Option<MapService>,
     pub(crate) clock: Clock,
-    pub(crate) entropy: Entropy,
+    pub entropy: Entropy,
     pub(crate) metrics: Metrics,
     pub(crate) instance_info: Arc<InstanceInfo>,
     /// The RPC methods that work in every role. They exist once the node runs.
@@ -82,7 +82,7 @@ pub(crate) struct PreparedNode {
 
 impl PreparedNode {
     /// Returns the verifier for the current applications. It stores fetched modules with `writer`.
-    pub(crate) fn contracts(&self, writer: &Writer, peers: &PeerClient) -> Contracts {
+    pub fn contracts(&self, writer: &Writer, peers: &PeerClient) -> Contracts {
         Contracts::new(
             &self.applications,
             self.configuration.cordapps.contracts.clone(),
@@ -108,7 +108,7 @@ impl PreparedNode {
     /// Returns whether flow changes are written to the database, so that clients can continue on
     /// another instance.
     pub(crate) fn shares_flow_changes(&self) -> bool {
-        self.configuration.mode() != crate::config::Mode::HotCold
+        self.configuration.mode() != quorate_node_config::Mode::HotCold
     }
 
     /// Returns the identity and options of this node's notary service, or `None` if the node is not
@@ -204,7 +204,7 @@ pub(crate) fn load_rpc_tls(
 }
 
 /// The key of the database setting that records which legal identity owns the database.
-pub(crate) const IDENTITY_SETTING: &str = "identity";
+pub const IDENTITY_SETTING: &str = "identity";
 
 /// The key of the database setting that records which notary service the node provides.
 const NOTARY_SERVICE_SETTING: &str = "notaryService";

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node_keys::describe_identity;
 use quorate_runtime::Tasks;
 use quorate_storage::{Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
@@ -14,7 +15,6 @@ use tokio::time::{sleep, timeout};
 use super::prepared::{IDENTITY_SETTING, PreparedNode};
 use super::seal::{SealFile, check_not_migrated};
 use crate::error::NodeError;
-use crate::keys::describe_identity;
 
 /// The high-water mark of the node's own database, in the base directory.
 const NODE_MARK: &str = "high-water-mark";
@@ -33,7 +33,7 @@ pub(super) const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One of the databases that a node can have.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Database {
+pub(crate) enum Database {
     Own,
     SharedNotary,
 }

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, Mode, MutualExclusion};
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Fence, Store, lease};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use crate::config::{DEFAULT_UPDATE_INTERVAL, Mode, MutualExclusion};
 use crate::error::NodeError;
 
 /// How often the active instance checks that it still has the lease. An operator may have promoted

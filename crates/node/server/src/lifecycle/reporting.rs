@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node_config::Mode;
 use quorate_runtime::operations::{Health, Readiness, ReadinessReport};
 use quorate_storage::Store;
 use tokio::time::{Instant, timeout};
@@ -15,7 +16,6 @@ use super::instance::Node;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
 use crate::api::queries::InstanceInfo;
-use crate::config::Mode;
 use crate::error::NodeError;
 
 /// How often the active instance updates its readiness from the health of its database writes.

@@ -13,6 +13,10 @@ use quorate_flow::{
     Checkpoint, Envelope, FlowOutcome, FlowStatus, PartitionSet, SessionMessage, StepCommit,
 };
 use quorate_identity::X500Name;
+use quorate_node_config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
+use quorate_node_flow_runner::dispatch::is_notarisation;
+use quorate_node_network::map::revoked_certificates;
+use quorate_node_network::map_service::MapService;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Policy};
 use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
@@ -20,11 +24,7 @@ use quorate_storage::{CommitError, Fence, Relevance, Store, UnitOfWork, Writer};
 use super::instance::NodeOptions;
 use super::offline::OfflineNode;
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
-use crate::config::{DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL};
 use crate::error::NodeError;
-use crate::flows::dispatch::is_notarisation;
-use crate::network::map::revoked_certificates;
-use crate::network::map_service::MapService;
 
 /// The number of flows or inbox messages per query and per commit.
 const PAGE_SIZE: u32 = 1_000;
@@ -100,7 +100,7 @@ pub async fn mark_restored(options: NodeOptions) -> Result<u64, RecoveryError> {
 }
 
 /// Opens a node whose own database holds no spent states, other than a notary cluster's replica.
-pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
+pub async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNode, RecoveryError> {
     let configuration = &options.configuration;
     if configuration.holds_spent_states(&configuration.database.store_options()) {
         return Err(RecoveryError::Notary);
@@ -121,7 +121,7 @@ pub(crate) async fn open_unless_notary(options: NodeOptions) -> Result<OfflineNo
 /// `work` with a writer that ignores the quarantine. Releases the lease afterwards. The quarantine
 /// stays unless `work` calls [`finish`]. A database that was already quarantined, or that lacks the
 /// commit in the high-water mark, keeps that reason.
-pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
+pub async fn under_quarantine<T, E: From<RecoveryError>>(
     node: &OfflineNode,
     reason: &str,
     work: impl AsyncFnOnce(Writer) -> Result<T, E>,
@@ -133,7 +133,7 @@ pub(crate) async fn under_quarantine<T, E: From<RecoveryError>>(
 ///
 /// With a `quarantine_reason`, this is [`under_quarantine`]. Without one, it sets no quarantine,
 /// and the writer cannot commit to a quarantined database.
-pub(crate) async fn with_lease<T, E: From<RecoveryError>>(
+pub async fn with_lease<T, E: From<RecoveryError>>(
     node: &OfflineNode,
     quarantine_reason: Option<&str>,
     work: impl AsyncFnOnce(Writer) -> Result<T, E>,
@@ -178,7 +178,7 @@ pub(crate) async fn with_lease<T, E: From<RecoveryError>>(
 
 /// Checks the databases against their high-water marks. A rollback quarantines the database and
 /// stores the start of the mark's term there, so that [`UnitOfWork::restored()`] voids that mark.
-pub(crate) async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
+pub async fn check_marks(node: &OfflineNode) -> Result<(), RecoveryError> {
     let shared = node.prepared.notary_database.iter();
     for store in shared.map(|shared| &shared.store).chain([&node.prepared.store]) {
         match store.verify().await {
@@ -223,12 +223,12 @@ async fn keep_lease(store: &Store, fence: &Fence, interval: Duration) -> std::co
 }
 
 /// Returns the legal names of all other nodes in the network map.
-pub(crate) fn other_members(node: &OfflineNode) -> Vec<X500Name> {
+pub fn other_members(node: &OfflineNode) -> Vec<X500Name> {
     members_besides(&node.prepared)
 }
 
 /// Returns the members that are revoked, blocked or dropped, and therefore cannot be asked.
-pub(crate) fn former_members(node: &OfflineNode) -> BTreeSet<X500Name> {
+pub fn former_members(node: &OfflineNode) -> BTreeSet<X500Name> {
     let service = node.prepared.map_service.iter();
     let mut names = BTreeSet::from_iter(service.flat_map(MapService::all_members));
     let network = node.prepared.network.borrow();
@@ -240,7 +240,7 @@ pub(crate) fn former_members(node: &OfflineNode) -> BTreeSet<X500Name> {
 
 /// Describes the members that may hold transactions, but are not in the network map. Call this just
 /// before the members are listed, because the map keeps changing.
-pub(crate) fn unasked_members(node: &OfflineNode) -> Vec<String> {
+pub fn unasked_members(node: &OfflineNode) -> Vec<String> {
     let unknown = match &node.prepared.map_service {
         Some(service) => service.status().failure.map(|failure| {
             format!("any new members, because the network map cannot be updated: {failure}")
@@ -262,14 +262,14 @@ fn members_besides(prepared: &PreparedNode) -> Vec<X500Name> {
 }
 
 /// Returns whether an interrupted recovery has already done the work of [`reset_once`].
-pub(crate) async fn is_reset(store: &Store) -> Result<bool, quorate_storage::Error> {
+pub async fn is_reset(store: &Store) -> Result<bool, quorate_storage::Error> {
     Ok(store.setting(RESET_SETTING).await?.is_some() && !store.has_unrecorded_rollback().await?)
 }
 
 /// Commits [`UnitOfWork::restored()`], makes every member fail its sessions with this node, and
 /// ends all unfinished flows, which releases their soft locks. Does nothing if an interrupted
 /// recovery got this far. Returns the number of flows that it ended.
-pub(crate) async fn reset_once(node: &OfflineNode, writer: &Writer) -> Result<u64, RecoveryError> {
+pub async fn reset_once(node: &OfflineNode, writer: &Writer) -> Result<u64, RecoveryError> {
     reset(&node.prepared, writer).await
 }
 
@@ -302,12 +302,12 @@ where
 }
 
 /// Frees the P2P port and lifts the quarantine, so that a waiting instance takes over.
-pub(crate) async fn finish(node: &OfflineNode, writer: &Writer) -> Result<(), RecoveryError> {
+pub async fn finish(node: &OfflineNode, writer: &Writer) -> Result<(), RecoveryError> {
     finish_with(node, writer, UnitOfWork::new()).await
 }
 
 /// Like [`finish`], and commits `unit` in the same database transaction.
-pub(crate) async fn finish_with(
+pub async fn finish_with(
     node: &OfflineNode,
     writer: &Writer,
     unit: UnitOfWork,

@@ -11,6 +11,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node_config::{Mode, MutualExclusion};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Tasks, Traces};
 use quorate_storage::Fence;
@@ -33,7 +34,6 @@ use super::rpc_servers::{ListenAddresses, connect_console, start_rpc_servers};
 use super::standby::{POLL_TIMEOUT, ReleasedLease, Standby, StandbyState, poll_interval};
 use super::startup::STOP_TIMEOUT;
 use crate::api::read_only::ReadOnlyOperations;
-use crate::config::{Mode, MutualExclusion};
 use crate::error::NodeError;
 use crate::metrics::{RoleMetrics, reset_active_gauges};
 

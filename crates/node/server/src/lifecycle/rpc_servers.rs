@@ -3,14 +3,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use quorate_runtime::{Tasks, Traces, in_use};
-
-use super::prepared::PreparedNode;
-use crate::api::logins::Logins;
-use crate::api::{
+use quorate_node_api::logins::Logins;
+use quorate_node_api::{
     ListenOptions, NodeOperations, RpcDispatcher, RpcOptions, RpcServer, Users, WebServer,
     new_dispatcher,
 };
+use quorate_runtime::{Tasks, Traces, in_use};
+
+use super::prepared::PreparedNode;
 use crate::error::NodeError;
 
 /// The addresses on which an active node listens.

@@ -8,9 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use quorate_identity::SecureHash;
+use quorate_node_config::NodeConfiguration;
 
 use super::quarantine::NOTARY_MARK;
-use crate::config::NodeConfiguration;
 use crate::error::NodeError;
 
 /// The name of the seal file. The file is empty, or holds the initial digest of the export.
@@ -20,42 +20,42 @@ pub const SEAL_FILE: &str = "notary-sealed";
 const PUBLIC_MODE: u32 = 0o644;
 
 /// The seal file of one node directory, which need not exist.
-pub(crate) struct SealFile(PathBuf);
+pub struct SealFile(PathBuf);
 
 impl SealFile {
-    pub(crate) fn of(base_directory: &Path) -> Self {
+    pub fn of(base_directory: &Path) -> Self {
         Self(base_directory.join(SEAL_FILE))
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.0
     }
 
-    pub(crate) fn exists(&self) -> bool {
+    pub fn exists(&self) -> bool {
         self.0.symlink_metadata().is_ok()
     }
 
     /// Returns the initial digest, or `None` unless the file holds one.
-    pub(crate) fn digest(&self) -> Option<SecureHash> {
+    pub fn digest(&self) -> Option<SecureHash> {
         std::fs::read_to_string(&self.0).ok()?.trim().parse().ok()
     }
 
     /// Creates the file without a digest, unless it exists.
-    pub(crate) fn create(&self) -> io::Result<()> {
+    pub fn create(&self) -> io::Result<()> {
         match quorate_atomic_file::create_new(&self.0, &[], PUBLIC_MODE) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             created => created,
         }
     }
 
-    pub(crate) fn write_digest(&self, digest: SecureHash) -> io::Result<()> {
+    pub fn write_digest(&self, digest: SecureHash) -> io::Result<()> {
         quorate_atomic_file::replace(&self.0, format!("{digest}\n").as_bytes(), PUBLIC_MODE)
     }
 }
 
 /// Fails if the base directory shows a sealed database notary, or a former database notary that is
 /// now configured as a cluster's worker without `initialDigest`. Either could sign double spends.
-pub(crate) fn check_not_migrated(configuration: &NodeConfiguration) -> Result<(), NodeError> {
+pub fn check_not_migrated(configuration: &NodeConfiguration) -> Result<(), NodeError> {
     let Some(notary) = &configuration.notary else {
         return Ok(());
     };

@@ -10,6 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_identity::{Crl, TrustStore};
+use quorate_node_flow_runner::node_info_exchange::StoredNodeInfos;
+use quorate_node_network::agreement::AgreementFollower;
+use quorate_node_network::map::MapHandle;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Store, Topic, UnitOfWork, Writer};
@@ -19,9 +22,6 @@ use tokio::sync::Mutex;
 use super::crls;
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
-use crate::flows::node_info_exchange::StoredNodeInfos;
-use crate::network::agreement::AgreementFollower;
-use crate::network::map::MapHandle;
 
 /// The prefix of the settings that record revocations. The name of the node info file follows it.
 const REVOCATION_PREFIX: &str = "revoked/";

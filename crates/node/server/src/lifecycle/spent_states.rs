@@ -2,17 +2,17 @@
 //!
 //! The database must be bound to the notary's key, so that a new or emptied one is never mistaken
 //! for proof that nothing is spent. After a recovery, responses from before it must not be sent.
-//! The commands that bind and recover the database are in [`crate::notary`].
+//! The commands that bind and recover the database are in `quorate-node-admin`.
 
 use quorate_flow::{Envelope, SessionMessage};
 use quorate_identity::Identity;
 use quorate_ledger::{NotarisationResponse, NotaryError};
+use quorate_node_keys::describe_identity;
 use quorate_storage::{Store, UnitOfWork, Writer};
 
 use super::notary::NOTARY_SETTING;
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
-use crate::keys::describe_identity;
 
 /// The key of the setting, in a worker's own database, that records the incarnation of the spent
 /// states on which its queued responses are based.
@@ -25,15 +25,15 @@ const MAX_RESPONSE_BYTES: u32 = 1024 * 1024;
 const PAGE_SIZE: u32 = 64;
 
 /// The database of a notary's spent states, which may be the node's own.
-pub(crate) struct SpentStates<'a> {
-    pub(crate) store: &'a Store,
-    pub(crate) notary: &'a Identity,
+pub struct SpentStates<'a> {
+    pub store: &'a Store,
+    pub notary: &'a Identity,
     prepared: &'a PreparedNode,
 }
 
 impl PreparedNode {
     /// Returns the database of spent states, or `None` if this node is not a notary.
-    pub(crate) fn spent_states(&self) -> Option<SpentStates<'_>> {
+    pub fn spent_states(&self) -> Option<SpentStates<'_>> {
         let configured = self.configuration.notary.as_ref()?;
         let shared = self.notary_database.as_ref();
         Some(SpentStates {
@@ -48,18 +48,18 @@ impl PreparedNode {
 }
 
 impl SpentStates<'_> {
-    pub(crate) async fn is_bound(&self) -> Result<bool, NodeError> {
+    pub async fn is_bound(&self) -> Result<bool, NodeError> {
         let bound = self.store.setting(NOTARY_SETTING).await;
         Ok(bound.map_err(|error| self.error(error))? == Some(describe_identity(self.notary)))
     }
 
     /// Returns the unit of work that binds the database to the notary's key.
-    pub(crate) fn binding(&self) -> UnitOfWork {
+    pub fn binding(&self) -> UnitOfWork {
         UnitOfWork::setting(NOTARY_SETTING, Some(describe_identity(self.notary)))
     }
 
     /// Fails if the database is a cluster's replica, which the database provider must not use.
-    pub(crate) async fn check_not_replica(&self) -> Result<(), NodeError> {
+    pub async fn check_not_replica(&self) -> Result<(), NodeError> {
         let replica = self.store.notary_replica().await;
         match replica.map_err(|error| self.error(error))?.version {
             0 => Ok(()),

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node_config::{Mode, MutualExclusion, WhenHeld};
 use quorate_runtime::Shutdown;
 use quorate_runtime::operations::ReadinessReport;
 use quorate_storage::Fence;
@@ -18,7 +19,6 @@ use super::database::ReplicationCheck;
 use super::membership::{Membership, Profile};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 use super::reporting::{LifecycleEvent, Reporter};
-use crate::config::{Mode, MutualExclusion, WhenHeld};
 use crate::error::NodeError;
 
 /// The interval at which an instance reads the leases in hot-warm and hot-hot. It adds to the
@@ -98,7 +98,7 @@ impl StandbyState {
 }
 
 /// An instance that is a standby, with one set of applications.
-pub(super) struct Standby<'a> {
+pub(crate) struct Standby<'a> {
     prepared: &'a PreparedNode,
     settings: &'a MutualExclusion,
     reporter: &'a Reporter,

@@ -10,6 +10,34 @@ use quorate_flow::standard::NODE_INFOS;
 use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
+use quorate_node_flow_runner::contracts::transfer;
+use quorate_node_flow_runner::dispatch::InboxDispatcher;
+use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDriver};
+use quorate_node_flow_runner::host::FlowHost;
+use quorate_node_flow_runner::in_flight::InFlightResolver;
+use quorate_node_flow_runner::metrics::{
+    FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, overdue_transactions_gauge,
+    scheduling_delay_gauge,
+};
+use quorate_node_flow_runner::monitor::FlowMonitor;
+use quorate_node_flow_runner::node_flows::NodeFlows;
+use quorate_node_flow_runner::node_info_exchange::NodeInfoExchange;
+use quorate_node_flow_runner::notary_availability::{self, FailureDetector};
+use quorate_node_flow_runner::notary_status::{Barrier, NotaryStatusServer};
+use quorate_node_flow_runner::scheduler::{self, Scheduler};
+use quorate_node_flow_runner::system::SystemFlows;
+use quorate_node_maintenance::metrics::MaintenanceMetrics;
+use quorate_node_maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
+use quorate_node_network::ledger_queries;
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::metrics::RouterMetrics;
+use quorate_node_network::notary_evidence;
+use quorate_node_network::peer_queries::{PeerClient, QueryRouter, QueryServer};
+use quorate_node_network::router::spans::MessageSpans;
+use quorate_node_network::router::{MessageRouter, RouterContext};
+use quorate_node_network::witness::{
+    self, PositionWatch, WitnessContext, WitnessedHistory, Witnesses,
+};
 use quorate_notary::cluster::{Worker, WorkerStatus};
 use quorate_notary::{
     LocalDatabaseProvider, NotaryHandle, NotaryMetrics, Service, SharedDatabaseProvider,
@@ -25,30 +53,6 @@ use super::overview::ReportServer;
 use super::prepared::{PreparedNode, unrecorded_identities};
 use crate::api::operations::ActiveOperations;
 use crate::error::NodeError;
-use crate::flows::contracts::transfer;
-use crate::flows::dispatch::InboxDispatcher;
-use crate::flows::driver::{self, DriverContext, DriverHandle, FlowDriver};
-use crate::flows::host::FlowHost;
-use crate::flows::in_flight::InFlightResolver;
-use crate::flows::monitor::FlowMonitor;
-use crate::flows::node_flows::NodeFlows;
-use crate::flows::node_info_exchange::NodeInfoExchange;
-use crate::flows::notary_availability::{self, FailureDetector};
-use crate::flows::notary_evidence;
-use crate::flows::notary_status::{Barrier, NotaryStatusServer};
-use crate::flows::scheduler::{self, Scheduler};
-use crate::flows::system::SystemFlows;
-use crate::maintenance::{MaintenanceScheduler, MaintenanceTask, TableCleaner};
-use crate::metrics::{
-    FlowMetrics, FlowMonitorMetrics, MaintenanceMetrics, NotaryCheckMetrics, RouterMetrics,
-    overdue_transactions_gauge, scheduling_delay_gauge,
-};
-use crate::network::ledger_queries;
-use crate::network::map::NetworkSnapshot;
-use crate::network::peer_queries::{PeerClient, QueryRouter, QueryServer};
-use crate::network::router::spans::MessageSpans;
-use crate::network::router::{MessageRouter, RouterContext};
-use crate::network::witness::{self, PositionWatch, WitnessContext, WitnessedHistory, Witnesses};
 
 /// How long each group of services may take to finish its requests during a graceful stop.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quorate_flow::{Checkpoint, FlowId, PartitionSet, StoredHeader};
+use quorate_node_flow_runner::driver::DriverHandle;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{Error, MAX_ROWS, Store};
 
 use crate::error::NodeError;
-use crate::flows::driver::DriverHandle;
 
 /// The maximum number of flows that are replayed during an adoption. Replaying so few is quick, and
 /// shows at once whether the installed applications can run them.

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_ledger::TxId;
-use quorate_node::config::Mode;
-use quorate_node::network::map::node_info_file;
+use quorate_node_config::Mode;
+use quorate_node_network::map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowControl, FlowId, FlowKey, FlowState, FlowStatus};
 use quorate_rpc::{Client, ErrorCode, TrackFrom};
 use quorate_testkit::assert_contains;

@@ -11,9 +11,9 @@ use quorate_ledger::{
     AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TransactionBuilder,
     TransactionState,
 };
-use quorate_node::archive::{self, ArchiveError, ArchiveSummary, VerifiedArchive};
-use quorate_node::recovery::{OnProgress, RecoveryOptions};
 use quorate_node::{NodeOptions, RecoveryError};
+use quorate_node_admin::archive::{self, ArchiveError, ArchiveSummary, VerifiedArchive};
+use quorate_node_admin::recovery::{OnProgress, RecoveryOptions};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
 use quorate_storage::{CommitError, NewAttachment, Store, UnitOfWork};
 use quorate_testkit::{assert_contains, hostile};

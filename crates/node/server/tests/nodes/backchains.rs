@@ -17,7 +17,7 @@ use quorate_identity::{NodeKeys, PublicKey, SigningKey};
 use quorate_ledger::{
     Contract, SignedTransaction, StateRef, TransactionBuilder, TxId, try_sign_transaction,
 };
-use quorate_node::recovery::{RecoveryOptions, recover_node};
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_rpc::Client;
 use quorate_rpc::api::{ClientId, FlowKey};
 use quorate_storage::UnitOfWork;

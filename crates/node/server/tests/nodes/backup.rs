@@ -5,8 +5,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_identity::SecureHash;
-use quorate_node::backup::{Backup, BackupError, RestoreOptions, RestoreReport, back_up};
-use quorate_node::recovery::{RecoveryOptions, recover_node};
+use quorate_node_admin::backup::{Backup, BackupError, RestoreOptions, RestoreReport, back_up};
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
 use quorate_runtime::Clock;
 use quorate_runtime::tasks::error_chain;
 use quorate_testkit::directory;

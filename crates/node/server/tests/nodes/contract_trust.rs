@@ -12,9 +12,9 @@ use quorate_ledger::{
     Command, Contract, ContractState, ContractViolation, LedgerTransaction, SignedTransaction,
     StateRef, TimeWindow, Timestamp, TransactionBuilder, TransactionState,
 };
-use quorate_node::bootstrap::{BootstrapOptions, ProposalOptions};
-use quorate_node::config::{Mode, read_contract_policy};
-use quorate_node::recovery::RecoveryOptions;
+use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_bootstrap::{BootstrapOptions, ProposalOptions};
+use quorate_node_config::{Mode, read_contract_policy};
 use quorate_rpc::Client;
 use quorate_rpc::api::State;
 use quorate_runtime::Clock;

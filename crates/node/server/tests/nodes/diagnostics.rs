@@ -7,8 +7,8 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::write_support_bundle;
+use quorate_node_admin::support_bundle::write_support_bundle;
+use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_runtime::{Clock, Tasks};
 use quorate_testkit::poll::until;

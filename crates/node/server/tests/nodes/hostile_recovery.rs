@@ -11,11 +11,11 @@ use quorate_ledger::{
     AttachmentId, Contract, SignedTransaction, StateRef, TransactionBuilder, TransactionState, TxId,
 };
 use quorate_node::OfflineNode;
-use quorate_node::network::ledger_queries::{
+use quorate_node_admin::recovery::RecoveryOptions;
+use quorate_node_network::ledger_queries::{
     CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, ListExchanges, Ticket,
 };
-use quorate_node::network::peer_queries::QueryRouter;
-use quorate_node::recovery::RecoveryOptions;
+use quorate_node_network::peer_queries::QueryRouter;
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;

@@ -1,7 +1,7 @@
 //! A notary that runs on several active instances.
 
 use futures::future::join_all;
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_testkit::poll::until;
 
 use crate::instances::*;

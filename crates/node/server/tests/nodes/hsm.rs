@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_node::keys::hsm;
+use quorate_node_keys::hsm;
 use quorate_rpc::Client;
 use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::assert_contains;

@@ -14,7 +14,7 @@ use std::path::PathBuf;
 
 use quorate_flow::Partition;
 use quorate_ledger::network::NetworkHostAndPort;
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_rpc::{Client, Options, Password};
 use quorate_storage::DatabaseUrl;
 use quorate_testkit::poll::until;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_ledger::StateRef;
 use quorate_ledger::vault::{PageRequest, VaultQuery};
 use quorate_node::RecoveryError;
-use quorate_node::recovery::{RecoveryOptions, RecoveryReport, recover_node};
+use quorate_node_admin::recovery::{RecoveryOptions, RecoveryReport, recover_node};
 use quorate_rpc::Client;
 use quorate_rpc::api::ClientId;
 use quorate_testkit::poll::until;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_flow::{Envelope, Owner, SessionId, SessionMessage};
-use quorate_node::network::map::node_info_file;
+use quorate_node_network::map::node_info_file;
 use quorate_rpc::api::{ClientId, FlowKey, NetworkMapChange};
 use quorate_storage::lease::{self, AcquireOutcome, Candidate, Holder, Policy};
 use quorate_storage::{Received, Relevance, Store, UnitOfWork};

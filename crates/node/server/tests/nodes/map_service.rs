@@ -11,10 +11,10 @@ use quorate_ledger::network::{
     SignedNodeInfo, SignedParametersUpdate,
 };
 use quorate_ledger::{Timestamp, canonical};
-use quorate_node::config::Mode;
-use quorate_node::keys::{load_or_create, renew_certificates};
-use quorate_node::recovery::{RecoveryOptions, recover_node};
 use quorate_node::{OfflineNode, RecoveryError, clear_network_cache};
+use quorate_node_admin::recovery::{RecoveryOptions, recover_node};
+use quorate_node_config::Mode;
+use quorate_node_keys::{load_or_create, renew_certificates};
 use quorate_rpc::Client;
 use quorate_runtime::tasks::error_chain;
 use quorate_testkit::assert_contains;

@@ -7,7 +7,7 @@ use quorate_ledger::Contract;
 use quorate_ledger::schema::{MappedSchema, SchemaChange};
 use quorate_ledger::vault::{Cmp, Criteria, VaultQuery};
 use quorate_node::NodeError;
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_storage::{Store, lease, migrate};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use quorate_ledger::StateRef;
 use quorate_node::NodeError;
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_rpc::api::ClientId;
 use quorate_rpc::{Client, RunningFlow};
 use quorate_testkit::poll::until;

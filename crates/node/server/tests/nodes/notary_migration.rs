@@ -3,8 +3,9 @@
 use quorate_identity::{SealingKey, SecureHash};
 use quorate_ledger::StateRef;
 use quorate_node::NodeError;
-use quorate_node::bootstrap::{BootstrapError, BootstrapOptions, bootstrap};
-use quorate_node::notary::{self, MigrationError, SEAL_FILE};
+use quorate_node::seal::SEAL_FILE;
+use quorate_node_admin::notary::{self, MigrationError};
+use quorate_node_bootstrap::{BootstrapError, BootstrapOptions, bootstrap};
 use quorate_runtime::{Clock, Entropy};
 use quorate_testkit::ports::free_port;
 use quorate_testkit::{assert_contains, directory};

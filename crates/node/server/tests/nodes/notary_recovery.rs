@@ -10,9 +10,9 @@ use quorate_ledger::{
     SignedTransaction, StateRef, TransactionBuilder, TransactionSignature, TxId, WireTransaction,
     sign_transaction,
 };
-use quorate_node::network::peer_queries::{PeerQuery, QueryError, QueryRouter};
-use quorate_node::notary::{self, Acceptance, NotaryCommandError, RecoveryReport};
 use quorate_node::{NodeOptions, OfflineNode};
+use quorate_node_admin::notary::{self, Acceptance, NotaryCommandError, RecoveryReport};
+use quorate_node_network::peer_queries::{PeerQuery, QueryError, QueryRouter};
 use quorate_storage::lease::{self, Candidate, Holder, Policy};
 use quorate_storage::{NotaryRepair, Relevance, SignedSpends, Store, UnitOfWork};
 use quorate_testkit::poll::until;

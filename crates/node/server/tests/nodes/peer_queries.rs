@@ -3,7 +3,7 @@
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
 use quorate_node::OfflineNode;
-use quorate_node::network::peer_queries::{PeerQuery, Ping, QueryError, QueryFailure, QueryRouter};
+use quorate_node_network::peer_queries::{PeerQuery, Ping, QueryError, QueryFailure, QueryRouter};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
 use serde_json::json;

@@ -5,7 +5,7 @@
 use std::alloc::System;
 use std::time::{Duration, Instant};
 
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_rpc::api::{FlowKey, FlowState};
 use quorate_testkit::poll::within;
 use quorate_testkit::{machine, tier};

@@ -1,7 +1,7 @@
 //! Messages reach their flows and peers from any instance, also while partitions move.
 
 use futures::future::join_all;
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_testkit::poll::until;
 use serde_json::json;
 

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use futures::StreamExt;
-use quorate_node::config::Mode;
+use quorate_node_config::Mode;
 use quorate_rpc::Client;
 use quorate_rpc::api::{ClientId, FlowState};
 use quorate_testkit::poll::until;

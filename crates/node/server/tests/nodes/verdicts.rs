@@ -8,7 +8,7 @@ use quorate_identity::node_keys::{
     DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD,
 };
 use quorate_identity::{NodeKeys, Party, SigningKey};
-use quorate_node::bootstrap::BootstrapOptions;
+use quorate_node_bootstrap::BootstrapOptions;
 use quorate_rpc::Client;
 use serde_json::{Value, json};
 

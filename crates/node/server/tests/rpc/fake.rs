@@ -13,8 +13,9 @@ use quorate_ledger::{
     AttachmentId, Command, ContractRef, SignedTransaction, StateAndRef, StateRef, Timestamp,
     TransactionBuilder, TransactionState, TxId,
 };
-use quorate_node::api::{
-    self, Caller, ListenOptions, NodeOperations, RpcOptions, RpcServer, RpcUser, Users, WebServer,
+use quorate_node_api as api;
+use quorate_node_api::{
+    Caller, ListenOptions, NodeOperations, RpcOptions, RpcServer, RpcUser, Users, WebServer,
 };
 use quorate_rpc::api::*;
 use quorate_rpc::methods::Operations;

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use fake::{FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party};
 use quorate_ledger::vault::{AggregateQuery, AggregateValue, PageCursor, PageRequest, VaultQuery};
-use quorate_node::api::ListenOptions;
+use quorate_node_api::ListenOptions;
 use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
 use quorate_rpc::wire::proto;
 use quorate_rpc::wire::proto::node_rpc_client::NodeRpcClient;

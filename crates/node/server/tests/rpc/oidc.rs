@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use futures::future::join_all;
 use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{Algorithm, EncodingKey};
-use quorate_node::api::{ListenOptions, Oidc, OidcSettings};
+use quorate_node_api::{ListenOptions, Oidc, OidcSettings};
 use quorate_runtime::listener::Listener;
 use quorate_runtime::{Clock, ManualClock, Tasks, http};
 use quorate_testkit::assert_contains;

@@ -8,15 +8,15 @@ use std::time::Duration;
 use quorate_identity::{CertificateAuthority, NodeKeys, SecureHash, UnixTime, X500Name};
 use quorate_ledger::Timestamp;
 use quorate_ledger::network::SignedNetworkParameters;
-use quorate_node::bootstrap::KeysChange::{Created, Kept, ServiceAdded};
-use quorate_node::bootstrap::ParametersChange::{Unchanged, Updated};
-use quorate_node::bootstrap::{
+use quorate_node_bootstrap::KeysChange::{Created, Kept, ServiceAdded};
+use quorate_node_bootstrap::ParametersChange::{Unchanged, Updated};
+use quorate_node_bootstrap::{
     BootstrapError, BootstrapOptions, BootstrapReport, ConfigurationChange, KeysChange,
     ParametersChange, ProposalOptions, bootstrap,
 };
-use quorate_node::config::{LoadOptions, NodeConfiguration};
-use quorate_node::keys::load_or_create;
-use quorate_node::network::map::{NetworkMap, VerifiedParameters, node_info_file};
+use quorate_node_config::{LoadOptions, NodeConfiguration};
+use quorate_node_keys::load_or_create;
+use quorate_node_network::map::{NetworkMap, VerifiedParameters, node_info_file};
 use quorate_runtime::{Clock, Entropy, ManualClock};
 use quorate_testkit::assert_contains;
 

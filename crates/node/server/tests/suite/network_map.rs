@@ -16,7 +16,7 @@ use quorate_ledger::network::{
     NetworkHostAndPort, NetworkParameters, NodeInfo, NotaryInfo, PartyAndCertificate,
     SignedNetworkParameters, SignedNodeInfo,
 };
-use quorate_node::network::map::{
+use quorate_node_network::map::{
     LocalNodeInfo, NetworkMap, NetworkMapError, NetworkSnapshot, node_info_file,
 };
 use quorate_runtime::tasks::error_chain;

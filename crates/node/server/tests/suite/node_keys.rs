@@ -5,7 +5,7 @@ use std::path::Path;
 use quorate_identity::{
     CertificateAuthority, KeyPair, NodeKeys, SignatureScheme, UnixTime, X500Name,
 };
-use quorate_node::keys::{KeyOptions, expiring_certificates, load_or_create, renew_certificates};
+use quorate_node_keys::{KeyOptions, expiring_certificates, load_or_create, renew_certificates};
 use quorate_runtime::Secret;
 use quorate_testkit::assert_contains;
 

@@ -16,7 +16,6 @@ use crate::desired::DesiredConfigError;
 
 /// The reason why a channel reconfiguration failed, or why its completion could not be confirmed.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages explain the variants and their fields")]
 pub enum ReconfigureError {
     // Reading the channel.
     #[error("cannot fetch the current configuration from any orderer:\n{}", lines(.0))]

@@ -13,10 +13,13 @@ use tracing_subscriber::layer::Context;
 use crate::tasks::lock;
 
 /// Converts a `tracing` target to a logger name by removing the `quorate_` prefix and replacing
-/// `::` with dots. Explicit dotted targets are unchanged.
+/// `::` with dots. The `quorate_node_*` crates are placed below `node`. Explicit dotted targets are
+/// unchanged.
 pub(super) fn logger(target: &str) -> Cow<'_, str> {
     let target = target.strip_prefix("quorate_").unwrap_or(target);
-    if target.contains("::") {
+    if let Some(part) = target.strip_prefix("node_") {
+        Cow::Owned(format!("node.{}", part.replace("::", ".")))
+    } else if target.contains("::") {
         Cow::Owned(target.replace("::", "."))
     } else {
         Cow::Borrowed(target)

@@ -183,9 +183,8 @@ impl LogSpec {
             levels
                 .iter()
                 .map(|(logger, level)| {
-                    // Logger names omit the `quorate_` prefix of the crate name.
-                    let name = logger.strip_prefix("quorate_").unwrap_or(logger);
-                    (name.to_owned(), LevelFilter::from(*level))
+                    // A crate name is accepted in place of its logger name.
+                    (super::filter::logger(logger).into_owned(), LevelFilter::from(*level))
                 })
                 .collect()
         };
@@ -248,7 +247,7 @@ impl FromStr for LogSpec {
                 if logger.is_empty() || !logger.chars().all(is_allowed) {
                     return Err(SpecError::new(format!(
                         "`{}` in `{}` is not a valid logger name; a valid specification is \
-                         `messaging,node.flows=debug:info`",
+                         `messaging,node.network=debug:info`",
                         logger.escape_debug(),
                         segment.escape_debug()
                     )));

@@ -12,7 +12,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use futures::future::try_join_all;
 use quorate_identity::SecureHash;
 use quorate_ledger::{StateRef, TxId};
-use quorate_node::config::{LoadOptions, NodeConfiguration};
+use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_notary::cluster::{Worker, WorkerContext, WorkerOptions};
 use quorate_notary::{BATCH_INPUT_STATES, Batch, Conditions, UniquenessProvider};
 use quorate_notary_cluster::generate::CHANNEL;

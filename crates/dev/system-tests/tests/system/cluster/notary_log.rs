@@ -10,7 +10,7 @@ use prost::Message as _;
 use quorate_fabric::BlockNumber;
 use quorate_fabric::config::ChannelConfig;
 use quorate_fabric::proto::orderer::BatchTimeout;
-use quorate_node::config::OrderingConfiguration;
+use quorate_node_config::OrderingConfiguration;
 use quorate_notary::cluster::{Log, LogBlock, LogError, LogPosition};
 use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_testkit::poll::{TIMEOUT, until};

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use quorate_devtools::http;
 use quorate_devtools::local_network::{Engine, LocalNode, NodeSpec, run};
 use quorate_devtools::process::Process;
-use quorate_node::network::map::node_info_file;
+use quorate_node_network::map::node_info_file;
 use quorate_testkit::directory;
 use quorate_testkit::poll::within;
 use quorate_testkit::ports::free_port;

@@ -3,12 +3,12 @@
 
 use quorate_flow::{FlowStatus, Origin, TimelineKind};
 use quorate_ledger::Timestamp;
+use quorate_node_api::{Caller, store_error};
+use quorate_node_flow_runner::driver::rpc_origin;
 use quorate_rpc::{Method, RpcError, RpcResult, api};
 use quorate_storage::{FlowFilter, FlowOrder, FlowPosition, ListedFlow, Store};
 
-use super::{status_from_record, store_error, to_api_flow_state};
-use crate::api::Caller;
-use crate::flows::driver::rpc_origin;
+use super::{status_from_record, to_api_flow_state};
 
 /// The maximum number of flow classes in the list of scheduled flows, and of entries for each.
 const MAX_SCHEDULED: u32 = 100;

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_flow::Holding;
 use quorate_ledger::{StateRef, Timestamp, TxId, WireTransaction};
+use quorate_node_api::store_error;
 use quorate_rpc::api::{TransactionStatus, TransactionSummary};
 use quorate_rpc::{RpcError, RpcResult, api};
 use quorate_storage::TransactionEntry;
 
+use super::Queries;
 use super::state_reader::StateReader;
-use super::{Queries, store_error};
 
 /// A query loads no further transaction once it has loaded this many bytes.
 const LOAD_BUDGET_BYTES: u64 = 2 * 1024 * 1024;

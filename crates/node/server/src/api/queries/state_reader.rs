@@ -6,10 +6,9 @@
 use std::cell::Cell;
 
 use quorate_ledger::{StateAndRef, TransactionState};
+use quorate_node_flow_runner::applications::Applications;
 use quorate_rpc::api;
 use serde_json::Value;
-
-use crate::flows::applications::Applications;
 
 /// The memory for the parsed JSON of one response, in bytes.
 const BUDGET_BYTES: usize = 256 << 20;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use prometheus::core::Collector;
 use quorate_ledger::Timestamp;
+use quorate_node_flow_runner::metrics::FlowMetrics;
+use quorate_node_network::metrics::RouterMetrics;
 use quorate_notary::NotaryMetrics;
 use quorate_rpc::api::ActivitySample;
 use quorate_runtime::metrics::DURATION_BUCKETS;
@@ -15,7 +17,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::lifecycle::control::NodeControl;
 use crate::lifecycle::prepared::PreparedNode;
-use crate::metrics::{FlowMetrics, RouterMetrics};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 

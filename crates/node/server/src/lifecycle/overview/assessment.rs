@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use quorate_flow::PartitionSet;
 use quorate_identity::{Identity, UnixTime};
 use quorate_ledger::Timestamp;
+use quorate_node_keys::EXPIRY_WARNING_DAYS;
+use quorate_node_network::map_service::{MapService, MapStatus};
 use quorate_rpc::api::{
     DatabaseOverview, NodeHealth, NodeOverview, NodeWarning, NotaryWorker, Reachability,
 };
 
-use crate::keys::EXPIRY_WARNING_DAYS;
 use crate::lifecycle::prepared::PreparedNode;
 use crate::lifecycle::quarantine::Database;
-use crate::network::map_service::{MapService, MapStatus};
 
 const RENEW: &str = "Run `quorate node renew-certificates`, copy `certificates/` to the other \
     instances, restart them one at a time, and distribute the new node info.";

@@ -10,6 +10,12 @@ use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
+use quorate_node_flow_runner::notary_availability::IsServing;
+use quorate_node_flow_runner::system::notary_workers;
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::peer_queries::{
+    PeerClient, PeerQuery, Ping, QueryError, QueryFailure, QueryRouter,
+};
 use quorate_notary::cluster::WorkerStatus;
 use quorate_notary::{Conflict, NotaryMetrics, RecentConflicts};
 use quorate_rpc::api::{self, Reachability};
@@ -18,13 +24,7 @@ use quorate_runtime::tasks::{error_chain, lock};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::flows::notary_availability::IsServing;
-use crate::flows::system::notary_workers;
 use crate::lifecycle::control::NodeControl;
-use crate::network::map::NetworkSnapshot;
-use crate::network::peer_queries::{
-    PeerClient, PeerQuery, Ping, QueryError, QueryFailure, QueryRouter,
-};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 

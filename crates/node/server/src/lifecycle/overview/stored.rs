@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use quorate_identity::X500Name;
+use quorate_node_flow_runner::node_flows::is_draining;
 use quorate_rpc::api;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::lease::{Holder, Member};
@@ -16,7 +17,6 @@ use quorate_storage::{Engine, Error as StoreError, Store};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use crate::flows::node_flows::is_draining;
 use crate::lifecycle::instances::Instances;
 use crate::lifecycle::membership::{Profile, state_of};
 use crate::lifecycle::placement::State;

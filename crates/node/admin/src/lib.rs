@@ -1,0 +1,22 @@
+//! The operator's commands that back up, archive and recover a node or a notary.
+//!
+//! They run in the command's own process, and work on the node's files and databases. Arguments and
+//! output are left to `quorate-cli`. The steps that all recoveries share, such as taking the lease and
+//! lifting a quarantine, are in [`quorate_node::restore`]. The commands that query other members do so
+//! through a [`quorate_node::OfflineNode`], and `quorate-node-network` has the serving side.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | [`archive`] | Writes, verifies and imports archive files, and prunes under the exclusive lease |
+//! | [`backup`] | Backs up and restores a node |
+//! | [`recovery`] | Fetches lost transactions from members, and compares the vault with the notaries |
+//! | [`notary`] | Initialises, recovers, resumes, migrates and snapshots a notary |
+//! | [`support_bundle`] | Collects diagnostic information, without secrets |
+//!
+//! Start reading at the module of a command.
+
+pub mod archive;
+pub mod backup;
+pub mod notary;
+pub mod recovery;
+pub mod support_bundle;

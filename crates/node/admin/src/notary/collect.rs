@@ -1,0 +1,175 @@
+//! Pages through the signed transactions of each member, and records them.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use quorate_identity::X500Name;
+use quorate_ledger::{StateRef, TxId};
+use quorate_node::{OfflineNode, SpentStates};
+use quorate_node_network::notary_evidence::{Cursor, EvidenceQuery, read_page};
+use quorate_node_network::peer_queries::QueryError;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{NotaryRepair, SignedSpends, UnitOfWork, Writer};
+
+use super::Result;
+use super::report::MemberReport;
+
+/// The number of members that are asked at once. One page of each is in memory.
+pub(super) const MAX_CONCURRENT_MEMBERS: usize = 16;
+
+/// How long one run pages through one member. A hostile member could send slow or empty pages
+/// without end.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// How long to wait for one page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The number of attempts to fetch one page, and the delay between them.
+const MAX_ATTEMPTS: u32 = 3;
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// The verified inputs of a page's transactions, and the start of the next page.
+type Page = (BTreeMap<TxId, Vec<StateRef>>, Option<Cursor>);
+
+#[derive(Debug, thiserror::Error)]
+enum PageError {
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error(transparent)]
+    Store(#[from] quorate_storage::Error),
+    #[error("it returned an invalid page, or a transaction that this notary has not signed")]
+    Invalid,
+}
+
+pub(super) struct Collector<'a> {
+    node: &'a OfflineNode,
+    spent: &'a SpentStates<'a>,
+    /// The writer for the spent states, or `None` if nothing is to be written.
+    writer: Option<&'a Writer>,
+    on_progress: &'a dyn Fn(f64),
+    /// The estimated share of the work that is done, from 0 to 1.
+    progress: Cell<f64>,
+}
+
+impl<'a> Collector<'a> {
+    pub(super) fn new(
+        node: &'a OfflineNode,
+        spent: &'a SpentStates<'a>,
+        writer: Option<&'a Writer>,
+        on_progress: &'a dyn Fn(f64),
+    ) -> Self {
+        Self { node, spent, writer, on_progress, progress: Cell::default() }
+    }
+
+    /// Fetches the remaining pages of all members, and returns the members' new reports.
+    pub(super) async fn collect(&self, members: Vec<MemberReport>) -> Result<Vec<MemberReport>> {
+        let share = 1.0 / members.len() as f64;
+        let members = futures::stream::iter(members);
+        let collecting = members.map(|member| self.read_member(member, share, false));
+        let collecting = collecting.buffer_unordered(MAX_CONCURRENT_MEMBERS);
+        collecting.try_collect().await
+    }
+
+    /// Fetches a member's pages until one has a transaction.
+    pub(super) async fn search(&self, member: MemberReport) -> Result<MemberReport> {
+        self.read_member(member, 0.0, true).await
+    }
+
+    /// Pages through one member, whose `share` of the total work is added to the progress.
+    async fn read_member(
+        &self,
+        mut member: MemberReport,
+        share: f64,
+        stop_at_first: bool,
+    ) -> Result<MemberReport> {
+        let (mut done, started) = (0.0, Instant::now());
+        while started.elapsed() < MEMBER_TIMEOUT {
+            let Some(from) = member.next else { break };
+            let mut unit = UnitOfWork::new();
+            match self.fetch_with_retries(&member.name, from).await {
+                Ok((spends, next)) => {
+                    self.compare(&spends, &mut member).await?;
+                    (member.next, member.failure) = (next, None);
+                    unit.notary_repair = Some(NotaryRepair::Import(SignedSpends {
+                        member: member.name.clone(),
+                        // A validating notary also stores what it has signed but never sent.
+                        is_proof: !self.is_own(&member.name),
+                        spends,
+                    }));
+                }
+                Err(error) => member.failure = Some(error_chain(&error)),
+            }
+            if let Some(writer) = self.writer {
+                unit.settings.push(member.setting());
+                fail::fail_point!("notary_recovery::before_import");
+                writer.commit(unit).await?;
+                fail::fail_point!("notary_recovery::after_import");
+            }
+            // Transaction ids are hashes, so they are spread evenly over the range of the cursor.
+            let reached = member.next.unwrap_or(Cursor::MAX) as f64 / Cursor::MAX as f64;
+            self.advance(share * (reached - done));
+            done = reached;
+            if member.failure.is_some() || (stop_at_first && member.transactions > 0) {
+                break;
+            }
+        }
+        self.advance(share * (1.0 - done));
+        Ok(member)
+    }
+
+    fn is_own(&self, member: &X500Name) -> bool {
+        *member == self.node.prepared.configuration.my_legal_name
+    }
+
+    fn advance(&self, fraction: f64) {
+        self.progress.set(self.progress.get() + fraction);
+        (self.on_progress)(self.progress.get());
+    }
+
+    /// Counts in `member` how `spends` differ from the database.
+    async fn compare(
+        &self,
+        spends: &BTreeMap<TxId, Vec<StateRef>>,
+        member: &mut MemberReport,
+    ) -> Result<()> {
+        let ids: Vec<TxId> = spends.keys().copied().collect();
+        let inputs: Vec<StateRef> = spends.values().flatten().copied().collect();
+        let known = self.spent.store.notarised(&ids).await?;
+        let consumers = self.spent.store.consumers(&inputs).await?;
+        for (tx, inputs) in spends {
+            let is_taken = |input: &StateRef| consumers.get(input).is_some_and(|other| other != tx);
+            member.transactions += 1;
+            member.missing += u64::from(!known.contains(tx));
+            member.contradicting += u64::from(inputs.iter().any(is_taken));
+        }
+        Ok(())
+    }
+
+    async fn fetch_with_retries(
+        &self,
+        member: &X500Name,
+        from: Cursor,
+    ) -> std::result::Result<Page, PageError> {
+        for _ in 1..MAX_ATTEMPTS {
+            match self.fetch(member, from).await {
+                Err(PageError::Query(_)) => tokio::time::sleep(RETRY_DELAY).await,
+                result => return result,
+            }
+        }
+        self.fetch(member, from).await
+    }
+
+    async fn fetch(&self, member: &X500Name, from: Cursor) -> std::result::Result<Page, PageError> {
+        let notary = self.spent.notary.party();
+        let query = EvidenceQuery { notary, from };
+        let page = if self.is_own(member) {
+            read_page(&self.node.prepared.store, &query, usize::MAX).await?
+        } else {
+            let asking = self.node.peers().ask(member, query.clone(), PAGE_TIMEOUT);
+            asking.await?
+        };
+        Ok((page.verify(&query).ok_or(PageError::Invalid)?, page.next))
+    }
+}

@@ -1,0 +1,258 @@
+//! Ledger recovery: brings a database that has lost commits up to date from the other members.
+//!
+//! [`recover_node`] resets the node's flows and sessions, fetches what each member has exchanged
+//! with it (`member`), verifies and records that (`recorder`), and then compares the result with
+//! the notaries' records (`notaries`). No member is trusted. Serving the other side is left to
+//! [`quorate_node_network::ledger_queries`].
+
+mod member;
+mod notaries;
+mod recorder;
+
+use std::time::Duration;
+
+use futures::StreamExt;
+use quorate_identity::X500Name;
+use quorate_ledger::{StateRef, TxId};
+use quorate_node::restore::{self, RecoveryError};
+use quorate_node::{NodeOptions, OfflineNode};
+use quorate_node_flow_runner::contracts::transfer;
+use quorate_node_network::ledger_queries;
+use quorate_node_network::peer_queries::{PendingQueries, QueryRouter};
+use quorate_storage::Writer;
+
+use self::member::MemberRecovery;
+
+/// The maximum number of members that are contacted at once to find out which of them respond.
+const MAX_CONCURRENT_CONTACTS: usize = 32;
+
+/// The maximum number of passes over a member's list. A transaction from one member may complete a
+/// backchain that another member could not.
+const MAX_PASSES: usize = 3;
+
+/// The maximum number of examples that a report lists for each kind of loss.
+pub const MAX_EXAMPLES: usize = 10;
+
+/// The operator's choices for [`recover_node`].
+#[derive(Debug, Clone)]
+pub struct RecoveryOptions {
+    /// Only counts what is missing. It writes nothing, and works while the node is running,
+    /// unless the node is behind a firewall.
+    pub dry_run: bool,
+    /// Leaves flows and sessions alone, because an earlier recovery has already reset them.
+    pub fetch_only: bool,
+    /// The members that are trusted to say that this node observes a transaction. Without this, a
+    /// member could put other parties' states into the vault.
+    pub observed: Vec<X500Name>,
+    /// The maximum time that is spent on one member. The next recovery continues from there.
+    pub member_timeout: Duration,
+    /// Shows the caller which members the recovery is waiting for.
+    pub pending: PendingQueries,
+}
+
+impl Default for RecoveryOptions {
+    fn default() -> Self {
+        Self {
+            dry_run: false,
+            fetch_only: false,
+            observed: Vec::new(),
+            member_timeout: Duration::from_secs(600),
+            pending: PendingQueries::default(),
+        }
+    }
+}
+
+/// Receives the name of the current stage, the number of its finished items, and their total.
+pub type OnProgress<'a> = &'a (dyn Fn(&str, u64, u64) + Sync);
+
+/// What a recovery did, or what a dry run found.
+#[derive(Debug, Default)]
+pub struct RecoveryReport {
+    /// The number of unfinished flows that were ended with an unknown outcome.
+    pub ended_flows: u64,
+    /// The result for each other member of the network.
+    pub members: Vec<MemberReport>,
+    /// Descriptions of the members that were not asked, because they are not in the network map.
+    pub unasked: Vec<String>,
+    /// What the notaries reported.
+    pub notaries: NotaryReport,
+}
+
+impl RecoveryReport {
+    /// Returns whether every member and notary responded, and nothing is known to be missing.
+    pub fn is_complete(&self) -> bool {
+        self.members.iter().all(MemberReport::is_complete)
+            && self.unasked.is_empty()
+            && self.notaries.failures.is_empty()
+            && self.notaries.spent_elsewhere.count == 0
+    }
+}
+
+/// What one member returned.
+#[derive(Debug)]
+pub struct MemberReport {
+    /// The legal name of the member.
+    pub name: X500Name,
+    /// The number of transactions that the member listed and that this node lacked, or held only as
+    /// in flight.
+    pub missing: u64,
+    /// The number of transactions that were recorded or became final, including backchain.
+    pub recovered: u64,
+    /// The listed transactions that could not be recorded, each with the reason.
+    pub unrecovered: Examples<(TxId, String)>,
+    /// The number of transactions that this node lacks, and that the member has archived.
+    pub archived: u64,
+    /// The number of transactions that the member says this node observes, although the member is
+    /// not in [`RecoveryOptions::observed`]. Only their relevant states are in the vault.
+    pub unconfirmed_observations: u64,
+    /// Why the member did not respond, or why the rest of its list was not read.
+    pub failure: Option<String>,
+}
+
+impl MemberReport {
+    fn is_complete(&self) -> bool {
+        self.failure.is_none() && self.lacks_nothing()
+    }
+
+    /// Returns whether this node has everything in the part of the member's list that was read.
+    fn lacks_nothing(&self) -> bool {
+        self.unrecovered.count == 0 && self.archived == 0 && self.unconfirmed_observations == 0
+    }
+}
+
+/// The result of comparing in-flight transactions and unconsumed states with the notaries.
+#[derive(Debug, Default)]
+pub struct NotaryReport {
+    /// The number of in-flight transactions that turned out to be final.
+    pub finalised: u64,
+    /// The number of in-flight transactions that can never be notarised, and were deleted.
+    pub voided: u64,
+    /// The number of transactions that stay in flight.
+    pub in_flight: u64,
+    /// The vault states that were spent by transactions that this node does not have. They are
+    /// marked as consumed, and every recovery reports them until those transactions are final in
+    /// the database. This includes states that a notary conflict has marked as consumed.
+    pub spent_elsewhere: Examples<StateRef>,
+    /// The notaries that did not respond, each with the reason.
+    pub failures: Vec<(X500Name, String)>,
+}
+
+/// The number of items of some kind, and the first [`MAX_EXAMPLES`] of them.
+#[derive(Debug)]
+pub struct Examples<T> {
+    /// The number of all items.
+    pub count: u64,
+    /// The first items.
+    pub first: Vec<T>,
+}
+
+impl<T> Default for Examples<T> {
+    fn default() -> Self {
+        let (count, first) = (0, Vec::new());
+        Self { count, first }
+    }
+}
+
+impl<T> Examples<T> {
+    fn add(&mut self, item: T) {
+        self.count += 1;
+        if self.first.len() < MAX_EXAMPLES {
+            self.first.push(item);
+        }
+    }
+}
+
+/// Recovers a node's database from the other members. The database is quarantined until this has
+/// finished. If it is interrupted, calling it again continues the work.
+///
+/// # Errors
+/// Returns a [`RecoveryError`] if the node is running, if the database holds a notary's spent
+/// states, or if the database fails. Failures of members and notaries are in the report.
+pub async fn recover_node(
+    mut node_options: NodeOptions,
+    options: &RecoveryOptions,
+    on_progress: OnProgress<'_>,
+) -> Result<RecoveryReport, RecoveryError> {
+    node_options.configuration.database.run_migration &= !options.dry_run;
+    let node = restore::open_unless_notary(node_options).await?;
+    let (prepared, mut router) = (&node.prepared, QueryRouter::new());
+    let (store, network) = (&prepared.store, &prepared.network);
+    ledger_queries::serve(&mut router, store, network, &prepared.entropy);
+    transfer::serve(&mut router, &prepared.applications, store);
+    node.serve(router);
+    node.peers().track(&options.pending);
+    let result = match options.dry_run {
+        true => Box::pin(fetch(&node, None, options, on_progress)).await,
+        false => Box::pin(recover(&node, options, on_progress)).await,
+    };
+    node.close().await;
+    store.close().await;
+    result
+}
+
+async fn recover(
+    node: &OfflineNode,
+    options: &RecoveryOptions,
+    on_progress: OnProgress<'_>,
+) -> Result<RecoveryReport, RecoveryError> {
+    let store = &node.prepared.store;
+    let reason = match options.fetch_only {
+        true => "`quorate node recover --fetch-only` is running or was interrupted",
+        false => "`quorate node recover` is running or was interrupted",
+    };
+    restore::under_quarantine(node, reason, async |writer| {
+        let has_other_reason = store.quarantine_status().await?.as_deref() != Some(reason);
+        let ended_flows = match options.fetch_only {
+            false => restore::reset_once(node, &writer).await?,
+            true if has_other_reason && !restore::is_reset(store).await? => {
+                return Err(RecoveryError::NotReset);
+            }
+            true => 0,
+        };
+        let mut report = Box::pin(fetch(node, Some(&writer), options, on_progress)).await?;
+        report.ended_flows = ended_flows;
+        restore::finish(node, &writer).await?;
+        Ok(report)
+    })
+    .await
+}
+
+/// Asks all members and then the notaries. Without a `writer`, it only counts.
+async fn fetch(
+    node: &OfflineNode,
+    writer: Option<&Writer>,
+    options: &RecoveryOptions,
+    on_progress: OnProgress<'_>,
+) -> Result<RecoveryReport, RecoveryError> {
+    let unasked = restore::unasked_members(node);
+    let names = restore::other_members(node);
+    let member_count = names.len() as u64;
+    let contacts =
+        names.into_iter().map(|name| MemberRecovery::contact(node, writer, options, name));
+    let mut contacts = futures::stream::iter(contacts).buffered(MAX_CONCURRENT_CONTACTS);
+    let mut members = Vec::new();
+    on_progress("Contacting members", 0, member_count);
+    while let Some(member) = contacts.next().await {
+        members.push(member?);
+        on_progress("Contacting members", members.len() as u64, member_count);
+    }
+    let recovered = |members: &[MemberRecovery<'_>]| -> u64 {
+        members.iter().map(|it| it.report().recovered).sum()
+    };
+    for _ in 0..MAX_PASSES {
+        let before = recovered(&members);
+        for member in members.iter_mut().filter(|member| member.needs_pass()) {
+            member.run_pass(on_progress).await?;
+        }
+        if recovered(&members) == before {
+            break;
+        }
+    }
+    let members = members.into_iter().map(MemberRecovery::into_report);
+    Ok(RecoveryReport {
+        ended_flows: 0,
+        members: members.collect(),
+        unasked,
+        notaries: notaries::compare(node, writer, on_progress).await?,
+    })
+}

@@ -1,0 +1,278 @@
+//! Verifies recovered transactions by the rules that flows apply, and records them in batches.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_flow::standard::dependencies_of;
+use quorate_flow::{
+    ClientTag, Distribution, Finality, FlowError, HostError, Recording, SignaturePolicy,
+    StatesToRecord,
+};
+use quorate_identity::{PublicKey, X500Name};
+use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
+use quorate_ledger::{Attachment, AttachmentId, Contract, ContractRef, SignedTransaction, TxId};
+use quorate_node::OfflineNode;
+use quorate_node::restore::RecoveryError;
+use quorate_node_flow_runner::contracts::Contracts;
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_storage::{NewAttachment, Store, UnitOfWork, Writer};
+
+/// The number of transactions, and their size in bytes, at which a batch is committed.
+const MAX_BATCH_TRANSACTIONS: usize = 500;
+const MAX_BATCH_BYTES: usize = 4 * 1024 * 1024;
+
+/// The reason why a transaction is not recorded.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Rejection {
+    #[error("it is not valid: {0}")]
+    Invalid(String),
+    #[error("it cannot be verified at the moment")]
+    Unverified(#[source] HostError),
+    #[error("transaction {0} of its backchain is not available")]
+    MissingParent(TxId),
+}
+
+/// Collects verified transactions from one member. Add them in dependency order.
+pub(super) struct Recorder<'a> {
+    node: &'a OfflineNode,
+    writer: &'a Writer,
+    network: Arc<NetworkSnapshot>,
+    contracts: Contracts,
+    member: X500Name,
+    /// The transactions that this recorder has accepted as final, which may not be committed yet.
+    accepted: BTreeMap<TxId, SignedTransaction>,
+    batch: UnitOfWork,
+    batch_bytes: usize,
+}
+
+impl<'a> Recorder<'a> {
+    pub(super) fn new(node: &'a OfflineNode, writer: &'a Writer, member: &X500Name) -> Self {
+        Self {
+            node,
+            writer,
+            network: Arc::clone(&node.prepared.network.borrow()),
+            contracts: node.prepared.contracts(writer, node.peers()),
+            member: member.clone(),
+            accepted: BTreeMap::new(),
+            batch: UnitOfWork::new(),
+            batch_bytes: 0,
+        }
+    }
+
+    /// Returns whether a transaction requires and has this node's signature. [`Self::add`] verifies
+    /// only required signatures, so any other may be forged.
+    pub(super) fn is_own(&self, transaction: &SignedTransaction) -> bool {
+        let key = self.node.prepared.keys.legal_identity().key().public();
+        transaction.is_signed_by(key) && transaction.required_signers().contains(key)
+    }
+
+    /// Verifies a transaction and adds it to the batch, with those of its attachments that are not
+    /// stored. Returns whether it is final, which depends only on its signatures.
+    pub(super) async fn add(
+        &mut self,
+        transaction: &SignedTransaction,
+        attachments: Vec<Attachment>,
+        may_be_in_flight: bool,
+        states: StatesToRecord,
+    ) -> Result<Result<bool, Rejection>, RecoveryError> {
+        // Further signatures could leave no space for those of a stored copy.
+        let transaction = transaction.without_unrequired_signatures();
+        let (missing, is_own) = (transaction.missing_signers(), self.is_own(&transaction));
+        let is_final = missing.is_empty();
+        let policy = if is_final || !may_be_in_flight {
+            SignaturePolicy::All
+        } else if is_own {
+            // A node keeps what it has signed, even if other parties have yet to sign.
+            SignaturePolicy::AllBut(missing.into_iter().collect())
+        } else {
+            SignaturePolicy::AllButNotary
+        };
+        if let Err(rejection) = self.verify(&transaction, &attachments, &policy).await? {
+            return Ok(Err(rejection));
+        }
+        for attachment in attachments {
+            // Mark the batch as full to force a commit. The next transaction may name the same
+            // attachment, and verification reads it only from the store.
+            self.batch_bytes = MAX_BATCH_BYTES;
+            self.batch.attachments.push(NewAttachment {
+                id: attachment.id(),
+                bytes: attachment.content().into(),
+                uploader: format!("recovery from {}", self.member),
+            });
+        }
+        // The node's own transactions were in its vault, even those that it has shared only as
+        // backchain, such as issuances to itself.
+        let states = match is_own {
+            true => states.max(StatesToRecord::OnlyRelevant),
+            false => states,
+        };
+        let finality = match is_final {
+            true => Finality::Final,
+            false => Finality::InFlight,
+        };
+        if is_final {
+            self.accepted.insert(transaction.id(), transaction.clone());
+        }
+        self.batch_bytes += transaction.encoded_len();
+        self.batch.recordings.push(Recording { transaction, states, finality });
+        Ok(Ok(is_final))
+    }
+
+    /// Adds the distribution record of the transaction that was just added, and the client tag of
+    /// this node's flow that made it.
+    pub(super) fn add_exchange(&mut self, record: Distribution, client_tag: Option<ClientTag>) {
+        let tagged = client_tag.map(|tag| (tag, record.tx));
+        self.batch.recovered_client_tags.extend(tagged);
+        self.batch.distributions.push(record);
+    }
+
+    pub(super) async fn commit_if_full(&mut self) -> Result<(), RecoveryError> {
+        if self.batch.recordings.len() >= MAX_BATCH_TRANSACTIONS
+            || self.batch_bytes >= MAX_BATCH_BYTES
+        {
+            self.commit().await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn commit(&mut self) -> Result<(), RecoveryError> {
+        if !self.batch.recordings.is_empty() {
+            self.batch_bytes = 0;
+            fail::fail_point!("recovery::before_recording");
+            self.writer.commit(std::mem::take(&mut self.batch)).await?;
+            fail::fail_point!("recovery::after_recording");
+        }
+        Ok(())
+    }
+
+    async fn verify(
+        &self,
+        transaction: &SignedTransaction,
+        received: &[Attachment],
+        policy: &SignaturePolicy,
+    ) -> Result<Result<(), Rejection>, RecoveryError> {
+        let parents = dependencies_of(transaction);
+        let accepted =
+            Vec::from_iter(parents.iter().filter_map(|id| self.accepted.get(id)).cloned());
+        let request = Request {
+            transaction,
+            signatures: policy,
+            source: Source::Recovery,
+            dependencies: &[],
+            verified: &accepted,
+            attachments: received,
+        };
+        let host = VerifierHost {
+            store: &self.node.prepared.store,
+            contracts: &self.contracts,
+            member: &self.member,
+        };
+        let rules = self.contracts.rules(&self.network);
+        match Box::pin(verifier::verify(request, rules, &host)).await {
+            Ok(()) => Ok(Ok(())),
+            Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
+            Err(Failure::Store(error)) => Err(error.into()),
+        }
+    }
+}
+
+/// The reason why a verification did not succeed. A database error ends the recovery.
+enum Failure {
+    Rejected(Rejection),
+    Store(quorate_storage::Error),
+}
+
+impl From<verifier::Rejection> for Failure {
+    fn from(rejection: verifier::Rejection) -> Self {
+        Self::Rejected(Rejection::Invalid(rejection.reason_text()))
+    }
+}
+
+impl From<HostError> for Failure {
+    fn from(error: HostError) -> Self {
+        Self::Rejected(match error {
+            HostError::Failed(FlowError::Verification { reason, .. }) => Rejection::Invalid(reason),
+            error => Rejection::Unverified(error),
+        })
+    }
+}
+
+/// The I/O with which the verifier checks a transaction from `member`.
+struct VerifierHost<'a> {
+    store: &'a Store,
+    contracts: &'a Contracts,
+    member: &'a X500Name,
+}
+
+impl verifier::Host for VerifierHost<'_> {
+    type Error = Failure;
+    // Recovery verifies one transaction at a time, so it needs no budget.
+    type Reservation = ();
+
+    async fn transaction_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, Failure> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let sizes = self.store.final_transaction_sizes(ids).await.map_err(Failure::Store)?;
+        // The report explains a missing parent by the reason why that parent was not recorded.
+        match ids.iter().find(|id| !sizes.contains_key(id)) {
+            Some(missing) => Err(Failure::Rejected(Rejection::MissingParent(*missing))),
+            None => Ok(sizes),
+        }
+    }
+
+    async fn attachment_sizes(
+        &self,
+        ids: &[AttachmentId],
+    ) -> Result<BTreeMap<AttachmentId, u64>, Failure> {
+        self.store.attachment_sizes(ids).await.map_err(Failure::Store)
+    }
+
+    async fn reserve(&self, _: u64) {}
+
+    async fn transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, SignedTransaction>, Failure> {
+        if ids.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        let stored = self.store.transactions(ids).await.map_err(Failure::Store)?;
+        let stored = stored.into_iter().filter(|(_, stored)| stored.is_final);
+        Ok(stored.map(|(id, stored)| (id, stored.transaction)).collect())
+    }
+
+    async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, Failure> {
+        let stored = self.store.attachment(&id).await.map_err(Failure::Store)?;
+        Ok(stored.and_then(|stored| Attachment::new(stored.bytes).ok()))
+    }
+
+    async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, Failure> {
+        let stored = self.store.transactions(&[id]).await.map_err(Failure::Store)?;
+        Ok(stored.get(&id).map(|stored| match stored.is_final {
+            true => StoredStatus::Final,
+            false => StoredStatus::InFlight,
+        }))
+    }
+
+    fn is_own_key(&self, key: &PublicKey) -> bool {
+        self.contracts.is_own_key(key)
+    }
+
+    async fn trusted_contract(
+        &self,
+        transaction: &SignedTransaction,
+        contract: &ContractRef,
+    ) -> Result<Option<Arc<dyn Contract>>, Failure> {
+        self.contracts.fetch_missing(transaction, self.member).await?;
+        Ok(self.contracts.trusted(transaction, contract).await?)
+    }
+
+    async fn run(&self, run: ContractRun) -> Result<Verdict, Failure> {
+        Ok(self.contracts.run(run).await?)
+    }
+
+    async fn yield_now(&self) {
+        tokio::task::yield_now().await;
+    }
+}

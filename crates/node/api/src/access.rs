@@ -1,0 +1,1062 @@
+//! RPC authentication and authorisation: users, permissions, and rate limiting of failed logins.
+//!
+//! Permissions use Corda's syntax: `ALL`, `InvokeRpc.<operation>` and `StartFlow.<flow class>`. A
+//! trailing `*` matches any suffix. Corda's newer form `InvokeRpc:<interface>#<operation>` is also
+//! supported. This module does no I/O and takes the current time as an argument.
+//!
+//! A password may be configured as an Argon2 hash. The hash is computed only until the user's first
+//! successful login. Later logins, correct or not, are compared with a digest in memory.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::{Duration, Instant};
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use quorate_flow::FlowTrace;
+use quorate_identity::SecureHash;
+use quorate_identity::password_hash::{PasswordHash, PasswordHashError};
+use quorate_ledger::Timestamp;
+use quorate_rpc::methods::{CORDA_RPC_OPS, FLOW_MANAGER_RPC_OPS};
+use quorate_rpc::{ErrorCode, Method, Password, RpcError};
+use quorate_runtime::tasks::{blocking, lock};
+use tokio::sync::Semaphore;
+
+/// The limit on a user's failed logins from an address that the user has not logged in from before.
+///
+/// Failures are counted per user and address. A global limit per user would let anyone who knows a
+/// user name lock that user out. The cost is that an attacker with many addresses can use the limit
+/// of each.
+const NEW_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 3, refill: Duration::from_secs(30) };
+/// The limit on a user's failed logins from an address that the user has logged in from before.
+///
+/// The address may be a load balancer that attackers also use, so a few failures must not lock the
+/// user out.
+const KNOWN_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
+/// The limit on failed logins from one address, across all user names. Users who have logged in
+/// from that address before are exempt.
+const PER_ADDRESS_LIMIT: RateLimit = RateLimit { burst: 100, refill: Duration::from_secs(1) };
+/// The maximum number of RPC users and client addresses whose failed logins are tracked. The oldest
+/// entry is evicted first.
+const MAX_FAILURE_ENTRIES: usize = 4096;
+/// The maximum number of (user, address) pairs remembered from successful logins. The least
+/// recently used pair is evicted first.
+const MAX_KNOWN_LOGINS: usize = 1024;
+/// The maximum length of a user name or password, in bytes.
+pub const MAX_CREDENTIAL_BYTES: usize = 1024;
+/// The maximum number of logins that wait for the verification of a password hash.
+const MAX_QUEUED_LOGINS: usize = 256;
+/// The minimum duration of a failed login if any password is hashed. It hides whether the user
+/// exists only if the hash, including its time in the queue, takes less than this.
+const FAILED_LOGIN_DURATION: Duration = Duration::from_millis(250);
+
+const INTERNAL_RPC_OPS: &str = "net.corda.core.internal.messaging.InternalCordaRPCOps";
+
+/// Pairs of Corda RPC interfaces where the second also contains the operations of the first,
+/// because it extends the first or declared them in an earlier version.
+const INTERFACE_ALIASES: [(&str, &str); 3] = [
+    (CORDA_RPC_OPS, INTERNAL_RPC_OPS),
+    (FLOW_MANAGER_RPC_OPS, INTERNAL_RPC_OPS),
+    (FLOW_MANAGER_RPC_OPS, "net.corda.core.internal.messaging.FlowManagerRPCOps"),
+];
+
+/// An RPC user as defined in the node configuration.
+#[derive(Debug, Clone)]
+pub struct RpcUser {
+    /// The name that the user logs in with.
+    pub username: String,
+    /// The password that the RPC user logs in with, or its Argon2 hash as a PHC string.
+    pub password: Password,
+    /// The user's permissions, each of the form `ALL`, `InvokeRpc.<operation>` or
+    /// `StartFlow.<flow class>`.
+    pub permissions: Vec<String>,
+}
+
+/// An error in the configured RPC users.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum UsersError {
+    /// A user name cannot be used with HTTP basic authentication.
+    #[error(
+        "'{0}' is not a valid RPC user name: a name must have 1 to {MAX_CREDENTIAL_BYTES} \
+         bytes and must not contain ':' or control characters"
+    )]
+    InvalidName(String),
+    /// A user's password is empty or too long.
+    #[error("the password of RPC user '{0}' is empty or longer than {MAX_CREDENTIAL_BYTES} bytes")]
+    InvalidPassword(String),
+    /// A user's password starts like a hash, but cannot be used as one.
+    #[error("the password hash of RPC user '{0}' {1}; use `quorate keys hash-password`")]
+    InvalidHash(String, PasswordHashError),
+    /// Two configured RPC users have the same name.
+    #[error("RPC user '{0}' is configured twice")]
+    Duplicate(String),
+    /// A permission string has an invalid syntax.
+    #[error(
+        "'{permission}' of RPC user '{user}' is not a valid permission; use ALL, \
+         InvokeRpc.<operation> or StartFlow.<flow class>"
+    )]
+    InvalidPermission {
+        /// The user that has the invalid permission.
+        user: String,
+        /// The RPC permission string that has an invalid syntax.
+        permission: String,
+    },
+}
+
+/// The operations that a user may invoke and the flows that the user may start.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Permissions {
+    all: bool,
+    /// Whether local-only methods are allowed. No configured permission sets this.
+    local: bool,
+    /// The RPC operations that the user may invoke, by name or by prefix (`vault*`). `start` holds
+    /// the permitted flows in the same form.
+    invoke: Patterns,
+    start: Patterns,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct Patterns {
+    exact: BTreeSet<String>,
+    prefixes: Vec<String>,
+}
+
+impl Patterns {
+    fn add(&mut self, pattern: &str) {
+        match pattern.strip_suffix('*') {
+            Some(prefix) => self.prefixes.push(prefix.to_owned()),
+            None => {
+                self.exact.insert(pattern.to_owned());
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.exact.is_empty() && self.prefixes.is_empty()
+    }
+
+    fn matches(&self, name: &str) -> bool {
+        self.exact.contains(name) || self.prefixes.iter().any(|prefix| name.starts_with(prefix))
+    }
+}
+
+impl Permissions {
+    /// Parses a list of permissions. The error is the first one with an invalid syntax.
+    pub fn parse<'a>(texts: impl IntoIterator<Item = &'a String>) -> Result<Self, &'a str> {
+        let mut permissions = Self::default();
+        for text in texts {
+            if !permissions.add(text.trim()) {
+                return Err(text);
+            }
+        }
+        Ok(permissions)
+    }
+
+    pub fn unknown_operations(&self) -> impl Iterator<Item = String> {
+        let named = self.invoke.exact.iter();
+        named.filter(|name| name.parse::<Method>().is_err()).cloned()
+    }
+
+    fn add(&mut self, permission: &str) -> bool {
+        if permission.eq_ignore_ascii_case("ALL") {
+            self.all = true;
+            return true;
+        }
+        let Some(at) = permission.find(['.', ':']) else {
+            return false;
+        };
+        let (kind, rest) = permission.split_at(at);
+        let name_is = |known: &str| kind.eq_ignore_ascii_case(known);
+        match rest.split_at(1) {
+            (_, "") => return false,
+            (".", name) if name_is("InvokeRpc") => self.invoke.add(name),
+            (".", class) if name_is("StartFlow") => self.start.add(class),
+            (":", name) if name_is("InvokeRpc") => match name.split_once('#') {
+                Some((interface, operation)) if !interface.is_empty() && !operation.is_empty() => {
+                    self.add_interface_permission(interface, operation);
+                }
+                _ => return false,
+            },
+            _ => return false,
+        }
+        true
+    }
+
+    /// Grants the user operations of a Corda RPC interface. `operation` is an operation name, `ALL`
+    /// or `READ_ONLY`.
+    fn add_interface_permission(&mut self, interface: &str, operation: &str) {
+        let name_is = |known: &str| interface.eq_ignore_ascii_case(known);
+        let operation_is = |group: &str| operation.eq_ignore_ascii_case(group);
+        let granted = Method::all().filter(|method| {
+            let home_interface = method.spec().interface;
+            let is_alias =
+                |&(original, other): &(&str, &str)| original == home_interface && name_is(other);
+            let in_interface = name_is(home_interface) || INTERFACE_ALIASES.iter().any(is_alias);
+            in_interface
+                && (operation_is("ALL")
+                    || method.spec().read_only && operation_is("READ_ONLY")
+                    || method.names().any(operation_is))
+        });
+        let mut granted: Vec<_> = granted.map(|method| method.name().to_owned()).collect();
+        if granted.is_empty() {
+            // The permission grants nothing. Keep its text, so that the warning about unknown
+            // operations can name it.
+            granted.push(format!("{interface}#{operation}"));
+        }
+        self.invoke.exact.extend(granted);
+    }
+
+    pub(crate) fn may_invoke(&self, method: Method) -> bool {
+        if method.spec().local_only {
+            return self.local;
+        }
+        let matches_pattern = || method.names().any(|name| self.invoke.matches(name));
+        self.all
+            || self.is_granted_by_name(method)
+            || !method.spec().admin_only && matches_pattern()
+    }
+
+    /// Returns whether the user's permissions name the RPC operation exactly, not by a wildcard.
+    fn is_granted_by_name(&self, method: Method) -> bool {
+        method.names().any(|name| self.invoke.exact.contains(name))
+    }
+
+    /// Returns whether the user may start flows of this class and query their outcomes.
+    ///
+    /// As in Corda, a user who is granted the `startFlow` operation by name may start any flow.
+    pub(crate) fn may_start(&self, flow: &str) -> bool {
+        self.all || self.start.matches(flow) || self.is_granted_by_name(Method::StartFlow)
+    }
+}
+
+/// The authenticated user behind an RPC call.
+#[derive(Clone)]
+pub struct Caller {
+    /// The name of the authenticated user.
+    pub user: Arc<str>,
+    /// The IP address and port that the call came from, or the name of the control socket.
+    pub origin: String,
+    /// The interface that the call came through: gRPC, JSON over HTTP, the console or the control
+    /// socket.
+    pub interface: &'static str,
+    /// The trace span of this RPC call and its parent span, if tracing is enabled.
+    pub trace: Option<FlowTrace>,
+    /// When an OIDC user's token or session expires, which ends streams and long polls.
+    pub(crate) expires_at: Option<Timestamp>,
+    permissions: Arc<Permissions>,
+}
+
+impl fmt::Debug for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {}", self.user, self.origin)
+    }
+}
+
+impl Caller {
+    /// Returns the caller on the control socket. A configured user's name cannot contain a colon,
+    /// and an OIDC user's name has another prefix.
+    pub(crate) fn local_operator() -> Self {
+        Self {
+            user: "local:operator".into(),
+            origin: quorate_rpc::control::CONTROL_SOCKET.to_owned(),
+            interface: super::SOCKET_INTERFACE,
+            trace: None,
+            expires_at: None,
+            permissions: Arc::new(Permissions { all: true, local: true, ..Permissions::default() }),
+        }
+    }
+
+    /// Returns an error that names the missing permission, unless the RPC user may invoke `method`.
+    pub fn require(&self, method: Method) -> Result<(), RpcError> {
+        if self.permissions.may_invoke(method) {
+            return Ok(());
+        }
+        Err(self.permission_denied(&method.permission()))
+    }
+
+    /// Returns an error that names the missing permission, unless the RPC user may start `flow`.
+    pub fn require_start(&self, flow: &str) -> Result<(), RpcError> {
+        if self.permissions.may_start(flow) {
+            return Ok(());
+        }
+        Err(self.permission_denied(&format!("StartFlow.{flow}")))
+    }
+
+    /// Returns an error if the RPC user may not call `method` with any arguments at all.
+    pub(crate) fn require_for_some_arguments(&self, method: Method) -> Result<(), RpcError> {
+        match method {
+            Method::StartFlow if !self.permissions.start.is_empty() => Ok(()),
+            Method::StartFlow => self.require_start("<flow class>"),
+            Method::QueryFlows | Method::StartableFlows => {
+                self.require_for_some_arguments(Method::StartFlow).or_else(|_| self.require(method))
+            }
+            _ => self.require(method),
+        }
+    }
+
+    fn permission_denied(&self, permission: &str) -> RpcError {
+        let message = format!("user '{}' lacks the permission {permission}", self.user);
+        let remedy = format!("add \"{permission}\" to the user's permissions in node.conf");
+        RpcError::new(ErrorCode::PermissionDenied, message).with_remedy(remedy)
+    }
+}
+
+/// The validated RPC users of a node.
+#[derive(Debug, Clone, Default)]
+pub struct Users {
+    users: BTreeMap<Arc<str>, UserEntry>,
+}
+
+#[derive(Debug, Clone)]
+struct UserEntry {
+    /// The digest of the configured text, which is the password or its hash.
+    configured: SecureHash,
+    hash: Option<Arc<PasswordHash>>,
+    /// The digest of the password, once it is known. Digests have a fixed length, so they can be
+    /// compared in constant time.
+    password: Arc<OnceLock<SecureHash>>,
+    permissions: Arc<Permissions>,
+}
+
+fn digest(password: &str) -> SecureHash {
+    SecureHash::sha256_parts(&[b"quorate rpc password", password.as_bytes()])
+}
+
+fn constant_time_eq(left: &SecureHash, right: &SecureHash) -> bool {
+    let pairs = left.as_bytes().iter().zip(right.as_bytes());
+    let difference = pairs.fold(0, |sum, (a, b)| sum | std::hint::black_box(a ^ b));
+    difference == 0
+}
+
+impl Users {
+    /// Validates the configured users.
+    ///
+    /// A permission for an operation that this node does not have is accepted and grants nothing,
+    /// because a `node.conf` may be written for another version. [`Users::unknown_operations`]
+    /// lists such operations.
+    pub fn new(configured: impl IntoIterator<Item = RpcUser>) -> Result<Self, UsersError> {
+        let mut users = BTreeMap::new();
+        for user in configured {
+            let name = user.username;
+            if name.is_empty()
+                || name.len() > MAX_CREDENTIAL_BYTES
+                || name.contains(|c: char| c == ':' || c.is_control())
+            {
+                return Err(UsersError::InvalidName(name.chars().take(64).collect()));
+            }
+            let password = user.password.expose();
+            if password.is_empty() || password.len() > MAX_CREDENTIAL_BYTES {
+                return Err(UsersError::InvalidPassword(name));
+            }
+            let permissions = Permissions::parse(&user.permissions).map_err(|permission| {
+                UsersError::InvalidPermission {
+                    user: name.clone(),
+                    permission: permission.to_owned(),
+                }
+            })?;
+            let configured = digest(password);
+            let (hash, known) = if password.starts_with(PasswordHash::PREFIX) {
+                let hash = PasswordHash::parse(password)
+                    .map_err(|error| UsersError::InvalidHash(name.clone(), error))?;
+                (Some(Arc::new(hash)), OnceLock::new())
+            } else {
+                (None, OnceLock::from(configured))
+            };
+            let entry = UserEntry {
+                configured,
+                hash,
+                password: Arc::new(known),
+                permissions: Arc::new(permissions),
+            };
+            if users.insert(Arc::from(name.as_str()), entry).is_some() {
+                return Err(UsersError::Duplicate(name));
+            }
+        }
+        Ok(Self { users })
+    }
+
+    /// Returns the RPC operations that users' permissions name but this node does not have, for a
+    /// warning at startup.
+    pub fn unknown_operations(&self) -> BTreeSet<String> {
+        let entries = self.users.values();
+        entries.flat_map(|entry| entry.permissions.unknown_operations()).collect()
+    }
+
+    fn has_hashes(&self) -> bool {
+        self.users.values().any(|entry| entry.hash.is_some())
+    }
+
+    pub(crate) fn password_digest(&self, user: &str) -> Option<SecureHash> {
+        self.users.get(user).map(|entry| entry.configured)
+    }
+
+    /// Returns whether the user's password can only be verified by computing its hash.
+    fn needs_hash(&self, user: &str) -> bool {
+        self.users.get(user).is_some_and(|entry| entry.password.get().is_none())
+    }
+
+    /// Caches the digest of `password` if it matches the user's hash. Blocks.
+    fn cache_if_correct(&self, user: &str, password: &str) {
+        if let Some(entry) = self.users.get(user)
+            && let (Some(hash), None) = (&entry.hash, entry.password.get())
+            && hash.verify(password)
+        {
+            entry.password.get_or_init(|| digest(password));
+        }
+    }
+
+    fn verify_password(&self, user: &str, password: &str) -> Option<(Arc<str>, Arc<Permissions>)> {
+        let given = digest(password);
+        let Some((name, entry)) = self.users.get_key_value(user) else {
+            // Do the same comparison for an unknown user, so that timing does not reveal which
+            // names exist.
+            let _ = constant_time_eq(&given, &SecureHash::sha256(user.as_bytes()));
+            return None;
+        };
+        constant_time_eq(&given, entry.password.get()?)
+            .then(|| (name.clone(), entry.permissions.clone()))
+    }
+}
+
+/// Marks the requests that arrive on the control socket, whose file mode has authenticated them.
+#[derive(Clone)]
+pub(crate) struct LocalConnection;
+
+/// The state of one client connection: its peer address and the user who has logged in on it.
+#[derive(Clone)]
+pub(crate) struct Connection {
+    pub(crate) peer: std::net::SocketAddr,
+    pub(crate) is_tls: bool,
+    verified: Arc<Mutex<Option<(SecureHash, Caller)>>>,
+    has_sent_valid_token: Arc<AtomicBool>,
+}
+
+impl Connection {
+    pub(crate) fn new(peer: std::net::SocketAddr) -> Self {
+        Self { peer, is_tls: false, verified: Arc::default(), has_sent_valid_token: Arc::default() }
+    }
+
+    pub(crate) fn with_tls(self, is_tls: bool) -> Self {
+        Self { is_tls, ..self }
+    }
+
+    fn caller(
+        &self,
+        user: Arc<str>,
+        permissions: Arc<Permissions>,
+        interface: &'static str,
+    ) -> Caller {
+        Caller {
+            user,
+            origin: self.peer.to_string(),
+            interface,
+            trace: None,
+            expires_at: None,
+            permissions,
+        }
+    }
+
+    /// Returns the caller for a verified session or bearer token. Unlike a password, a token is not
+    /// cached on the connection, because it can expire.
+    pub(crate) fn token_caller(
+        &self,
+        user: Arc<str>,
+        permissions: Arc<Permissions>,
+        interface: &'static str,
+    ) -> Caller {
+        self.has_sent_valid_token.store(true, Ordering::Relaxed);
+        self.caller(user, permissions, interface)
+    }
+
+    pub(crate) fn has_logged_in(&self) -> bool {
+        lock(&self.verified).is_some() || self.has_sent_valid_token.load(Ordering::Relaxed)
+    }
+}
+
+/// Authenticates every RPC call. Clones share their state.
+#[derive(Debug, Clone)]
+pub(crate) struct Authenticator {
+    users: Arc<Users>,
+    logins: Arc<Mutex<LoginLimiter>>,
+    hash_queue: Arc<Semaphore>,
+    /// Held while a hash is computed, which limits logins to one CPU and the memory of one hash.
+    hashing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Authenticator {
+    pub(crate) fn new(users: Users) -> Self {
+        Self {
+            users: Arc::new(users),
+            logins: Arc::default(),
+            hash_queue: Arc::new(Semaphore::new(MAX_QUEUED_LOGINS)),
+            hashing: Arc::default(),
+        }
+    }
+
+    /// Authenticates a call from the value of its `authorization` header.
+    ///
+    /// Credentials that have been verified on a connection stay valid on it, and rate limiting
+    /// applies only to new logins. A rate-limited login is rejected whether or not its password is
+    /// correct, so guessing during that time reveals nothing.
+    ///
+    /// Cancellation-safe.
+    pub(crate) async fn authenticate(
+        &self,
+        connection: &Connection,
+        authorization: Option<&[u8]>,
+        interface: &'static str,
+        now: Instant,
+    ) -> Result<Caller, RpcError> {
+        let header = authorization.ok_or_else(|| {
+            RpcError::new(ErrorCode::Unauthenticated, "the call has no credentials").with_remedy(
+                "send a Basic authorization header with the user name and password of an RPC \
+                 user",
+            )
+        })?;
+        let header_hash = SecureHash::sha256(header);
+        if let Some((known, caller)) = &*lock(&connection.verified)
+            && constant_time_eq(known, &header_hash)
+        {
+            return Ok(caller.clone());
+        }
+        let (user, password) = parse_basic_auth(header).ok_or_else(|| {
+            let message = "the authorization header is not valid Basic authentication";
+            RpcError::new(ErrorCode::Unauthenticated, message)
+        })?;
+        let caller = self.log_in(connection, &user, &password, interface, now).await?;
+        *lock(&connection.verified) = Some((header_hash, caller.clone()));
+        Ok(caller)
+    }
+
+    /// Verifies a password, within the rate limits for failed logins. Cancellation-safe.
+    pub(crate) async fn log_in(
+        &self,
+        connection: &Connection,
+        user: &str,
+        password: &str,
+        interface: &'static str,
+        now: Instant,
+    ) -> Result<Caller, RpcError> {
+        let address = connection.peer.ip();
+        lock(&self.logins).check(user, address, now)?;
+        let verified = if self.users.needs_hash(user) {
+            self.verify_hash(user, password, address, now).await
+        } else {
+            self.verify_digest(user, password, address, now)
+        };
+        if verified.is_err() && self.users.has_hashes() {
+            tokio::time::sleep_until((now + FAILED_LOGIN_DURATION).into()).await;
+        }
+        let (user, permissions) = verified?;
+        Ok(connection.caller(user, permissions, interface))
+    }
+
+    async fn verify_hash(
+        &self,
+        user: &str,
+        password: &str,
+        address: IpAddr,
+        now: Instant,
+    ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+        let _queued = self.hash_queue.try_acquire().map_err(|_| {
+            let message = format!("the limit of {MAX_QUEUED_LOGINS} waiting logins is reached");
+            RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a few seconds")
+        })?;
+        let hashing = Arc::clone(&self.hashing).lock_owned().await;
+        // Earlier logins in the queue may have exhausted the rate limit.
+        lock(&self.logins).check(user, address, now)?;
+        let (this, user) = (self.clone(), user.to_owned());
+        let password = zeroize::Zeroizing::new(password.to_owned());
+        // The task holds the lock and counts the failure, so that a client cannot avoid either
+        // limit by disconnecting.
+        let task = blocking("password verification", move || {
+            let _hashing = hashing;
+            this.users.cache_if_correct(&user, &password);
+            this.verify_digest(&user, &password, address, now)
+        });
+        task.await.map_err(|_| RpcError::internal("the password verification was interrupted"))?
+    }
+
+    fn verify_digest(
+        &self,
+        user: &str,
+        password: &str,
+        address: IpAddr,
+        now: Instant,
+    ) -> Result<(Arc<str>, Arc<Permissions>), RpcError> {
+        let mut logins = lock(&self.logins);
+        logins.check(user, address, now)?;
+        let Some((user, permissions)) = self.users.verify_password(user, password) else {
+            logins.record_failure(user, address, now);
+            let message = "the user name or the password is wrong";
+            return Err(RpcError::new(ErrorCode::Unauthenticated, message));
+        };
+        logins.record_success(&user, address);
+        Ok((user, permissions))
+    }
+
+    /// Returns the caller for a verified login session, or `None` if the user does not exist.
+    pub(crate) fn resume(&self, connection: &Connection, user: &str) -> Option<Caller> {
+        let (name, entry) = self.users.users.get_key_value(user)?;
+        Some(connection.token_caller(
+            name.clone(),
+            entry.permissions.clone(),
+            super::CONSOLE_INTERFACE,
+        ))
+    }
+
+    pub(crate) fn has_user(&self, user: &str) -> bool {
+        self.users.users.contains_key(user)
+    }
+
+    /// Returns the configured user named in an `authorization` header, without checking the
+    /// password.
+    ///
+    /// Returns `None` for an unknown name, which must not be logged because it may be a password
+    /// typed into the wrong field.
+    pub(crate) fn claimed_user(&self, authorization: &[u8]) -> Option<Arc<str>> {
+        let (user, _) = parse_basic_auth(authorization)?;
+        let (name, _) = self.users.users.get_key_value(user.as_str())?;
+        Some(name.clone())
+    }
+}
+
+/// Parses the user name and password from a Basic authorization header.
+fn parse_basic_auth(header: &[u8]) -> Option<(String, zeroize::Zeroizing<String>)> {
+    let text = std::str::from_utf8(header).ok()?;
+    let (scheme, encoded) = text.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") || encoded.len() > 4 * MAX_CREDENTIAL_BYTES {
+        return None;
+    }
+    let decoded = zeroize::Zeroizing::new(STANDARD.decode(encoded.trim()).ok()?);
+    let (user, password) = std::str::from_utf8(&decoded).ok()?.split_once(':')?;
+    Some((user.to_owned(), password.to_owned().into()))
+}
+
+/// A token bucket for failed logins. It allows `burst` failures at once, and one more after each
+/// `refill` interval.
+#[derive(Debug, Clone, Copy)]
+struct RateLimit {
+    burst: u32,
+    refill: Duration,
+}
+
+/// The key under which failed logins are counted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum RateLimitKey {
+    /// A user name at an address. The name is hashed because the client can send any text.
+    User(SecureHash, IpAddr),
+    Address(IpAddr),
+}
+
+impl RateLimitKey {
+    fn user(name: &str, address: IpAddr) -> Self {
+        Self::User(SecureHash::sha256(name.as_bytes()), subnet(address))
+    }
+}
+
+/// Rate-limits failed logins, with a limited amount of memory.
+#[derive(Debug, Default)]
+struct LoginLimiter {
+    /// For each key, the time at which its token bucket is full again. Each failure postpones that
+    /// time by one refill interval.
+    failures: HashMap<RateLimitKey, Instant>,
+    /// The rate limit keys in order of their first failed login. The oldest is evicted when the
+    /// table is full.
+    order: VecDeque<RateLimitKey>,
+    /// The (user, address) pairs of successful logins, with the most recent last.
+    known: VecDeque<RateLimitKey>,
+}
+
+impl LoginLimiter {
+    /// Returns the keys and rate limits that apply to a login of `user` from `address`.
+    fn limits_for(&self, user: &str, address: IpAddr) -> Vec<(RateLimitKey, RateLimit)> {
+        let user = RateLimitKey::user(user, address);
+        if self.known.contains(&user) {
+            return vec![(user, KNOWN_ADDRESS_LIMIT)];
+        }
+        let address = RateLimitKey::Address(subnet(address));
+        vec![(user, NEW_ADDRESS_LIMIT), (address, PER_ADDRESS_LIMIT)]
+    }
+
+    /// Returns how long the client must wait before this login may be attempted.
+    fn required_delay(&self, user: &str, address: IpAddr, now: Instant) -> Duration {
+        let limits = self.limits_for(user, address).into_iter();
+        let delays = limits.filter_map(|(key, limit)| {
+            let remaining = self.failures.get(&key)?.saturating_duration_since(now);
+            Some(remaining.saturating_sub(limit.refill * (limit.burst - 1)))
+        });
+        delays.max().unwrap_or_default()
+    }
+
+    /// Returns an error if this login may not be attempted yet.
+    fn check(&self, user: &str, address: IpAddr, now: Instant) -> Result<(), RpcError> {
+        let delay = self.required_delay(user, address, now);
+        if delay.is_zero() {
+            return Ok(());
+        }
+        let seconds = delay.as_secs() + 1;
+        let message = "too many failed logins from this address";
+        let remedy = format!("try again in {seconds} s, or from another address");
+        Err(RpcError::new(ErrorCode::TooManyAttempts, message).with_remedy(remedy))
+    }
+
+    fn record_failure(&mut self, user: &str, address: IpAddr, now: Instant) {
+        for (key, limit) in self.limits_for(user, address) {
+            if !self.failures.contains_key(&key) {
+                if self.failures.len() >= MAX_FAILURE_ENTRIES
+                    && let Some(oldest) = self.order.pop_front()
+                {
+                    self.failures.remove(&oldest);
+                }
+                self.order.push_back(key);
+            }
+            let cleared_at = self.failures.entry(key).or_insert(now);
+            *cleared_at = now.max(*cleared_at) + limit.refill;
+        }
+    }
+
+    fn record_success(&mut self, user: &str, address: IpAddr) {
+        let user = RateLimitKey::user(user, address);
+        self.known.retain(|known| *known != user);
+        if self.known.len() >= MAX_KNOWN_LOGINS {
+            self.known.pop_front();
+        }
+        self.known.push_back(user);
+    }
+}
+
+/// Returns the address to use for rate limiting. An IPv6 address is reduced to its /64 prefix,
+/// because one client usually controls the whole prefix.
+fn subnet(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V4(address) => IpAddr::V4(address),
+        IpAddr::V6(address) => {
+            let prefix = u128::from(address) & (u128::MAX << 64);
+            IpAddr::V6(prefix.into())
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use quorate_rpc::RpcResult;
+
+    use super::*;
+    use crate::GRPC_INTERFACE;
+
+    fn user(name: &str, permissions: &[&str]) -> RpcUser {
+        RpcUser {
+            username: name.into(),
+            password: Password::from("pa:ss"),
+            permissions: permissions.iter().map(ToString::to_string).collect(),
+        }
+    }
+
+    fn header(user: &str, password: &str) -> Vec<u8> {
+        format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))).into_bytes()
+    }
+
+    fn authenticator_for(users: &[&str]) -> Authenticator {
+        Authenticator::new(Users::new(users.iter().map(|name| user(name, &["ALL"]))).unwrap())
+    }
+
+    fn connection_from(address: &str) -> Connection {
+        Connection::new(address.parse().unwrap())
+    }
+
+    fn authenticate(authenticator: &Authenticator, header: Option<&[u8]>) -> RpcResult<Caller> {
+        let connection = connection_from("10.0.0.1:1");
+        authenticator
+            .authenticate(&connection, header, GRPC_INTERFACE, Instant::now())
+            .now_or_never()
+            .unwrap()
+    }
+
+    fn parse_permission(permission: &str) -> Permissions {
+        let mut permissions = Permissions::default();
+        assert!(permissions.add(permission), "{permission}");
+        permissions
+    }
+
+    #[test]
+    fn permissions_cover_methods_flows_or_all() {
+        let granted = ["InvokeRpc.vaultQueryBy", "StartFlow.cash.Payment", "StartFlow.iou.*"];
+        let users = Users::new([user("ops", &["ALL"]), user("app", &granted)]).unwrap();
+        let authenticator = Authenticator::new(users);
+        let caller_for = |name| authenticate(&authenticator, Some(&header(name, "pa:ss"))).unwrap();
+        let ops = caller_for("ops");
+        assert!(Method::all().all(|method| ops.require(method).is_ok()));
+        assert!(ops.require(Method::Promote).is_err());
+        assert!(Caller::local_operator().require(Method::Promote).is_ok());
+        ops.require_start("any.Flow").unwrap();
+        let app = caller_for("app");
+        app.require(Method::VaultQuery).unwrap();
+        app.require_start("cash.Payment").unwrap();
+        app.require_start("iou.Issue").unwrap();
+        let rejected = app.require(Method::KillFlow).unwrap_err();
+        assert_eq!(rejected.code, ErrorCode::PermissionDenied);
+        assert!(rejected.message.contains("InvokeRpc.killFlow"), "{rejected}");
+        let rejected = app.require_start("cash.PaymentX").unwrap_err();
+        assert!(rejected.message.contains("StartFlow.cash.PaymentX"), "{rejected}");
+    }
+
+    #[test]
+    fn interface_permissions_match_corda() {
+        use Method as M;
+        let all = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#ALL");
+        assert!(all.may_invoke(M::Terminate) && all.may_invoke(M::VaultQuery));
+        assert!(all.may_start("any.Flow"));
+        assert!(!all.may_invoke(M::DumpCheckpoints) && !all.may_invoke(M::PauseAllFlows));
+        let internal =
+            parse_permission("InvokeRpc:net.corda.core.internal.messaging.InternalCordaRPCOps#ALL");
+        assert!(internal.may_invoke(M::DumpCheckpoints) && internal.may_invoke(M::Terminate));
+
+        let read = parse_permission("InvokeRpc:net.corda.core.messaging.CordaRPCOps#READ_ONLY");
+        assert!(read.may_invoke(M::VaultQuery) && read.may_invoke(M::StateMachinesFeed));
+        assert!(!read.may_invoke(M::Terminate) && !read.may_start("any.Flow"));
+        // These return the outcomes of other users' finished flows.
+        for method in [M::FlowStatus, M::FlowDetails, M::QueryFlows] {
+            assert!(!read.may_invoke(method));
+        }
+
+        // Matching is case-insensitive and accepts aliases, but grants only that one operation.
+        let single =
+            parse_permission("invokerpc:net.corda.core.messaging.cordarpcops#vaultqueryby");
+        let allowed: Vec<M> = M::all().filter(|method| single.may_invoke(*method)).collect();
+        assert_eq!(allowed, [M::VaultQuery]);
+        let flows = parse_permission("InvokeRpc:net.corda.client.rpc.proxy.FlowRPCOps#ALL");
+        assert!(flows.may_invoke(M::RetryFlow) && !flows.may_invoke(M::KillFlow));
+        // An operation of the same name in an unrelated interface grants nothing.
+        let other = parse_permission("InvokeRpc:com.example.CustomOps#terminate");
+        assert!(!M::all().any(|method| other.may_invoke(method)));
+
+        // Corda has declared this operation in three different interfaces.
+        for interface in [
+            "net.corda.core.messaging.flows.FlowManagerRPCOps",
+            "net.corda.core.internal.messaging.FlowManagerRPCOps",
+            "net.corda.core.internal.messaging.InternalCordaRPCOps",
+        ] {
+            let dump = parse_permission(&format!("InvokeRpc:{interface}#dumpCheckpoints"));
+            let allowed: Vec<M> = M::all().filter(|method| dump.may_invoke(*method)).collect();
+            assert_eq!(allowed, [M::DumpCheckpoints], "{interface}");
+        }
+
+        // Corda's older way to allow all flows. A `*` wildcard does not have this effect.
+        assert!(parse_permission("InvokeRpc.startFlow").may_start("any.Flow"));
+        assert!(!parse_permission("InvokeRpc.*").may_start("any.Flow"));
+    }
+
+    #[test]
+    fn wildcards_exclude_admin_operations() {
+        use Method as M;
+        let allowed = |permission: &str| {
+            let permissions = parse_permission(permission);
+            [
+                M::RemoveClientId,
+                M::RemoveClientIdAsAdmin,
+                M::FinishedFlowsWithClientIds,
+                M::FinishedFlowsWithClientIdsAsAdmin,
+            ]
+            .map(|method| permissions.may_invoke(method))
+        };
+        assert_eq!(allowed("InvokeRpc.*"), [true, false, true, false]);
+        let by_prefix = allowed("InvokeRpc.removeClientIdAs*");
+        assert_eq!(by_prefix, [false; 4]);
+        let named = allowed("InvokeRpc.removeClientIdAsAdmin");
+        assert_eq!(named, [false, true, false, false]);
+        assert_eq!(allowed("ALL"), [true; 4]);
+    }
+
+    #[test]
+    fn invalid_user_configuration_is_reported() {
+        let rejected = |users: Vec<RpcUser>| Users::new(users).unwrap_err().to_string();
+        assert!(rejected(vec![user("a:b", &[])]).contains("a:b"));
+        assert!(rejected(vec![user("a", &[]), user("a", &[])]).contains("twice"));
+        assert!(rejected(vec![user("a", &["StartFlow"])]).contains("'StartFlow'"));
+        assert!(rejected(vec![user("a", &["InvokeRpc."])]).contains("InvokeRpc."));
+        assert!(rejected(vec![user("a", &["EVERYTHING"])]).contains("ALL"));
+        assert!(rejected(vec![user("a", &["InvokeRpc:nodeInfo"])]).contains("InvokeRpc:"));
+        let users = Users::new([user("a", &["InvokeRpc.vaultQuery", "InvokeRpc.jdbc"])]).unwrap();
+        assert_eq!(users.unknown_operations(), BTreeSet::from(["jdbc".to_owned()]));
+        assert!(!format!("{users:?}").contains("pa:ss"));
+    }
+
+    /// Attempts a login on a new connection.
+    fn login(
+        authenticator: &Authenticator,
+        address: &str,
+        user: &str,
+        password: &str,
+        now: Instant,
+    ) -> Result<(), ErrorCode> {
+        let connection = connection_from(&format!("{address}:1"));
+        let header = header(user, password);
+        let caller = authenticator.authenticate(&connection, Some(&header), GRPC_INTERFACE, now);
+        caller.now_or_never().unwrap().map(drop).map_err(|error| error.code)
+    }
+
+    #[test]
+    fn failed_logins_throttle_only_their_address() {
+        let authenticator = authenticator_for(&["ops"]);
+        let now = Instant::now();
+        let guess = |now| login(&authenticator, "10.0.0.2", "ops", "guess", now);
+        for _ in 0..NEW_ADDRESS_LIMIT.burst {
+            assert_eq!(guess(now), Err(ErrorCode::Unauthenticated));
+        }
+        // Even the correct password is now throttled from that address.
+        let correct = |address, now| login(&authenticator, address, "ops", "pa:ss", now);
+        assert_eq!(correct("10.0.0.2", now), Err(ErrorCode::TooManyAttempts));
+        // Other addresses are unaffected.
+        correct("10.0.0.3", now).unwrap();
+        // After the refill interval, one more attempt is allowed.
+        let later = now + NEW_ADDRESS_LIMIT.refill;
+        assert_eq!(guess(later), Err(ErrorCode::Unauthenticated));
+        assert_eq!(correct("10.0.0.2", later), Err(ErrorCode::TooManyAttempts));
+        correct("10.0.0.2", later + NEW_ADDRESS_LIMIT.refill).unwrap();
+    }
+
+    #[test]
+    fn known_address_tolerates_more_failures() {
+        let authenticator = authenticator_for(&["ops", "app"]);
+        let now = Instant::now();
+        // All logins come from one address, such as that of a load balancer.
+        let login = |user, password, now| login(&authenticator, "10.0.0.1", user, password, now);
+        let logged_in = connection_from("10.0.0.1:2");
+        let correct = header("ops", "pa:ss");
+        let call = || {
+            authenticator
+                .authenticate(&logged_in, Some(&correct), GRPC_INTERFACE, now)
+                .now_or_never()
+                .unwrap()
+        };
+        call().unwrap();
+        for _ in 0..KNOWN_ADDRESS_LIMIT.burst {
+            login("ops", "pa:ss", now).unwrap();
+            let rejected = login("ops", "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
+        }
+        // Failed logins are limited from a known address too.
+        let rejected = login("ops", "pa:ss", now);
+        assert_eq!(rejected, Err(ErrorCode::TooManyAttempts));
+        login("ops", "pa:ss", now + KNOWN_ADDRESS_LIMIT.refill).unwrap();
+        // The limit affects neither other users nor connections that have already logged in.
+        login("app", "pa:ss", now).unwrap();
+        call().unwrap();
+    }
+
+    #[test]
+    fn address_is_throttled_across_user_names() {
+        let authenticator = authenticator_for(&["ops", "app"]);
+        let now = Instant::now();
+        login(&authenticator, "[2001:db8::1]", "ops", "pa:ss", now).unwrap();
+        for n in 0..PER_ADDRESS_LIMIT.burst {
+            let address = format!("[2001:db8::{n}]");
+            let rejected = login(&authenticator, &address, &format!("user{n}"), "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
+        }
+        let correct = |user| login(&authenticator, "[2001:db8::ffff]", user, "pa:ss", now);
+        assert_eq!(correct("app"), Err(ErrorCode::TooManyAttempts));
+        correct("ops").unwrap();
+    }
+
+    #[test]
+    fn login_state_is_limited() {
+        let authenticator = authenticator_for(&["ops"]);
+        let now = Instant::now();
+        for n in 0..2 * MAX_FAILURE_ENTRIES {
+            let address = format!("10.{}.{}.1", n / 256, n % 256);
+            let rejected = login(&authenticator, &address, "ops", "guess", now);
+            assert_eq!(rejected, Err(ErrorCode::Unauthenticated));
+        }
+        for n in 0..2 * MAX_KNOWN_LOGINS {
+            let address = format!("11.{}.{}.1", n / 256, n % 256);
+            login(&authenticator, &address, "ops", "pa:ss", now).unwrap();
+        }
+        let logins = authenticator.logins.lock().unwrap();
+        assert_eq!(logins.failures.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.order.len(), MAX_FAILURE_ENTRIES);
+        assert_eq!(logins.known.len(), MAX_KNOWN_LOGINS);
+    }
+
+    fn hashed_user(hash: &str) -> Result<Authenticator, UsersError> {
+        let mut user = user("ops", &["ALL"]);
+        user.password = Password::new(hash);
+        Users::new([user]).map(Authenticator::new)
+    }
+
+    /// Attempts `count` concurrent logins from one address, and returns the errors.
+    async fn login_errors(
+        authenticator: &Authenticator,
+        password: &str,
+        count: usize,
+    ) -> Vec<ErrorCode> {
+        let (connection, now) = (connection_from("10.0.0.1:1"), Instant::now());
+        let log_in = |_| authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now);
+        let results = futures::future::join_all((0..count).map(log_in)).await;
+        results.into_iter().filter_map(|result| Some(result.err()?.code)).collect()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hash_is_computed_only_until_the_first_login() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = hashed_user(&hash).unwrap();
+        let rejected = [ErrorCode::Unauthenticated];
+        assert_eq!(login_errors(&authenticator, &hash, 1).await, rejected);
+        assert!(login_errors(&authenticator, "secret", 20).await.is_empty());
+        authenticator.hash_queue.close();
+        assert!(login_errors(&authenticator, "secret", 1).await.is_empty());
+        assert_eq!(login_errors(&authenticator, &hash, 1).await, rejected);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_guesses_of_a_hashed_password_are_limited() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        let authenticator = hashed_user(&hash).unwrap();
+        let full = authenticator.hash_queue.try_acquire_many(MAX_QUEUED_LOGINS as u32).unwrap();
+        assert_eq!(login_errors(&authenticator, "secret", 1).await, [ErrorCode::Overloaded]);
+        drop(full);
+        let mut errors = login_errors(&authenticator, "guess", MAX_QUEUED_LOGINS).await;
+        errors.retain(|code| *code != ErrorCode::TooManyAttempts);
+        assert_eq!(errors, [ErrorCode::Unauthenticated; NEW_ADDRESS_LIMIT.burst as usize]);
+    }
+
+    #[test]
+    fn malformed_and_expensive_hashes_are_rejected() {
+        let hash = PasswordHash::generate("secret").unwrap().to_string();
+        for invalid in [
+            hash.rsplit_once('$').unwrap().0,
+            &hash.replace("argon2id", "argon2x"),
+            &hash.replace("v=19", "v=20"),
+            &hash.replace("m=", "m=99"),
+            &hash.replace("t=", "t=99"),
+        ] {
+            assert!(matches!(hashed_user(invalid), Err(UsersError::InvalidHash(..))), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn malformed_headers_are_rejected() {
+        let authenticator = authenticator_for(&["ops"]);
+        let long = format!("Basic {}", "A".repeat(100_000));
+        for header in [
+            &b""[..],
+            b"Basic",
+            b"Basic ",
+            b"Bearer abc",
+            b"Basic !!!",
+            b"Basic b3Bz",
+            b"\xff\xfe",
+            long.as_bytes(),
+        ] {
+            let rejected = authenticate(&authenticator, Some(header));
+            assert_eq!(rejected.unwrap_err().code, ErrorCode::Unauthenticated);
+        }
+        let rejected = authenticate(&authenticator, None).unwrap_err();
+        assert!(rejected.remedy.is_some());
+    }
+}

@@ -1,0 +1,531 @@
+//! The processing that every RPC call goes through, for both gRPC and HTTP.
+//!
+//! The dispatcher authenticates the caller and checks permissions, arguments and concurrency
+//! limits. If auditing is enabled, it records the call in the database before executing it. It runs
+//! the call with a timeout and writes a line to the audit log.
+//!
+//! Start reading at [`RpcDispatcher::call`]. What differs between methods comes from [`Call`].
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
+use quorate_flow::{FlowTrace, TraceContext};
+use quorate_identity::X500Name;
+use quorate_ledger::Timestamp;
+use quorate_rpc::methods::{Access, Call};
+use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api};
+use quorate_runtime::traces::{Span, SpanKind};
+use quorate_runtime::{Clock, Entropy, Shutdown, Traces};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::access::{Authenticator, Caller, Connection, LocalConnection};
+use super::oidc::{Oidc, bearer_token};
+use super::{AuditedCall, CONSOLE_INTERFACE, NodeOperations, RpcOptions, SOCKET_INTERFACE};
+
+/// The maximum number of RPC calls that the node executes concurrently.
+const MAX_CONCURRENT_CALLS: usize = 4096;
+/// The maximum number of concurrent long polls and streams on a node's RPC API.
+const MAX_CONCURRENT_WAITS: usize = 8192;
+/// The time limit for executing one RPC call, in addition to any long-poll wait it requests.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// The maximum number of characters of the request path that are logged for a failed login.
+const MAX_LOGGED_METHOD_CHARS: usize = 64;
+/// The size in bytes up to which a request is parsed before its permission is checked, so that the
+/// error and the audit record of a denied call can name its arguments.
+const MAX_UNAUTHORISED_BODY_BYTES: u64 = 16 * 1024;
+
+/// The state that the request handlers of one gRPC or HTTP server share.
+#[derive(Clone)]
+pub(crate) struct ServerState {
+    pub(crate) dispatcher: Arc<RpcDispatcher>,
+    pub(crate) shutdown: Shutdown,
+}
+
+impl ServerState {
+    /// Passes an RPC call to the dispatcher. A long poll ends early if the server stops or the
+    /// caller's token expires.
+    pub(crate) async fn call<C: Call>(
+        &self,
+        caller: &Caller,
+        request: C,
+    ) -> RpcResult<C::Response> {
+        let is_long_poll = request.wait().is_some();
+        tokio::select! {
+            outcome = self.dispatcher.call(caller, request) => outcome,
+            () = self.shutdown.requested(), if is_long_poll => Err(stopping_error()),
+            error = self.dispatcher.expiry(caller), if is_long_poll => Err(error),
+        }
+    }
+
+    /// Fetches the next batch of a stream that [`RpcDispatcher::open_stream`] has admitted.
+    pub(crate) async fn poll<C: Call>(
+        &self,
+        caller: &Caller,
+        request: C,
+    ) -> RpcResult<C::Response> {
+        self.dispatcher.ready()?;
+        tokio::select! {
+            // Otherwise, a stream that always has updates could outlive its token.
+            biased;
+            error = self.dispatcher.expiry(caller) => Err(error),
+            () = self.shutdown.requested() => Err(stopping_error()),
+            outcome = self.dispatcher.execute(caller, request) => outcome,
+        }
+    }
+}
+
+/// Authenticates, authorises, limits and audits the calls of both the gRPC and the HTTP server.
+pub struct RpcDispatcher {
+    node: Arc<dyn NodeOperations>,
+    authenticator: Authenticator,
+    pub(crate) oidc: Option<Arc<Oidc>>,
+    call_permits: Arc<Semaphore>,
+    wait_permits: Arc<Semaphore>,
+    pub(crate) legal_name: X500Name,
+    pub(crate) release: String,
+    traces: Traces,
+    entropy: Entropy,
+    clock: Clock,
+}
+
+impl RpcDispatcher {
+    pub fn new(node: Arc<dyn NodeOperations>, options: RpcOptions) -> Self {
+        Self {
+            node,
+            authenticator: Authenticator::new(options.users),
+            oidc: options.oidc,
+            call_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_CALLS)),
+            wait_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_WAITS)),
+            legal_name: options.legal_name,
+            release: options.release,
+            traces: options.traces,
+            entropy: options.entropy,
+            clock: options.clock,
+        }
+    }
+
+    pub(crate) fn ready(&self) -> RpcResult<()> {
+        self.node.ready()
+    }
+
+    pub(crate) fn incarnation(&self) -> u64 {
+        self.node.incarnation()
+    }
+
+    /// Returns whether a call is being executed. Long polls and streams do not count.
+    pub fn is_busy(&self) -> bool {
+        self.call_permits.available_permits() < MAX_CONCURRENT_CALLS
+    }
+
+    /// Authenticates a call. A failure is written to the audit log. A success appears in the call's
+    /// own audit line.
+    pub(crate) async fn authenticate(
+        &self,
+        request: &Parts,
+        interface: &'static str,
+    ) -> RpcResult<Caller> {
+        if request.extensions.get::<LocalConnection>().is_some() {
+            return Ok(Caller::local_operator());
+        }
+        let connection = request
+            .extensions
+            .get::<Connection>()
+            .ok_or_else(|| RpcError::internal("the request has no connection information"))?;
+        let header = |name: &str| request.headers.get(name).map(|value| value.as_bytes());
+        let authorization = header(AUTHORIZATION.as_str());
+        let bearer = self.verify_bearer(connection, authorization.unwrap_or_default(), interface);
+        let mut result = match bearer.await {
+            Some(result) => result,
+            None => {
+                self.authenticator
+                    .authenticate(connection, authorization, interface, Instant::now())
+                    .await
+            }
+        };
+        if let Ok(caller) = &mut result
+            && self.traces.is_enabled()
+        {
+            caller.trace = Some(self.new_call_trace(header("traceparent")));
+        }
+        if let Err(error) = &result
+            // Do not log missing credentials, because a browser's first request never has any.
+            && let Some(authorization) = authorization
+        {
+            let user = self.authenticator.claimed_user(authorization);
+            log_failed_login(user.as_deref(), connection, request.uri.path(), error);
+        }
+        result
+    }
+
+    /// Verifies the bearer token in an `authorization` header. Returns `None` if the header has
+    /// none, or if this node does not accept bearer tokens.
+    pub(crate) async fn verify_bearer(
+        &self,
+        connection: &Connection,
+        authorization: &[u8],
+        interface: &'static str,
+    ) -> Option<RpcResult<Caller>> {
+        let (oidc, token) = (self.oidc.as_ref()?, bearer_token(authorization)?);
+        let user = oidc.verify_access_token(token).await?;
+        Some(user.map(|user| oidc.caller(connection, &user, interface)))
+    }
+
+    /// Completes when the caller's token expires, and never for a user with a password.
+    async fn expiry(&self, caller: &Caller) -> RpcError {
+        let Some(expires_at) = caller.expires_at else {
+            return std::future::pending().await;
+        };
+        let remaining = expires_at.since(Timestamp::from_micros(self.clock.now_micros()));
+        if !remaining.is_zero() {
+            self.clock.sleep(remaining).await;
+        }
+        RpcError::new(ErrorCode::Unauthenticated, "the token has expired")
+            .with_remedy("repeat the request with a new token")
+    }
+
+    /// Verifies the password of a console login, and writes the outcome to the audit log.
+    pub(crate) async fn log_in(
+        &self,
+        connection: &Connection,
+        user: &str,
+        password: &str,
+    ) -> RpcResult<Caller> {
+        let (authenticator, now) = (&self.authenticator, Instant::now());
+        let result = authenticator.log_in(connection, user, password, CONSOLE_INTERFACE, now).await;
+        match &result {
+            Ok(caller) => log_call(caller, "login", None, &result),
+            Err(error) => {
+                let user = authenticator.has_user(user).then_some(user);
+                log_failed_login(user, connection, "/console/login", error);
+            }
+        }
+        result
+    }
+
+    /// Returns the caller for a verified login session, or `None` if the user does not exist.
+    pub(crate) fn resume(&self, connection: &Connection, user: &str) -> Option<Caller> {
+        self.authenticator.resume(connection, user)
+    }
+
+    /// Starts a new trace for the caller's next call, if tracing is enabled.
+    pub(crate) fn traced(&self, mut caller: Caller) -> Caller {
+        caller.trace = self.traces.is_enabled().then(|| self.new_call_trace(None));
+        caller
+    }
+
+    /// Logs `hello`, an RPC client's first call on a connection, and returns the incarnation of the
+    /// database. Fails if this instance is not serving.
+    pub(crate) fn hello(&self, caller: &Caller) -> RpcResult<u64> {
+        let outcome = self.ready().map(|()| self.node.incarnation());
+        log_call(caller, "hello", None, &outcome);
+        outcome
+    }
+
+    /// Audits, authorises and validates a call, and executes it if all checks pass.
+    async fn call<C: Call>(&self, caller: &Caller, mut request: C) -> RpcResult<C::Response> {
+        let subject = request.log_subject().map(|text| sanitise_for_log(&text));
+        self.audited(caller, C::METHOD, subject.as_deref(), async {
+            if let Some(response) = self.authorise(caller, &request).await? {
+                return Ok(response);
+            }
+            let _permit = match request.wait() {
+                _ if C::METHOD.spec().always_available => None,
+                Some(_) => Some(self.admit(&self.wait_permits)?),
+                None => Some(self.admit(&self.call_permits)?),
+            };
+            request.validate()?;
+            self.execute(caller, request).await
+        })
+        .await
+    }
+
+    /// Executes a request that has already passed the permission and concurrency checks.
+    pub(crate) async fn execute<C: Call>(
+        &self,
+        caller: &Caller,
+        request: C,
+    ) -> RpcResult<C::Response> {
+        let limit = request.wait().unwrap_or_default() + CALL_TIMEOUT;
+        with_timeout(limit, request.execute(&*self.node, caller)).await
+    }
+
+    /// Audits and authorises a stream, then awaits `start` for its starting position. Returns that
+    /// position and a concurrency permit that the stream must hold until it is closed.
+    pub(crate) async fn open_stream<T>(
+        &self,
+        caller: &Caller,
+        method: Method,
+        parameters: String,
+        start: impl Future<Output = RpcResult<T>>,
+    ) -> RpcResult<(T, OwnedSemaphorePermit)> {
+        self.audited(caller, method, None, async {
+            self.require(caller, method, || parameters).await?;
+            let permit = self.admit(&self.wait_permits)?;
+            Ok((start.await?, permit))
+        })
+        .await
+    }
+
+    /// Rejects an unauthorised request with a large body before the body is parsed. `bytes` is the
+    /// size of the body, if it is known.
+    pub(crate) async fn admit_body(
+        &self,
+        caller: &Caller,
+        method: Method,
+        bytes: Option<u64>,
+    ) -> RpcResult<()> {
+        if bytes.is_some_and(|bytes| bytes <= MAX_UNAUTHORISED_BODY_BYTES) {
+            return Ok(());
+        }
+        let mut admitted = caller.require_for_some_arguments(method);
+        if admitted.is_err() {
+            // Record only a rejected request here. An admitted request is recorded once it has been
+            // parsed.
+            let recorded = self.record_call(caller, method, false, String::new).await;
+            admitted = recorded.and(admitted);
+        }
+        let admitted = admitted.and_then(|()| self.ready());
+        if admitted.is_err() {
+            log_call(caller, method.name(), None, &admitted);
+        }
+        admitted
+    }
+
+    /// Records an RPC call for auditing and checks its permission. The check may look up a flow. If
+    /// that lookup already yields the call's response, returns it, so the call need not run.
+    async fn authorise<C: Call>(
+        &self,
+        caller: &Caller,
+        request: &C,
+    ) -> RpcResult<Option<C::Response>> {
+        let method = C::METHOD;
+        let parameters = || request.audit_parameters();
+        match request.access() {
+            Access::FlowClass(class) => {
+                let permitted = caller.require_start(class);
+                self.record_call(caller, method, permitted.is_ok(), parameters).await?;
+                // The permission error quotes the name, so report an invalid name first.
+                check_flow_name(class)?;
+                permitted?;
+            }
+            Access::MethodOrFlowClass(key) => {
+                let Err(denied) = caller.require(method) else {
+                    self.record_call(caller, method, true, parameters).await?;
+                    return Ok(None);
+                };
+                self.ready()?;
+                let lookup = self.status_if_startable(caller, key, denied).await;
+                self.record_call(caller, method, lookup.is_ok(), parameters).await?;
+                if let Some(response) = C::response_from_lookup(&lookup) {
+                    return Ok(Some(response));
+                }
+                lookup?;
+            }
+            Access::MethodOrAnyFlowClass => {
+                let permitted = caller.require_for_some_arguments(method);
+                self.record_call(caller, method, permitted.is_ok(), parameters).await?;
+                permitted?;
+            }
+            Access::Method => {
+                self.require(caller, method, parameters).await?;
+            }
+        }
+        Ok(None)
+    }
+
+    /// Records the call for auditing, and fails unless the caller may invoke `method`.
+    async fn require(
+        &self,
+        caller: &Caller,
+        method: Method,
+        parameters: impl FnOnce() -> String,
+    ) -> RpcResult<()> {
+        let permitted = caller.require(method);
+        self.record_call(caller, method, permitted.is_ok(), parameters).await?;
+        permitted
+    }
+
+    /// Returns the status of a flow if the RPC user may start flows of its class. Otherwise returns
+    /// `denied`, the error for the missing permission to invoke the method.
+    ///
+    /// An unknown flow id gives the same error, so that the user cannot find out which ids exist.
+    /// Client ids need no such care, because only the user's own are looked up.
+    async fn status_if_startable(
+        &self,
+        caller: &Caller,
+        key: api::FlowKey,
+        mut denied: RpcError,
+    ) -> RpcResult<api::FlowStatus> {
+        let _permit = self.admit(&self.call_permits)?;
+        let no_wait = api::WaitMillis(0);
+        let is_flow_id = matches!(key, api::FlowKey::Flow(_));
+        let lookup = match key {
+            api::FlowKey::Flow(id) => self.node.flow_status(caller, id, no_wait),
+            api::FlowKey::Client(id) => self.node.flow_status_by_client_id(caller, id, no_wait),
+        };
+        match with_timeout(CALL_TIMEOUT, lookup).await {
+            Ok(status) if caller.require_start(&status.class).is_ok() => Ok(status),
+            Err(error) if !is_flow_id || error.code != ErrorCode::NotFound => Err(error),
+            _ => {
+                let reason = ", and the flow is unknown or the user may not start its class";
+                denied.message.push_str(reason);
+                Err(denied)
+            }
+        }
+    }
+
+    /// Records the call in the database, if auditing is enabled. Must complete before the call is
+    /// executed.
+    async fn record_call(
+        &self,
+        caller: &Caller,
+        method: Method,
+        allowed: bool,
+        parameters: impl FnOnce() -> String,
+    ) -> RpcResult<()> {
+        if !self.node.records_calls() {
+            return Ok(());
+        }
+        let call = AuditedCall {
+            user: caller.user.clone(),
+            interface: caller.interface,
+            action: method.name(),
+            parameters: parameters(),
+            allowed,
+        };
+        with_timeout(CALL_TIMEOUT, self.node.record_call(call)).await
+    }
+
+    /// Runs `work`, then writes its outcome to the audit log and the trace.
+    async fn audited<T>(
+        &self,
+        caller: &Caller,
+        method: Method,
+        subject: Option<&str>,
+        work: impl Future<Output = RpcResult<T>>,
+    ) -> RpcResult<T> {
+        let started_at = self.clock.now_micros();
+        let outcome = work.await;
+        // Watchdogs and probes poll the control socket, which would fill the audit log.
+        if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
+            log_call(caller, method.name(), subject, &outcome);
+        }
+        if let Some(trace) = &caller.trace {
+            let mut attributes = vec![
+                ("rpc.system", "quorate".to_owned()),
+                ("rpc.service", caller.interface.to_owned()),
+                ("rpc.method", method.name().to_owned()),
+                ("enduser.id", caller.user.to_string()),
+            ];
+            attributes.extend(subject.map(|subject| ("rpc.about", subject.to_owned())));
+            self.traces.record(Span {
+                trace_id: trace.own.trace,
+                span_id: trace.own.span,
+                parent_id: trace.parent.map(|parent| parent.span),
+                name: method.name().to_owned(),
+                kind: SpanKind::Server,
+                times: (started_at, self.clock.now_micros()),
+                attributes,
+                error: outcome.as_ref().err().map(|error| error.code.to_string()),
+            });
+        }
+        outcome
+    }
+
+    /// Creates the trace context of a call. The call joins the caller's trace if `traceparent` is
+    /// valid, and otherwise starts a new trace.
+    fn new_call_trace(&self, traceparent: Option<&[u8]>) -> FlowTrace {
+        let text = traceparent.and_then(|bytes| std::str::from_utf8(bytes).ok());
+        let parent = text.and_then(|text| text.parse::<TraceContext>().ok());
+        let random: [u8; 32] = self.entropy.bytes();
+        let (mut trace_id, mut span) = ([0; 16], [0; 8]);
+        trace_id.copy_from_slice(&random[..16]);
+        span.copy_from_slice(&random[16..24]);
+        let trace = parent.map_or(trace_id, |parent| parent.trace);
+        let own = TraceContext { trace, span };
+        FlowTrace { own, parent }
+    }
+
+    /// Checks that this node instance is serving, and takes a concurrency permit for an RPC call.
+    fn admit(&self, permits: &Arc<Semaphore>) -> RpcResult<OwnedSemaphorePermit> {
+        self.ready()?;
+        permits.clone().try_acquire_owned().map_err(|_| {
+            let message = "the node has reached its limit of concurrent calls";
+            RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a moment")
+        })
+    }
+}
+
+/// The log target of audit lines, which lets operators filter or redirect them.
+const AUDIT_TARGET: &str = "quorate::audit";
+
+/// `user` is `None` for an unknown name, which may be a password typed into the wrong field.
+pub(crate) fn log_failed_login(
+    user: Option<&str>,
+    connection: &Connection,
+    path: &str,
+    error: &RpcError,
+) {
+    let method_path: String = path.chars().take(MAX_LOGGED_METHOD_CHARS).collect();
+    tracing::warn!(
+        target: AUDIT_TARGET,
+        user = user.unwrap_or("(unknown)"),
+        origin = %connection.peer,
+        method = ?method_path,
+        outcome = %error.code,
+        reason = error.message,
+        "RPC login failed"
+    );
+}
+
+pub(crate) fn log_call<T>(
+    caller: &Caller,
+    method: &'static str,
+    subject: Option<&str>,
+    outcome: &RpcResult<T>,
+) {
+    let outcome = match outcome {
+        Ok(_) => "OK",
+        Err(error) => error.code.as_str(),
+    };
+    let user = sanitise_for_log(&caller.user);
+    let subject = subject.unwrap_or_default();
+    let origin = &caller.origin;
+    tracing::info!(target: AUDIT_TARGET, %user, %origin, method, subject, outcome, "RPC");
+}
+
+/// Removes control characters from client-supplied text and truncates it for logging.
+fn sanitise_for_log(text: &str) -> String {
+    let printable = text.chars().filter(|c| !c.is_control());
+    printable.take(api::MAX_FLOW_NAME_BYTES).collect()
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = RpcResult<T>>,
+) -> RpcResult<T> {
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
+        let seconds = limit.as_secs();
+        let message = format!("the node did not complete the call within {seconds} s");
+        // The call may have taken effect, so the caller must decide whether to retry.
+        Err(RpcError::new(ErrorCode::TimedOut, message).with_retryable(false))
+    })
+}
+
+/// Returns the error that ends an RPC call, stream or long poll when this node instance stops.
+pub fn stopping_error() -> RpcError {
+    RpcError::new(ErrorCode::NotReady, "this instance is stopping")
+        .with_remedy("retry at the node's other addresses")
+}
+
+fn check_flow_name(name: &str) -> RpcResult<()> {
+    if name.is_empty() || name.len() > api::MAX_FLOW_NAME_BYTES || name.contains(char::is_control) {
+        return Err(RpcError::invalid(format!(
+            "a flow class name must have 1 to {} bytes and no control characters",
+            api::MAX_FLOW_NAME_BYTES
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,201 @@
+//! Accepts connections for the gRPC and HTTP servers, with TLS if configured.
+//!
+//! The number of connections is limited, and unauthenticated connections are evicted to admit new
+//! ones. Slow handshakes, clients that do not log in and clients that stop reading time out. A load
+//! balancer's plain TCP probe is cheap and causes no warning in the log.
+
+use std::error::Error;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper_util::server::graceful::GracefulConnection;
+use quorate_runtime::Tasks;
+use quorate_runtime::listener::{self, BindError, Slots};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::access;
+
+/// The default for [`ListenOptions::max_connections`].
+const MAX_CONNECTIONS: usize = 1024;
+/// The default for [`ListenOptions::unread_timeout`].
+const UNREAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The default for [`ListenOptions::login_timeout`].
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long an unauthenticated connection may take to close gracefully.
+const UNAUTHENTICATED_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The address, TLS configuration and connection limits of a node's gRPC or HTTP server.
+#[derive(Clone)]
+pub struct ListenOptions {
+    /// The address to bind, as `host:port`. Port 0 selects a free port.
+    pub address: String,
+    /// The TLS configuration, with the server's certificate and client authentication policy.
+    /// `None` disables TLS.
+    pub tls: Option<Arc<rustls::ServerConfig>>,
+    /// The maximum number of open connections, including those in the TLS handshake. At the limit,
+    /// a new connection evicts the oldest unauthenticated one.
+    pub max_connections: usize,
+    /// How long a client may leave sent data unread before its connection is closed.
+    pub unread_timeout: Duration,
+    /// How long a connection may stay unauthenticated after its handshake before it is closed.
+    pub login_timeout: Duration,
+}
+
+impl ListenOptions {
+    /// Creates options with the node's default limits.
+    pub fn new(address: impl Into<String>, tls: Option<Arc<rustls::ServerConfig>>) -> Self {
+        Self {
+            address: address.into(),
+            tls,
+            max_connections: MAX_CONNECTIONS,
+            unread_timeout: UNREAD_TIMEOUT,
+            login_timeout: LOGIN_TIMEOUT,
+        }
+    }
+}
+
+/// A bound TCP listener with its TLS acceptor and connection limit.
+pub(crate) struct Listener {
+    listener: listener::Listener,
+    tls: Option<TlsAcceptor>,
+    max_connections: usize,
+    login_timeout: Duration,
+}
+
+/// The byte stream of a connection, with or without TLS.
+pub(crate) trait IoStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> IoStream for T {}
+
+impl Listener {
+    /// Binds the port. `protocols` are the ALPN protocols that TLS may negotiate.
+    pub(crate) async fn open(
+        endpoint: &'static str,
+        options: &ListenOptions,
+        protocols: &[&[u8]],
+    ) -> Result<Self, BindError> {
+        let listener = listener::Listener::bind(endpoint, &options.address).await?;
+        // Accepted connections inherit this option. The kernel starts the timer when the client's
+        // receive window is full.
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(&listener)
+            .set_tcp_user_timeout(Some(options.unread_timeout))
+            .map_err(|source| BindError { endpoint, address: options.address.clone(), source })?;
+        let tls = options.tls.as_ref().map(|config| tls_acceptor(config, protocols));
+        Ok(Self {
+            listener,
+            tls,
+            max_connections: options.max_connections,
+            login_timeout: options.login_timeout,
+        })
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.listener.address()
+    }
+
+    /// Serves connections until `tasks` is stopped. Requests in progress may then finish within the
+    /// stop timeout.
+    ///
+    /// `serve_http` runs the HTTP protocol on one connection's byte stream.
+    pub(crate) fn serve<C>(
+        self,
+        tasks: &Tasks,
+        serve_http: impl Fn(Box<dyn IoStream>, access::Connection) -> C + Clone + Send + 'static,
+    ) where
+        C: GracefulConnection<Error = hyper::Error> + Send + 'static,
+    {
+        let (owner, limit) = (tasks.clone(), self.max_connections);
+        let slots = Slots::new(limit);
+        let admit = move |stream, peer| {
+            let connection = access::Connection::new(peer).with_tls(self.tls.is_some());
+            let Some(slot) = slots.try_acquire(connection.clone(), |old| !old.has_logged_in())
+            else {
+                tracing::warn!(
+                    %peer, limit,
+                    "connection rejected: limit reached, and all open connections are authenticated"
+                );
+                return None;
+            };
+            let (tls, serve_http) = (self.tls.clone(), serve_http.clone());
+            let (owner, login_timeout) = (owner.clone(), self.login_timeout);
+            let handling =
+                handle_connection(stream, connection, tls, login_timeout, serve_http, owner);
+            let handling = Box::pin(handling);
+            Some(async move {
+                let result = slot.run(handling).await;
+                if let Err(error) = result.unwrap_or_else(|evicted| Err(evicted.into())) {
+                    // Probes and disconnected clients are normal, so log at debug level.
+                    tracing::debug!(%peer, %error, "a connection closed early");
+                }
+            })
+        };
+        tasks.spawn_essential("accept", self.listener.serve(tasks.clone(), admit));
+    }
+}
+
+/// Serves one connection from its handshake until it closes. Holding `owner` keeps the task group
+/// alive while it has connections.
+async fn handle_connection<C>(
+    stream: TcpStream,
+    connection: access::Connection,
+    tls: Option<TlsAcceptor>,
+    login_timeout: Duration,
+    serve_http: impl FnOnce(Box<dyn IoStream>, access::Connection) -> C,
+    owner: Tasks,
+) -> Result<(), Box<dyn Error + Send + Sync>>
+where
+    C: GracefulConnection<Error = hyper::Error>,
+{
+    let shutdown = owner.shutdown();
+    let stream = tokio::select! {
+        () = shutdown.requested() => return Ok(()),
+        established = handshake(stream, tls.as_ref()) => established?,
+    };
+    let mut serving = pin!(serve_http(stream, connection.clone()));
+    tokio::select! {
+        result = serving.as_mut() => return Ok(result?),
+        () = shutdown.requested() => {}
+        () = unauthenticated_after(login_timeout, &connection) => {}
+    }
+    // HTTP/2's GOAWAY frame identifies the requests that were not accepted, so none is lost.
+    serving.as_mut().graceful_shutdown();
+    tokio::select! {
+        result = serving.as_mut() => Ok(result?),
+        () = unauthenticated_after(UNAUTHENTICATED_CLOSE_TIMEOUT, &connection) => Ok(()),
+    }
+}
+
+/// Completes after `delay` if no user has logged in on the connection by then, and otherwise never.
+async fn unauthenticated_after(delay: Duration, connection: &access::Connection) {
+    sleep(delay).await;
+    if connection.has_logged_in() {
+        std::future::pending::<()>().await;
+    }
+}
+
+/// Returns an acceptor that may negotiate these ALPN protocols.
+pub(crate) fn tls_acceptor(config: &rustls::ServerConfig, protocols: &[&[u8]]) -> TlsAcceptor {
+    let mut config = config.clone();
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    TlsAcceptor::from(Arc::new(config))
+}
+
+pub(crate) async fn handshake(
+    stream: TcpStream,
+    tls: Option<&TlsAcceptor>,
+) -> io::Result<Box<dyn IoStream>> {
+    stream.set_nodelay(true)?;
+    let Some(tls) = tls else {
+        return Ok(Box::new(stream));
+    };
+    let stream = timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await??;
+    Ok(Box::new(stream))
+}

@@ -1,0 +1,71 @@
+//! Passes the key of a sealed database notary to the workers of the cluster that replaces it.
+//!
+//! The old notary's nodes are *retired*: they supply the key, and their node infos are revoked.
+//! Workers with that key but without its spent states would sign double spends, so they first get
+//! the `initialDigest` in a retired node's seal file, which makes them wait for those states.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use quorate_identity::{Identity, SecureHash, UnixTime, X500Name};
+use quorate_node_config::{FILE_NAME, LoadOptions, NodeConfiguration};
+
+use super::authority::NetworkCa;
+use super::plan::{NetworkPlan, PlannedNode};
+use super::{BootstrapError, ExistingKeys};
+
+/// Appends the initial digest to a worker's installed `node.conf`. Call it before the worker gets
+/// the notary's key.
+pub(crate) fn add_initial_digest(
+    worker: &PlannedNode,
+    digest: SecureHash,
+    options: &LoadOptions,
+) -> Result<(), BootstrapError> {
+    let directory = &worker.directory;
+    let path = directory.join(FILE_NAME);
+    let io_error = |operation| BootstrapError::io(&path, operation);
+    let permissions = fs::metadata(&path).map_err(io_error("read"))?.permissions();
+    let mut text = fs::read_to_string(&path).map_err(io_error("read"))?;
+    text += &format!(
+        "\n# The worker signs only with the migrated spent states. Never remove this setting.\n\
+         notary.ordering.initialDigest = \"{digest}\"\n"
+    );
+    // Nothing can be appended to a file that is enclosed in braces, so try the result first.
+    let trial = tempfile::NamedTempFile::new_in(directory).map_err(io_error("write"))?;
+    fs::write(trial.path(), &text).map_err(io_error("write"))?;
+    let loaded = NodeConfiguration::load(directory, Some(trial.path()), options).ok();
+    if loaded.and_then(|it| it.notary_ordering()?.initial_digest) != Some(digest) {
+        let worker = worker.name().clone();
+        return Err(BootstrapError::InitialDigestMismatch { worker, digest });
+    }
+    quorate_atomic_file::replace_with_permissions(&path, text.as_bytes(), permissions)
+        .map_err(io_error("write"))
+}
+
+/// Adds the identities of the retired notaries to `services`, unless a worker already has them. A
+/// notary that signed as its legal identity gets a service certificate for the same name and key.
+pub(crate) fn inherit_services(
+    plan: &NetworkPlan,
+    existing: &ExistingKeys<'_>,
+    ca: &NetworkCa,
+    now: UnixTime,
+    services: &mut BTreeMap<X500Name, Identity>,
+) -> Result<(), BootstrapError> {
+    for node in &plan.retired {
+        let (Some(name), Some(keys)) = (node.notary_name(), existing[node.name()].keys()) else {
+            continue;
+        };
+        if services.contains_key(name) {
+            continue;
+        }
+        let identity = match node.service_name() {
+            Some(_) => keys.notary_service().cloned(),
+            None => {
+                let key = keys.legal_identity().key().clone();
+                Some(ca.certificate_authority().certify_service(name, key, now)?)
+            }
+        };
+        services.extend(identity.map(|identity| (name.clone(), identity)));
+    }
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! Decodes the `rpcSettings`, `rpcUsers` and `security` sections.
+
+use std::path::{Path, PathBuf};
+
+use quorate_ledger::network::NetworkHostAndPort;
+use quorate_node_api::{RpcUser, Users};
+use quorate_rpc::Password;
+use quorate_runtime::Secret;
+use quorate_runtime::config::Section;
+
+/// The maximum number of RPC users.
+const MAX_USERS: usize = 10_000;
+
+/// The settings of the RPC server for applications and operators.
+#[derive(Debug, Clone)]
+pub struct RpcSettings {
+    /// The address on which the RPC server listens, or `None` if the node runs without one.
+    pub address: Option<NetworkHostAndPort>,
+    /// Corda's admin RPC address. Quorate serves all clients on one port, so this address is
+    /// displayed but never opened.
+    pub admin_address: Option<NetworkHostAndPort>,
+    /// The server's TLS settings, present if `useSsl = true`.
+    pub tls: Option<RpcTls>,
+}
+
+/// The files that hold the RPC server's certificate and private key.
+#[derive(Debug, Clone)]
+pub enum RpcTls {
+    /// One file with both: a Quorate key store, PKCS#12 or PEM.
+    KeyStore {
+        /// The value of `keyStorePath`, resolved against the base directory.
+        path: PathBuf,
+        /// The file's password. Empty if none is configured.
+        password: Secret,
+    },
+    /// Two PEM files.
+    Pem {
+        /// The file with the server's certificate and its issuers.
+        certificate: PathBuf,
+        /// The file with the unencrypted private key.
+        key: PathBuf,
+    },
+}
+
+pub(crate) fn decode_settings(root: &Section<'_>, base: &Path) -> RpcSettings {
+    let section = root.section("rpcSettings");
+    let address = match root.parsed::<NetworkHostAndPort>("rpcAddress") {
+        Some(deprecated) if !section.has("address") => {
+            root.report_warning("rpcAddress", "is deprecated; use rpcSettings { address = … }");
+            Some(deprecated)
+        }
+        Some(_) => {
+            root.report_problem(
+                "rpcAddress",
+                "is the deprecated name of rpcSettings.address, which is also set; remove \
+                 rpcAddress",
+            );
+            None
+        }
+        None => section.parsed("address"),
+    };
+    let admin_address = section.parsed::<NetworkHostAndPort>("adminAddress");
+    section.note_unneeded(
+        "adminAddress",
+        "applications and operators share one port, so the admin port is not opened",
+    );
+    let broker_reason = "an external RPC broker is not supported; remove this key";
+    section.reject_if_true("standAloneBroker", broker_reason);
+    let use_ssl = section.boolean_or("useSsl", false);
+    let ssl = section.section("ssl");
+    let key_store = ssl.text("keyStorePath");
+    let password = ssl.secret("keyStorePassword");
+    let pem = (ssl.text("certificatePath"), ssl.text("keyPath"));
+    let tls = match (use_ssl, key_store, pem) {
+        (false, ..) => {
+            if ssl.is_present() {
+                section.report_warning("ssl", "has no effect: useSsl is not true");
+            }
+            None
+        }
+        (true, Some(path), (None, None)) => Some(RpcTls::KeyStore {
+            path: base.join(path),
+            password: password.unwrap_or_else(|| Secret::new("")),
+        }),
+        (true, None, (Some(certificate), Some(key))) => {
+            Some(RpcTls::Pem { certificate: base.join(certificate), key: base.join(key) })
+        }
+        (true, ..) => {
+            section.report_problem(
+                "ssl",
+                "useSsl = true requires either ssl { keyStorePath = …, keyStorePassword = … } or \
+                 ssl { certificatePath = …, keyPath = … }",
+            );
+            None
+        }
+    };
+    ssl.finish();
+    section.finish();
+    RpcSettings { address, admin_address, tls }
+}
+
+pub(crate) fn users(root: &Section<'_>) -> Vec<RpcUser> {
+    let mut users = Vec::from_iter(root.sections("rpcUsers").into_iter().filter_map(user));
+    let security = root.section("security");
+    let service = security.section("authService");
+    let source = service.section("dataSource");
+    if source.is_present() {
+        match source.text_or("type", "INMEMORY").as_str() {
+            "INMEMORY" => {}
+            "DB" => source.report_problem(
+                "type",
+                "users in a database are not supported; use INMEMORY and list the users",
+            ),
+            _ => source.report_problem("type", "must be INMEMORY"),
+        }
+        match source.text_or("passwordEncryption", "NONE").as_str() {
+            "NONE" => {}
+            "SHIRO_1_CRYPT" => source.report_problem(
+                "passwordEncryption",
+                "Shiro password hashes are not supported; use NONE and set each password to the \
+                 output of `quorate keys hash-password`",
+            ),
+            _ => source.report_problem("passwordEncryption", "must be NONE"),
+        }
+        source.reject_if_set(
+            "connection",
+            "users in a database are not supported; list the users in this section",
+        );
+        if root.has("rpcUsers") && source.has("users") {
+            root.report_problem(
+                "rpcUsers",
+                "is set in addition to security.authService; keep one of the two",
+            );
+        }
+        users.extend(source.sections("users").into_iter().filter_map(user));
+    }
+    source.finish();
+    service.note_unneeded("id", "there is only one source of users");
+    service.note_unneeded("options", "in-memory users need no cache");
+    service.finish();
+    security.finish();
+
+    let users_key = if root.has("rpcUsers") { "rpcUsers" } else { "security" };
+    if users.len() > MAX_USERS {
+        root.report_problem(users_key, format!("has more than {MAX_USERS} users"));
+    } else if let Err(error) = Users::new(users.iter().cloned()) {
+        root.report_problem(users_key, error.to_string());
+    }
+    users
+}
+
+fn user(section: Section<'_>) -> Option<RpcUser> {
+    let (user, username) = (section.text("user"), section.text("username"));
+    let password = section.secret("password");
+    let permissions = section.texts("permissions");
+    if user.is_some() && username.is_some() {
+        section.report_problem("username", "is an alias of `user`; keep one of the two");
+    }
+    let name = user.or(username);
+    if name.is_none() {
+        section.report_problem("user", "is missing; give the user a name");
+    }
+    if password.is_none() {
+        section.report_problem("password", "is missing; give the user a password");
+    }
+    section.finish();
+    Some(RpcUser { username: name?, password: Password::new(password?.expose()), permissions })
+}

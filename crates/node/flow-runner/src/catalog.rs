@@ -1,0 +1,116 @@
+//! The list of a node's installed packages, which all instances share through the database.
+//!
+//! It is one setting, changed by compare-and-set under the lease. Entries are never removed, because
+//! flows and states may refer to them.
+
+use quorate_identity::SecureHash;
+use quorate_rpc::api::AppStatus;
+use quorate_storage::{Error as StoreError, Store, UnitOfWork};
+use serde::{Deserialize, Serialize};
+
+const SETTING: &str = "apps";
+
+/// One installed package. Other releases read it, so a new field needs a default.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Entry {
+    pub name: String,
+    pub version: u32,
+    pub package: SecureHash,
+    pub contract_code: Option<SecureHash>,
+    /// The hashes of the signers' keys.
+    pub signers: Vec<SecureHash>,
+    pub retired: bool,
+}
+
+/// The installed packages, including changes that are not committed yet.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Catalog {
+    /// The setting as it was read.
+    stored: Option<String>,
+    entries: Vec<Entry>,
+}
+
+impl Catalog {
+    /// Reads the catalog. It is empty in a database that has no tables yet.
+    pub async fn read(store: &Store) -> Result<Self, StoreError> {
+        let stored = match store.setting(SETTING).await {
+            Err(error) if error.is_missing_table() => None,
+            stored => stored?,
+        };
+        let entries = serde_json::from_str(stored.as_deref().unwrap_or("[]"))
+            .map_err(|error| StoreError::corrupt("list of installed packages", error))?;
+        Ok(Self { stored, entries })
+    }
+
+    /// Returns the unit that stores the catalog. It is rejected if the stored one has changed.
+    pub fn to_unit(&self) -> UnitOfWork {
+        let value = serde_json::to_string(&self.entries).expect("entries serialise to JSON");
+        let mut unit = UnitOfWork::setting(SETTING, Some(value));
+        unit.expected_settings = vec![(SETTING.to_owned(), self.stored.clone())];
+        unit
+    }
+
+    /// Returns the entries, sorted by name and version.
+    pub fn entries(&self) -> &[Entry] {
+        &self.entries
+    }
+
+    /// Returns a number that increases with every change.
+    pub fn revision(&self) -> usize {
+        self.entries.len() + self.entries.iter().filter(|it| it.retired).count()
+    }
+
+    pub fn find(&self, name: &str, version: u32) -> Option<&Entry> {
+        self.entries.iter().find(|it| it.name == name && it.version == version)
+    }
+
+    /// Returns the highest version of an application, even if it is retired.
+    pub fn newest(&self, name: &str) -> Option<&Entry> {
+        self.entries.iter().rfind(|it| it.name == name)
+    }
+
+    pub fn status(&self, entry: &Entry) -> AppStatus {
+        let mut usable = self.entries.iter().filter(|it| !it.retired);
+        if entry.retired {
+            AppStatus::Retired
+        } else if usable.any(|it| it.name == entry.name && it.version > entry.version) {
+            AppStatus::Superseded
+        } else {
+            AppStatus::Current
+        }
+    }
+
+    pub fn insert(&mut self, entry: Entry) {
+        let precedes = |it: &Entry| (&it.name, it.version) < (&entry.name, entry.version);
+        let position = self.entries.partition_point(precedes);
+        self.entries.insert(position, entry);
+    }
+
+    /// Retires a package. Returns `false` if it is not installed.
+    pub fn retire(&mut self, name: &str, version: u32) -> bool {
+        let mut entries = self.entries.iter_mut();
+        let found = entries.find(|it| it.name == name && it.version == version);
+        found.map(|entry| entry.retired = true).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_format_is_stable() {
+        let hash = "AB".repeat(32);
+        let golden = format!(
+            concat!(
+                r#"[{{"name":"iou","version":2,"package":"{0}","contractCode":"{0}","#,
+                r#""signers":["{0}"],"retired":true}}]"#
+            ),
+            hash
+        );
+        let entries = serde_json::from_str(&golden).unwrap();
+        let catalog = Catalog { stored: None, entries };
+        assert_eq!(catalog.to_unit().settings, [("apps".into(), Some(golden))]);
+    }
+}

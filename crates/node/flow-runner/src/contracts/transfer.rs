@@ -1,0 +1,89 @@
+//! The peer query for a contract module. It transfers a package without its flow module.
+//!
+//! Any member that knows a code hash can fetch the module. Checking it is left to the caller.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::{SecureHash, X500Name};
+use quorate_ledger::limits::MIN_MESSAGE_BYTES;
+use quorate_node_network::peer_queries::{
+    PeerClient, PeerQuery, QueryError, QueryFailure, QueryRouter,
+};
+use quorate_storage::Store;
+use quorate_wasm::sandbox::ModuleKind;
+
+use crate::applications::Applications;
+
+/// The size of every chunk but the last. It fits into a response on every network.
+const CHUNK_BYTES: usize = MIN_MESSAGE_BYTES;
+
+/// The number of chunks for the largest module, with its manifest and signatures.
+const MAX_CHUNKS: usize = ModuleKind::Contract.max_module_bytes() / CHUNK_BYTES + 1;
+
+/// The maximum number of preferred signers in a query.
+const MAX_SIGNERS: usize = 64;
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct ModuleChunk {
+    code: SecureHash,
+    /// Several releases can contain the module. The server prefers one with one of these signers.
+    signers: BTreeSet<SecureHash>,
+    index: u32,
+}
+
+impl PeerQuery for ModuleChunk {
+    const NAME: &'static str = "contract-module";
+    const MAX_RESPONSE_BYTES: usize = CHUNK_BYTES + 4;
+    type Response = Vec<u8>;
+}
+
+/// Serves the installed and the fetched modules.
+pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: &Store) {
+    let (applications, store) = (Arc::clone(applications), store.clone());
+    router.register(move |_, query| respond(Arc::clone(&applications), store.clone(), query));
+}
+
+async fn respond(
+    applications: Arc<Applications>,
+    store: Store,
+    ModuleChunk { code, signers, index }: ModuleChunk,
+) -> Result<Vec<u8>, QueryFailure> {
+    let installed = applications
+        .packages()
+        .filter(|package| package.contract_code() == Some(code))
+        .max_by_key(|package| package.signers().any(|key| signers.contains(&key.hash())));
+    let bytes = match installed {
+        Some(package) => package.encode_without_flows(),
+        None => store.contract_module(&code).await?.ok_or_else(|| {
+            QueryFailure::refused(
+                "it has no such module; the contract may be built into its binary",
+            )
+        })?,
+    };
+    let chunk = bytes.chunks(CHUNK_BYTES).nth(index as usize);
+    Ok(chunk.unwrap_or_default().to_vec())
+}
+
+/// Downloads what `peer` claims to be the package of `code`. `timeout` applies to each chunk.
+pub(super) async fn download(
+    peers: &PeerClient,
+    peer: &X500Name,
+    code: SecureHash,
+    signers: &BTreeSet<SecureHash>,
+    timeout: Duration,
+) -> Result<Vec<u8>, QueryError> {
+    let mut bytes = Vec::new();
+    for index in 0..MAX_CHUNKS as u32 {
+        let signers = signers.iter().take(MAX_SIGNERS).copied().collect();
+        let chunk = peers.ask(peer, ModuleChunk { code, signers, index }, timeout).await?;
+        bytes.extend(&chunk);
+        if chunk.len() < CHUNK_BYTES {
+            return Ok(bytes);
+        }
+    }
+    Err(io::Error::other("the package is larger than any contract module").into())
+}

@@ -1,0 +1,785 @@
+//! Handles the requests that flows make to their node: signing, verification, backchain lookups and
+//! vault queries.
+//!
+//! A request is repeated if a crash loses the journal entry of its result. Every request therefore
+//! either changes nothing or is deduplicated by flow id and operation number.
+
+mod ancestors;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_flow::standard::CONTRACT_UPGRADE;
+use quorate_flow::{
+    Finality, FlowError, FlowId, HTTP_EFFECT_SUFFIX, HostError, HostRequest, LockQuery, Recording,
+    Reply, Selection, SelectionRequest, SideEffect, SignaturePolicy,
+};
+use quorate_identity::{Party, PublicKey, SigningError, SigningKey, X500Name};
+use quorate_ledger::limits::MAX_LOAD_BYTES;
+use quorate_ledger::vault::{Criteria, PageRequest, VaultQuery, VaultUpdate};
+use quorate_ledger::verifier::{self, ContractRun, Request, Source, StoredStatus, Verdict};
+use quorate_ledger::{
+    Attachment, AttachmentId, Contract, ContractRef, NotarisationRequest, SignedTransaction,
+    StateRef, Timestamp, TxId, try_sign_transaction,
+};
+use quorate_node_network::agreement::SeenParameters;
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_notary::NotaryHandle as Notary;
+use quorate_runtime::tasks::{blocking, error_chain, lock};
+use quorate_storage::{
+    CommitError, InFlightTransaction, LockError, LockRequest, NewAttachment, SelectionError,
+    Selector, Store, UnitOfWork, Writer,
+};
+use tokio::sync::{SemaphorePermit, broadcast, watch};
+
+use super::contracts::Contracts;
+use super::load_budget::LoadBudget;
+use super::permits::CategoryPermits;
+
+/// The maximum number of flow requests, such as signing, handled at once for one [`FlowCategory`].
+const MAX_CONCURRENT_REQUESTS: usize = 128;
+
+/// The maximum number of side effects performed concurrently for one [`FlowCategory`]. Side effects
+/// have a separate limit, so that flows can still sign and verify while an application's side
+/// effects hang.
+const MAX_CONCURRENT_EFFECTS: usize = 32;
+
+/// The maximum number of concurrent requests from system flows (health checks, finality recovery).
+const MAX_SYSTEM_REQUESTS: usize = 8;
+
+/// A category of flows with its own concurrency limits.
+///
+/// The limits isolate the categories. A node flooded by peers still serves its clients, a node busy
+/// with clients still responds to peers, and the node's own health checks always run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FlowCategory {
+    /// Flows started by this node's clients or services.
+    Initiator,
+    /// Flows that respond to other parties' flows.
+    Responder,
+    /// The node's own health check flows, both initiators and responders.
+    System,
+}
+
+/// The maximum number of verified transactions cached in memory. Their outputs are likely to be
+/// spent soon.
+const MAX_CACHED_TRANSACTIONS: usize = 4_096;
+
+/// The approximate maximum size of the cached transactions, in bytes.
+const MAX_CACHED_BYTES: usize = 64 * 1024 * 1024;
+
+/// The maximum number of unfinalised transactions that a recovery flow receives per request.
+const IN_FLIGHT_PAGE_SIZE: u32 = 100;
+
+/// How many vault updates a subscriber may lag behind before it must read them from the database.
+const VAULT_UPDATE_CAPACITY: usize = 4_096;
+
+/// The services that the node provides to flows.
+pub struct FlowHost {
+    store: Store,
+    writer: Writer,
+    keys: BTreeMap<PublicKey, SigningKey>,
+    identity: PublicKey,
+    contracts: Contracts,
+    effects: BTreeMap<String, Arc<dyn SideEffect>>,
+    network: watch::Receiver<Arc<NetworkSnapshot>>,
+    notary: Option<Notary>,
+    initiator_permits: CategoryPermits,
+    responder_permits: CategoryPermits,
+    system_permits: CategoryPermits,
+    cache: Mutex<TransactionCache>,
+    pub(crate) load_budget: LoadBudget,
+    selector: Selector,
+    updates: broadcast::Sender<VaultUpdate>,
+    /// The last in-flight (unfinalised) transaction returned to the recovery flow. The next page of
+    /// such transactions starts after it.
+    in_flight_cursor: tokio::sync::Mutex<Option<InFlightTransaction>>,
+    /// The network parameter hashes seen in transactions, so that a mismatch is logged only once.
+    parameters: Mutex<SeenParameters>,
+}
+
+/// A FIFO cache of recently recorded transactions.
+#[derive(Default)]
+struct TransactionCache {
+    transactions: HashMap<TxId, SignedTransaction>,
+    order: VecDeque<TxId>,
+    bytes: usize,
+}
+
+impl TransactionCache {
+    fn insert(&mut self, transaction: &SignedTransaction) {
+        let id = transaction.id();
+        self.bytes += transaction.encoded_len();
+        match self.transactions.insert(id, transaction.clone()) {
+            Some(replaced) => self.bytes -= replaced.encoded_len(),
+            None => self.order.push_back(id),
+        }
+        while self.order.len() > MAX_CACHED_TRANSACTIONS || self.bytes > MAX_CACHED_BYTES {
+            let Some(oldest) = self.order.pop_front() else {
+                return;
+            };
+            if let Some(evicted) = self.transactions.remove(&oldest) {
+                self.bytes -= evicted.encoded_len();
+            }
+        }
+    }
+}
+
+/// Signs with `key`. An HSM key signs on a blocking thread, because the HSM may be slow.
+async fn sign_with<T: Send + 'static>(
+    key: &SigningKey,
+    sign: impl FnOnce(&SigningKey) -> Result<T, SigningError> + Send + 'static,
+) -> Result<T, HostError> {
+    let signed = if key.is_remote() {
+        let key = key.clone();
+        blocking("signing", move || sign(&key))
+            .await
+            .map_err(|failure| HostError::Transient(failure.to_string()))?
+    } else {
+        sign(key)
+    };
+    signed.map_err(|error| match error.is_transient() {
+        true => HostError::KeyUnavailable(error.to_string()),
+        false => FlowError::NeedsOperator(error.to_string()).into(),
+    })
+}
+
+impl FlowHost {
+    /// Creates the services for a node that holds `keys`. `identity` is the public key of the
+    /// node's legal identity and must belong to one of `keys`.
+    pub fn new(
+        store: Store,
+        writer: Writer,
+        keys: Vec<SigningKey>,
+        identity: PublicKey,
+        contracts: Contracts,
+        network: watch::Receiver<Arc<NetworkSnapshot>>,
+        notary: Option<Notary>,
+    ) -> Self {
+        let permits = || CategoryPermits::new(MAX_CONCURRENT_REQUESTS, MAX_CONCURRENT_EFFECTS);
+        let keys = keys.into_iter();
+        Self {
+            selector: Selector::new(store.clone(), writer.clone(), Duration::ZERO),
+            store,
+            writer,
+            keys: keys.map(|key| (key.public().clone(), key)).collect(),
+            identity,
+            effects: [(CONTRACT_UPGRADE.to_owned(), contracts.upgrade_effect())].into(),
+            contracts,
+            network,
+            notary,
+            initiator_permits: permits(),
+            responder_permits: permits(),
+            system_permits: CategoryPermits::new(MAX_SYSTEM_REQUESTS, MAX_SYSTEM_REQUESTS),
+            cache: Mutex::new(TransactionCache::default()),
+            load_budget: LoadBudget::new(),
+            updates: broadcast::Sender::new(VAULT_UPDATE_CAPACITY),
+            in_flight_cursor: tokio::sync::Mutex::default(),
+            parameters: Mutex::default(),
+        }
+    }
+
+    /// Registers the handler of a side effect that the node, not an application, offers to flows.
+    pub fn with_effect(mut self, name: &str, effect: Arc<dyn SideEffect>) -> Self {
+        self.effects.insert(name.to_owned(), effect);
+        self
+    }
+
+    /// Registers the side effects of the installed applications.
+    pub fn with_app_effects(mut self, effects: &BTreeMap<String, Arc<dyn SideEffect>>) -> Self {
+        self.effects.extend(effects.clone());
+        self
+    }
+
+    /// Lets coin selection wait up to `timeout` for soft-locked states. The default is not to wait.
+    pub fn with_soft_lock_timeout(mut self, timeout: Duration) -> Self {
+        self.selector = Selector::new(self.store.clone(), self.writer.clone(), timeout);
+        self
+    }
+
+    /// Returns the number of flows that are waiting to select states.
+    pub(crate) fn waiting_selections(&self) -> usize {
+        self.selector.waiting()
+    }
+
+    /// Broadcasts vault updates to all subscribers.
+    pub(crate) fn publish_vault_updates(&self, updates: &[VaultUpdate]) {
+        for update in updates {
+            // Sending fails only if there are no subscribers.
+            let _ = self.updates.send(update.clone());
+        }
+    }
+
+    /// Subscribes to future vault updates.
+    pub fn updates(&self) -> broadcast::Receiver<VaultUpdate> {
+        self.updates.subscribe()
+    }
+
+    /// Caches transactions that were just recorded, because they are likely to be spent or sent to
+    /// peers soon.
+    pub(crate) fn cache_recorded(&self, recorded: &[Recording]) {
+        // Skip partly signed copies, because the database may hold signatures that they lack.
+        let is_complete = |recording: &&Recording| {
+            recording.finality == Finality::Final
+                && recording.transaction.missing_signers().is_empty()
+        };
+        let recorded = recorded.iter().filter(is_complete);
+        self.cache_transactions(recorded.map(|recording| &recording.transaction));
+    }
+
+    /// Adds transactions to the cache. They must already be stored as final.
+    fn cache_transactions<'a>(&self, transactions: impl Iterator<Item = &'a SignedTransaction>) {
+        let mut cache = lock(&self.cache);
+        for transaction in transactions {
+            cache.insert(transaction);
+        }
+    }
+
+    /// Returns whether a request may wait for other flows or for a peer. A node that is stopping
+    /// abandons it.
+    pub(crate) fn may_wait(&self, request: &HostRequest) -> bool {
+        let may_fetch = |(_, tx)| !self.contracts.not_installed(tx).is_empty();
+        matches!(request, HostRequest::Select(_)) || received(request).into_iter().any(may_fetch)
+    }
+
+    /// Serves a request from `flow`, such as signing or a vault query, within the concurrency
+    /// limits of `category`. `sequence` is the request's position among the flow's operations.
+    pub(crate) async fn handle_request(
+        &self,
+        flow: FlowId,
+        category: FlowCategory,
+        sequence: u32,
+        request: HostRequest,
+    ) -> Result<Reply, HostError> {
+        // Fetch before taking a permit, so that a slow peer cannot hold all of them.
+        for (sender, transaction) in received(&request) {
+            self.contracts.fetch_missing(transaction, sender).await?;
+        }
+        let category = match category {
+            FlowCategory::Initiator => &self.initiator_permits,
+            FlowCategory::Responder => &self.responder_permits,
+            FlowCategory::System => &self.system_permits,
+        };
+        let runs_modules = self.contracts.may_run_modules();
+        let _permits = category.acquire(&request, runs_modules).await;
+        match request {
+            HostRequest::Sign { id, by } => self.sign(id, &by).await,
+            HostRequest::SignNotarisation { request } => self.sign_notarisation(request).await,
+            HostRequest::Notarise { requester, message, invalid } => {
+                let notary = self.notary.as_ref().ok_or_else(|| {
+                    FlowError::internal(
+                        "this node is not a notary: its node.conf has no notary {} section",
+                    )
+                })?;
+                let response = match invalid {
+                    None => notary.notarise(requester, *message).await,
+                    Some(reason) => notary.refuse(requester, *message, reason).await,
+                };
+                match response {
+                    Some(response) => Ok(Reply::NotaryResponse(response)),
+                    None => Err(HostError::Transient("the notary is stopping".to_owned())),
+                }
+            }
+            HostRequest::Verify {
+                transaction,
+                dependencies,
+                attachments,
+                recorded,
+                signatures,
+                sender,
+            } => {
+                let request = Request {
+                    transaction: &transaction,
+                    signatures: &signatures,
+                    source: Source::of_flow(sender.as_ref()),
+                    dependencies: &dependencies,
+                    verified: &recorded,
+                    attachments: &attachments,
+                };
+                self.verify(request).await?;
+                Ok(Reply::Done)
+            }
+            HostRequest::MissingTransactions { ids } => {
+                let known = self.final_sizes(&ids).await?;
+                let missing = ids.into_iter().filter(|id| !known.contains_key(id));
+                Ok(Reply::TxIds(missing.collect()))
+            }
+            HostRequest::Transactions { ids, max_bytes } => {
+                let found = self.transactions_within(ids, max_bytes).await?;
+                Ok(Reply::Transactions(found))
+            }
+            HostRequest::Ancestors(query) => Ok(Reply::Transactions(self.ancestors(query).await?)),
+            HostRequest::Staged { transfer, keys } => {
+                let entries = self.store.staged(transfer, keys).await;
+                Ok(Reply::Staged(entries.map_err(store_error)?))
+            }
+            HostRequest::StagingUsage { peer, transfer } => {
+                let usage = self.store.staging_usage(&peer, transfer).await;
+                Ok(Reply::StagingUsage(usage.map_err(store_error)?))
+            }
+            HostRequest::InFlight { id, before } => self.in_flight(id, before).await,
+            HostRequest::MarkConsumed { states } => {
+                let unit = UnitOfWork::consumed_elsewhere(states);
+                let committed = self.writer.commit(unit).await.map_err(commit_error)?;
+                self.publish_vault_updates(&committed.vault_updates);
+                Ok(Reply::Done)
+            }
+            HostRequest::States { refs } => self.states(&refs).await,
+            HostRequest::Query(query) => {
+                let page = self.store.vault_query(&query).await.map_err(query_error)?;
+                Ok(Reply::Page(page))
+            }
+            HostRequest::Aggregate(query) => {
+                let groups = self.store.vault_aggregate(&query).await;
+                Ok(Reply::Groups(groups.map_err(query_error)?))
+            }
+            HostRequest::Lock(query) => {
+                let request = lock_request(flow, sequence, query);
+                let states = self.selector.lock_states(request).await;
+                Ok(Reply::States(states.map_err(selection_error)?))
+            }
+            HostRequest::Select(request) => self.select(flow, sequence, request).await,
+            HostRequest::AvoidStates { refs } => {
+                self.selector.avoid(refs);
+                Ok(Reply::Done)
+            }
+            HostRequest::MissingAttachments { ids } => {
+                let missing = self.store.missing_attachments(&ids).await;
+                Ok(Reply::Attachments(missing.map_err(store_error)?))
+            }
+            HostRequest::Attachment { id } => {
+                match self.store.attachment(&id).await.map_err(store_error)? {
+                    Some(stored) => Ok(Reply::Payload(stored.bytes)),
+                    None => Err(FlowError::unknown(format_args!("attachment {id}")).into()),
+                }
+            }
+            HostRequest::StoreAttachment { data } => {
+                let attachment =
+                    Attachment::new(data).map_err(|e| FlowError::internal(e.to_string()))?;
+                let unit = UnitOfWork::attachment(NewAttachment {
+                    id: attachment.id(),
+                    bytes: attachment.content().into(),
+                    uploader: format!("flow {flow}"),
+                });
+                self.writer.commit(unit).await.map_err(commit_error)?;
+                Ok(Reply::Done)
+            }
+            HostRequest::SideEffect { name, arguments } => {
+                self.perform_side_effect(flow, sequence, &name, &arguments).await
+            }
+        }
+    }
+
+    /// Excludes the states of retired contracts, which would make the flow's transaction invalid.
+    fn without_retired(&self, mut request: SelectionRequest) -> SelectionRequest {
+        let retired = self.contracts.retired_codes();
+        if !retired.is_empty() {
+            let usable = Criteria::Not(Box::new(Criteria::ContractCodes(retired)));
+            let alternatives = request.alternatives.into_iter();
+            request.alternatives = alternatives.map(|it| it.and(usable.clone())).collect();
+        }
+        request
+    }
+
+    async fn select(
+        &self,
+        flow: FlowId,
+        sequence: u32,
+        request: SelectionRequest,
+    ) -> Result<Reply, HostError> {
+        let usable = self.without_retired(request.clone());
+        let selection = self.selector.select(flow, sequence, &usable).await;
+        let mut selection = selection.map_err(selection_error)?;
+        if let Selection::Insufficient(shortages) = &mut selection
+            && usable != request
+        {
+            let retired = Criteria::ContractCodes(self.contracts.retired_codes());
+            for (shortage, criteria) in shortages.iter_mut().zip(request.alternatives) {
+                let mut query =
+                    VaultQuery::new(criteria.and(Criteria::unconsumed()).and(retired.clone()));
+                query.page = PageRequest::first(1);
+                let page = self.store.vault_query(&query).await.map_err(query_error)?;
+                shortage.has_retired = !page.states.is_empty();
+            }
+        }
+        Ok(Reply::Selection(selection))
+    }
+
+    fn key(&self, key: &PublicKey) -> Result<&SigningKey, FlowError> {
+        self.keys.get(key).ok_or_else(|| {
+            FlowError::internal(format!("this node does not hold the private key of {key}"))
+        })
+    }
+
+    async fn sign(&self, id: TxId, by: &[PublicKey]) -> Result<Reply, HostError> {
+        let mut signatures = Vec::with_capacity(by.len());
+        for key in by {
+            let sign = move |key: &SigningKey| try_sign_transaction(key, &id);
+            signatures.push(sign_with(self.key(key)?, sign).await?);
+        }
+        Ok(Reply::Signatures(signatures))
+    }
+
+    async fn sign_notarisation(&self, request: NotarisationRequest) -> Result<Reply, HostError> {
+        let sign = move |key: &SigningKey| request.try_sign(key);
+        let signature = sign_with(self.key(&self.identity)?, sign).await?;
+        Ok(Reply::RequestSignature(signature))
+    }
+
+    async fn perform_side_effect(
+        &self,
+        flow: FlowId,
+        sequence: u32,
+        name: &str,
+        arguments: &str,
+    ) -> Result<Reply, HostError> {
+        let effect = self.effects.get(name).ok_or_else(|| {
+            FlowError::unknown(match name.strip_suffix(HTTP_EFFECT_SUFFIX) {
+                Some(name) => format!("HTTP endpoint '{name}' (set httpEndpoints.{name}.url)"),
+                None => format!("side effect '{name}' (no installed application provides it)"),
+            })
+        })?;
+        let arguments = serde_json::from_str(arguments).map_err(|error| {
+            FlowError::internal(format!("invalid arguments for the side effect {name}: {error}"))
+        })?;
+        let result = effect.perform(format!("{flow}/{sequence}"), arguments).await?;
+        Ok(Reply::Json(result.to_string()))
+    }
+
+    /// Converts a flow's next request into a soft lock that can join the commit of the flow's
+    /// current step, which saves a commit. If the result is `None` or the lock is not granted,
+    /// [`Self::handle_request`] serves the request after that commit.
+    pub(crate) fn first_lock_attempt(
+        &self,
+        flow: FlowId,
+        sequence: u32,
+        request: HostRequest,
+    ) -> Option<LockRequest> {
+        match request {
+            HostRequest::Lock(query) => {
+                let request = lock_request(flow, sequence, query);
+                Some(self.selector.without_avoided(request))
+            }
+            HostRequest::Select(request) => {
+                self.selector.first_attempt(flow, sequence, &self.without_retired(request))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns the size in bytes of each finalised transaction among `ids`, without loading any.
+    async fn final_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, HostError> {
+        let mut sizes = BTreeMap::new();
+        let mut uncached = Vec::new();
+        {
+            let cache = lock(&self.cache);
+            for id in ids {
+                match cache.transactions.get(id) {
+                    Some(cached) => drop(sizes.insert(*id, cached.encoded_len() as u64)),
+                    None => uncached.push(*id),
+                }
+            }
+        }
+        if !uncached.is_empty() {
+            let stored = self.store.final_transaction_sizes(&uncached).await;
+            sizes.extend(stored.map_err(store_error)?);
+        }
+        Ok(sizes)
+    }
+
+    /// Returns the finalised transactions among `ids`, from the cache or the database. The caller
+    /// must first reserve their size in the load budget.
+    async fn final_transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
+        let mut found = BTreeMap::new();
+        let mut uncached = Vec::new();
+        {
+            let cache = lock(&self.cache);
+            for id in ids {
+                match cache.transactions.get(id) {
+                    Some(transaction) => drop(found.insert(*id, transaction.clone())),
+                    None => uncached.push(*id),
+                }
+            }
+        }
+        if !uncached.is_empty() {
+            let stored = self.store.transactions(&uncached).await;
+            let stored: Vec<SignedTransaction> = stored
+                .map_err(store_error)?
+                .into_values()
+                .filter(|stored| stored.is_final)
+                .map(|stored| stored.transaction)
+                .collect();
+            self.cache_transactions(stored.iter());
+            found.extend(stored.into_iter().map(|t| (t.id(), t)));
+        }
+        Ok(found)
+    }
+
+    /// Handles [`HostRequest::Transactions`]. Returns the requested transactions in order, up to
+    /// `max_bytes` in total. The first one is returned even if it exceeds the limit.
+    async fn transactions_within(
+        &self,
+        ids: Vec<TxId>,
+        max_bytes: usize,
+    ) -> Result<Vec<SignedTransaction>, HostError> {
+        let mut sizes = self.final_sizes(&ids).await?;
+        let mut selected = Vec::new();
+        let mut bytes = 0;
+        for id in ids {
+            let Some(size) = sizes.remove(&id) else {
+                continue;
+            };
+            if bytes + size > max_bytes as u64 && !selected.is_empty() {
+                break;
+            }
+            bytes += size;
+            selected.push(id);
+        }
+        let _reserved = self.load_budget.reserve(bytes).await;
+        let mut found = self.final_transactions(&selected).await?;
+        Ok(selected.iter().filter_map(|id| found.remove(id)).collect())
+    }
+
+    /// Returns the next page of transactions that have been in flight (not finalised) since before
+    /// `before`.
+    ///
+    /// Successive calls cycle through all pages, so that transactions that stay unresolved do not
+    /// starve the others.
+    async fn next_in_flight(&self, before: Timestamp) -> Result<Vec<TxId>, HostError> {
+        let mut in_flight_cursor = self.in_flight_cursor.lock().await;
+        let read = async |after| {
+            let found = self.store.transactions_in_flight(before, after, IN_FLIGHT_PAGE_SIZE);
+            found.await.map_err(store_error)
+        };
+        let mut found = read(*in_flight_cursor).await?;
+        if found.is_empty() && in_flight_cursor.is_some() {
+            found = read(None).await?;
+        }
+        *in_flight_cursor = found.last().copied();
+        Ok(found.into_iter().map(|found| found.tx).collect())
+    }
+
+    async fn in_flight(&self, id: Option<TxId>, before: Timestamp) -> Result<Reply, HostError> {
+        let ids = match id {
+            Some(id) => vec![id],
+            None => self.next_in_flight(before).await?,
+        };
+        // A peer can leave large transactions in flight, so the page also ends at a size limit.
+        let (mut in_flight, mut bytes) = (Vec::new(), 0);
+        for tx in ids {
+            let mut stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
+            let Some(stored) = stored.remove(&tx).filter(|stored| !stored.is_final) else {
+                continue;
+            };
+            bytes += stored.transaction.encoded_len() as u64;
+            in_flight.push(stored.transaction);
+            if bytes >= MAX_LOAD_BYTES {
+                let since = stored.recorded_at;
+                *self.in_flight_cursor.lock().await = Some(InFlightTransaction { since, tx });
+                break;
+            }
+        }
+        Ok(Reply::Transactions(in_flight))
+    }
+
+    async fn states(&self, refs: &[StateRef]) -> Result<Reply, HostError> {
+        let ids: BTreeSet<TxId> = refs.iter().map(|reference| reference.tx).collect();
+        let ids = Vec::from_iter(ids);
+        let bytes = self.final_sizes(&ids).await?.values().sum();
+        if bytes > MAX_LOAD_BYTES {
+            return Err(FlowError::internal(format!(
+                "cannot load states from transactions of {bytes} bytes at once: the limit is \
+                 {MAX_LOAD_BYTES} bytes; request fewer states"
+            ))
+            .into());
+        }
+        let _reserved = self.load_budget.reserve(bytes).await;
+        let found = self.final_transactions(&ids).await?;
+        let mut states = Vec::with_capacity(refs.len());
+        for reference in refs {
+            let state = found
+                .get(&reference.tx)
+                .and_then(|transaction| transaction.wire().output(reference.index))
+                .ok_or_else(|| FlowError::unknown(format_args!("state {reference}")))?;
+            states.push(state);
+        }
+        Ok(Reply::States(states))
+    }
+
+    async fn verify(&self, request: Request<'_>) -> Result<(), HostError> {
+        if *request.signatures != SignaturePolicy::All {
+            self.warn_on_parameter_mismatch(request.transaction);
+        }
+        let network = Arc::clone(&self.network.borrow());
+        verifier::verify(request, self.contracts.rules(&network), &VerifierHost(self)).await
+    }
+
+    /// Logs one warning if a transaction's signers use different network parameters than this node.
+    /// The operator may never have received the latest parameters.
+    ///
+    /// The mismatch does not cause a rejection by itself, but it may explain a rejection that
+    /// follows.
+    fn warn_on_parameter_mismatch(&self, transaction: &SignedTransaction) {
+        let Some(parameters_hash) = transaction.wire().parameters().copied() else {
+            return;
+        };
+        let network = Arc::clone(&self.network.borrow());
+        let current = network.parameters_hash();
+        let proposed = network.proposed_parameters();
+        if proposed.is_some_and(|proposed| proposed.hash() == parameters_hash) {
+            // The operator has already been notified of this proposal.
+            return;
+        }
+        let seen = || lock(&self.parameters);
+        let known = seen().is_known(parameters_hash, current);
+        // Anyone can put any hash in a transaction, so require a known party's valid signature.
+        if known || transaction.check_signatures_valid().is_err() {
+            return;
+        }
+        let signed = |party: &&Party| transaction.is_signed_by(&party.owning_key);
+        let mut signers = network.parties().filter(signed);
+        if signers.any(|signer| seen().record_if_new(parameters_hash, &signer.name)) {
+            tracing::warn!(
+                transaction = %transaction.id(),
+                parameters = %parameters_hash,
+                %current,
+                "a transaction uses different network parameters than this node: its signer \
+                 has either newer parameters that this node lacks, or outdated ones; contact \
+                 the operator who distributes the network's files"
+            );
+        }
+    }
+}
+
+/// The I/O with which the verifier serves a flow.
+struct VerifierHost<'a>(&'a FlowHost);
+
+impl<'a> verifier::Host for VerifierHost<'a> {
+    type Error = HostError;
+    type Reservation = Option<SemaphorePermit<'a>>;
+
+    async fn transaction_sizes(&self, ids: &[TxId]) -> Result<BTreeMap<TxId, u64>, HostError> {
+        self.0.final_sizes(ids).await
+    }
+
+    async fn attachment_sizes(
+        &self,
+        ids: &[AttachmentId],
+    ) -> Result<BTreeMap<AttachmentId, u64>, HostError> {
+        self.0.store.attachment_sizes(ids).await.map_err(store_error)
+    }
+
+    async fn reserve(&self, bytes: u64) -> Self::Reservation {
+        self.0.load_budget.reserve(bytes).await
+    }
+
+    async fn transactions(
+        &self,
+        ids: &[TxId],
+    ) -> Result<BTreeMap<TxId, SignedTransaction>, HostError> {
+        self.0.final_transactions(ids).await
+    }
+
+    async fn attachment(&self, id: AttachmentId) -> Result<Option<Attachment>, HostError> {
+        let stored = self.0.store.attachment(&id).await.map_err(store_error)?;
+        Ok(stored.and_then(|stored| Attachment::new(stored.bytes).ok()))
+    }
+
+    async fn status(&self, id: TxId) -> Result<Option<StoredStatus>, HostError> {
+        let stored = self.0.store.transactions(&[id]).await.map_err(store_error)?;
+        Ok(stored.get(&id).map(|stored| match stored.is_final {
+            true => StoredStatus::Final,
+            false => StoredStatus::InFlight,
+        }))
+    }
+
+    fn is_own_key(&self, key: &PublicKey) -> bool {
+        self.0.contracts.is_own_key(key)
+    }
+
+    async fn trusted_contract(
+        &self,
+        transaction: &SignedTransaction,
+        contract: &ContractRef,
+    ) -> Result<Option<Arc<dyn Contract>>, HostError> {
+        self.0.contracts.trusted(transaction, contract).await
+    }
+
+    async fn run(&self, run: ContractRun) -> Result<Verdict, HostError> {
+        self.0.contracts.run(run).await
+    }
+
+    async fn yield_now(&self) {
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Returns the transactions from a peer that `request` verifies, each with that peer.
+fn received(request: &HostRequest) -> Vec<(&X500Name, &SignedTransaction)> {
+    let HostRequest::Verify { transaction, dependencies, sender: Some(sender), .. } = request
+    else {
+        return Vec::new();
+    };
+    let all = dependencies.iter().chain([transaction]);
+    all.map(|transaction| (sender, transaction)).collect()
+}
+
+/// Adds the flow and its operation number, by which the store deduplicates a repeated request.
+fn lock_request(flow: FlowId, sequence: u32, query: LockQuery) -> LockRequest {
+    LockRequest {
+        flow,
+        seq: sequence,
+        criteria: query.criteria,
+        target: query.target,
+        max_states: query.max_states,
+    }
+}
+
+/// Converts a database error into a transient error, because the database may have recovered when
+/// the request is retried.
+fn store_error(error: quorate_storage::Error) -> HostError {
+    HostError::Transient(error_chain(&error))
+}
+
+/// Converts the error of a vault query. An invalid query fails the request, because a retry cannot
+/// succeed.
+fn query_error(error: quorate_storage::Error) -> HostError {
+    match error {
+        quorate_storage::Error::Query(error) => {
+            HostError::Failed(FlowError::internal(error.to_string()))
+        }
+        error => store_error(error),
+    }
+}
+
+fn selection_error(error: SelectionError) -> HostError {
+    match error {
+        SelectionError::Lock(LockError::Insufficient { available, requested: wanted }) => {
+            FlowError::Insufficient { wanted, available }.into()
+        }
+        SelectionError::Lock(LockError::Commit(error)) => commit_error(error),
+        SelectionError::Lock(LockError::FlowEnded(_))
+        | SelectionError::Search(quorate_storage::Error::Query(_)) => {
+            FlowError::internal(error_chain(&error)).into()
+        }
+        SelectionError::Search(_) | SelectionError::Contended => {
+            HostError::Transient(error_chain(&error))
+        }
+    }
+}
+
+/// Returns the error for a request that this instance abandons. The flow's next owner repeats it.
+pub(crate) fn stopping_error() -> HostError {
+    HostError::Transient("the node is stopping".to_owned())
+}
+
+pub(crate) fn commit_error(error: CommitError) -> HostError {
+    match error {
+        CommitError::Rejected(_) => HostError::Failed(FlowError::internal(error_chain(&error))),
+        _ => HostError::Transient(error_chain(&error)),
+    }
+}

@@ -1,0 +1,373 @@
+//! Resolves in-flight transactions whose flow was killed, has failed or waits for a silent peer.
+//!
+//! The resolver only asks the notary what it has committed. It never requests notarisation, because
+//! the initiator may have abandoned the transaction on purpose. Recording a transaction is
+//! idempotent, so it does not matter if a flow records the same outcome.
+//!
+//! It runs on one instance of the node, and considers the flows of all of them.
+//!
+//! [`Schedule`] decides when to ask, and [`InFlightResolver::run`] does the I/O.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use prometheus::IntGauge;
+use quorate_flow::standard::EXPIRY_GRACE_PERIOD;
+use quorate_flow::{Finality, Recording, StatesToRecord};
+use quorate_identity::{Party, X500Name};
+use quorate_ledger::{
+    HashedTxId, SignaturesError, StateRef, Timestamp, TransactionSignature, TxId,
+};
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::peer_queries::PeerClient;
+use quorate_runtime::Clock;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::{CommitError, InFlightTransaction, Store, UnitOfWork, Writer};
+use tokio::sync::watch;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use super::host::FlowHost;
+use super::node_flows::NodeFlows;
+use super::notary_status::{NotaryStatus, ask_notary};
+
+/// The interval between rounds. Each round reads one page of transaction ids.
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+const PAGE_SIZE: u32 = 5_000;
+
+/// The maximum number of transactions that one round asks about.
+const MAX_TRANSACTIONS_PER_ROUND: usize = 256;
+
+/// A round takes no further transaction once it has this many input states to ask about.
+const MAX_STATES_PER_ROUND: usize = 5_000;
+
+/// The maximum number of transactions with a backoff. Any others are due in every round.
+const MAX_SCHEDULED: usize = 100_000;
+
+/// How long a transaction is left to the flow that is working on it. The flow may be waiting for a
+/// peer that has had the transaction notarised and will never say so.
+const FLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// How long a transaction is polled in every round before backoff starts. After a notary's outage,
+/// the request may stay queued until its sender reconnects, so this exceeds the longest delay
+/// between attempts to reconnect.
+const QUEUED_REQUEST_PERIOD: Duration = Duration::from_secs(120);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+
+/// The age from which an in-flight transaction counts as overdue in the metrics.
+const OVERDUE_AFTER: Duration = Duration::from_secs(600);
+
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error(transparent)]
+    Read(#[from] quorate_storage::Error),
+    #[error(transparent)]
+    Commit(#[from] CommitError),
+    #[error(transparent)]
+    Signatures(#[from] SignaturesError),
+}
+
+/// The background task that makes in-flight transactions final or discards them.
+pub struct InFlightResolver {
+    pub store: Store,
+    pub writer: Writer,
+    pub flows: Arc<NodeFlows>,
+    pub host: Arc<FlowHost>,
+    pub peers: PeerClient,
+    pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+    pub clock: Clock,
+    pub overdue: IntGauge,
+}
+
+/// The parts of an in-flight transaction that decide its outcome.
+struct Question {
+    tx: TxId,
+    inputs: Vec<StateRef>,
+    has_expired: bool,
+}
+
+enum Verdict {
+    /// The transaction is notarised with this signature, or needs no notary.
+    Committed(Option<TransactionSignature>),
+    /// The transaction can never be notarised.
+    Void,
+}
+
+impl Question {
+    fn verdict(&self, status: &NotaryStatus) -> Option<Verdict> {
+        if let Some(signature) = status.signatures.get(&self.tx) {
+            return Some(Verdict::Committed(Some(signature.clone())));
+        }
+        let own = HashedTxId::of(&self.tx);
+        let mut inputs = self.inputs.iter();
+        let is_void = match inputs.find_map(|input| status.spent.get(input)) {
+            // A transaction spends all its inputs or none, so one of them is enough to decide.
+            Some(consumer) => *consumer != own,
+            None => self.has_expired,
+        };
+        is_void.then_some(Verdict::Void)
+    }
+}
+
+impl InFlightResolver {
+    /// Runs for ever. Cancellation-safe, because each outcome is recorded in one commit.
+    pub async fn run(self) {
+        let mut ticker = interval(ROUND_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut schedule, mut unreachable) = (Schedule::default(), BTreeSet::new());
+        let (mut after, mut overdue) = (None, 0);
+        loop {
+            ticker.tick().await;
+            let now = Timestamp::from_micros(self.clock.now_micros());
+            // Another instance's clock may have been ahead when it recorded a transaction.
+            let before = now + OVERDUE_AFTER;
+            let page = self.store.transactions_in_flight(before, after, PAGE_SIZE);
+            // The writer and the health check report a database outage.
+            let Ok(page) = page.await else { continue };
+            let round = self.round(&page, now, &mut schedule, &mut unreachable);
+            if let Err(error) = round.await {
+                let error = error_chain(&error);
+                tracing::warn!(error, "cannot read in-flight transactions");
+            }
+            let old = page.iter().filter(|it| it.since + OVERDUE_AFTER < now);
+            overdue += old.count();
+            after = page.last().copied();
+            if page.len() < PAGE_SIZE as usize {
+                self.overdue.set(overdue as i64);
+                (after, overdue) = (None, 0);
+                schedule.end_pass();
+            }
+        }
+    }
+
+    /// Asks about the transactions of `page` that are due, and records the outcomes.
+    async fn round(
+        &self,
+        page: &[InFlightTransaction],
+        now: Timestamp,
+        schedule: &mut Schedule,
+        unreachable: &mut BTreeSet<X500Name>,
+    ) -> Result<(), quorate_storage::Error> {
+        let mut due = schedule.due(page.iter().map(|found| found.tx), Instant::now());
+        if due.is_empty() {
+            return Ok(());
+        }
+        let active = self.flows.active_transactions(&due).await;
+        schedule.select(&mut due, &active, Instant::now());
+
+        let mut questions: BTreeMap<X500Name, Vec<(Party, Question)>> = BTreeMap::new();
+        let (mut verdicts, mut states) = (Vec::new(), 0);
+        for tx in due {
+            let stored = self.store.transactions(&[tx]).await;
+            let stored = stored.inspect_err(|_| schedule.unresolved(tx, Instant::now()));
+            let Some(stored) = stored?.remove(&tx).filter(|stored| !stored.is_final) else {
+                continue;
+            };
+            let wire = stored.transaction.wire();
+            let Some(notary) = wire.notary().filter(|_| wire.needs_notary()) else {
+                verdicts.push((tx, Some(Verdict::Committed(None))));
+                continue;
+            };
+            let until = wire.time_window().and_then(|window| window.until());
+            let question = Question {
+                tx,
+                inputs: wire.inputs().to_vec(),
+                has_expired: until.is_some_and(|until| until + EXPIRY_GRACE_PERIOD < now),
+            };
+            states += question.inputs.len();
+            let same_notary = questions.entry(notary.name.clone()).or_default();
+            same_notary.push((notary.clone(), question));
+            if states >= MAX_STATES_PER_ROUND {
+                break;
+            }
+        }
+
+        let network = Arc::clone(&self.network.borrow());
+        let groups = questions.values();
+        let groups: Vec<_> = groups.flat_map(|group| group.chunk_by(|a, b| a.0 == b.0)).collect();
+        let mut asking = Vec::new();
+        for group in &groups {
+            let inputs = group.iter().flat_map(|(_, it)| it.inputs.iter().copied());
+            let inputs: Vec<StateRef> = inputs.collect();
+            let ids: Vec<TxId> = group.iter().map(|(_, it)| it.tx).collect();
+            let (peers, network, notary) = (&self.peers, &network, &group[0].0);
+            asking.push(async move { ask_notary(peers, network, notary, &inputs, &ids).await });
+        }
+        let responses = join_all(asking).await;
+        for (group, response) in groups.iter().zip(responses) {
+            let notary = &group[0].0.name;
+            match response {
+                Ok(status) => {
+                    unreachable.remove(notary);
+                    verdicts.extend(group.iter().map(|(_, it)| (it.tx, it.verdict(&status))));
+                }
+                Err(error) => {
+                    if unreachable.insert(notary.clone()) {
+                        tracing::warn!(%error,
+                            "in-flight transactions stay unresolved until their notary responds");
+                    }
+                    for (_, question) in *group {
+                        schedule.unanswered(question.tx, Instant::now());
+                    }
+                }
+            }
+        }
+
+        for (tx, verdict) in verdicts {
+            // A transaction that is resolved leaves the schedule at the end of the next pass.
+            schedule.unresolved(tx, Instant::now());
+            if let Some(verdict) = verdict
+                && let Err(error) = self.record(tx, verdict).await
+            {
+                tracing::warn!(transaction = %tx, error = error_chain(&error),
+                    "cannot record the outcome of an in-flight transaction");
+            }
+        }
+        Ok(())
+    }
+
+    async fn record(&self, tx: TxId, verdict: Verdict) -> Result<(), ResolveError> {
+        let stored = self.store.transactions(&[tx]).await?.remove(&tx);
+        let Some(stored) = stored.filter(|stored| !stored.is_final) else {
+            return Ok(());
+        };
+        let mut unit = UnitOfWork::new();
+        let (transaction, finality) = match verdict {
+            Verdict::Void => (stored.transaction, Finality::Void),
+            Verdict::Committed(signature) => {
+                let signed = stored.transaction.with_signatures(signature)?;
+                if signed.verify_required_signatures().is_ok() {
+                    (signed, Finality::Final)
+                } else if signed.missing_signers() == stored.transaction.missing_signers() {
+                    // An earlier round has reported it.
+                    return Ok(());
+                } else {
+                    // No peer would accept the outputs without the other signatures, but the inputs
+                    // are spent all the same.
+                    let inputs = signed.wire().inputs().iter();
+                    unit.consumed_elsewhere = inputs.map(|input| (*input, tx)).collect();
+                    (signed, Finality::InFlight)
+                }
+            }
+        };
+        let missing = transaction.missing_signers();
+        unit.recordings.push(Recording {
+            transaction,
+            states: StatesToRecord::OnlyRelevant,
+            finality,
+        });
+        let committed = self.writer.commit(unit).await?;
+        self.host.publish_vault_updates(&committed.vault_updates);
+        match finality {
+            Finality::Final => {
+                tracing::info!(transaction = %tx, "an in-flight transaction is now final");
+            }
+            Finality::Void => tracing::info!(transaction = %tx,
+                "discarded an in-flight transaction that can never be notarised"),
+            Finality::InFlight => tracing::error!(transaction = %tx, ?missing,
+                "a transaction that this node signed was notarised, but this node lacks other \
+                 parties' signatures; its inputs are spent and its outputs are not in the vault; \
+                 ask the counterparty for the complete transaction"),
+        }
+        Ok(())
+    }
+}
+
+/// When to ask about each in-flight transaction. It is not durable: after a restart, every
+/// transaction starts without backoff.
+#[derive(Default)]
+struct Schedule {
+    entries: HashMap<TxId, Entry>,
+}
+
+struct Entry {
+    first_seen: Instant,
+    due: Instant,
+    /// When the notary first responded without resolving the transaction. A failed query resets it.
+    unresolved_since: Option<Instant>,
+    seen_in_pass: bool,
+}
+
+impl Schedule {
+    /// Notes that `transactions` are in flight, and returns those that are due, longest due first.
+    /// A new transaction is not due yet, because its flow normally finishes within a round.
+    fn due(&mut self, transactions: impl Iterator<Item = TxId>, now: Instant) -> Vec<TxId> {
+        let mut due = Vec::new();
+        for tx in transactions {
+            let has_room = self.entries.len() < MAX_SCHEDULED;
+            if let Some(entry) = self.entries.get_mut(&tx) {
+                entry.seen_in_pass = true;
+                due.extend((entry.due <= now).then_some((entry.due, tx)));
+            } else if has_room {
+                let entry =
+                    Entry { first_seen: now, due: now, unresolved_since: None, seen_in_pass: true };
+                self.entries.insert(tx, entry);
+            } else {
+                due.push((now, tx));
+            }
+        }
+        due.sort_unstable();
+        due.into_iter().map(|(_, tx)| tx).collect()
+    }
+
+    /// Reduces `due` to one round's work. The `active` transactions, which have a flow, come last.
+    fn select(&self, due: &mut Vec<TxId>, active: &HashSet<TxId>, now: Instant) {
+        let is_new = |entry: &Entry| now < entry.first_seen + FLOW_GRACE_PERIOD;
+        due.retain(|tx| !(active.contains(tx) && self.entries.get(tx).is_some_and(is_new)));
+        due.sort_by_key(|tx| active.contains(tx));
+        due.truncate(MAX_TRANSACTIONS_PER_ROUND);
+    }
+
+    /// Notes that the notary did not respond. Requests may be queueing up for it, so the backoff
+    /// starts again.
+    fn unanswered(&mut self, tx: TxId, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(&tx) {
+            (entry.due, entry.unresolved_since) = (now, None);
+        }
+    }
+
+    /// Notes a response after which the transaction may still be in flight.
+    fn unresolved(&mut self, tx: TxId, now: Instant) {
+        if let Some(entry) = self.entries.get_mut(&tx) {
+            let waited = now - *entry.unresolved_since.get_or_insert(now);
+            let backoff = waited.saturating_sub(QUEUED_REQUEST_PERIOD) / 4;
+            entry.due = now + backoff.min(MAX_BACKOFF);
+        }
+    }
+
+    /// Forgets the transactions that a complete pass over the database no longer found.
+    fn end_pass(&mut self) {
+        self.entries.retain(|_, entry| std::mem::take(&mut entry.seen_in_pass));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_identity::SecureHash;
+
+    use super::*;
+
+    #[test]
+    fn backoff_starts_late_grows_to_its_limit_and_restarts_after_an_outage() {
+        let tx = TxId::new(SecureHash::sha256(b"abandoned"));
+        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let at = |second| start + Duration::from_secs(second);
+        let mut asked = Vec::new();
+        for second in 0..10_000 {
+            if schedule.due([tx].into_iter(), at(second)) == [tx] {
+                schedule.unresolved(tx, at(second));
+                asked.push(second);
+            }
+            schedule.end_pass();
+        }
+        assert_eq!(asked[..120], Vec::from_iter(1..=120));
+        assert_eq!(asked[asked.len() - 1] - asked[asked.len() - 2], 600);
+        schedule.unanswered(tx, at(10_000));
+        schedule.unresolved(tx, at(10_001));
+        assert_eq!(schedule.due([tx].into_iter(), at(10_002)), [tx]);
+        schedule.end_pass();
+        schedule.end_pass();
+        assert!(schedule.entries.is_empty());
+    }
+}

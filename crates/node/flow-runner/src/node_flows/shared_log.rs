@@ -1,0 +1,108 @@
+//! This instance's copy of the flow changes that all instances have committed.
+//!
+//! The database numbers the changes, so a position in the log means the same on every instance.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use quorate_storage::{Error as StoreError, Store, Topic, Writer};
+use tokio::sync::{Mutex, Notify, watch};
+use tokio::time::sleep;
+
+use super::RETRY_DELAY;
+use crate::change_log::{FlowChangeLog, decode_change};
+
+/// The shortest interval between background reads. It limits their cost on a busy node.
+const MIN_READ_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The interval between background reads while no client waits for the flows of other instances.
+const IDLE_READ_INTERVAL: Duration = Duration::from_millis(100);
+
+/// While this value exists, the flow changes of other instances are read without delay.
+pub struct PromptUpdates {
+    _waiter: watch::Receiver<()>,
+}
+
+pub(super) struct SharedLog {
+    store: Store,
+    log: FlowChangeLog,
+    /// The number of database reads that have started.
+    started: AtomicU64,
+    /// The number of the last read that reached the end of the log. Held during a read.
+    completed: Mutex<u64>,
+    /// Has one receiver for each [`PromptUpdates`].
+    waiters: watch::Sender<()>,
+    new_waiter: Notify,
+}
+
+impl SharedLog {
+    pub(super) fn new(store: Store) -> Self {
+        Self {
+            store,
+            log: FlowChangeLog::starting_after(0),
+            started: AtomicU64::new(0),
+            completed: Mutex::new(0),
+            waiters: watch::Sender::new(()),
+            new_waiter: Notify::new(),
+        }
+    }
+
+    pub(super) fn log(&self) -> &FlowChangeLog {
+        &self.log
+    }
+
+    /// Reads all changes that were committed before this call. Concurrent calls share a read.
+    /// Cancellation-safe.
+    pub(super) async fn catch_up(&self) -> Result<(), StoreError> {
+        let started_earlier = self.started.load(Ordering::SeqCst);
+        let mut completed = self.completed.lock().await;
+        if *completed > started_earlier {
+            return Ok(());
+        }
+        let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+        let mut target = None;
+        while target.is_none_or(|target| self.log.latest() < target) {
+            let page = self.store.flow_changes(self.log.latest()).await?;
+            target = Some(page.latest.min(target.unwrap_or(u64::MAX)));
+            self.log.skip_to(page.after);
+            for change in &page.changes {
+                let (flow, record) = decode_change(change);
+                self.log.push(flow, record);
+            }
+        }
+        *completed = number;
+        Ok(())
+    }
+
+    /// Makes [`Self::follow`] read every change promptly, until the result is dropped.
+    pub(super) fn follow_promptly(&self) -> PromptUpdates {
+        let _waiter = self.waiters.subscribe();
+        self.new_waiter.notify_one();
+        PromptUpdates { _waiter }
+    }
+
+    /// Catches up for ever. While a client is waiting, it does so after each change in the driver's
+    /// `own` log and each commit of another instance.
+    pub(super) async fn follow(&self, own: &FlowChangeLog, writer: &Writer) {
+        loop {
+            let (seen, has_waiters) = (own.latest(), self.waiters.receiver_count() > 0);
+            let foreign = has_waiters.then(|| writer.changes(Topic::FlowChanges));
+            // The writer and the health check report a database outage.
+            if self.catch_up().await.is_err() {
+                sleep(RETRY_DELAY).await;
+                continue;
+            }
+            sleep(MIN_READ_INTERVAL).await;
+            match foreign {
+                Some(mut foreign) => tokio::select! {
+                    () = own.wait_for_change(seen) => {}
+                    Ok(()) = foreign.changed() => {}
+                },
+                None => tokio::select! {
+                    () = self.new_waiter.notified() => {}
+                    () = sleep(IDLE_READ_INTERVAL) => {}
+                },
+            }
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! Asks a notary which states are spent and which transactions it has committed.
+//!
+//! The query spends nothing and uses no message queue, so it also works in a dry run and on a
+//! database that was rolled back. [`ask_notary`] is the client and [`NotaryStatusServer`]
+//! the server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use quorate_identity::{Party, SigningKey, X500Name};
+pub use quorate_ledger::NotaryStatus;
+use quorate_ledger::{
+    HashedTxId, NotaryStatusRequest, SignedNotaryStatus, StateRef, TxId, try_sign_batch,
+};
+use quorate_notary::cluster::Worker;
+use quorate_storage::{NotaryCommit, Store, UnitOfWork, Writer};
+use tokio::time::timeout;
+
+use quorate_node_network::map::NetworkSnapshot;
+use quorate_node_network::peer_queries::{
+    PeerClient, PeerQuery, QueryError, QueryFailure, QueryRouter,
+};
+use quorate_runtime::Entropy;
+use quorate_runtime::tasks::{blocking, error_chain};
+
+/// The maximum number of states, and of transactions, in one query. The response fits in the
+/// smallest maximum message size that a network can have.
+const MAX_PAGE_SIZE: usize = 200;
+
+/// How long to wait for one worker's response to one query.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a query runs before the next worker is asked in parallel.
+const HEDGE_DELAY: Duration = Duration::from_secs(1);
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct StatusQuery(NotaryStatusRequest);
+
+impl PeerQuery for StatusQuery {
+    const NAME: &'static str = "notary-status";
+    type Response = SignedNotaryStatus;
+}
+
+/// No worker of a notary returned a valid status.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot ask the notary {notary} which states are spent: {}", failures.join("; "))]
+pub struct NotaryStatusError {
+    notary: X500Name,
+    /// Why each worker failed.
+    failures: Vec<String>,
+}
+
+/// Returns which of `states` the notary has recorded as spent, and its signatures of those
+/// `transactions` that it has already committed. The result is verified against the notary's key.
+///
+/// The lists may have any length. A spent state stays spent, but a request that is still on its way
+/// to the notary may spend any other state at any time.
+pub async fn ask_notary(
+    client: &PeerClient,
+    network: &NetworkSnapshot,
+    notary: &Party,
+    states: &[StateRef],
+    transactions: &[TxId],
+) -> Result<NotaryStatus, NotaryStatusError> {
+    let mut workers = network.serving_nodes(&notary.name);
+    let mut status = NotaryStatus::default();
+    // All states are looked up before any transaction. Otherwise a state could appear to be spent
+    // by a transaction that appears not to be committed.
+    let state_pages = states.chunks(MAX_PAGE_SIZE).map(|page| (page, &[][..]));
+    let transaction_pages = transactions.chunks(MAX_PAGE_SIZE);
+    let pages: Vec<(&[StateRef], &[TxId])> =
+        state_pages.chain(transaction_pages.map(|page| (&[][..], page))).collect();
+    for (states, transactions) in pages {
+        let request = &NotaryStatusRequest {
+            nonce: Entropy::system().bytes(),
+            states: states.to_vec(),
+            transactions: transactions.to_vec(),
+        };
+        let ask = |worker: X500Name| async move {
+            let query = client.ask(&worker, StatusQuery(request.clone()), QUERY_TIMEOUT);
+            let status = query.await?.verify(&notary.owning_key, request);
+            status.ok_or(WorkerFailure::NotSigned)
+        };
+        let page = ask_any_worker(&notary.name, &mut workers, ask).await?;
+        status.spent.extend(page.spent);
+        status.signatures.extend(page.signatures);
+    }
+    Ok(status)
+}
+
+/// The reason why one worker gave no usable status.
+#[derive(Debug, thiserror::Error)]
+enum WorkerFailure {
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error("the response is not signed by the notary")]
+    NotSigned,
+}
+
+/// Tries each worker once. The next worker is asked as soon as a query fails or is slow. The worker
+/// that responds is left at the front of `workers`.
+async fn ask_any_worker<T, F: Future<Output = Result<T, WorkerFailure>>>(
+    notary: &X500Name,
+    workers: &mut [X500Name],
+    ask: impl Fn(X500Name) -> F,
+) -> Result<T, NotaryStatusError> {
+    let mut failures = Vec::new();
+    let (mut untried, mut queries) = (0..workers.len(), FuturesUnordered::new());
+    loop {
+        if let Some(index) = untried.next() {
+            let query = ask(workers[index].clone());
+            queries.push(async move { (index, query.await) });
+        }
+        match timeout(HEDGE_DELAY, queries.next()).await {
+            Ok(Some((index, Ok(response)))) => {
+                workers.rotate_left(index);
+                return Ok(response);
+            }
+            Ok(Some((index, Err(reason)))) => {
+                failures.push(format!("{}: {}", workers[index], error_chain(&reason)));
+            }
+            Ok(None) => {
+                let notary = notary.clone();
+                return Err(NotaryStatusError { notary, failures });
+            }
+            Err(_) => {}
+        }
+    }
+}
+
+/// Ensures that a status query reads current and durable spent states.
+#[derive(Clone)]
+pub enum Barrier {
+    /// This worker's writer for the database that decides requests.
+    Database(Writer),
+    /// The worker that keeps the database up to date with an ordering channel.
+    Cluster(Worker),
+}
+
+impl Barrier {
+    /// Waits until the database has every decision that any worker has made so far.
+    async fn before_read(&self) -> Result<(), QueryFailure> {
+        match self {
+            Self::Database(_) => Ok(()),
+            Self::Cluster(worker) => worker.barrier().await.map_err(|reason| {
+                // The reason may describe the database or the orderers, so the peer gets none.
+                tracing::debug!(%reason, "refusing a notary status query");
+                QueryFailure::refused("this notary worker does not sign at present")
+            }),
+        }
+    }
+
+    /// Fails unless the rows that were read are durable and still valid.
+    async fn after_read(&self) -> Result<(), QueryFailure> {
+        match self {
+            // The rows may not be replicated or covered by the high-water mark yet, and the
+            // database may have been rolled back. An empty batch of decisions rules out all three.
+            Self::Database(writer) => {
+                let mut unit = UnitOfWork::new();
+                unit.notary = Some(NotaryCommit {
+                    entries: Vec::new(),
+                    build_responses: Arc::new(|_| Ok(Vec::new())),
+                });
+                let confirmed = writer.commit(unit).await;
+                confirmed.map(drop).map_err(QueryFailure::internal)
+            }
+            // Since the first barrier, the database may have been rolled back, or the worker's
+            // digest disputed.
+            Self::Cluster(_) => self.before_read().await,
+        }
+    }
+}
+
+/// Responds to status queries on a notary's worker.
+#[derive(Clone)]
+pub struct NotaryStatusServer {
+    /// The database of spent states.
+    pub store: Store,
+    pub barrier: Barrier,
+    pub key: SigningKey,
+}
+
+impl NotaryStatusServer {
+    pub fn register(self, router: &mut QueryRouter) {
+        router.register(move |_, query: StatusQuery| self.clone().respond(query.0));
+    }
+
+    async fn respond(
+        self,
+        request: NotaryStatusRequest,
+    ) -> Result<SignedNotaryStatus, QueryFailure> {
+        if request.states.len().max(request.transactions.len()) > MAX_PAGE_SIZE {
+            return Err(QueryFailure::refused(format!(
+                "a query may name at most {MAX_PAGE_SIZE} states and as many transactions"
+            )));
+        }
+        self.barrier.before_read().await?;
+        let consumers = self.store.consumers(&request.states).await?;
+        let committed = Vec::from_iter(self.store.notarised(&request.transactions).await?);
+        self.barrier.after_read().await?;
+        let key = self.key;
+        let sign = move || {
+            let signatures = try_sign_batch(&key, &committed)?;
+            let spent = consumers.iter();
+            let status = NotaryStatus {
+                spent: spent.map(|(state, tx)| (*state, HashedTxId::of(tx))).collect(),
+                signatures: committed.into_iter().zip(signatures).collect(),
+            };
+            SignedNotaryStatus::sign(&key, &request, status)
+        };
+        let signed = blocking("signing a notary status", sign).await;
+        signed.map_err(QueryFailure::internal)?.map_err(QueryFailure::internal)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::{Instant, sleep};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn frozen_worker_delays_one_query_by_the_hedge_delay() {
+        let name = |name| X500Name::new(name, "Oslo", "NO").unwrap();
+        let mut workers = ["Frozen", "Down", "Up"].map(name);
+        let ask = |worker: X500Name| async move {
+            if worker.organisation() == "Frozen" {
+                sleep(QUERY_TIMEOUT).await;
+            }
+            (worker.organisation() == "Up").then_some(()).ok_or(WorkerFailure::NotSigned)
+        };
+        let (notary, start) = (name("Notary"), Instant::now());
+        for _ in 0..2 {
+            ask_any_worker(&notary, &mut workers, ask).await.unwrap();
+            assert_eq!(start.elapsed(), HEDGE_DELAY);
+        }
+        let failed = ask_any_worker(&notary, &mut workers[1..], ask).await;
+        assert_eq!(failed.unwrap_err().failures.len(), 2);
+    }
+}

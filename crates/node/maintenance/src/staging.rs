@@ -1,0 +1,38 @@
+//! Deletes the staged data of finished backchain transfers. A flow's last commit does not delete
+//! it, because a long backchain would hold the write turn for seconds.
+
+use std::time::Duration;
+
+use quorate_runtime::Clock;
+use quorate_runtime::tasks::error_chain;
+use quorate_storage::UnitOfWork;
+
+use super::{TableCleaner, TaskError};
+
+/// The interval between searches for finished transfers.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+impl TableCleaner {
+    /// Deletes the data of finished transfers, now and then periodically, until the node stops.
+    pub async fn sweep_staging(self, clock: Clock) {
+        while !self.shutdown.is_requested() {
+            if let Some(Err(error)) = self.shutdown.run(self.delete_staged()).await {
+                tracing::warn!(
+                    error = error_chain(&error),
+                    "cannot delete staged backchains; retrying in {SWEEP_INTERVAL:?}"
+                );
+            }
+            self.shutdown.run(clock.sleep(SWEEP_INTERVAL)).await;
+        }
+    }
+
+    async fn delete_staged(&self) -> Result<(), TaskError> {
+        loop {
+            let outdated = self.store.outdated_staging().await?;
+            if outdated.is_empty() {
+                return Ok(());
+            }
+            self.writer.commit(UnitOfWork::cleanup(outdated)).await?;
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! The peer queries with which a member gets back the transactions that it exchanged with this
+//! node. This module declares and serves them, and `recovery` sends them.
+//!
+//! An *exchange* is a distribution record as it is sent to the member that it names. A member may
+//! fetch the transactions in its exchanges, their backchains and their attachments. Each delivered
+//! transaction comes with a [`Ticket`] for each of its parents, so the server needs no state.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_flow::{ClientTag, Direction, StatesToRecord};
+use quorate_identity::{HmacKey, SecureHash, X500Name};
+use quorate_ledger::{AttachmentId, SignedTransaction, TxId, canonical};
+use quorate_runtime::Entropy;
+use quorate_storage::Store;
+use tokio::sync::watch;
+
+use super::map::NetworkSnapshot;
+use super::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
+
+/// The maximum number of records in one page. A page fits in the smallest message size.
+const MAX_EXCHANGES: u32 = 1_000;
+
+/// The maximum number of transactions that one query may name, and of further ancestors.
+pub const MAX_TRANSACTIONS: usize = 200;
+
+/// The maximum size of a response that has more than one transaction, in bytes.
+const MAX_DELIVERY_BYTES: u64 = 4 * 1024 * 1024;
+
+/// The number of transactions per database query. Each may have several megabytes.
+const READ_BATCH_SIZE: usize = 8;
+
+/// Identifies a record in the list of a member's exchanges, which is sorted by this key.
+pub type ExchangeKey = (i64, TxId);
+
+/// Asks for the approximate number of exchanges with the caller.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct CountExchanges {
+    /// Counts only the exchanges after this one.
+    pub after: Option<ExchangeKey>,
+}
+
+impl PeerQuery for CountExchanges {
+    const NAME: &'static str = "ledger-count";
+    const MAX_RESPONSE_BYTES: usize = 8;
+    type Response = u64;
+}
+
+/// Asks for a page of the exchanges with the caller, oldest first. An empty page is the last.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct ListExchanges {
+    /// The last exchange of the previous page.
+    pub after: Option<ExchangeKey>,
+}
+
+impl PeerQuery for ListExchanges {
+    const NAME: &'static str = "ledger-list";
+    const MAX_RESPONSE_BYTES: usize = 64 * MAX_EXCHANGES as usize;
+    type Response = Vec<Exchange>;
+}
+
+/// What the serving node has recorded about one transaction that it exchanged with the caller.
+#[derive(Debug, Clone, BorshSerialize, BorshDeserialize)]
+pub struct Exchange {
+    /// Orders the exchanges by time.
+    pub position: i64,
+    /// The ID of the transaction.
+    pub tx: TxId,
+    /// Whether the serving node sent or received the transaction.
+    pub direction: Direction,
+    /// Whether the transaction is final on the serving node.
+    pub is_final: bool,
+    /// The outputs that the caller keeps in its vault.
+    pub caller_states: StatesToRecord,
+    /// The outputs that the serving node keeps in its vault.
+    pub server_states: StatesToRecord,
+    /// The tag of the client ID with which the caller's flow was started.
+    pub client_tag: Option<ClientTag>,
+}
+
+/// Asks which of the given exchanges the serving node has archived. That node cannot deliver them
+/// until its operator imports the archive.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct FindArchived {
+    /// The IDs of at most [`MAX_TRANSACTIONS`] transactions.
+    pub transactions: Vec<TxId>,
+}
+
+impl PeerQuery for FindArchived {
+    const NAME: &'static str = "ledger-archived";
+    const MAX_RESPONSE_BYTES: usize = 4 + 32 * MAX_TRANSACTIONS;
+    type Response = Vec<TxId>;
+}
+
+/// Asks for transactions.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct FetchTransactions {
+    /// The transactions. One that has no distribution record for the caller needs a ticket.
+    pub wanted: Vec<(TxId, Option<Ticket>)>,
+    /// How many of their ancestors to add, which saves round trips on a long chain.
+    pub ancestors: u32,
+}
+
+impl PeerQuery for FetchTransactions {
+    const NAME: &'static str = "ledger-transactions";
+    type Response = Delivery;
+}
+
+/// The response to [`FetchTransactions`].
+#[derive(Debug, Default, BorshSerialize, BorshDeserialize)]
+pub struct Delivery {
+    /// How many of the wanted transactions this response covers. The rest did not fit. A covered
+    /// transaction is omitted if it is unknown or the caller may not have it, which look the same.
+    pub covered: u32,
+    /// The transactions, each with the tickets for its parents. An ancestor follows its child.
+    pub transactions: Vec<(SignedTransaction, Vec<(TxId, Ticket)>)>,
+}
+
+/// Asks for an attachment of a transaction that the caller may fetch.
+#[derive(Debug, BorshSerialize, BorshDeserialize)]
+pub struct FetchAttachment {
+    /// The transaction, as in [`FetchTransactions::wanted`].
+    pub transaction: (TxId, Option<Ticket>),
+    /// The ID of the attachment.
+    pub attachment: AttachmentId,
+}
+
+impl PeerQuery for FetchAttachment {
+    const NAME: &'static str = "ledger-attachment";
+    type Response = Option<Vec<u8>>;
+}
+
+/// Allows one member to fetch one backchain transaction, until the serving node restarts.
+#[derive(Debug, Clone, Copy, BorshSerialize, BorshDeserialize)]
+pub struct Ticket {
+    scope: Scope,
+    mac: SecureHash,
+}
+
+/// The parents of a transaction that the caller may fetch too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
+enum Scope {
+    /// The caller sent the transaction, so it may fetch only the parents of the inputs, and only if
+    /// all required parties have signed. Otherwise it could obtain any transaction by naming one of
+    /// its outputs as an input or a reference state.
+    SignedInputs,
+    /// This node sent the transaction, and offered the whole backchain at that time.
+    All,
+}
+
+/// Registers the handlers of this module's queries.
+pub fn serve(
+    router: &mut QueryRouter,
+    store: &Store,
+    network: &watch::Receiver<Arc<NetworkSnapshot>>,
+    entropy: &Entropy,
+) {
+    let shared = Arc::new(LedgerServer {
+        store: store.clone(),
+        network: network.clone(),
+        key: HmacKey::new(&entropy.bytes::<32>()),
+    });
+    let server = Arc::clone(&shared);
+    router.register(move |peer, query: CountExchanges| Arc::clone(&server).count(peer, query));
+    let server = Arc::clone(&shared);
+    router.register(move |peer, query: ListExchanges| Arc::clone(&server).list(peer, query));
+    let server = Arc::clone(&shared);
+    router.register(move |peer, query: FindArchived| Arc::clone(&server).archived(peer, query));
+    let server = Arc::clone(&shared);
+    router.register(move |peer, query: FetchTransactions| Arc::clone(&server).fetch(peer, query));
+    router
+        .register(move |peer, query: FetchAttachment| Arc::clone(&shared).attachment(peer, query));
+}
+
+struct LedgerServer {
+    store: Store,
+    network: watch::Receiver<Arc<NetworkSnapshot>>,
+    /// Authenticates tickets.
+    key: HmacKey,
+}
+
+impl LedgerServer {
+    async fn count(
+        self: Arc<Self>,
+        peer: X500Name,
+        query: CountExchanges,
+    ) -> Result<u64, QueryFailure> {
+        Ok(self.store.count_distributions(&peer, query.after).await?)
+    }
+
+    async fn list(
+        self: Arc<Self>,
+        peer: X500Name,
+        query: ListExchanges,
+    ) -> Result<Vec<Exchange>, QueryFailure> {
+        let page = self.store.distributions(&peer, query.after, MAX_EXCHANGES);
+        let exchanges = page.await?.into_iter().map(|stored| Exchange {
+            position: stored.position,
+            tx: stored.distribution.tx,
+            direction: stored.distribution.direction,
+            is_final: stored.is_final,
+            caller_states: stored.distribution.visibility,
+            server_states: stored.states,
+            client_tag: stored.distribution.client_tag,
+        });
+        self.store.advance_high_water_mark().await?;
+        Ok(exchanges.collect())
+    }
+
+    async fn archived(
+        self: Arc<Self>,
+        peer: X500Name,
+        query: FindArchived,
+    ) -> Result<Vec<TxId>, QueryFailure> {
+        check_count(query.transactions.len())?;
+        let archived = self.store.archived_exchanges(&peer, &query.transactions);
+        Ok(archived.await?)
+    }
+
+    async fn fetch(
+        self: Arc<Self>,
+        peer: X500Name,
+        query: FetchTransactions,
+    ) -> Result<Delivery, QueryFailure> {
+        check_count(query.wanted.len())?;
+        let max_message_size = self.network.borrow().parameters().max_message_size;
+        let max_bytes = MAX_DELIVERY_BYTES.min(max_message_size);
+        let mut ancestors = MAX_TRANSACTIONS.min(query.ancestors as usize);
+        let mut queue = self.authorise(&peer, &query.wanted).await?;
+        let mut seen: BTreeSet<TxId> = queue.iter().map(|(id, _)| *id).collect();
+        let (mut delivery, mut bytes) = (Delivery::default(), 0);
+        'fill: while !queue.is_empty() {
+            let batch: Vec<_> = queue.drain(..queue.len().min(READ_BATCH_SIZE)).collect();
+            let permitted = batch.iter().filter_map(|(id, scope)| scope.map(|_| *id));
+            let ids: Vec<TxId> = permitted.collect();
+            let mut stored = self.store.transactions(&ids).await?;
+            for (id, scope) in batch {
+                if let Some((scope, stored)) = scope.and_then(|it| Some((it, stored.remove(&id)?)))
+                {
+                    let parents = permitted_parents(&stored.transaction, scope).into_iter();
+                    let tickets = parents.map(|tx| (tx, self.ticket(&peer, tx, scope)));
+                    let item = (stored.transaction, tickets.collect::<Vec<_>>());
+                    bytes += canonical::encode(&item).len() as u64;
+                    if bytes > max_bytes && !delivery.transactions.is_empty() {
+                        break 'fill;
+                    }
+                    for (parent, _) in &item.1 {
+                        if ancestors > 0 && seen.insert(*parent) {
+                            ancestors -= 1;
+                            queue.push_back((*parent, Some(scope)));
+                        }
+                    }
+                    delivery.transactions.push(item);
+                }
+                if (delivery.covered as usize) < query.wanted.len() {
+                    delivery.covered += 1;
+                }
+            }
+        }
+        self.store.advance_high_water_mark().await?;
+        Ok(delivery)
+    }
+
+    async fn attachment(
+        self: Arc<Self>,
+        peer: X500Name,
+        query: FetchAttachment,
+    ) -> Result<Option<Vec<u8>>, QueryFailure> {
+        let mut authorised = self.authorise(&peer, &[query.transaction]).await?;
+        let Some((id, Some(_))) = authorised.pop_front() else {
+            return Ok(None);
+        };
+        let stored = self.store.transactions(&[id]).await?.remove(&id);
+        let is_named = stored.is_some_and(|stored| {
+            let attachments = stored.transaction.wire().attachments();
+            attachments.contains(&query.attachment)
+        });
+        if !is_named {
+            return Ok(None);
+        }
+        let attachment = self.store.attachment(&query.attachment).await?;
+        self.store.advance_high_water_mark().await?;
+        Ok(attachment.map(|stored| stored.bytes))
+    }
+
+    /// Returns the scope of each wanted transaction, or `None` if `peer` may not fetch it.
+    async fn authorise(
+        &self,
+        peer: &X500Name,
+        wanted: &[(TxId, Option<Ticket>)],
+    ) -> Result<VecDeque<(TxId, Option<Scope>)>, QueryFailure> {
+        let ids: Vec<TxId> = wanted.iter().map(|(id, _)| *id).collect();
+        let holdings = self.store.holdings(peer, &ids).await?;
+        let scopes = wanted.iter().map(|(id, ticket)| {
+            let direction = holdings.get(id).and_then(|holding| holding.exchanged);
+            let by_record = direction.map(|direction| match direction {
+                Direction::Sent => Scope::All,
+                Direction::Received => Scope::SignedInputs,
+            });
+            let ticket = ticket.filter(|ticket| {
+                let message = ticket_message(peer, *id, ticket.scope);
+                self.key.verify(&message, &ticket.mac)
+            });
+            (*id, by_record.max(ticket.map(|ticket| ticket.scope)))
+        });
+        Ok(scopes.collect())
+    }
+
+    fn ticket(&self, peer: &X500Name, tx: TxId, scope: Scope) -> Ticket {
+        let mac = self.key.hash(&ticket_message(peer, tx, scope));
+        Ticket { scope, mac }
+    }
+}
+
+fn check_count(transactions: usize) -> Result<(), QueryFailure> {
+    if transactions > MAX_TRANSACTIONS {
+        return Err(QueryFailure::refused(format!(
+            "a query may name at most {MAX_TRANSACTIONS} transactions"
+        )));
+    }
+    Ok(())
+}
+
+fn ticket_message(peer: &X500Name, tx: TxId, scope: Scope) -> Vec<u8> {
+    canonical::encode(&(peer, tx, scope))
+}
+
+fn permitted_parents(transaction: &SignedTransaction, scope: Scope) -> BTreeSet<TxId> {
+    let wire = transaction.wire();
+    let is_notary = |key| wire.notary().is_some_and(|it| it.owning_key == key);
+    let (inputs, references) = match scope {
+        Scope::All => (wire.inputs(), wire.references()),
+        Scope::SignedInputs if transaction.missing_signers().into_iter().all(is_notary) => {
+            (wire.inputs(), &[][..])
+        }
+        Scope::SignedInputs => return BTreeSet::new(),
+    };
+    inputs.iter().chain(references).map(|it| it.tx).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_identity::{KeyPair, Party};
+    use quorate_ledger::TransactionBuilder;
+
+    use super::*;
+
+    /// A member can name any state as an input of a transaction that the owner never signs.
+    #[test]
+    fn received_transaction_gives_its_inputs_only_once_it_is_signed() {
+        let [notary, owner] = [1, 2].map(|seed| KeyPair::ed25519_from_seed(&[seed; 32]));
+        let name = X500Name::new("Notary", "London", "GB").unwrap();
+        let parent = TxId::new(SecureHash::sha256(b"parent"));
+        let wire = TransactionBuilder::new(Party::new(name, notary.public().clone()))
+            .add_input(quorate_ledger::StateRef::new(parent, 0))
+            .add_command(quorate_cash::cash::move_command([owner.public().clone()]));
+        let unsigned = SignedTransaction::unsigned(wire.build([7; 32]).unwrap());
+        assert!(permitted_parents(&unsigned, Scope::SignedInputs).is_empty());
+        let signed = unsigned.sign(&owner).unwrap();
+        let parents = permitted_parents(&signed, Scope::SignedInputs);
+        assert_eq!(parents, BTreeSet::from([parent]));
+    }
+}

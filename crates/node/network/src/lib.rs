@@ -1,0 +1,28 @@
+//! A node's view of the network, and its message exchange with other nodes.
+//!
+//! Connections are left to `quorate-messaging`, and the handling of messages to
+//! `quorate-node-flow-runner` and `quorate-notary`.
+//!
+//! * The network [`map`] lists the members and parameters, and is where CRLs enter the node.
+//!   [`agreement`] tracks which proposed parameters the operator has accepted.
+//! * [`map_service`] polls the network map service, caches its map and publishes the node info.
+//!   [`services`] locates that service and the [`doorman`], with which a node registers.
+//! * [`router`] moves messages between the durable queues and peers. [`witness`] detects a rollback of
+//!   the database from what peers have received.
+//! * [`peer_queries`] exchanges requests that bypass the queues. A query implements
+//!   [`PeerQuery`](peer_queries::PeerQuery), and `quorate-node` registers it in `lifecycle/startup`.
+//!   [`ledger_queries`] returns lost transactions to a member, and [`notary_evidence`] to a notary.
+//!
+//! Start reading at [`map`] and [`router`].
+
+pub mod agreement;
+pub mod doorman;
+pub mod ledger_queries;
+pub mod map;
+pub mod map_service;
+pub mod metrics;
+pub mod notary_evidence;
+pub mod peer_queries;
+pub mod router;
+pub mod services;
+pub mod witness;

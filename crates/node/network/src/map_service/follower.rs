@@ -1,0 +1,319 @@
+//! Polls the service and the database, and passes the latest authentic map to the network map.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_identity::{Crl, SecureHash, X500Name};
+use quorate_ledger::canonical;
+use quorate_ledger::limits::{MAX_NETWORK_MAP_BYTES, PLATFORM_VERSION};
+use quorate_ledger::network::{
+    NetworkError, NetworkMapContent, ParametersUpdate, SignedNetworkMap, SignedNetworkParameters,
+    SignedNodeInfo,
+};
+use quorate_runtime::tasks::error_chain;
+use quorate_runtime::{Metrics, Tasks};
+use quorate_storage::{Error as StoreError, Store};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::cache::{self, Record};
+use super::members::Members;
+use super::{HeldMap, MapContext, MapService, MapServiceError, MapState, REQUEST_TIMEOUT, report};
+use crate::agreement::accepted_hash;
+use crate::map::{MapHandle, MapListing, ParametersProposal, VerifiedParameters};
+use crate::metrics::MapMetrics;
+
+/// The part of the polling interval that lies between two polls. The rest is left for the request,
+/// so that a change takes effect within one interval.
+const POLL_FRACTION: f64 = 0.75;
+
+/// The shortest time between a poll and an additional one, which any peer can cause.
+const MIN_POLL_GAP: Duration = Duration::from_secs(1);
+
+/// The longest time between two polls while they fail.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How long a starting process that has a cached map waits for a later one.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long a poll waits for the database, whose outage must not stop revocations.
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Follows the network map service on behalf of one process.
+pub struct MapFollower {
+    context: MapContext,
+    state: MapState,
+    members: Members,
+    /// The cache, as it was last read.
+    record: Record,
+    /// The CRLs of the last map, kept so that a malformed one is logged once.
+    crls: Vec<Vec<u8>>,
+    metrics: MapMetrics,
+    published: watch::Sender<MapState>,
+}
+
+impl MapFollower {
+    /// Loads the cached map, or fetches the first one. With `waits`, retries until the service
+    /// provides a valid map. Cancellation-safe.
+    pub async fn open(
+        context: MapContext,
+        metrics: &Metrics,
+        waits: bool,
+    ) -> Result<Self, MapServiceError> {
+        let mut failure = None;
+        let (record, map) = loop {
+            let record = Record::read(&context.store).await?;
+            let map = match record.map() {
+                Some(map) => Ok(map),
+                None => download(&context).await,
+            };
+            if map.is_ok() || !waits {
+                break (record, map?);
+            }
+            report(&mut failure, &map, "waiting for the first network map");
+            sleep(MIN_POLL_GAP).await;
+        };
+        // A node that joins the network accepts the parameters that are in effect at that time.
+        let parameters = record.parameters.as_ref().unwrap_or(&map.content.parameters);
+        let mut members = Members::new(context.clone());
+        members.set_listed(&map.content.node_infos);
+        add_stored(&mut members, cache::node_infos(&context.store).await?).await;
+        let listing = MapListing {
+            nodes: Arc::new(members.nodes()),
+            missing: Arc::new(members.missing()),
+            parameters: usable(parameters)?,
+            proposed: None,
+            poll_requests: Arc::default(),
+        };
+        let state = MapState { map, listing, awaits_own_info: true, accepted: None, failure: None };
+        Ok(Self {
+            context,
+            published: watch::Sender::new(state.clone()),
+            state,
+            members,
+            record,
+            crls: Vec::new(),
+            metrics: MapMetrics::new(metrics),
+        })
+    }
+
+    pub fn listing(&self) -> MapListing {
+        self.state.listing.clone()
+    }
+
+    /// Polls once, so that the process starts with the current members if the service is
+    /// available, and then spawns the task that keeps polling.
+    pub async fn start(mut self, map: MapHandle, tasks: &Tasks) -> MapService {
+        let started = Instant::now();
+        self.add_crls(&Arc::clone(&self.state.map), &map).await;
+        self.poll(&map, STARTUP_TIMEOUT).await;
+        let _ = timeout(REQUEST_TIMEOUT, self.members.download()).await;
+        self.apply(&map).await;
+        let service =
+            MapService { context: self.context.clone(), state: self.published.subscribe() };
+        let shutdown = tasks.shutdown().clone();
+        tasks.spawn_essential("network map service", async move {
+            shutdown.run(Box::pin(self.run(map, started))).await;
+        });
+        service
+    }
+
+    async fn run(mut self, map: MapHandle, mut last_poll: Instant) {
+        let requests = Arc::clone(&self.state.listing.poll_requests);
+        loop {
+            let mut period = self.state.map.content.poll_interval().mul_f64(POLL_FRACTION);
+            if self.state.failure.is_some() {
+                period = period.min(RETRY_INTERVAL);
+            }
+            let requested = async {
+                sleep_until(last_poll + MIN_POLL_GAP).await;
+                requests.notified().await;
+            };
+            let is_downloading = self.members.is_downloading();
+            let is_due = tokio::select! {
+                biased;
+                () = self.members.download(), if is_downloading => false,
+                () = sleep_until(last_poll + period) => true,
+                () = requested => true,
+            };
+            if is_due {
+                last_poll = Instant::now();
+                self.poll(&map, REQUEST_TIMEOUT).await;
+            }
+            self.apply(&map).await;
+        }
+    }
+
+    /// Adopts the latest of the held, the stored and the service's map. CRLs take effect first.
+    async fn poll(&mut self, map: &MapHandle, limit: Duration) {
+        let received = timeout(limit, download(&self.context)).await;
+        let received = received.unwrap_or(Err(MapServiceError::Timeout(limit)));
+        if let Ok(received) = &received {
+            // This is safe even for a replayed map, because no CRL undoes a revocation.
+            self.add_crls(received, map).await;
+        }
+        // Compare first with the held map. Another instance may have stored a later map while the
+        // response was under way, which does not make the response a replay.
+        let result = received.and_then(|received| self.adopt(received));
+        // The health check of the database reports an outage.
+        if let Ok(Ok(stored)) = timeout(DATABASE_TIMEOUT, read_stored(&self.context.store)).await {
+            (self.record, self.state.accepted) = stored;
+        }
+        if let Some(stored) = self.record.map()
+            && self.context.supersedes(&stored, &self.state.map)
+        {
+            self.add_crls(&stored, map).await;
+            self.state.map = stored;
+        }
+        self.members.set_listed(&self.state.map.content.node_infos);
+        match &result {
+            Ok(()) => self.metrics.last_success.set(self.context.now().0),
+            Err(MapServiceError::Http(_) | MapServiceError::Timeout(_)) => {
+                self.metrics.unavailable.inc()
+            }
+            Err(_) => self.metrics.refused.inc(),
+        }
+        if result.is_err() {
+            self.load_node_infos().await;
+        } else {
+            self.members.queue_downloads();
+            if self.state.failure.is_some() {
+                tracing::info!("the network map is up to date again");
+            }
+        }
+        let message = "cannot update the network map; the node keeps using the last valid one";
+        report(&mut self.state.failure, &result, message);
+    }
+
+    fn adopt(&mut self, received: Arc<HeldMap>) -> Result<(), MapServiceError> {
+        let held = &self.state.map;
+        if self.context.supersedes(&received, held) {
+            self.state.map = received;
+        } else if received.content != held.content {
+            return Err(MapServiceError::Replayed {
+                received: received.content.serial,
+                held: held.content.serial,
+            });
+        }
+        Ok(())
+    }
+
+    async fn add_crls(&mut self, from: &HeldMap, map: &MapHandle) {
+        let decode = |bytes: &Vec<u8>| {
+            let crl = canonical::decode::<Crl>("CRL", bytes, MAX_NETWORK_MAP_BYTES);
+            if let Err(error) = &crl
+                && !self.crls.contains(bytes)
+            {
+                tracing::warn!(
+                    error = error_chain(error),
+                    "ignoring a malformed CRL in the network map"
+                );
+            }
+            crl.ok()
+        };
+        let crls = from.content.crls.iter().filter_map(decode).collect();
+        map.add_crls(crls).await;
+        self.crls.clone_from(&from.content.crls);
+    }
+
+    /// Uses the node infos that another instance has fetched.
+    async fn load_node_infos(&mut self) {
+        let mut stored = self.record.nodes.iter();
+        if stored.any(|(name, hash)| self.members.needs(name, *hash))
+            && let Ok(Ok(infos)) =
+                timeout(DATABASE_TIMEOUT, cache::node_infos(&self.context.store)).await
+        {
+            add_stored(&mut self.members, infos).await;
+        }
+    }
+
+    /// Returns the map's parameters if the node already uses them or its operator has accepted them,
+    /// and otherwise those that the node used last.
+    fn parameters_in_effect(&self) -> Arc<VerifiedParameters> {
+        let (held, listed) = (&self.state.listing.parameters, &self.state.map.content.parameters);
+        let stored = self.record.parameters.as_ref().unwrap_or(&held.signed);
+        let agreed = [self.state.accepted, Some(stored.hash()), Some(held.signed.hash())];
+        let is_agreed = agreed.contains(&Some(listed.hash()));
+        usable(if is_agreed { listed } else { stored }).unwrap_or_else(|_| Arc::clone(held))
+    }
+
+    /// Passes the state to the network map, the metrics and the tasks of an active instance.
+    async fn apply(&mut self, map: &MapHandle) {
+        let parameters = self.parameters_in_effect();
+        let listing = MapListing {
+            nodes: Arc::new(self.members.nodes()),
+            missing: Arc::new(self.members.missing()),
+            proposed: proposal(&self.state.map.content, parameters.signed.hash()),
+            parameters,
+            ..self.listing()
+        };
+        let previous = std::mem::replace(&mut self.state.listing, listing.clone());
+        self.state.awaits_own_info = self.members.awaits(self.context.keys.name());
+        let status = self.state.status(&self.context.keys);
+        if let Some(hash) = status.unaccepted
+            && self.metrics.outdated.get() == 0
+        {
+            tracing::error!(
+                "the network has switched to new parameters, but this node keeps the old ones \
+                 until an operator runs `run acceptNewNetworkParameters parametersHash: {hash}` \
+                 in the shell"
+            );
+        }
+        self.metrics.outdated.set(status.unaccepted.is_some().into());
+        self.metrics.listed.set(status.is_listed.into());
+        self.metrics.expiry.set(status.expires_at.as_seconds());
+        self.published.send_replace(self.state.clone());
+        if listing.differs_from(&previous) {
+            map.set_listing(listing).await;
+        }
+    }
+}
+
+async fn download(context: &MapContext) -> Result<Arc<HeldMap>, MapServiceError> {
+    let bytes = context.client.get(&context.url, MAX_NETWORK_MAP_BYTES).await?;
+    let signed = SignedNetworkMap::decode(&bytes)?;
+    let content = signed.verify(context.trust(), context.now())?;
+    Ok(Arc::new(HeldMap { signed, content }))
+}
+
+async fn read_stored(store: &Store) -> Result<(Record, Option<SecureHash>), StoreError> {
+    Ok((Record::read(store).await?, accepted_hash(store).await?))
+}
+
+async fn add_stored(members: &mut Members, infos: Vec<(X500Name, SignedNodeInfo)>) {
+    for (name, signed) in infos {
+        // An invalid node info is fetched again, and reported then.
+        let _ = members.add(&name, signed);
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Decodes parameters that a map's signature has covered, unless they need a later release.
+fn usable(signed: &SignedNetworkParameters) -> Result<Arc<VerifiedParameters>, NetworkError> {
+    let parameters = signed.unverified()?;
+    let required = parameters.minimum_platform_version;
+    if required > PLATFORM_VERSION {
+        return Err(NetworkError::PlatformVersion { required });
+    }
+    let signed = signed.clone();
+    Ok(Arc::new(VerifiedParameters { signed, parameters }))
+}
+
+/// Returns what the operator can accept: the network's parameters if the node missed their flag
+/// day, and otherwise the planned update.
+fn proposal(map: &NetworkMapContent, in_effect: SecureHash) -> Option<Arc<ParametersProposal>> {
+    let update = if map.parameters.hash() == in_effect {
+        map.update.as_ref()?.unverified().ok()?
+    } else {
+        ParametersUpdate {
+            parameters: map.parameters.clone(),
+            description: "The network already uses these parameters.".to_owned(),
+            update_deadline: map.parameters.unverified().ok()?.modified_time,
+        }
+    };
+    Some(Arc::new(ParametersProposal {
+        signed: None,
+        parameters: update.parameters.unverified().ok()?,
+        update,
+    }))
+}

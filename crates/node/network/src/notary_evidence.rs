@@ -1,0 +1,182 @@
+//! Returns to a notary the transactions that it has signed, from which it rebuilds spent states.
+//!
+//! A member returns tear-offs that show only the inputs and the notary, which is less than the
+//! notary saw when it signed them. It responds only to that notary's own workers. The notary trusts
+//! its own signatures and nothing else, so a member can withhold a spend but cannot invent one.
+//! When a transaction is archived, its tear-off stays in the database.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_identity::{Party, X500Name};
+use quorate_ledger::{
+    ComponentGroup, FilteredTransaction, SignedTransaction, StateRef, TransactionSignature, TxId,
+    canonical,
+};
+use quorate_storage::Store;
+use tokio::sync::watch;
+
+use crate::map::NetworkSnapshot;
+use crate::peer_queries::{PeerQuery, QueryFailure, QueryRouter};
+
+/// The maximum number of transactions that a member examines for one page.
+const MAX_PAGE_TRANSACTIONS: usize = 1_000;
+
+/// The maximum size of the transactions that a member examines for one page, unless there is only
+/// one.
+const MAX_EXAMINED_BYTES: u64 = 8 * 1024 * 1024;
+
+/// The maximum size of a page. A tear-off with the most inputs has less than half of this size.
+const MAX_PAGE_BYTES: usize = 1024 * 1024;
+
+/// A position among a member's transactions: the first half of a transaction id. A whole id would
+/// reveal a transaction that the notary may have no right to know.
+pub type Cursor = u128;
+
+/// The proof that a notary let a transaction spend its inputs. Tombstones contain it, so its
+/// encoding is a stored format as well as a wire format.
+type Evidence = (FilteredTransaction, TransactionSignature);
+
+/// Asks a member for the next page of the final transactions that `notary` has signed.
+#[derive(Clone, BorshSerialize, BorshDeserialize)]
+pub struct EvidenceQuery {
+    pub notary: Party,
+    /// 0 for the first page.
+    pub from: Cursor,
+}
+
+impl PeerQuery for EvidenceQuery {
+    const NAME: &'static str = "notary-evidence";
+    const MAX_RESPONSE_BYTES: usize = MAX_PAGE_BYTES;
+    type Response = EvidencePage;
+}
+
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct EvidencePage {
+    /// May be empty even if more pages follow.
+    items: Vec<Evidence>,
+    /// The start of the next page, or `None` if this is the last.
+    pub next: Option<Cursor>,
+}
+
+impl EvidencePage {
+    /// Returns the inputs of each transaction, or `None` if the page is not a valid response to
+    /// `query`.
+    pub fn verify(&self, query: &EvidenceQuery) -> Option<BTreeMap<TxId, Vec<StateRef>>> {
+        let advances = self.next.is_none_or(|next| next > query.from);
+        if !advances || self.items.len() > MAX_PAGE_TRANSACTIONS {
+            return None;
+        }
+        let spends = self.items.iter().map(|(tear_off, signature)| {
+            let is_valid = tear_off.notary() == Some(&query.notary)
+                && tear_off.check_all_visible(ComponentGroup::Inputs).is_ok()
+                && signature.by == query.notary.owning_key
+                && signature.verify(&tear_off.id()).is_ok();
+            is_valid.then(|| (tear_off.id(), tear_off.inputs()))
+        });
+        spends.collect()
+    }
+}
+
+/// Serves [`EvidenceQuery`] from `store`.
+pub fn serve(
+    router: &mut QueryRouter,
+    store: &Store,
+    network: &watch::Receiver<Arc<NetworkSnapshot>>,
+) {
+    let (store, network) = (store.clone(), network.clone());
+    router.register(move |peer, query: EvidenceQuery| {
+        respond(store.clone(), Arc::clone(&network.borrow()), peer, query)
+    });
+}
+
+async fn respond(
+    store: Store,
+    network: Arc<NetworkSnapshot>,
+    peer: X500Name,
+    query: EvidenceQuery,
+) -> Result<EvidencePage, QueryFailure> {
+    let name = &query.notary.name;
+    if network.party(name) != Some(&query.notary) || !network.can_act_for(&peer, name) {
+        return Err(QueryFailure::refused(format!(
+            "{peer} is not a worker of the notary {name} in the network map"
+        )));
+    }
+    let message_limit = usize::try_from(network.parameters().max_message_size);
+    let page = read_page(&store, &query, message_limit.unwrap_or(usize::MAX)).await?;
+    store.advance_high_water_mark().await?;
+    Ok(page)
+}
+
+/// Reads one page that fits in a message of `max_bytes`, or that has only one transaction.
+pub async fn read_page(
+    store: &Store,
+    query: &EvidenceQuery,
+    max_bytes: usize,
+) -> Result<EvidencePage, quorate_storage::Error> {
+    let (from, limit) = (query.from.to_be_bytes(), MAX_PAGE_TRANSACTIONS as u32 + 1);
+    let mut listed = store.final_transactions_from(&from, limit).await?;
+    listed.extend(store.tombstones_from(&from, limit).await?);
+    // The sort is stable, so an archived transaction that is stored again keeps its stored size.
+    listed.sort_by_key(|(id, _)| *id);
+    listed.dedup_by_key(|(id, _)| *id);
+    let (mut ids, mut examined_bytes) = (Vec::new(), 0);
+    for (id, size) in listed.iter().take(MAX_PAGE_TRANSACTIONS) {
+        examined_bytes += size;
+        if examined_bytes > MAX_EXAMINED_BYTES && !ids.is_empty() {
+            break;
+        }
+        ids.push(*id);
+    }
+    let mut page =
+        EvidencePage { items: Vec::new(), next: listed.get(ids.len()).map(|(id, _)| cursor(id)) };
+    let mut page_bytes = canonical::encode(&page).len();
+    let stored = store.transactions(&ids).await?;
+    let archived = store.archived_evidence(&ids).await?;
+    for id in &ids {
+        let item = match archived.get(id) {
+            Some(bytes) => Some(decode_evidence(id, bytes)?),
+            None => stored.get(id).and_then(|it| evidence(&it.transaction)),
+        };
+        let Some(item) = item.filter(|(tear_off, _)| tear_off.notary() == Some(&query.notary))
+        else {
+            continue;
+        };
+        page_bytes += canonical::encode(&item).len();
+        if page_bytes > max_bytes.min(MAX_PAGE_BYTES) && !page.items.is_empty() {
+            page.next = Some(cursor(id));
+            break;
+        }
+        page.items.push(item);
+    }
+    Ok(page)
+}
+
+fn cursor(id: &TxId) -> Cursor {
+    Cursor::from_be_bytes(std::array::from_fn(|index| id.as_bytes()[index]))
+}
+
+/// Returns what the database must keep of an archived transaction for [`read_page`].
+pub fn encode_evidence(transaction: &SignedTransaction) -> Option<Vec<u8>> {
+    evidence(transaction).map(|evidence| canonical::encode(&evidence))
+}
+
+fn decode_evidence(id: &TxId, bytes: &[u8]) -> Result<Evidence, quorate_storage::Error> {
+    borsh::from_slice(bytes).map_err(|error| quorate_storage::Error::Corrupt {
+        what: format!("tombstone of transaction {id}"),
+        reason: error.to_string(),
+    })
+}
+
+/// Returns the evidence that the notary signed `transaction`, or `None` if the transaction has no
+/// inputs or lacks that signature.
+fn evidence(transaction: &SignedTransaction) -> Option<Evidence> {
+    let wire = transaction.wire();
+    let notary = wire.notary().filter(|_| !wire.inputs().is_empty())?;
+    let mut signatures = transaction.signatures().iter();
+    let signature = signatures.find(|signature| signature.by == notary.owning_key)?;
+    let visible = [ComponentGroup::Inputs, ComponentGroup::Notary];
+    let tear_off = FilteredTransaction::build(wire, |part| visible.contains(&part.group()));
+    Some((tear_off.ok()?, signature.clone()))
+}

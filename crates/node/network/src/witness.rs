@@ -1,0 +1,599 @@
+//! Detects a rollback of this node's database from what its peers have received.
+//!
+//! A *witness* is the position of the node's last commit, signed by the node. It travels with the
+//! node's messages, and each peer keeps the last one. The peer returns it when the node connects,
+//! and the node sends nothing until it has checked that its database contains that commit. In a
+//! *survey*, a node asks all members for their witnesses. It does so at most once per lease term:
+//! when it becomes active, or else when it finds a gap in a peer's messages.
+//!
+//! A worker of a notary cluster recovers from a rollback by reading the ordering channel. Its
+//! witness also has the length of the notary's history, which shows if the channel has lost spends.
+//!
+//! The identity key may be in an HSM, so it only certifies one temporary key per lease term, which
+//! signs the positions. A peer can withhold a witness or return an old one, but cannot forge one.
+//! Comparing a position with the database, and the quarantine, are left to `quorate-storage`.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use futures::StreamExt;
+use futures::future::BoxFuture;
+use quorate_identity::{KeyPair, PublicKey, Signature, SignatureScheme, SigningKey, X500Name};
+use quorate_messaging::{
+    DeliveryError, Durable, Epoch, Handle, Inbound, Incoming, MAX_WITNESS_BYTES, OutboundQueue,
+    Outgoing, QueueError,
+};
+use quorate_notary::cluster::Worker;
+use quorate_runtime::tasks::{blocking, error_chain, lock};
+use quorate_runtime::{Backoff, Shutdown, Tasks};
+use quorate_storage::{CommitError, Error as StoreError, Position, Store};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::map::NetworkSnapshot;
+use super::peer_queries::{PeerClient, PeerQuery, QueryFailure, QueryRouter};
+use super::router::MessageRouter;
+
+/// The prefixes of the signed messages, which no other use of these keys shares.
+const KEY_DOMAIN: &[u8] = b"Quorate witness key v1\0";
+const POSITIONS_DOMAIN: &[u8] = b"Quorate witness positions v1\0";
+
+/// How long an instance waits for members, and for its HSM, before it starts to send.
+const SURVEY_WAIT: Duration = Duration::from_secs(1);
+/// How long a member may take to respond to a survey. A late witness is still checked.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The delay before a survey asks the members that have not responded again.
+const SURVEY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(10));
+/// Maximum number of members that a survey asks at a time.
+const SURVEY_CONCURRENCY: usize = 64;
+/// Maximum number of witnesses that one member returns in a survey.
+const MAX_SURVEY_WITNESSES: usize = 16;
+/// The poll interval while a survey waits for a firewall bridge to connect.
+const BRIDGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay before retrying after the database or the HSM has failed.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The position of a writer's last commit.
+pub type PositionWatch = watch::Receiver<Option<Position>>;
+
+#[derive(Debug, Clone, PartialEq, BorshSerialize, BorshDeserialize)]
+struct Positions {
+    /// The position of the node's own database.
+    own: Option<Position>,
+    /// The position of the database that a notary's workers share.
+    shared: Option<Position>,
+    /// The number of pages that the history of the node's notary cluster has reached, or 0.
+    pages: u64,
+}
+
+#[derive(BorshSerialize, BorshDeserialize)]
+struct SignedPositions {
+    key: PublicKey,
+    /// The identity key's signature on `key`.
+    certificate: Signature,
+    positions: Positions,
+    /// The signature of `key` on `positions`.
+    signature: Signature,
+}
+
+/// The wire format of a witness. It is opaque to the peer that stores it.
+#[derive(BorshSerialize, BorshDeserialize)]
+enum Witness {
+    V1(SignedPositions),
+}
+
+fn encode(domain: &[u8], value: &impl BorshSerialize) -> Vec<u8> {
+    let mut bytes = domain.to_vec();
+    let encoded = value.serialize(&mut bytes);
+    encoded.expect("writing to memory cannot fail");
+    bytes
+}
+
+/// The temporary key of one lease term.
+struct TermKey {
+    pair: KeyPair,
+    certificate: Signature,
+}
+
+impl TermKey {
+    /// Generates a key and certifies it with `identity`, which may block on an HSM.
+    fn certify(identity: &SigningKey) -> Result<Self, quorate_identity::SigningError> {
+        let pair = KeyPair::generate(SignatureScheme::Ed25519);
+        let certificate = identity.sign(&encode(KEY_DOMAIN, pair.public()))?;
+        Ok(Self { pair, certificate })
+    }
+
+    fn sign(&self, positions: &Positions) -> Vec<u8> {
+        let signed = SignedPositions {
+            key: self.pair.public().clone(),
+            certificate: self.certificate.clone(),
+            signature: self.pair.sign(&encode(POSITIONS_DOMAIN, positions)),
+            positions: positions.clone(),
+        };
+        encode(&[], &Witness::V1(signed))
+    }
+}
+
+/// Returns the positions in a witness, if the holder of `identity` has signed it.
+fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
+    let Witness::V1(signed) = borsh::from_slice(witness).ok()?;
+    let SignedPositions { key, certificate, positions, signature } = signed;
+    identity.verify(&encode(KEY_DOMAIN, &key), &certificate).ok()?;
+    key.verify(&encode(POSITIONS_DOMAIN, &positions), &signature).ok()?;
+    Some(positions)
+}
+
+/// Asks for the caller's witness, and for those of the other workers of its notary.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct WitnessQuery;
+
+impl PeerQuery for WitnessQuery {
+    const NAME: &'static str = "witnesses";
+    // Each witness comes with a legal name, which is smaller.
+    const MAX_RESPONSE_BYTES: usize = MAX_SURVEY_WITNESSES * 2 * MAX_WITNESS_BYTES;
+    type Response = Vec<(X500Name, Vec<u8>)>;
+}
+
+/// Returns the other nodes that provide one of the services of `node`.
+fn fellow_workers(network: &NetworkSnapshot, node: &X500Name) -> BTreeSet<X500Name> {
+    let parties = network.node(node).into_iter().flat_map(|info| info.parties());
+    let served = parties.filter(|party| network.can_act_for(node, &party.name));
+    let workers = served.flat_map(|party| network.serving_nodes(&party.name));
+    workers.filter(|worker| worker != node).collect()
+}
+
+/// Responds to the surveys of other members.
+pub fn serve(
+    router: &mut QueryRouter,
+    store: &Store,
+    network: &watch::Receiver<Arc<NetworkSnapshot>>,
+) {
+    let (store, network) = (store.clone(), network.clone());
+    router.register(move |peer: X500Name, _: WitnessQuery| {
+        let (store, workers) = (store.clone(), fellow_workers(&network.borrow(), &peer));
+        let mut nodes = vec![peer];
+        nodes.extend(workers.into_iter().take(MAX_SURVEY_WITNESSES - 1));
+        async move {
+            let mut witnesses = Vec::new();
+            for node in nodes {
+                let stored = store.witness(&node).await?;
+                witnesses.extend(stored.map(|witness| (node, witness)));
+            }
+            Ok::<_, QueryFailure>(witnesses)
+        }
+    });
+}
+
+/// Connects the history of a notary cluster's worker with the witnesses.
+pub struct WitnessedHistory {
+    worker: Worker,
+    /// The operator has accepted the loss of the pages up to this number.
+    accepted_loss: u64,
+    /// The highest number of pages in a witness that a peer has returned.
+    witnessed: AtomicU64,
+}
+
+impl WitnessedHistory {
+    pub fn new(worker: Worker, accepted_loss: u64) -> Self {
+        Self { worker, accepted_loss, witnessed: AtomicU64::new(0) }
+    }
+
+    /// Keeps the worker from signing with fewer than `pages` pages.
+    fn require(&self, pages: u64) {
+        if pages > self.accepted_loss {
+            self.witnessed.fetch_max(pages, Ordering::Relaxed);
+            self.worker.require_pages(pages);
+        }
+    }
+
+    /// Returns the number for a new witness, which must not replace the evidence of a loss.
+    fn pages(&self) -> u64 {
+        let applied = self.worker.status().borrow().history.pages;
+        applied.max(self.witnessed.load(Ordering::Relaxed))
+    }
+}
+
+pub struct WitnessContext {
+    pub router: Arc<MessageRouter>,
+    /// The key of the node's legal identity.
+    pub identity: SigningKey,
+    pub own: (Store, PositionWatch),
+    /// The database that a notary's workers share.
+    pub shared: Option<(Store, PositionWatch)>,
+    /// Set on a worker of a notary cluster.
+    pub history: Option<WitnessedHistory>,
+    pub network: watch::Receiver<Arc<NetworkSnapshot>>,
+    /// The signal through which a rollback stops all services of the active instance.
+    pub shutdown: Shutdown,
+}
+
+/// Sits between messaging and the [`MessageRouter`]. It supplies and checks witnesses, and holds
+/// back messages in both directions until the survey's first round is over.
+pub struct Witnesses {
+    context: WitnessContext,
+    key: OnceLock<TermKey>,
+    /// The last witness that was signed.
+    latest: Mutex<Option<(Positions, Arc<[u8]>)>>,
+    cleared: watch::Sender<bool>,
+}
+
+impl Witnesses {
+    pub fn new(context: WitnessContext) -> Arc<Self> {
+        Arc::new(Self {
+            context,
+            key: OnceLock::new(),
+            latest: Mutex::default(),
+            cleared: watch::Sender::new(false),
+        })
+    }
+
+    /// Returns a flag that is set once the instance may send and receive messages.
+    pub fn cleared(&self) -> watch::Receiver<bool> {
+        self.cleared.subscribe()
+    }
+
+    /// Certifies the term's key and, if `needs_survey`, asks all members for their witnesses.
+    /// Returns once the instance may send, or if no firewall bridge connects in time. In that case,
+    /// messages stay blocked until a bridge has connected and the survey's first round is over.
+    ///
+    /// # Errors
+    /// Returns an error if a witness proves a rollback.
+    pub async fn start(
+        self: &Arc<Self>,
+        peers: PeerClient,
+        needs_survey: bool,
+        messaging: &Handle,
+        tasks: &Tasks,
+    ) -> Result<(), CommitError> {
+        let (attempted, mut certifying) = watch::channel(());
+        let witnesses = Arc::clone(self);
+        tasks.spawn("witness key", async move {
+            let shutdown = &witnesses.context.shutdown;
+            shutdown.run(witnesses.certify(attempted)).await;
+        });
+        let _ = timeout(SURVEY_WAIT, certifying.changed()).await;
+        let (witnesses, handle) = (Arc::clone(self), messaging.clone());
+        tasks.spawn("witness survey", async move {
+            let shutdown = &witnesses.context.shutdown;
+            let survey = async {
+                if !needs_survey {
+                    // A gap suggests that the database has lost messages, but does not prove it.
+                    witnesses.context.router.wait_for_gap().await;
+                }
+                witnesses.survey(&peers, handle).await;
+            };
+            shutdown.run(survey).await;
+        });
+        if !needs_survey {
+            self.cleared.send_replace(true);
+            return Ok(());
+        }
+        if timeout(SURVEY_WAIT, wait_for_bridge(messaging)).await.is_ok() {
+            self.wait_until_cleared().await;
+        }
+        let failure = self.context.shutdown.failure::<CommitError>();
+        failure.map_or(Ok(()), |error| Err(CommitError::clone(&error)))
+    }
+
+    /// Returns `false` if the instance stops first.
+    async fn wait_until_cleared(&self) -> bool {
+        let mut cleared = self.cleared();
+        if *cleared.borrow() {
+            return true;
+        }
+        let waiting = async { cleared.wait_for(|cleared| *cleared).await.is_ok() };
+        self.context.shutdown.run(waiting).await == Some(true)
+    }
+
+    /// Retries until the term's key is certified, and signals `attempted` after each attempt.
+    async fn certify(&self, attempted: watch::Sender<()>) {
+        let mut is_logged = false;
+        loop {
+            let identity = self.context.identity.clone();
+            let certify = move || TermKey::certify(&identity);
+            let error = match blocking("certify the witness key", certify).await {
+                Ok(Ok(key)) => {
+                    self.key.get_or_init(|| key);
+                    return attempted.send_replace(());
+                }
+                Ok(Err(error)) => error_chain(&error),
+                Err(error) => error_chain(&error),
+            };
+            if !std::mem::replace(&mut is_logged, true) {
+                tracing::warn!(error, "messages carry no witness until the identity key can sign");
+            }
+            attempted.send_replace(());
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Asks each member until it has responded, including members that join later.
+    async fn survey(&self, peers: &PeerClient, messaging: Handle) {
+        wait_for_bridge(&messaging).await;
+        drop(messaging);
+        let mut responded = BTreeSet::new();
+        for retries in 0..u32::MAX {
+            self.ask_members(peers, &mut responded).await;
+            sleep(SURVEY_BACKOFF.delay(retries)).await;
+        }
+    }
+
+    /// Asks each member that is not in `responded` once. Unblocks messages when all have responded
+    /// or failed, or after [`SURVEY_WAIT`] once the witnesses received so far are checked.
+    async fn ask_members(&self, peers: &PeerClient, responded: &mut BTreeSet<X500Name>) {
+        let network = Arc::clone(&self.context.network.borrow());
+        let own_name = network.own().identities[0].name();
+        let workers = fellow_workers(&network, own_name);
+        let mut requests = Vec::new();
+        for node in network.nodes() {
+            let member = node.identities[0].name();
+            if member == own_name || responded.contains(member) {
+                continue;
+            }
+            let asking = peers.ask(member, WitnessQuery, SURVEY_TIMEOUT);
+            requests.push(async move { (member, asking.await) });
+        }
+        let mut responses = futures::stream::iter(requests).buffer_unordered(SURVEY_CONCURRENCY);
+        let mut deadline = pin!(sleep(SURVEY_WAIT));
+        loop {
+            let is_cleared = *self.cleared.borrow();
+            let (member, response) = tokio::select! {
+                biased;
+                next = responses.next() => match next {
+                    Some(next) => next,
+                    None => break,
+                },
+                () = &mut deadline, if !is_cleared => {
+                    self.cleared.send_replace(true);
+                    continue;
+                }
+            };
+            if response.is_ok() {
+                responded.insert(member.clone());
+            }
+            let witnesses = response.unwrap_or_else(|error| {
+                let error = error_chain(&error);
+                tracing::debug!(peer = %member, error, "a member did not return its witness");
+                Vec::new()
+            });
+            for (signer, witness) in witnesses.into_iter().take(MAX_SURVEY_WITNESSES) {
+                let is_own = signer == *own_name;
+                let Some(party) = network.party(&signer) else {
+                    continue;
+                };
+                let authentic = authenticate(&witness, &party.owning_key);
+                let Some(mut positions) = authentic.filter(|_| is_own || workers.contains(&signer))
+                else {
+                    log_invalid(member);
+                    continue;
+                };
+                // Another worker has only the shared database or the history in common with this one.
+                positions.own = positions.own.filter(|_| is_own);
+                // Messages must not be unblocked while a valid witness is unchecked.
+                while self.verify(member, &positions).await.is_err() {
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+        self.cleared.send_replace(true);
+    }
+
+    /// Checks that the databases contain the commits that `peer` has witnessed. Otherwise they are
+    /// quarantined, and the instance stops serving.
+    async fn verify(&self, peer: &X500Name, positions: &Positions) -> Result<(), QueueError> {
+        if let Some(history) = &self.context.history {
+            history.require(positions.pages);
+        }
+        let source = format!("the witness that {peer} holds");
+        let shared = self.context.shared.as_ref().zip(positions.shared.as_ref());
+        let own = Some(&self.context.own).zip(positions.own.as_ref());
+        // Check both, so that the operator learns of both rollbacks at once.
+        let mut failure = None;
+        for ((store, _), position) in [shared, own].into_iter().flatten().collect::<Vec<_>>() {
+            if let Err(error) = store.verify_position(position, &source).await
+                && !matches!(failure, Some(StoreError::Quarantined { .. }))
+            {
+                failure = Some(error);
+            }
+        }
+        let Some(error) = failure.map(Arc::new) else {
+            return Ok(());
+        };
+        if matches!(*error, StoreError::Quarantined { .. }) {
+            let failure = CommitError::Fenced(Arc::clone(&error));
+            self.context.shutdown.fail(Arc::new(failure));
+        }
+        let message = format!("cannot verify the database against {source}");
+        Err(QueueError::with_source(message, error))
+    }
+}
+
+async fn wait_for_bridge(messaging: &Handle) {
+    while messaging.bridges() == Some(0) {
+        sleep(BRIDGE_POLL_INTERVAL).await;
+    }
+}
+
+fn log_invalid(peer: &X500Name) {
+    tracing::warn!(%peer, "ignoring a witness that this node has not signed");
+}
+
+impl OutboundQueue for Witnesses {
+    fn fetch(
+        &self,
+        peer: &X500Name,
+        after: u64,
+        limit: usize,
+    ) -> BoxFuture<'_, Result<(Epoch, Vec<Outgoing>), QueueError>> {
+        self.context.router.fetch(peer, after, limit)
+    }
+
+    fn settled(&self, peer: &X500Name, up_to: u64) -> BoxFuture<'_, Result<(), QueueError>> {
+        self.context.router.settled(peer, up_to)
+    }
+
+    fn replace_oversized(
+        &self,
+        peer: &X500Name,
+        sequence: u64,
+        reason: &str,
+    ) -> BoxFuture<'_, Result<(), QueueError>> {
+        self.context.router.replace_oversized(peer, sequence, reason)
+    }
+
+    fn witness(&self) -> Option<Arc<[u8]>> {
+        let (key, shared) = (self.key.get()?, self.context.shared.as_ref());
+        let mut latest = lock(&self.latest);
+        let positions = Positions {
+            own: self.context.own.1.borrow().clone(),
+            shared: shared.and_then(|(_, position)| position.borrow().clone()),
+            pages: self.context.history.as_ref().map_or(0, WitnessedHistory::pages),
+        };
+        // An empty witness would replace the one that the peer holds.
+        positions.own.as_ref()?;
+        if latest.as_ref().is_none_or(|(signed, _)| *signed != positions) {
+            let witness = key.sign(&positions).into();
+            *latest = Some((positions, witness));
+        }
+        latest.as_ref().map(|(_, witness)| Arc::clone(witness))
+    }
+
+    fn check_witness(
+        &self,
+        peer: X500Name,
+        witness: Option<Vec<u8>>,
+    ) -> BoxFuture<'_, Result<(), QueueError>> {
+        Box::pin(async move {
+            if !self.wait_until_cleared().await {
+                return Err(QueueError::new("this node is stopping"));
+            }
+            let Some(witness) = witness else {
+                return Ok(());
+            };
+            match authenticate(&witness, self.context.identity.public()) {
+                Some(positions) => self.verify(&peer, &positions).await,
+                None => {
+                    log_invalid(&peer);
+                    Ok(())
+                }
+            }
+        })
+    }
+}
+
+impl Inbound for Witnesses {
+    fn deliver(
+        &self,
+        from: X500Name,
+        epoch: Epoch,
+        batch: Vec<Incoming>,
+    ) -> BoxFuture<'_, Result<Durable<'_>, DeliveryError>> {
+        Box::pin(async move {
+            if !self.wait_until_cleared().await {
+                return Err(DeliveryError::temporary("the receiving node is stopping"));
+            }
+            self.context.router.deliver(from, epoch, batch).await
+        })
+    }
+
+    fn stored_witness(
+        &self,
+        peer: X500Name,
+    ) -> BoxFuture<'_, Result<Option<Vec<u8>>, DeliveryError>> {
+        Box::pin(async move {
+            if self.context.network.borrow().node(&peer).is_none() {
+                return Ok(None);
+            }
+            self.context.own.0.witness(&peer).await.map_err(|error| {
+                let error = error_chain(&error);
+                tracing::warn!(%peer, error, "cannot read a peer's witness; the peer will retry");
+                DeliveryError::temporary(
+                    "the receiving node is temporarily unable to store messages",
+                )
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_ledger::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn only_unchanged_witness_of_own_identity_is_authentic() {
+        let [ours, theirs] =
+            [1, 2].map(|seed| SigningKey::from(KeyPair::ed25519_from_seed(&[seed; 32])));
+        let position = Position {
+            database: [1; 16],
+            resource: "node".to_owned(),
+            generation: 2,
+            term: [3; 16],
+            started: Timestamp::from_seconds(4),
+            batch: 5,
+        };
+        let positions = Positions { own: Some(position), shared: None, pages: 7 };
+        let witness = TermKey::certify(&ours).unwrap().sign(&positions);
+        assert_eq!(authenticate(&witness, ours.public()), Some(positions));
+        assert_eq!(authenticate(&witness, theirs.public()), None);
+        for index in 0..witness.len() {
+            let mut changed = witness.clone();
+            changed[index] ^= 1;
+            assert_eq!(authenticate(&changed, ours.public()), None, "{index}");
+            assert_eq!(authenticate(&witness[..index], ours.public()), None);
+        }
+    }
+}
+
+#[cfg(test)]
+mod hostile_tests {
+    use std::sync::LazyLock;
+
+    use proptest::prelude::*;
+    use quorate_ledger::Timestamp;
+    use quorate_testkit::{hostile, own_process};
+
+    use super::*;
+
+    /// A witness, and the identity that signed it.
+    static SIGNED: LazyLock<([Vec<u8>; 1], PublicKey)> = LazyLock::new(|| {
+        let identity = SigningKey::from(KeyPair::ed25519_from_seed(&[1; 32]));
+        let position = Position {
+            database: [1; 16],
+            resource: "node".to_owned(),
+            generation: 2,
+            term: [3; 16],
+            started: Timestamp::from_seconds(4),
+            batch: 5,
+        };
+        let (own, shared) = (Some(position.clone()), Some(position));
+        let key = TermKey::certify(&identity).unwrap();
+        let witness = key.sign(&Positions { own, shared, pages: 0 });
+        ([witness], identity.public().clone())
+    });
+
+    fn check(input: &[u8]) {
+        let ([witness], identity) = &*SIGNED;
+        let is_authentic = authenticate(input, identity).is_some();
+        assert_eq!(is_authentic, input == witness.as_slice());
+    }
+
+    #[test]
+    fn false_lengths_allocate_nothing() {
+        own_process::run(|| hostile::check_false_lengths(&SIGNED.0, check));
+    }
+
+    proptest! {
+        #[test]
+        fn hostile_witness_is_not_authentic(seed: u64, noise: Vec<u8>) {
+            for input in hostile::inputs(&SIGNED.0, seed, &noise) {
+                check(&input);
+            }
+        }
+    }
+}
