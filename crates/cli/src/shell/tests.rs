@@ -16,7 +16,7 @@ use super::error::CommandError;
 use super::output::{OutputFormat, Sink};
 
 #[allow(dead_code)]
-#[path = "../../../node/server/tests/rpc/fake.rs"]
+#[path = "../../../node/server/tests/nodes/rpc/fake.rs"]
 mod fake;
 
 use fake::{FakeDatabase, Instance, options};

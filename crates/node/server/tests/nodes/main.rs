@@ -1,4 +1,8 @@
-//! Integration tests that run complete nodes in this process, with real sockets, TLS and databases.
+//! The integration tests of the node and its `quorate-node-*` crates, in one binary to save links.
+//!
+//! Most run complete nodes in this process, with real sockets, TLS and databases. Start reading at
+//! `world`. The tests in `rpc` use a fake node, and `bootstrap`, `network_map` and `node_keys` only
+//! use files.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,6 +16,7 @@ mod archive;
 mod audit;
 mod backchains;
 mod backup;
+mod bootstrap;
 mod contract_trust;
 mod database_outages;
 mod diagnostics;
@@ -31,6 +36,8 @@ mod map_service;
 mod metrics;
 mod mismatches;
 mod modes;
+mod network_map;
+mod node_keys;
 mod notaries;
 mod notary_cluster;
 mod notary_failover;
@@ -46,6 +53,7 @@ mod revocation;
 mod role_changes;
 mod rollback;
 mod routing;
+mod rpc;
 mod selection;
 mod storage_size;
 mod takeover;
@@ -54,3 +62,9 @@ mod verdicts;
 mod web;
 mod witnesses;
 mod world;
+
+use quorate_identity::X500Name;
+
+fn name(organisation: &str) -> X500Name {
+    X500Name::new(organisation, "London", "GB").unwrap()
+}

@@ -1,8 +1,5 @@
 //! Tests the RPC and web servers and the RPC client over real sockets, backed by an in-memory node.
 
-// clippy.toml allows these in test functions; here the helpers are tests too.
-#![allow(clippy::unwrap_used, clippy::panic)]
-
 mod failover;
 mod fake;
 mod oidc;
