@@ -376,7 +376,7 @@ async fn serve(
     let (count, apps) = (apps.len(), apps.join(", "));
     show!("Loaded {count} app(s)                  : {apps}");
 
-    let result = node.run(&tasks, on_event).await;
+    let result = node.run(&tasks, &mut on_event).await;
     let (reason, failure) = (shutdown.reason(), shutdown.failure::<NodeError>());
     let report = tasks.stop(STOP_TIMEOUT).await;
     if !report.is_clean() {

@@ -142,7 +142,12 @@ impl FlowDriver {
 
     /// Drives flows until shutdown is requested, then completes the commits in progress. The next
     /// active instance resumes all other work.
-    pub async fn run(mut self) {
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        // The body of an `async fn` would be compiled in the caller's crate.
+        Box::pin(self.drive())
+    }
+
+    async fn drive(mut self) {
         let shutdown = self.context.tasks.shutdown().clone();
         loop {
             let running = self.context.machine.len();

@@ -20,6 +20,7 @@ use std::task::Context;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -359,7 +360,7 @@ impl Tasks {
         F: Future + Send + 'static,
         F::Output: TaskResult + Send,
     {
-        self.spawn_task(name.as_ref(), future, false);
+        self.spawn_task(name.as_ref(), boxed_task(future), false);
     }
 
     /// Spawns a task that the process cannot run without. If the task exits for any reason before
@@ -369,7 +370,7 @@ impl Tasks {
         F: Future + Send + 'static,
         F::Output: TaskResult + Send,
     {
-        self.spawn_task(name.as_ref(), future, true);
+        self.spawn_task(name.as_ref(), boxed_task(future), true);
     }
 
     /// Returns the names of the running tasks, including those of child groups.
@@ -421,11 +422,8 @@ impl Tasks {
         }
     }
 
-    fn spawn_task<F>(&self, name: &str, future: F, essential: bool)
-    where
-        F: Future + Send + 'static,
-        F::Output: TaskResult + Send,
-    {
+    /// Takes a boxed future, so that this function and Tokio's task code are compiled only once.
+    fn spawn_task(&self, name: &str, future: BoxFuture<'static, Option<String>>, essential: bool) {
         let name = self.qualified_name(name);
         let id = {
             let mut registry = lock(&self.inner.registry);
@@ -447,14 +445,12 @@ impl Tasks {
         while set.try_join_next().is_some() {}
         set.spawn(async move {
             let guard = guard;
-            let outcome = match AssertUnwindSafe(Box::pin(future)).catch_unwind().await {
-                Ok(output) => match output.into_error_message() {
-                    Some(failure) => Some(format!("failed: {failure}")),
-                    None if essential && !shutdown.is_requested() => {
-                        Some("exited unexpectedly".to_owned())
-                    }
-                    None => None,
-                },
+            let outcome = match AssertUnwindSafe(future).catch_unwind().await {
+                Ok(Some(failure)) => Some(format!("failed: {failure}")),
+                Ok(None) if essential && !shutdown.is_requested() => {
+                    Some("exited unexpectedly".to_owned())
+                }
+                Ok(None) => None,
                 Err(payload) => Some(format!("panicked: {}", panic_text(payload.as_ref()))),
             };
             if let Some(outcome) = outcome {
@@ -473,6 +469,15 @@ impl Tasks {
             drop(guard);
         });
     }
+}
+
+/// Boxes a task's future. The output is the task's error message, if it has failed.
+fn boxed_task<F>(future: F) -> BoxFuture<'static, Option<String>>
+where
+    F: Future<Output: TaskResult> + Send + 'static,
+{
+    // An `async` block would need space for the future twice.
+    Box::pin(future.map(TaskResult::into_error_message))
 }
 
 impl fmt::Debug for Tasks {

@@ -84,7 +84,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let listener = in_use::retry_bind(|| Listener::bind("operations endpoint", &address)).await?;
     http::serve(listener, &tasks, operations.router());
 
-    let result = Node::prepare(options).await?.run(&tasks, |_| {}).await;
+    let result = Node::prepare(options).await?.run(&tasks, &mut |_| {}).await;
     let reason = tasks.shutdown().reason();
     tasks.stop(STOP_TIMEOUT).await;
     result?;

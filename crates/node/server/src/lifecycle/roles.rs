@@ -11,6 +11,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_node_config::{Mode, MutualExclusion};
 use quorate_runtime::tasks::error_chain;
 use quorate_runtime::{Tasks, Traces};
@@ -82,7 +83,16 @@ impl Node {
     /// [`Shutdown::reason`](quorate_runtime::Shutdown::reason) gives the reason. If the instance
     /// failed while active, [`Shutdown::failure`](quorate_runtime::Shutdown::failure) holds the
     /// [`NodeError`].
-    pub async fn run(
+    pub fn run<'a>(
+        self,
+        tasks: &'a Tasks,
+        on_event: &'a mut (dyn FnMut(LifecycleEvent) + Send),
+    ) -> BoxFuture<'a, Result<(), NodeError>> {
+        // A generic or `async` function would compile all roles again in each caller's crate.
+        Box::pin(self.run_until_stopped(tasks, on_event))
+    }
+
+    async fn run_until_stopped(
         mut self,
         tasks: &Tasks,
         mut on_event: impl FnMut(LifecycleEvent),

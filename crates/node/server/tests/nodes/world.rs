@@ -351,7 +351,7 @@ database {{ runMigration = true }}
             let tasks = tasks.clone();
             tokio::spawn(async move {
                 let mut active = Some(active);
-                node.run(&tasks, move |milestone| {
+                node.run(&tasks, &mut move |milestone| {
                     if let LifecycleEvent::Active { addresses, .. } = milestone
                         && let Some(active) = active.take()
                     {
