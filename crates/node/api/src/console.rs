@@ -192,7 +192,7 @@ impl ConsoleApi {
         let user = oidc.finish_login(&pending.login, callback).await.inspect_err(log)?;
         let caller = oidc.caller(&self.connection, &user, CONSOLE_INTERFACE);
         let token = self.logins.issue_oidc(user);
-        log_call(&caller, "login", None, &token);
+        log_call(&caller, "login", None, token.as_ref().err());
         Ok((pending.destination, token?))
     }
 
@@ -312,7 +312,7 @@ impl ConsoleUser {
         let no_session = || RpcError::invalid("a bearer token has no login session");
         let claims = self.claims.as_ref().ok_or_else(no_session)?;
         let outcome = self.api.logins.revoke(claims).await;
-        log_call(&self.caller, "logout", None, &outcome);
+        log_call(&self.caller, "logout", None, outcome.as_ref().err());
         outcome
     }
 }

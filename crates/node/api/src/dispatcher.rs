@@ -6,11 +6,13 @@
 //!
 //! Start reading at [`RpcDispatcher::call`]. What differs between methods comes from [`Call`].
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
+use futures::future::{Either, select};
 use quorate_flow::{FlowTrace, TraceContext};
 use quorate_identity::X500Name;
 use quorate_ledger::Timestamp;
@@ -52,10 +54,22 @@ impl ServerState {
         request: C,
     ) -> RpcResult<C::Response> {
         let is_long_poll = request.wait().is_some();
+        let call = pin!(self.dispatcher.call(caller, request));
+        if !is_long_poll {
+            return call.await;
+        }
+        match select(call, pin!(self.interruption(caller))).await {
+            Either::Left((outcome, _)) => outcome,
+            Either::Right((error, _)) => Err(error),
+        }
+    }
+
+    /// Completes when the caller's token expires or the server stops.
+    async fn interruption(&self, caller: &Caller) -> RpcError {
         tokio::select! {
-            outcome = self.dispatcher.call(caller, request) => outcome,
-            () = self.shutdown.requested(), if is_long_poll => Err(stopping_error()),
-            error = self.dispatcher.expiry(caller), if is_long_poll => Err(error),
+            biased;
+            error = self.dispatcher.expiry(caller) => error,
+            () = self.shutdown.requested() => stopping_error(),
         }
     }
 
@@ -69,8 +83,7 @@ impl ServerState {
         tokio::select! {
             // Otherwise, a stream that always has updates could outlive its token.
             biased;
-            error = self.dispatcher.expiry(caller) => Err(error),
-            () = self.shutdown.requested() => Err(stopping_error()),
+            error = self.interruption(caller) => Err(error),
             outcome = self.dispatcher.execute(caller, request) => outcome,
         }
     }
@@ -195,7 +208,7 @@ impl RpcDispatcher {
         let (authenticator, now) = (&self.authenticator, Instant::now());
         let result = authenticator.log_in(connection, user, password, CONSOLE_INTERFACE, now).await;
         match &result {
-            Ok(caller) => log_call(caller, "login", None, &result),
+            Ok(caller) => log_call(caller, "login", None, result.as_ref().err()),
             Err(error) => {
                 let user = authenticator.has_user(user).then_some(user);
                 log_failed_login(user, connection, "/console/login", error);
@@ -219,26 +232,45 @@ impl RpcDispatcher {
     /// database. Fails if this instance is not serving.
     pub(crate) fn hello(&self, caller: &Caller) -> RpcResult<u64> {
         let outcome = self.ready().map(|()| self.node.incarnation());
-        log_call(caller, "hello", None, &outcome);
+        log_call(caller, "hello", None, outcome.as_ref().err());
         outcome
     }
 
     /// Audits, authorises and validates a call, and executes it if all checks pass.
+    ///
+    /// This function is compiled once for each method, so it leaves the work to others that are not.
     async fn call<C: Call>(&self, caller: &Caller, mut request: C) -> RpcResult<C::Response> {
-        let subject = request.log_subject().map(|text| sanitise_for_log(&text));
-        self.audited(caller, C::METHOD, subject.as_deref(), async {
-            if let Some(response) = self.authorise(caller, &request).await? {
-                return Ok(response);
+        let started_at = self.clock.now_micros();
+        let subject = request.log_subject();
+        let outcome = async {
+            let parameters = self.node.records_calls().then(|| request.audit_parameters());
+            let authorised = self.authorise(caller, C::METHOD, request.access(), parameters);
+            if let Some(lookup) = authorised.await? {
+                if let Some(response) = C::response_from_lookup(&lookup) {
+                    return Ok(response);
+                }
+                lookup?;
             }
-            let _permit = match request.wait() {
-                _ if C::METHOD.spec().always_available => None,
-                Some(_) => Some(self.admit(&self.wait_permits)?),
-                None => Some(self.admit(&self.call_permits)?),
-            };
+            let _permit = self.admit_call(C::METHOD, request.wait())?;
             request.validate()?;
             self.execute(caller, request).await
-        })
-        .await
+        }
+        .await;
+        self.log_outcome(caller, C::METHOD, subject, started_at, outcome.as_ref().err());
+        outcome
+    }
+
+    /// Takes the concurrency permit that a call needs. `wait` is set for a long poll.
+    fn admit_call(
+        &self,
+        method: Method,
+        wait: Option<Duration>,
+    ) -> RpcResult<Option<OwnedSemaphorePermit>> {
+        match wait {
+            _ if method.spec().always_available => Ok(None),
+            Some(_) => self.admit(&self.wait_permits).map(Some),
+            None => self.admit(&self.call_permits).map(Some),
+        }
     }
 
     /// Executes a request that has already passed the permission and concurrency checks.
@@ -260,12 +292,15 @@ impl RpcDispatcher {
         parameters: String,
         start: impl Future<Output = RpcResult<T>>,
     ) -> RpcResult<(T, OwnedSemaphorePermit)> {
-        self.audited(caller, method, None, async {
-            self.require(caller, method, || parameters).await?;
+        let started_at = self.clock.now_micros();
+        let outcome = async {
+            self.require(caller, method, self.node.records_calls().then_some(parameters)).await?;
             let permit = self.admit(&self.wait_permits)?;
             Ok((start.await?, permit))
-        })
-        .await
+        }
+        .await;
+        self.log_outcome(caller, method, None, started_at, outcome.as_ref().err());
+        outcome
     }
 
     /// Rejects an unauthorised request with a large body before the body is parsed. `bytes` is the
@@ -283,26 +318,27 @@ impl RpcDispatcher {
         if admitted.is_err() {
             // Record only a rejected request here. An admitted request is recorded once it has been
             // parsed.
-            let recorded = self.record_call(caller, method, false, String::new).await;
+            let parameters = self.node.records_calls().then(String::new);
+            let recorded = self.record_call(caller, method, false, parameters).await;
             admitted = recorded.and(admitted);
         }
         let admitted = admitted.and_then(|()| self.ready());
         if admitted.is_err() {
-            log_call(caller, method.name(), None, &admitted);
+            log_call(caller, method.name(), None, admitted.as_ref().err());
         }
         admitted
     }
 
-    /// Records an RPC call for auditing and checks its permission. The check may look up a flow. If
-    /// that lookup already yields the call's response, returns it, so the call need not run.
-    async fn authorise<C: Call>(
+    /// Records an RPC call for auditing and checks its permission. If the permission depends on a
+    /// flow, returns the result of looking it up. The call must not run if that result is an error.
+    async fn authorise(
         &self,
         caller: &Caller,
-        request: &C,
-    ) -> RpcResult<Option<C::Response>> {
-        let method = C::METHOD;
-        let parameters = || request.audit_parameters();
-        match request.access() {
+        method: Method,
+        access: Access<'_>,
+        parameters: Option<String>,
+    ) -> RpcResult<Option<RpcResult<api::FlowStatus>>> {
+        match access {
             Access::FlowClass(class) => {
                 let permitted = caller.require_start(class);
                 self.record_call(caller, method, permitted.is_ok(), parameters).await?;
@@ -318,10 +354,7 @@ impl RpcDispatcher {
                 self.ready()?;
                 let lookup = self.status_if_startable(caller, key, denied).await;
                 self.record_call(caller, method, lookup.is_ok(), parameters).await?;
-                if let Some(response) = C::response_from_lookup(&lookup) {
-                    return Ok(Some(response));
-                }
-                lookup?;
+                return Ok(Some(lookup));
             }
             Access::MethodOrAnyFlowClass => {
                 let permitted = caller.require_for_some_arguments(method);
@@ -340,7 +373,7 @@ impl RpcDispatcher {
         &self,
         caller: &Caller,
         method: Method,
-        parameters: impl FnOnce() -> String,
+        parameters: Option<String>,
     ) -> RpcResult<()> {
         let permitted = caller.require(method);
         self.record_call(caller, method, permitted.is_ok(), parameters).await?;
@@ -376,41 +409,41 @@ impl RpcDispatcher {
         }
     }
 
-    /// Records the call in the database, if auditing is enabled. Must complete before the call is
-    /// executed.
+    /// Records the call in the database. `parameters` is `None` if auditing is disabled. Must
+    /// complete before the call is executed.
     async fn record_call(
         &self,
         caller: &Caller,
         method: Method,
         allowed: bool,
-        parameters: impl FnOnce() -> String,
+        parameters: Option<String>,
     ) -> RpcResult<()> {
-        if !self.node.records_calls() {
+        let Some(parameters) = parameters else {
             return Ok(());
-        }
+        };
         let call = AuditedCall {
             user: caller.user.clone(),
             interface: caller.interface,
             action: method.name(),
-            parameters: parameters(),
+            parameters,
             allowed,
         };
         with_timeout(CALL_TIMEOUT, self.node.record_call(call)).await
     }
 
-    /// Runs `work`, then writes its outcome to the audit log and the trace.
-    async fn audited<T>(
+    /// Writes the outcome of a call to the audit log and the trace.
+    fn log_outcome(
         &self,
         caller: &Caller,
         method: Method,
-        subject: Option<&str>,
-        work: impl Future<Output = RpcResult<T>>,
-    ) -> RpcResult<T> {
-        let started_at = self.clock.now_micros();
-        let outcome = work.await;
+        subject: Option<String>,
+        started_at: i64,
+        error: Option<&RpcError>,
+    ) {
+        let subject = subject.map(|text| sanitise_for_log(&text));
         // Watchdogs and probes poll the control socket, which would fill the audit log.
         if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
-            log_call(caller, method.name(), subject, &outcome);
+            log_call(caller, method.name(), subject.as_deref(), error);
         }
         if let Some(trace) = &caller.trace {
             let mut attributes = vec![
@@ -419,7 +452,7 @@ impl RpcDispatcher {
                 ("rpc.method", method.name().to_owned()),
                 ("enduser.id", caller.user.to_string()),
             ];
-            attributes.extend(subject.map(|subject| ("rpc.about", subject.to_owned())));
+            attributes.extend(subject.map(|subject| ("rpc.about", subject)));
             self.traces.record(Span {
                 trace_id: trace.own.trace,
                 span_id: trace.own.span,
@@ -428,10 +461,9 @@ impl RpcDispatcher {
                 kind: SpanKind::Server,
                 times: (started_at, self.clock.now_micros()),
                 attributes,
-                error: outcome.as_ref().err().map(|error| error.code.to_string()),
+                error: error.map(|error| error.code.to_string()),
             });
         }
-        outcome
     }
 
     /// Creates the trace context of a call. The call joins the caller's trace if `traceparent` is
@@ -480,16 +512,13 @@ pub(crate) fn log_failed_login(
     );
 }
 
-pub(crate) fn log_call<T>(
+pub(crate) fn log_call(
     caller: &Caller,
     method: &'static str,
     subject: Option<&str>,
-    outcome: &RpcResult<T>,
+    error: Option<&RpcError>,
 ) {
-    let outcome = match outcome {
-        Ok(_) => "OK",
-        Err(error) => error.code.as_str(),
-    };
+    let outcome = error.map_or("OK", |error| error.code.as_str());
     let user = sanitise_for_log(&caller.user);
     let subject = subject.unwrap_or_default();
     let origin = &caller.origin;
@@ -506,12 +535,13 @@ async fn with_timeout<T>(
     limit: Duration,
     work: impl Future<Output = RpcResult<T>>,
 ) -> RpcResult<T> {
-    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| {
-        let seconds = limit.as_secs();
-        let message = format!("the node did not complete the call within {seconds} s");
-        // The call may have taken effect, so the caller must decide whether to retry.
-        Err(RpcError::new(ErrorCode::TimedOut, message).with_retryable(false))
-    })
+    tokio::time::timeout(limit, work).await.unwrap_or_else(|_| Err(timeout_error(limit)))
+}
+
+fn timeout_error(limit: Duration) -> RpcError {
+    let message = format!("the node did not complete the call within {} s", limit.as_secs());
+    // The call may have taken effect, so the caller must decide whether to retry.
+    RpcError::new(ErrorCode::TimedOut, message).with_retryable(false)
 }
 
 /// Returns the error that ends an RPC call, stream or long poll when this node instance stops.

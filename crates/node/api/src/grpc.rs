@@ -11,16 +11,19 @@ use axum::extract::{Request, State};
 use axum::middleware::{self, Next};
 use axum::routing::{MethodRouter, any};
 use axum::{Extension, Router};
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use hyper::server::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use prost::Message;
+use prost::bytes::Bytes;
 use quorate_rpc::methods::{self, GrpcCall, Visitor};
-use quorate_rpc::wire::{self, Wire, proto};
+use quorate_rpc::wire::{self, BytesCodec, Wire, proto};
 use quorate_rpc::{API_VERSION, ErrorCode, MAX_MESSAGE_BYTES, Method, RpcError, api};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::BindError;
+use tonic::codec::Codec;
 use tonic::server::Grpc;
 use tonic::service::Routes;
 use tonic::{Response, Status, Streaming};
@@ -152,7 +155,11 @@ async fn authenticate(
 
 /// Returns the gRPC framing for requests of type `Q` and responses of type `P`.
 fn framing<Q: Message + Default + 'static, P: Message + 'static>() -> Grpc<ProstCodec<P, Q>> {
-    Grpc::new(ProstCodec::default())
+    limited(ProstCodec::default())
+}
+
+fn limited<C: Codec>(codec: C) -> Grpc<C> {
+    Grpc::new(codec)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
@@ -164,15 +171,30 @@ where
     P: Message + 'static,
     F: Future<Output = Reply<P>> + Send + 'static,
 {
+    encoded_unary(Arc::new(move |server, caller, request| {
+        Box::pin(async move {
+            let request =
+                Q::decode(request).map_err(|error| Status::internal(error.to_string()))?;
+            let response = check_size(handler(server, caller, request).await?)?;
+            Ok(Response::new(Bytes::from(response.encode_to_vec())))
+        })
+    }))
+}
+
+/// Handles a call whose request and response are encoded protobuf messages.
+type EncodedHandler =
+    dyn Fn(ServerState, Caller, Bytes) -> BoxFuture<'static, Reply<Response<Bytes>>> + Send + Sync;
+
+/// The part of [`unary`] that is the same for all methods, and is therefore compiled only once.
+fn encoded_unary(handler: Arc<EncodedHandler>) -> MethodRouter<ServerState> {
     any(
         move |State(server): State<ServerState>,
               Extension(caller): Extension<Caller>,
               request: Request| {
-            let service = service_fn(move |message: tonic::Request<Q>| {
-                let reply = handler(server.clone(), caller.clone(), message.into_inner());
-                async move { check_size(reply.await?).map(Response::new) }
+            let service = service_fn(move |message: tonic::Request<Bytes>| {
+                handler(server.clone(), caller.clone(), message.into_inner())
             });
-            async move { framing::<Q, P>().unary(service, request).await }
+            async move { limited(BytesCodec).unary(service, request).await }
         },
     )
 }

@@ -21,6 +21,7 @@ use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{MethodFilter, get, on};
 use axum::{Extension, Json, Router};
+use futures::future::BoxFuture;
 use futures::stream::StreamExt;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -113,20 +114,32 @@ struct ApiRoutes(Router<ServerState>);
 
 impl Visitor for ApiRoutes {
     fn visit<C: Call>(&mut self) {
-        let spec = C::METHOD.spec();
+        self.add(C::METHOD, |web, caller, request| Box::pin(json_call::<C>(web, caller, request)));
+    }
+}
+
+/// Handles an authenticated call of one method. It is a function pointer, so that axum's handler
+/// code is compiled once for all methods.
+type JsonHandler = fn(ServerState, Caller, Request) -> BoxFuture<'static, Reply>;
+
+impl ApiRoutes {
+    fn add(&mut self, method: Method, json_call: JsonHandler) {
+        let spec = method.spec();
         let filter = match spec.http_verb {
             HttpVerb::Get => MethodFilter::GET,
             HttpVerb::Post => MethodFilter::POST,
             HttpVerb::Put => MethodFilter::PUT,
             HttpVerb::Delete => MethodFilter::DELETE,
         };
-        let handler = match C::METHOD {
+        let handler = match method {
             Method::StateMachinesFeed => on(filter, flow_updates),
             Method::VaultTrack => on(filter, vault_updates),
             Method::NetworkMapFeed => on(filter, network_map_updates),
             Method::UploadAttachment => on(filter, upload_attachment),
             Method::OpenAttachment => on(filter, open_attachment),
-            _ => on(filter, json_call::<C>),
+            _ => on(filter, move |State(web), Authenticated(caller), request| {
+                json_call(web, caller, request)
+            }),
         };
         let path = format!("{}{}", openapi::PREFIX, spec.http_path);
         self.0 = std::mem::take(&mut self.0).route(&path, handler);
@@ -145,11 +158,7 @@ async fn hello(State(web): State<ServerState>, Authenticated(caller): Authentica
     Ok(Json(hello).into_response())
 }
 
-async fn json_call<C: Call>(
-    State(web): State<ServerState>,
-    Authenticated(caller): Authenticated,
-    request: Request,
-) -> Reply {
+async fn json_call<C: Call>(web: ServerState, caller: Caller, request: Request) -> Reply {
     if openapi::has_request_body::<C>() {
         let bytes = request.body().size_hint().exact();
         web.dispatcher.admit_body(&caller, C::METHOD, bytes).await?;
@@ -220,16 +229,9 @@ impl<C: Call> FromRequest<ServerState> for Arguments<C> {
 
     async fn from_request(request: Request, web: &ServerState) -> Result<Self, ErrorResponse> {
         if openapi::has_request_body::<C>() {
-            return Ok(Self(json_body(request).await?));
+            return Ok(Self(parse_json(&json_body(request).await?)?));
         }
-        let (mut parts, _) = request.into_parts();
-        let path = RawPathParams::from_request_parts(&mut parts, web).await;
-        let path = path.map_err(|error| RpcError::invalid(error.body_text()))?;
-        // A method whose arguments are all in the path ignores the query string.
-        let uses_query = C::FIELD_COUNT > path.iter().count();
-        let query = parts.uri.query().filter(|_| uses_query);
-        let mut pairs = form_urlencoded::Serializer::new(query.unwrap_or_default().to_owned());
-        let pairs = pairs.extend_pairs(path.iter()).finish();
+        let pairs = url_arguments(request, web, C::FIELD_COUNT).await?;
         let pairs = serde_urlencoded::Deserializer::new(form_urlencoded::parse(pairs.as_bytes()));
         match serde_path_to_error::deserialize(pairs) {
             Ok(request) => Ok(Self(request)),
@@ -238,7 +240,19 @@ impl<C: Call> FromRequest<ServerState> for Arguments<C> {
     }
 }
 
-async fn json_body<C: Call>(request: Request) -> RpcResult<C> {
+/// Returns the arguments in the path and the query string of a request, as one query string.
+async fn url_arguments(request: Request, web: &ServerState, count: usize) -> RpcResult<String> {
+    let (mut parts, _) = request.into_parts();
+    let path = RawPathParams::from_request_parts(&mut parts, web).await;
+    let path = path.map_err(|error| RpcError::invalid(error.body_text()))?;
+    // A method whose arguments are all in the path ignores the query string.
+    let uses_query = count > path.iter().count();
+    let query = parts.uri.query().filter(|_| uses_query);
+    let mut pairs = form_urlencoded::Serializer::new(query.unwrap_or_default().to_owned());
+    Ok(pairs.extend_pairs(path.iter()).finish())
+}
+
+async fn json_body(request: Request) -> RpcResult<Bytes> {
     let content_type = request.headers().get(CONTENT_TYPE);
     let is_json = content_type
         .and_then(|value| value.to_str().ok())
@@ -251,9 +265,13 @@ async fn json_body<C: Call>(request: Request) -> RpcResult<C> {
     let bytes = body(request.into_body(), MAX_MESSAGE_BYTES).await?;
     wire::check_json_values("request body", &bytes)
         .map_err(|error| RpcError::invalid(error.to_string()))?;
+    Ok(bytes)
+}
+
+fn parse_json<C: Call>(bytes: &[u8]) -> RpcResult<C> {
     let invalid = |error| RpcError::invalid(format!("invalid request body: {error}"));
-    let call: C = serde_json::from_slice(&bytes).map_err(invalid)?;
-    let sent = serde_json::from_slice(&bytes).map_err(invalid)?;
+    let call: C = serde_json::from_slice(bytes).map_err(invalid)?;
+    let sent = serde_json::from_slice(bytes).map_err(invalid)?;
     let parsed = serde_json::to_value(&call).map_err(invalid)?;
     check_types("body", &sent, &parsed)?;
     Ok(call)

@@ -18,6 +18,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
+use prost::bytes::Bytes;
 use quorate_identity::X500Name;
 use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinHandle;
@@ -210,6 +212,22 @@ impl Client {
         wire::decode(response.await?).map_err(|source| invalid_response(call, source))
     }
 
+    /// Like [`Self::call`], for the encoded messages of the non-streaming method at `path`. The
+    /// future is boxed, so that all such methods and their callers share one copy of the code.
+    pub(crate) fn call_encoded(
+        &self,
+        call: CallSpec,
+        path: &'static str,
+        message: Vec<u8>,
+    ) -> BoxFuture<'_, Result<Bytes, ClientError>> {
+        let message = Bytes::from(message);
+        Box::pin(self.call_with_retry(call, move |stub, timeout| {
+            let mut request = tonic::Request::new(message.clone());
+            request.set_timeout(timeout);
+            stub.call_encoded(path, request)
+        }))
+    }
+
     /// Sends a request until it succeeds, fails with an error that must not be retried, or reaches
     /// its deadline.
     pub(crate) async fn call_with_retry<P, F, R>(
@@ -328,6 +346,15 @@ impl AttemptError {
             Self::Rejected(RpcError::from_status(status))
         }
     }
+}
+
+/// Decodes the protobuf message `P`, and converts it to its API type.
+pub(crate) fn decode_response<P: prost::Message + Default, T: Wire<P>>(
+    call: CallSpec,
+    response: Bytes,
+) -> Result<T, ClientError> {
+    let message = P::decode(response).map_err(|error| WireError::new("message", error.to_string()));
+    message.and_then(wire::decode).map_err(|source| invalid_response(call, source))
 }
 
 pub(crate) fn invalid_response(call: CallSpec, source: WireError) -> ClientError {

@@ -7,6 +7,8 @@
 //! Start reading at [`Wire`]. It is implemented first for field types, and then field by field for
 //! messages. A new data type usually needs only one `message!` line.
 
+mod codec;
+
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
@@ -19,6 +21,7 @@ use quorate_ledger::{
 };
 use serde_json::Value;
 
+pub use self::codec::BytesCodec;
 use crate::api;
 
 /// The generated messages and client of the protobuf package `quorate.rpc.v1`.

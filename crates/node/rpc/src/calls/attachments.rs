@@ -15,8 +15,8 @@ impl Client {
             .map(|data| proto::AttachmentChunk { data: data.to_vec() })
             .collect();
         let call = Method::UploadAttachment.call_spec(self);
-        self.call(call, chunks, |mut stub, request| async move {
-            stub.upload_attachment(request.map(tokio_stream::iter)).await
+        self.call(call, chunks, |stub, request| async move {
+            stub.generated().upload_attachment(request.map(tokio_stream::iter)).await
         })
         .await
     }
@@ -25,8 +25,8 @@ impl Client {
     pub async fn open_attachment(&self, id: AttachmentId) -> Result<Vec<u8>, ClientError> {
         let request = proto::AttachmentRequest { id: id.to_string() };
         let call = Method::OpenAttachment.call_spec(self);
-        let download = self.call(call, request, |mut stub, request| async move {
-            let mut chunks = stub.open_attachment(request).await?.into_inner();
+        let download = self.call(call, request, |stub, request| async move {
+            let mut chunks = stub.generated().open_attachment(request).await?.into_inner();
             let mut bytes = Vec::<u8>::new();
             while let Some(chunk) = chunks.message().await? {
                 if bytes.len() + chunk.data.len() > api::MAX_ATTACHMENT_BYTES {

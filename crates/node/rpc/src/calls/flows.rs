@@ -73,11 +73,11 @@ impl Client {
         let (_, first_seen) = self.wait_for_login(&call).await?;
         let is_retry = AtomicBool::new(false);
         let handle: FlowHandle = self
-            .call(call, request, |mut stub, mut request| {
+            .call(call, request, |stub, mut request| {
                 if is_retry.swap(true, Ordering::Relaxed) {
                     request.get_mut().incarnation.get_or_insert(first_seen);
                 }
-                async move { stub.start_flow(request).await }
+                async move { stub.generated().start_flow(request).await }
             })
             .await?;
         Ok(RunningFlow { client: self.clone(), handle })
@@ -128,8 +128,10 @@ impl Client {
         call: CallSpec,
         request: proto::FlowStatusRequest,
     ) -> Result<FlowStatus, ClientError> {
-        self.call(call, request, |mut stub, request| async move { stub.flow_status(request).await })
-            .await
+        self.call(call, request, |stub, request| async move {
+            stub.generated().flow_status(request).await
+        })
+        .await
     }
 
     /// Waits up to `timeout` for a flow to finish, across failovers, and returns its result.
@@ -186,11 +188,9 @@ impl Client {
         as_admin: bool,
     ) -> Result<bool, ClientError> {
         let request = proto::ClientIdRequest { client_id: client_id.into(), as_admin };
-        self.call(
-            call,
-            request,
-            |mut stub, request| async move { stub.remove_client_id(request).await },
-        )
+        self.call(call, request, |stub, request| async move {
+            stub.generated().remove_client_id(request).await
+        })
         .await
     }
 
@@ -221,8 +221,8 @@ impl Client {
                 proto::FinishedFlowsRequest { after: last.clone().map(String::from), as_admin };
             let call = method.call_spec(self);
             let page: Vec<api::FinishedFlow> = self
-                .call(call, request, |mut stub, request| async move {
-                    stub.finished_flows_with_client_ids(request).await
+                .call(call, request, |stub, request| async move {
+                    stub.generated().finished_flows_with_client_ids(request).await
                 })
                 .await?;
             // Stop at an empty page, or at a page that makes no progress, to avoid an endless loop.
@@ -236,8 +236,8 @@ impl Client {
     /// Returns the current status of all flows.
     pub async fn flows(&self) -> Result<Vec<FlowStatus>, ClientError> {
         let call = Method::StateMachinesSnapshot.call_spec(self);
-        self.call(call, proto::Empty {}, |mut stub, request| async move {
-            let parts = stub.list_flows(request).await?;
+        self.call(call, proto::Empty {}, |stub, request| async move {
+            let parts = stub.generated().list_flows(request).await?;
             collect_stream(parts, |list, part| list.flows.extend(part.flows)).await
         })
         .await
@@ -253,19 +253,17 @@ impl Client {
         };
         let request = proto::ControlFlowsRequest { action: action.into_proto() };
         let call = method.call_spec(self);
-        self.call(
-            call,
-            request,
-            |mut stub, request| async move { stub.control_flows(request).await },
-        )
+        self.call(call, request, |stub, request| async move {
+            stub.generated().control_flows(request).await
+        })
         .await
     }
 
     /// Lists the flows in the flow hospital.
     pub async fn hospital(&self) -> Result<Vec<api::HospitalRecord>, ClientError> {
         let call = Method::HospitalSnapshot.call_spec(self);
-        self.call(call, proto::Empty {}, |mut stub, request| async move {
-            let parts = stub.hospital(request).await?;
+        self.call(call, proto::Empty {}, |stub, request| async move {
+            let parts = stub.generated().hospital(request).await?;
             collect_stream(parts, |list, part| list.records.extend(part.records)).await
         })
         .await
@@ -274,8 +272,8 @@ impl Client {
     /// Returns all flow checkpoints in human-readable form.
     pub async fn dump_checkpoints(&self) -> Result<Vec<api::Checkpoint>, ClientError> {
         let call = Method::DumpCheckpoints.call_spec(self);
-        self.call(call, proto::Empty {}, |mut stub, request| async move {
-            let parts = stub.dump_checkpoints(request).await?;
+        self.call(call, proto::Empty {}, |stub, request| async move {
+            let parts = stub.generated().dump_checkpoints(request).await?;
             collect_stream(parts, |list, part| list.checkpoints.extend(part.checkpoints)).await
         })
         .await

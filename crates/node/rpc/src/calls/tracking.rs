@@ -45,8 +45,10 @@ impl Client {
     /// Returns a stream of all current flows and their later changes. The stream resumes after a
     /// reconnection.
     pub async fn watch_flows(&self) -> Result<FlowWatcher, ClientError> {
-        let open_stream: OpenStream<_, _> = |mut stub, cursor| {
-            Box::pin(async move { stub.watch_flows(proto::WatchFlowsRequest { cursor }).await })
+        let open_stream: OpenStream<_, _> = |stub, cursor| {
+            Box::pin(async move {
+                stub.generated().watch_flows(proto::WatchFlowsRequest { cursor }).await
+            })
         };
         let method = Method::StateMachinesFeed;
         Ok(FlowWatcher {
@@ -61,8 +63,9 @@ impl Client {
 
     /// Returns a stream of the current network map entries and their later changes.
     pub async fn watch_network_map(&self) -> Result<NetworkMapWatcher, ClientError> {
-        let open_stream: OpenStream<_, _> =
-            |mut stub, ()| Box::pin(async move { stub.watch_network_map(proto::Empty {}).await });
+        let open_stream: OpenStream<_, _> = |stub, ()| {
+            Box::pin(async move { stub.generated().watch_network_map(proto::Empty {}).await })
+        };
         let method = Method::NetworkMapFeed;
         Ok(NetworkMapWatcher {
             feed: ResumableStream::open(self.clone(), method, open_stream, ()).await?,
@@ -173,8 +176,9 @@ impl VaultTracker {
         // The node's first message carries the starting position. Once it has arrived, no update
         // can be missed.
         let (stream, position) = client
-            .call_with_retry(call, |mut stub, _| async move {
-                let mut stream = stub.vault_track(track_request(position)).await?.into_inner();
+            .call_with_retry(call, |stub, _| async move {
+                let mut stream =
+                    stub.generated().vault_track(track_request(position)).await?.into_inner();
                 let first = stream.message().await?;
                 let first = first.ok_or_else(|| {
                     Status::unavailable("the vault update stream closed before its first message")
@@ -183,8 +187,8 @@ impl VaultTracker {
                 Ok(Response::new((stream, start)))
             })
             .await?;
-        let open_stream: OpenStream<_, _> = |mut stub, position| {
-            Box::pin(async move { stub.vault_track(track_request(position)).await })
+        let open_stream: OpenStream<_, _> = |stub, position| {
+            Box::pin(async move { stub.generated().vault_track(track_request(position)).await })
         };
         Ok(Self {
             feed: ResumableStream::new(client, VAULT_TRACK, open_stream, stream),

@@ -23,6 +23,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use prost::bytes::Bytes;
 use quorate_identity::X500Name;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -31,6 +32,7 @@ use tokio::sync::{Notify, broadcast, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::codegen::http::header::{AUTHORIZATION, HeaderValue};
+use tonic::codegen::http::uri::PathAndQuery;
 use tonic::codegen::http::{Request, Response, Uri};
 use tonic::codegen::{Service, StdError};
 
@@ -38,6 +40,7 @@ use super::liveness::{Liveness, ObservedStream};
 use super::options::parse_host_and_port;
 use super::{Event, Options, OptionsError};
 use crate::error::RpcError;
+use crate::wire::BytesCodec;
 use crate::wire::proto::{self, node_rpc_client::NodeRpcClient};
 use crate::{API_VERSION, MAX_MESSAGE_BYTES};
 
@@ -60,8 +63,35 @@ const NO_RESPONSE: &str = "the node did not respond to a keep-alive ping";
 /// no extra round trips.
 const WINDOW_BYTES: u32 = 2 * 1024 * 1024;
 
-/// The generated gRPC client on top of an authenticated [`Connection`].
-pub(crate) type Stub = NodeRpcClient<Connection>;
+/// Makes gRPC calls on an authenticated [`Connection`].
+#[derive(Clone)]
+pub(crate) struct Stub {
+    connection: Connection,
+    origin: Uri,
+}
+
+impl Stub {
+    /// Returns the client that is generated from `node.proto`.
+    pub(crate) fn generated(self) -> NodeRpcClient<Connection> {
+        NodeRpcClient::with_origin(self.connection, self.origin)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    /// Calls the non-streaming method at `path` with an encoded message.
+    pub(super) async fn call_encoded(
+        self,
+        path: &'static str,
+        request: tonic::Request<Bytes>,
+    ) -> Result<tonic::Response<Bytes>, tonic::Status> {
+        let mut grpc = tonic::client::Grpc::with_origin(self.connection, self.origin)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let not_ready = |error| tonic::Status::unknown(format!("the connection failed: {error}"));
+        grpc.ready().await.map_err(not_ready)?;
+        grpc.unary(request, PathAndQuery::from_static(path), BytesCodec).await
+    }
+}
 
 /// The state of the client's connection to the node.
 #[derive(Clone)]
@@ -423,9 +453,7 @@ impl Reconnector {
             authorization: self.authorization.clone(),
             liveness: Arc::clone(&liveness),
         };
-        let stub = NodeRpcClient::with_origin(connection, target.origin.clone())
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        let stub = Stub { connection, origin: target.origin.clone() };
         Ok(Transport { stub, driver, liveness, deadline })
     }
 
@@ -468,9 +496,9 @@ async fn start_session(mut transport: Transport, target: &Target) -> Result<Sess
 }
 
 /// Logs in, and returns the node's legal name and the incarnation of its database.
-async fn log_in(mut stub: Stub, target: &Target) -> Result<(X500Name, u64), ConnectError> {
+async fn log_in(stub: Stub, target: &Target) -> Result<(X500Name, u64), ConnectError> {
     let request = proto::HelloRequest { api_version: API_VERSION };
-    let reply = match stub.hello(request).await {
+    let reply = match stub.generated().hello(request).await {
         Ok(reply) => reply.into_inner(),
         Err(status) if RpcError::is_from_node(&status) => {
             let error = RpcError::from_status(&status);

@@ -167,10 +167,10 @@ macro_rules! grpc_binding {
             $(#[$doc])*
             pub async fn $function(&self, $($field: $Type),*) -> Result<$Response, ClientError> {
                 let request: proto::$Request = $Name { $($field),* }.into_proto();
-                self.call(Method::$Name.call_spec(self), request, |mut stub, request| async move {
-                    stub.$function(request).await
-                })
-                .await
+                let path = concat!("/quorate.rpc.v1.NodeRpc/", stringify!($Rpc));
+                let call = Method::$Name.call_spec(self);
+                let response = self.call_encoded(call, path, prost::Message::encode_to_vec(&request));
+                crate::client::decode_response::<proto::$Reply, _>(call, response.await?)
             }
         }
 
