@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_runtime::config::Section;
 use quorate_runtime::host::host_name;
+use quorate_storage::lease::Policy;
 
 use super::LoadOptions;
 
@@ -100,6 +101,16 @@ pub struct MutualExclusion {
 }
 
 impl MutualExclusion {
+    /// Returns the policy with which an instance acquires the node's lease.
+    pub fn lease_policy(&self) -> Policy {
+        let (update_interval, wait_interval) = (self.update_interval, self.wait_interval);
+        match self.mode {
+            _ if !self.enabled => Policy::Always,
+            Mode::HotCold | Mode::HotWarm => Policy::Exclusive { update_interval, wait_interval },
+            Mode::HotHot => Policy::Shared { update_interval, wait_interval },
+        }
+    }
+
     /// Returns whether the process exits after another instance has taken its lease. Without mutual
     /// exclusion it must, or the two would keep taking the lease from each other.
     pub fn exits_when_lost(&self) -> bool {

@@ -39,6 +39,7 @@ mod own_info;
 mod parameters;
 mod revocations;
 mod snapshot;
+mod verified;
 
 pub use directory::MAX_NODE_INFOS;
 pub(crate) use directory::VerifiedNodeInfo;
@@ -48,13 +49,13 @@ pub use files::{
     PARAMETERS_UPDATE_FILE, node_info_file,
 };
 pub use listing::MapListing;
-pub use listing::look_up;
 pub use own_info::{LocalNodeInfo, LocalNodeInfoError, PublishedNodeInfo};
+pub use parameters::AcceptedParametersSender;
 use parameters::ParametersWatcher;
-pub use parameters::{AcceptedParametersSender, ParametersProposal, VerifiedParameters};
 use revocations::Revocations;
 pub use revocations::revoked_certificates;
-pub use snapshot::NetworkSnapshot;
+pub use snapshot::{NetworkSnapshot, look_up};
+pub use verified::{ParametersProposal, VerifiedParameters};
 
 /// The default interval for polling the network map files. See [`NetworkMap::with_poll_interval`].
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,14 +5,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_flow::{BackchainLimits, FlowTimeout, NetworkView};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::network::{NetworkParameters, NodeInfo, NotaryInfo, SignedNodeInfo};
 use quorate_messaging::{HostAndPort, MAX_ADDRESSES_PER_PEER};
+use tokio::sync::watch;
 
 use super::directory::VerifiedNodeInfo;
-use super::parameters::{KnownParameters, ParametersProposal};
+use super::parameters::KnownParameters;
+use super::verified::ParametersProposal;
 
 /// The members of the network, their addresses, and the identities that each node may act for.
 #[derive(Debug)]
@@ -298,5 +301,19 @@ impl NetworkSnapshot {
             contracts,
             app_settings: BTreeMap::new(),
         }
+    }
+}
+
+/// How long a request waits for an additional poll to find an unknown member.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Polls the network map service, if there is one and one of `names` is unknown, and waits briefly
+/// for all of them to appear. They may have joined since the last poll. Cancellation-safe.
+pub async fn look_up(network: &watch::Receiver<Arc<NetworkSnapshot>>, names: &[X500Name]) {
+    let has_all = |it: &Arc<NetworkSnapshot>| names.iter().all(|name| it.node(name).is_some());
+    let snapshot = Arc::clone(&network.borrow());
+    if snapshot.has_service() && !has_all(&snapshot) {
+        snapshot.request_poll();
+        let _ = tokio::time::timeout(LOOKUP_TIMEOUT, network.clone().wait_for(has_all)).await;
     }
 }

@@ -5,23 +5,19 @@
 //! without an operator. That does not hold for vault states, so a worker that has any stays
 //! quarantined like every other node. Deciding requests is left to [`Worker`].
 
-use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use quorate_node_config::OrderingConfiguration;
-use quorate_notary::cluster::{
-    Log, RecordKeys, Worker, WorkerContext, WorkerOptions, WorkerStatus,
-};
-use quorate_rpc::api::NotaryWorkerStatus;
+use quorate_notary::cluster::{Worker, WorkerContext, WorkerOptions};
+use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{blocking, error_chain};
-use quorate_runtime::{Clock, Entropy, Tasks};
 use quorate_storage::{Error as StoreError, Fence, Relevance, Store, UnitOfWork, Writer, migrate};
 
+use super::instance::LogConnector;
 use super::notary::retry_while_locked;
-use super::prepared::PreparedNode;
+use super::prepared::{NotaryCluster, PreparedNode};
 use super::restore;
 use crate::error::NodeError;
 
@@ -31,41 +27,6 @@ const VAULT_MARKER: &str = "holds-vault-states";
 
 /// How often a worker checks whether its vault has received a first state.
 const VAULT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Creates the client for a notary cluster's ordering channel. It must not wait for an orderer.
-pub type LogConnector = Arc<
-    dyn Fn(
-            &OrderingConfiguration,
-            &Clock,
-            &Entropy,
-            &Tasks,
-        ) -> Result<Arc<dyn Log>, Box<dyn Error + Send + Sync>>
-        + Send
-        + Sync,
->;
-
-pub(super) fn worker_status(status: &WorkerStatus) -> NotaryWorkerStatus {
-    let failure = status.not_serving.clone().map(NodeError::NotaryNotServing);
-    NotaryWorkerStatus {
-        serving: failure.is_none(),
-        reason: failure.map(|failure| failure.message_with_code()),
-        block: status.block,
-        log_height: status.log_height,
-        pages: status.history.pages,
-        digest: status.history.digest.to_string(),
-        clock_problem: status.clock_problem.clone(),
-    }
-}
-
-/// The parts of a worker that outlive active/standby changes. A standby loads them too, so that
-/// unusable files are reported before a failover.
-pub(super) struct NotaryCluster {
-    ordering: OrderingConfiguration,
-    keys: RecordKeys,
-    log: Arc<dyn Log>,
-    /// Whether this process has reset the database before.
-    has_reset: AtomicBool,
-}
 
 impl NotaryCluster {
     /// Starts to follow the channel in `tasks`, and to apply it through `writer`.

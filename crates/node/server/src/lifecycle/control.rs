@@ -26,8 +26,8 @@ use quorate_runtime::{Clock, Metrics};
 use quorate_storage::{Outage, WriteHealth};
 use tokio::sync::{Notify, watch};
 
-use super::cluster_worker::worker_status;
 use super::instances::{Instances, InstancesError};
+use super::notary::worker_status;
 use super::ping::Pinger;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;

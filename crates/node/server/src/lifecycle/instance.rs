@@ -3,6 +3,7 @@
 //! [`Node::prepare`] reads the keys and the network map and opens the database. It binds no port,
 //! and its only database writes are migrations. [`Node::run`] takes over from there.
 
+use std::error::Error;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,19 +13,19 @@ use quorate_identity::{NodeKeys, UnixTime};
 use quorate_ledger::Timestamp;
 use quorate_messaging::Broker;
 use quorate_node_api::{ConsoleHost, Oidc};
-use quorate_node_config::NodeConfiguration;
+use quorate_node_config::{NodeConfiguration, OrderingConfiguration};
 use quorate_node_flow_runner::http::HttpEffect;
 use quorate_node_keys::load_or_create;
 use quorate_node_network::agreement::AgreementFollower;
 use quorate_node_network::map::{MapListing, NetworkMap, NetworkMapError};
 use quorate_node_network::map_service::{MapContext, MapFollower};
+use quorate_notary::cluster::Log;
 use quorate_runtime::operations::{Health, Readiness};
 use quorate_runtime::tasks::blocking;
 use quorate_runtime::{Clock, Entropy, Metrics, Tasks};
 use quorate_storage::Store;
 use quorate_storage::lease::Holder;
 
-use super::cluster_worker::LogConnector;
 use super::control::{NodeControl, RESTORE_MARKER};
 use super::database::follow_promotions;
 use super::notary::SharedNotaryDatabase;
@@ -34,6 +35,18 @@ use super::prepared::{
 use crate::api::queries::InstanceInfo;
 use crate::cordapps::AppLoader;
 use crate::error::NodeError;
+
+/// Creates the client for a notary cluster's ordering channel. It must not wait for an orderer.
+pub type LogConnector = Arc<
+    dyn Fn(
+            &OrderingConfiguration,
+            &Clock,
+            &Entropy,
+            &Tasks,
+        ) -> Result<Arc<dyn Log>, Box<dyn Error + Send + Sync>>
+        + Send
+        + Sync,
+>;
 
 /// The configuration and process-wide services from which a node is built.
 pub struct NodeOptions {
@@ -241,6 +254,7 @@ impl Node {
                 metrics: options.metrics,
                 instance_info: Arc::new(instance_info),
                 instance_operations: None,
+                serving: Arc::default(),
                 console: None,
                 login_key,
                 oidc,

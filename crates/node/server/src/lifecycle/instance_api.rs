@@ -5,7 +5,7 @@
 //! the local-only methods.
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::Arc;
 
 use quorate_identity::X500Name;
 use quorate_node_api::{
@@ -14,13 +14,13 @@ use quorate_node_api::{
 use quorate_rpc::control::CONTROL_SOCKET;
 use quorate_rpc::methods::Operations;
 use quorate_rpc::{ErrorCode, Method, RpcError, RpcResult, api, async_trait};
-use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Tasks, Traces};
 
 use super::control::{NodeControl, RequestError, check_not_running};
 use super::instance::Node;
 use super::instances::{Instances, InstancesError};
 use super::overview::Overview;
+use super::prepared::ServingOperations;
 use crate::error::NodeError;
 
 /// The maximum length of a Unix socket path on Linux, in bytes.
@@ -31,8 +31,7 @@ pub(crate) struct InstanceOperations {
     overview: Overview,
     /// Whether the configuration requires calls to be recorded in the database.
     is_audited: bool,
-    /// The operations of the RPC servers, while this instance serves.
-    serving: Mutex<Option<Weak<dyn NodeOperations>>>,
+    serving: Arc<ServingOperations>,
     control: ControlOperations,
 }
 
@@ -41,18 +40,9 @@ impl InstanceOperations {
         Self {
             overview: Overview::start(&node.prepared, &node.control, node.holder.clone(), tasks),
             is_audited: node.prepared.configuration.events_to_record.includes_rpc(),
-            serving: Mutex::default(),
+            serving: Arc::clone(&node.prepared.serving),
             control: ControlOperations::new(node.control.clone()),
         }
-    }
-
-    pub(super) fn set_serving(&self, operations: &Arc<dyn NodeOperations>) {
-        *lock(&self.serving) = Some(Arc::downgrade(operations));
-    }
-
-    fn serving(&self) -> Option<Arc<dyn NodeOperations>> {
-        let operations = lock(&self.serving).as_ref()?.upgrade()?;
-        operations.ready().is_ok().then_some(operations)
     }
 }
 
@@ -67,7 +57,7 @@ impl NodeOperations for InstanceOperations {
     async fn record_call(&self, call: AuditedCall) -> RpcResult<()> {
         let method = call.action.parse::<Method>();
         let is_query = method.is_ok_and(|method| method.spec().read_only);
-        match self.serving().filter(|serving| serving.records_calls()) {
+        match self.serving.get().filter(|serving| serving.records_calls()) {
             Some(serving) => serving.record_call(call).await,
             None if is_query || !call.allowed => Ok(()),
             None => {

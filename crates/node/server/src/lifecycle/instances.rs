@@ -10,7 +10,7 @@ use quorate_rpc::api::{self, InstanceStatus, Partitions};
 use quorate_storage::lease::{self, Candidate, Holder, Member, Policy};
 use quorate_storage::{Error as StoreError, Store};
 
-use super::membership::{Profile, lease_policy, state_of};
+use super::membership::{Profile, state_of};
 use super::placement::State;
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
 
@@ -64,7 +64,7 @@ impl Instances {
         Self {
             store: prepared.store.clone(),
             holder,
-            policy: lease_policy(&settings),
+            policy: settings.lease_policy(),
             is_read_only: configuration.read_only,
             is_single: !configuration.mutual_exclusion.enabled,
             failback_delay: settings.failback_delay,

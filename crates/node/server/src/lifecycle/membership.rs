@@ -55,16 +55,6 @@ fn console_url(prepared: &PreparedNode, address: Option<&NetworkHostAndPort>) ->
     Some(format!("{scheme}://{address}/console/"))
 }
 
-/// Returns the policy with which an instance acquires the node's lease.
-pub(super) fn lease_policy(settings: &MutualExclusion) -> Policy {
-    let (update_interval, wait_interval) = (settings.update_interval, settings.wait_interval);
-    match settings.mode {
-        _ if !settings.enabled => Policy::Always,
-        Mode::HotCold | Mode::HotWarm => Policy::Exclusive { update_interval, wait_interval },
-        Mode::HotHot => Policy::Shared { update_interval, wait_interval },
-    }
-}
-
 pub(super) fn state_of(Member { lease, expires_in }: &Member) -> State {
     match Profile::of(lease) {
         _ if expires_in.is_zero() => State::Gone,
@@ -100,7 +90,7 @@ impl Membership {
                 prepared.configuration.operations_address.as_ref(),
             ),
         };
-        let policy = lease_policy(settings);
+        let policy = settings.lease_policy();
         let mut candidate = Candidate::new(store, LEASE_RESOURCE, holder.clone(), policy);
         candidate.set_profile(profile.encode());
         Self {

@@ -45,9 +45,8 @@ mod standby;
 mod startup;
 mod takeover;
 
-pub use cluster_worker::LogConnector;
 pub use database::wait_for_databases;
-pub use instance::{Node, NodeOptions, write_node_info};
+pub use instance::{LogConnector, Node, NodeOptions, write_node_info};
 pub use network_cache::clear_network_cache;
 pub use offline::OfflineNode;
 pub use reporting::LifecycleEvent;

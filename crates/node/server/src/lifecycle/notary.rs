@@ -17,6 +17,8 @@ use quorate_identity::{NodeKeys, X500Name};
 use quorate_node_config::{DatabaseConfiguration, Mode, NodeConfiguration};
 use quorate_node_keys::describe_identity;
 use quorate_node_network::map::NetworkSnapshot;
+use quorate_notary::cluster::WorkerStatus;
+use quorate_rpc::api::NotaryWorkerStatus;
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_storage::lease::{Candidate, Holder, Policy};
@@ -26,11 +28,13 @@ use quorate_storage::{
 };
 use tokio::sync::watch;
 
-use super::membership::lease_policy;
 use crate::error::NodeError;
 
 /// The key of the setting that records which notary owns a database of spent states.
 pub const NOTARY_SETTING: &str = "notary";
+
+/// The high-water mark of the notary workers' shared database, in the base directory.
+pub(super) const NOTARY_MARK: &str = "notary-high-water-mark";
 
 /// How long a worker waits while another worker migrates the shared database.
 const MIGRATION_LOCK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -80,7 +84,7 @@ impl SharedNotaryDatabase {
             resource: format!("notary worker {}", configuration.my_legal_name),
             holder,
             policy: match configuration.mode() {
-                Mode::HotHot => lease_policy(&configuration.mutual_exclusion),
+                Mode::HotHot => configuration.mutual_exclusion.lease_policy(),
                 Mode::HotCold | Mode::HotWarm => Policy::Always,
             },
             notary: ours,
@@ -217,4 +221,17 @@ pub(crate) fn enforce_sole_provider(
         }
     });
     Ok(())
+}
+
+pub(super) fn worker_status(status: &WorkerStatus) -> NotaryWorkerStatus {
+    let failure = status.not_serving.clone().map(NodeError::NotaryNotServing);
+    NotaryWorkerStatus {
+        serving: failure.is_none(),
+        reason: failure.map(|failure| failure.message_with_code()),
+        block: status.block,
+        log_height: status.log_height,
+        pages: status.history.pages,
+        digest: status.history.digest.to_string(),
+        clock_problem: status.clock_problem.clone(),
+    }
 }

@@ -2,14 +2,14 @@
 //! database.
 
 use std::net::ToSocketAddrs;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, Weak};
 
 use quorate_flow::Owner;
 use quorate_identity::rpc_tls::{RpcIdentity, rpc_server_config};
 use quorate_identity::{HmacKey, NodeKeys, TlsParty, UnixTime, x509};
-use quorate_node_api::{ConsoleHost, Oidc};
-use quorate_node_config::{NodeConfiguration, RpcTls};
+use quorate_node_api::{Caller, ConsoleHost, NodeOperations, Oidc};
+use quorate_node_config::{NodeConfiguration, OrderingConfiguration, RpcTls};
 use quorate_node_flow_runner::applications::Applications;
 use quorate_node_flow_runner::contracts::Contracts;
 use quorate_node_flow_runner::http::HttpEffect;
@@ -18,12 +18,13 @@ use quorate_node_network::agreement::AgreementFollower;
 use quorate_node_network::map::{MapHandle, NetworkSnapshot};
 use quorate_node_network::map_service::MapService;
 use quorate_node_network::peer_queries::PeerClient;
+use quorate_notary::cluster::{Log, RecordKeys};
+use quorate_rpc::methods::Operations;
+use quorate_runtime::tasks::lock;
 use quorate_runtime::{Clock, Entropy, Metrics};
 use quorate_storage::{Store, Writer};
 use tokio::sync::watch;
 
-use super::cluster_worker::NotaryCluster;
-use super::instance_api::InstanceOperations;
 use super::notary::SharedNotaryDatabase;
 use crate::api::queries::{InstanceInfo, Queries};
 use crate::cordapps::AppLoader;
@@ -64,7 +65,8 @@ pub struct PreparedNode {
     pub(crate) metrics: Metrics,
     pub(crate) instance_info: Arc<InstanceInfo>,
     /// The RPC methods that work in every role. They exist once the node runs.
-    pub(super) instance_operations: Option<Arc<InstanceOperations>>,
+    pub(super) instance_operations: Option<Arc<dyn Operations<Caller>>>,
+    pub(super) serving: Arc<ServingOperations>,
     pub(super) console: Option<ConsoleHost>,
     /// The key of the console's login sessions. It is read at startup, so that users can log in
     /// during a database outage.
@@ -78,6 +80,31 @@ pub struct PreparedNode {
     /// Whether the process exits once all flows have finished. The request outlasts a switch to
     /// other applications, and ends when the instance becomes a standby.
     pub(super) stop_when_drained: watch::Sender<bool>,
+}
+
+/// The parts of a notary cluster's worker that outlive active/standby changes. A standby loads
+/// them too, so that unusable files are reported before a failover.
+pub(super) struct NotaryCluster {
+    pub(super) ordering: OrderingConfiguration,
+    pub(super) keys: RecordKeys,
+    pub(super) log: Arc<dyn Log>,
+    /// Whether this process has reset the database before.
+    pub(super) has_reset: AtomicBool,
+}
+
+/// The operations of the RPC servers, for as long as this instance serves.
+#[derive(Default)]
+pub(super) struct ServingOperations(Mutex<Option<Weak<dyn NodeOperations>>>);
+
+impl ServingOperations {
+    pub(super) fn set(&self, operations: &Arc<dyn NodeOperations>) {
+        *lock(&self.0) = Some(Arc::downgrade(operations));
+    }
+
+    pub(super) fn get(&self) -> Option<Arc<dyn NodeOperations>> {
+        let operations = lock(&self.0).as_ref()?.upgrade()?;
+        operations.ready().is_ok().then_some(operations)
+    }
 }
 
 impl PreparedNode {
@@ -101,7 +128,7 @@ impl PreparedNode {
             applications: Arc::clone(&self.applications),
             clock: self.clock.clone(),
             instance_info: Arc::clone(&self.instance_info),
-            instance_operations: self.instance_operations.clone().map(|operations| operations as _),
+            instance_operations: self.instance_operations.clone(),
         }
     }
 

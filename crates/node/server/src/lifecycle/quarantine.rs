@@ -12,15 +12,13 @@ use quorate_runtime::Tasks;
 use quorate_storage::{Error as StoreError, Protection, Store};
 use tokio::time::{sleep, timeout};
 
+use super::notary::NOTARY_MARK;
 use super::prepared::{IDENTITY_SETTING, PreparedNode};
 use super::seal::{SealFile, check_not_migrated};
 use crate::error::NodeError;
 
 /// The high-water mark of the node's own database, in the base directory.
 const NODE_MARK: &str = "high-water-mark";
-
-/// The high-water mark of the notary workers' shared database, in the base directory.
-pub(super) const NOTARY_MARK: &str = "notary-high-water-mark";
 
 /// How often the high-water marks are synced to disk.
 const SYNC_INTERVAL: Duration = Duration::from_millis(500);

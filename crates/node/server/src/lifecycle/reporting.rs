@@ -10,9 +10,9 @@ use quorate_storage::Store;
 use tokio::time::{Instant, timeout};
 
 use super::active::{ServiceStatus, ServiceTasks};
-use super::cluster_worker::worker_status;
 use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, QUARANTINED};
 use super::instance::Node;
+use super::notary::worker_status;
 use super::prepared::PreparedNode;
 use super::rpc_servers::ListenAddresses;
 use crate::api::queries::InstanceInfo;

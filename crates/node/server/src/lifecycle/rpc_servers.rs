@@ -33,9 +33,7 @@ pub(super) async fn start_rpc_servers(
     tasks: &Tasks,
 ) -> Result<(Option<SocketAddr>, Option<SocketAddr>, Arc<RpcDispatcher>), NodeError> {
     let configuration = &prepared.configuration;
-    if let Some(instance) = &prepared.instance_operations {
-        instance.set_serving(&operations);
-    }
+    prepared.serving.set(&operations);
     let dispatcher = new_dispatcher(operations, rpc_options(prepared, traces)?);
     // Both servers carry the same passwords, so both use the same TLS configuration.
     let listen = |address: String| ListenOptions::new(address, prepared.rpc_tls.clone());

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use quorate_identity::SecureHash;
 use quorate_node_config::NodeConfiguration;
 
-use super::quarantine::NOTARY_MARK;
+use super::notary::NOTARY_MARK;
 use crate::error::NodeError;
 
 /// The name of the seal file. The file is empty, or holds the initial digest of the export.
