@@ -11,7 +11,7 @@ runs:
       shell: bash
     - uses: taiki-e/install-action@v2
       with:
-        tool: cargo-nextest@0.9,cargo-deny@0.19,cargo-fuzz
+        tool: cargo-nextest@0.9,cargo-deny@0.19
     - uses: Swatinem/rust-cache@v2
       with:
         save-if: ${{ github.ref == 'refs/heads/main' }}

@@ -3,6 +3,8 @@
 //! There is no leader. Every instance re-signs whatever is due when it gets the write turn.
 
 mod api;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod limits;
 
 use std::net::SocketAddr;

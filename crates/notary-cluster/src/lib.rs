@@ -5,3 +5,5 @@ pub mod generate;
 mod log;
 
 pub use log::connect;
+#[cfg(feature = "fuzzing")]
+pub use log::fuzzing;

@@ -10,6 +10,8 @@
 mod broadcast;
 mod chain;
 mod deliver;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod orderer;
 
 use std::error::Error;

@@ -9,6 +9,8 @@
 //! functions block the calling thread on file I/O, so they are meant for commands.
 
 mod file;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

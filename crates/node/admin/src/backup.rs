@@ -10,6 +10,8 @@
 //! on file I/O, so they are meant for commands.
 
 mod error;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod layout;
 mod manifest;
 mod restore;

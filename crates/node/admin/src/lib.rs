@@ -17,6 +17,8 @@
 
 pub mod archive;
 pub mod backup;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 pub mod notary;
 pub mod recovery;
 pub mod support_bundle;

@@ -17,6 +17,8 @@ mod access;
 mod console;
 mod dispatcher;
 mod feed;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 mod grpc;
 mod listen;
 pub mod logins;

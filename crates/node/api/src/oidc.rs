@@ -5,6 +5,8 @@
 //! callers. Start reading at [`Oidc::verify_access_token`].
 
 mod code_flow;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod provider;
 mod token;
 
@@ -85,13 +87,22 @@ impl Oidc {
     ) -> Result<Arc<Self>, HttpError> {
         let http = HttpClient::new(REQUEST_TIMEOUT, settings.ca_certificates.as_deref())?;
         let provider = Provider::start(&settings.issuer, &settings.issuer_url, &http, clock, tasks);
+        Ok(Self::new(settings, provider, http, clock))
+    }
+
+    fn new(
+        settings: OidcSettings,
+        provider: Arc<Provider>,
+        http: HttpClient,
+        clock: &Clock,
+    ) -> Arc<Self> {
         let client = settings.console.clone();
-        Ok(Arc::new(Self {
+        Arc::new(Self {
             code_flow: client.map(|client| CodeFlow::new(client, Arc::clone(&provider), http)),
             settings,
             provider,
             clock: clock.clone(),
-        }))
+        })
     }
 
     /// Returns the user of a bearer token, or `None` if this node does not accept bearer tokens.
@@ -120,10 +131,14 @@ impl Oidc {
         pending: &PendingLogin,
         callback: OidcCallback,
     ) -> RpcResult<OidcUser> {
+        let text = self.code_flow()?.redeem(pending, callback).await?;
+        self.verify_id_token(text.expose(), &pending.nonce).await
+    }
+
+    async fn verify_id_token(&self, text: &str, nonce: &str) -> RpcResult<OidcUser> {
         let flow = self.code_flow()?;
-        let text = flow.redeem(pending, callback).await?;
-        let token = self.verify(text.expose(), &flow.client.id).await?;
-        token.require_id_token(&flow.client.id, &pending.nonce)?;
+        let token = self.verify(text, &flow.client.id).await?;
+        token.require_id_token(&flow.client.id, nonce)?;
         let now = Timestamp::from_micros(self.clock.now_micros());
         self.user(&token, now + flow.client.session_lifetime)
     }

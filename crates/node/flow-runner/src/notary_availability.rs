@@ -9,13 +9,13 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
-use borsh::{BorshDeserialize, BorshSerialize};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use quorate_identity::X500Name;
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_node_network::peer_queries::{PeerClient, PeerQuery, QueryError, QueryRouter};
+use quorate_node_network::notary_queries::IsServing;
+use quorate_node_network::peer_queries::{PeerClient, QueryError, QueryRouter};
 use quorate_runtime::tasks::error_chain;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -38,16 +38,6 @@ const USE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long the workers of a notary are probed after a flow was last seen waiting for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Asks a worker whether it can decide notarisation requests.
-#[derive(BorshSerialize, BorshDeserialize)]
-pub struct IsServing;
-
-impl PeerQuery for IsServing {
-    const NAME: &'static str = "notary-serving";
-    const MAX_RESPONSE_BYTES: usize = 1;
-    type Response = bool;
-}
 
 /// Responds to probes with the result of `is_serving`.
 pub fn serve(router: &mut QueryRouter, is_serving: impl Fn() -> bool + Send + Sync + 'static) {
@@ -179,6 +169,8 @@ impl FailureDetector {
 
 #[cfg(test)]
 mod tests {
+    use quorate_node_network::peer_queries::PeerQuery as _;
+
     use std::future::pending;
 
     use tokio::time::{advance, sleep};

@@ -7,7 +7,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use borsh::{BorshDeserialize, BorshSerialize};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use quorate_identity::{Party, SigningKey, X500Name};
@@ -15,14 +14,13 @@ pub use quorate_ledger::NotaryStatus;
 use quorate_ledger::{
     HashedTxId, NotaryStatusRequest, SignedNotaryStatus, StateRef, TxId, try_sign_batch,
 };
+use quorate_node_network::notary_queries::StatusQuery;
 use quorate_notary::cluster::Worker;
 use quorate_storage::{NotaryCommit, Store, UnitOfWork, Writer};
 use tokio::time::timeout;
 
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_node_network::peer_queries::{
-    PeerClient, PeerQuery, QueryError, QueryFailure, QueryRouter,
-};
+use quorate_node_network::peer_queries::{PeerClient, QueryError, QueryFailure, QueryRouter};
 use quorate_runtime::Entropy;
 use quorate_runtime::tasks::{blocking, error_chain};
 
@@ -35,14 +33,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a query runs before the next worker is asked in parallel.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
-
-#[derive(BorshSerialize, BorshDeserialize)]
-struct StatusQuery(NotaryStatusRequest);
-
-impl PeerQuery for StatusQuery {
-    const NAME: &'static str = "notary-status";
-    type Response = SignedNotaryStatus;
-}
 
 /// No worker of a notary returned a valid status.
 #[derive(Debug, thiserror::Error)]

@@ -1,10 +1,15 @@
 //! Exposes this crate's private decoders to the fuzz targets in `fuzz/`.
 
+use std::io;
+
 use borsh::{BorshDeserialize, BorshSerialize};
 use fe2o3_amqp::types::messaging::{Data, Message};
 use futures::executor::block_on;
 
 use crate::amqp::frame_guard::{FrameGuard, Side};
+pub use crate::broker::fuzzing::{broker_messages, broker_samples};
+use crate::transport::BoxStream;
+use crate::transport::query_frame::{self, MAX_QUERY_BYTES, QUERY_HEADER, QueryGuard};
 use crate::tunnel::frame::{
     ControlFrame, Greeting, OpenRequest, OpenResponse, read_frame, write_frame,
 };
@@ -23,21 +28,47 @@ pub fn unpack(message: Message<Data>) -> bool {
 }
 
 /// Decodes `bytes` as each type of firewall tunnel frame, and checks that each result round-trips.
-pub fn tunnel_frame(bytes: &[u8]) {
-    let _ = block_on(Greeting::read(&mut &bytes[..]));
-    round_trip::<OpenRequest>(bytes);
-    round_trip::<OpenResponse>(bytes);
-    round_trip::<ControlFrame>(bytes);
+/// Returns whether they are a frame of any type.
+pub fn tunnel_frame(bytes: &[u8]) -> bool {
+    let results = [
+        block_on(Greeting::read(&mut &bytes[..])).is_ok(),
+        round_trip::<OpenRequest>(bytes),
+        round_trip::<OpenResponse>(bytes),
+        round_trip::<ControlFrame>(bytes),
+    ];
+    results.contains(&true)
 }
 
-fn round_trip<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) {
+/// Reads the frames of a query connection, and checks that the firewall's guard stops where the
+/// reader does. Returns whether `bytes` consist of complete frames.
+pub fn query_frames(bytes: &[u8]) -> bool {
+    let mut stream: BoxStream = Box::new(io::Cursor::new(bytes.to_vec()));
+    let mut offset = 0;
+    let error = loop {
+        match block_on(query_frame::read_frame(&mut stream, MAX_QUERY_BYTES)) {
+            Ok(frame) => {
+                assert!(bytes[offset + 4..].starts_with(&frame));
+                offset += 4 + frame.len();
+            }
+            Err(error) => break error,
+        }
+    };
+    let relayed = [&QUERY_HEADER[..], bytes].concat();
+    let passed = QueryGuard::new(MAX_QUERY_BYTES as u64).check(&relayed);
+    assert_eq!(passed.is_none(), error.kind() == io::ErrorKind::InvalidData);
+    offset == bytes.len()
+}
+
+fn round_trip<T: BorshDeserialize + BorshSerialize>(bytes: &[u8]) -> bool {
     let reencode = |mut bytes: &[u8]| {
         let frame: T = block_on(read_frame(&mut bytes)).ok()?;
         let mut encoded = Vec::new();
         block_on(write_frame(&mut encoded, &frame)).ok()?;
         Some(encoded)
     };
-    if let Some(encoded) = reencode(bytes) {
-        assert_eq!(reencode(&encoded), Some(encoded));
-    }
+    let Some(encoded) = reencode(bytes) else {
+        return false;
+    };
+    assert_eq!(reencode(&encoded), Some(encoded));
+    true
 }

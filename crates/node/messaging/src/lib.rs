@@ -43,7 +43,7 @@ mod amqp;
 mod broker;
 mod context;
 pub mod firewall;
-#[cfg(fuzzing)]
+#[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod inbound;
 mod options;

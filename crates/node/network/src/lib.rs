@@ -17,11 +17,15 @@
 
 pub mod agreement;
 pub mod doorman;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 pub mod ledger_queries;
 pub mod map;
 pub mod map_service;
 pub mod metrics;
+pub mod module_query;
 pub mod notary_evidence;
+pub mod notary_queries;
 pub mod peer_queries;
 pub mod router;
 pub mod services;

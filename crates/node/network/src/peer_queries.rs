@@ -121,6 +121,19 @@ impl<R: BorshSerialize> Reply<R> {
     }
 }
 
+fn decode_reply<Q: PeerQuery>(reply: &[u8]) -> Result<Q::Response, QueryError> {
+    match borsh::from_slice::<Reply<Q::Response>>(reply)? {
+        Reply::Response(response) => Ok(response),
+        Reply::Refused(reason) => {
+            let printable = reason.chars().filter(|c| !c.is_control());
+            let reason = printable.take(MAX_REASON_CHARS).collect();
+            Err(QueryError::Refused(reason))
+        }
+        Reply::Unsupported => Err(QueryError::Unsupported(Q::NAME)),
+        Reply::Unavailable => Err(QueryError::Unavailable),
+    }
+}
+
 fn refusal(reason: &str) -> Vec<u8> {
     Reply::<()>::Refused(reason.chars().take(MAX_REASON_CHARS).collect()).encode()
 }
@@ -314,16 +327,7 @@ impl PeerClient {
         let exchange = Box::pin(self.exchange(peer, request, limit));
         let reply = tokio::time::timeout(timeout, exchange).await;
         let reply = reply.map_err(|_| QueryError::Timeout(timeout))??;
-        match borsh::from_slice::<Reply<Q::Response>>(&reply)? {
-            Reply::Response(response) => Ok(response),
-            Reply::Refused(reason) => {
-                let printable = reason.chars().filter(|c| !c.is_control());
-                let reason = printable.take(MAX_REASON_CHARS).collect();
-                Err(QueryError::Refused(reason))
-            }
-            Reply::Unsupported => Err(QueryError::Unsupported(Q::NAME)),
-            Reply::Unavailable => Err(QueryError::Unavailable),
-        }
+        decode_reply::<Q>(&reply)
     }
 
     async fn exchange(
@@ -345,5 +349,7 @@ impl PeerClient {
     }
 }
 
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) mod cases;
 #[cfg(test)]
 mod tests;

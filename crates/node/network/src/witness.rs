@@ -13,6 +13,9 @@
 //! signs the positions. A peer can withhold a witness or return an old one, but cannot forge one.
 //! Comparing a position with the database, and the quarantine, are left to `quorate-storage`.
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
+
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -129,7 +132,7 @@ fn authenticate(witness: &[u8], identity: &PublicKey) -> Option<Positions> {
 
 /// Asks for the caller's witness, and for those of the other workers of its notary.
 #[derive(BorshSerialize, BorshDeserialize)]
-struct WitnessQuery;
+pub(crate) struct WitnessQuery;
 
 impl PeerQuery for WitnessQuery {
     const NAME: &'static str = "witnesses";

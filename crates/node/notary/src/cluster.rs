@@ -19,12 +19,16 @@
 
 mod clock_check;
 mod follower;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 #[cfg(test)]
 mod hostile_bytes;
 mod log;
 mod proposer;
 mod record;
 mod replica;
+#[cfg(any(test, feature = "fuzzing"))]
+mod samples;
 pub mod snapshot;
 mod view;
 mod worker;

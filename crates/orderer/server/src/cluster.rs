@@ -18,8 +18,8 @@
 
 mod connection;
 mod expiry;
-#[cfg(fuzzing)]
-pub mod fuzzing;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod service;
 mod stream;
 #[cfg(test)]

@@ -29,12 +29,11 @@ pub mod channel;
 mod cluster;
 pub mod config;
 pub mod console;
+#[cfg(feature = "fuzzing")]
+pub mod fuzzing;
 pub mod metrics;
 mod ops;
 mod registrar;
 pub mod restore;
 pub mod service;
 pub mod transport;
-
-#[cfg(fuzzing)]
-pub use cluster::fuzzing;

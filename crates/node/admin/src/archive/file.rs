@@ -76,10 +76,14 @@ pub(super) struct Encoder<W> {
 
 impl<W: Write> Encoder<W> {
     pub(super) fn new(output: W, header: &ArchiveHeader) -> io::Result<Self> {
-        let hasher = Hasher::default();
-        let mut encoder = Self { output, hasher };
-        encoder.write(&MAGIC)?;
+        let mut encoder = Self::without_header(output)?;
         encoder.write_frame(&borsh::to_vec(header)?)?;
+        Ok(encoder)
+    }
+
+    pub(super) fn without_header(output: W) -> io::Result<Self> {
+        let mut encoder = Self { output, hasher: Hasher::default() };
+        encoder.write(&MAGIC)?;
         Ok(encoder)
     }
 
@@ -94,7 +98,7 @@ impl<W: Write> Encoder<W> {
         Ok(self.hasher.hash())
     }
 
-    fn write_frame(&mut self, record: &[u8]) -> io::Result<()> {
+    pub(super) fn write_frame(&mut self, record: &[u8]) -> io::Result<()> {
         let length = u32::try_from(record.len()).map_err(io::Error::other)?;
         self.write(&length.to_le_bytes())?;
         self.write(record)?;

@@ -68,6 +68,17 @@ pub(super) struct Provider {
 }
 
 impl Provider {
+    pub(super) fn new(issuer: &str, url: &HttpUrl, http: &HttpClient, clock: &Clock) -> Arc<Self> {
+        Arc::new(Self {
+            issuer: issuer.to_owned(),
+            url: url.clone(),
+            http: http.clone(),
+            clock: clock.clone(),
+            cache: watch::Sender::default(),
+            refresh_requested: Notify::new(),
+        })
+    }
+
     pub(super) fn start(
         issuer: &str,
         url: &HttpUrl,
@@ -75,14 +86,7 @@ impl Provider {
         clock: &Clock,
         tasks: &Tasks,
     ) -> Arc<Self> {
-        let provider = Arc::new(Self {
-            issuer: issuer.to_owned(),
-            url: url.clone(),
-            http: http.clone(),
-            clock: clock.clone(),
-            cache: watch::Sender::default(),
-            refresh_requested: Notify::new(),
-        });
+        let provider = Self::new(issuer, url, http, clock);
         let (this, shutdown) = (Arc::clone(&provider), tasks.shutdown().clone());
         tasks.spawn("OIDC discovery", async move {
             shutdown.run(this.refresh_forever()).await;
@@ -149,7 +153,29 @@ impl Provider {
     }
 
     async fn discover(&self) -> Result<Metadata, DiscoveryError> {
-        let document = self.get(&self.url.join(".well-known/openid-configuration")).await?;
+        let document = self.http.get(&self.discovery_url(), MAX_RESPONSE_BYTES).await?;
+        let (metadata, keys_url) = self.parse_document(&document)?;
+        let key_set = self.http.get(&keys_url, MAX_RESPONSE_BYTES).await?;
+        Ok(Metadata { keys: parse_keys(keys_url, &key_set)?, ..metadata })
+    }
+
+    /// Caches the result of a discovery with these responses, as if the next refresh had failed.
+    #[cfg(feature = "fuzzing")]
+    pub(super) fn load(&self, document: &[u8], key_set: &[u8]) -> Option<()> {
+        let (mut metadata, keys_url) = self.parse_document(document).ok()?;
+        metadata.keys = parse_keys(keys_url, key_set).ok()?;
+        let metadata = Some(Arc::new(metadata));
+        self.cache.send_replace(Cache { metadata, has_refresh_failed: true });
+        Some(())
+    }
+
+    fn discovery_url(&self) -> HttpUrl {
+        self.url.join(".well-known/openid-configuration")
+    }
+
+    /// Returns the metadata in a discovery document, without keys, and the URL of the key set.
+    fn parse_document(&self, body: &[u8]) -> Result<(Metadata, HttpUrl), DiscoveryError> {
+        let document = parse_json(&self.discovery_url(), body)?;
         let issuer = document["issuer"].as_str().unwrap_or_default();
         if issuer != self.issuer {
             return Err(DiscoveryError::Issuer(excerpt(issuer.as_bytes())));
@@ -163,26 +189,30 @@ impl Provider {
             Some(_) => Err(DiscoveryError::Endpoint(name)),
         };
         let keys_url = endpoint("jwks_uri")?.ok_or(DiscoveryError::Endpoint("jwks_uri"))?;
-        let key_set = self.get(&keys_url).await?;
-        let keys = key_set["keys"].as_array().filter(|keys| keys.len() <= MAX_KEYS);
-        let keys = keys.ok_or(DiscoveryError::KeySet(keys_url))?.iter().cloned();
         let methods = document["token_endpoint_auth_methods_supported"].as_array();
-        Ok(Metadata {
+        let metadata = Metadata {
             authorization_endpoint: endpoint("authorization_endpoint")?,
             token_endpoint: endpoint("token_endpoint")?,
             end_session_endpoint: endpoint("end_session_endpoint")?,
             accepts_basic_auth: methods
                 .is_none_or(|all| all.contains(&"client_secret_basic".into())),
-            // RFC 7517, section 5: ignore keys of unsupported types.
-            keys: keys.filter_map(|key| serde_json::from_value(key).ok()).collect(),
+            keys: Vec::new(),
             fetched_at: self.clock.monotonic(),
-        })
+        };
+        Ok((metadata, keys_url))
     }
+}
 
-    async fn get(&self, url: &HttpUrl) -> Result<Value, DiscoveryError> {
-        let body = self.http.get(url, MAX_RESPONSE_BYTES).await?;
-        serde_json::from_slice(&body).map_err(|error| DiscoveryError::Json(url.clone(), error))
-    }
+fn parse_keys(url: HttpUrl, body: &[u8]) -> Result<Vec<Jwk>, DiscoveryError> {
+    let key_set = parse_json(&url, body)?;
+    let keys = key_set["keys"].as_array().filter(|keys| keys.len() <= MAX_KEYS);
+    let keys = keys.ok_or(DiscoveryError::KeySet(url))?.iter().cloned();
+    // RFC 7517, section 5: ignore keys of unsupported types.
+    Ok(keys.filter_map(|key| serde_json::from_value(key).ok()).collect())
+}
+
+fn parse_json(url: &HttpUrl, body: &[u8]) -> Result<Value, DiscoveryError> {
+    serde_json::from_slice(body).map_err(|error| DiscoveryError::Json(url.clone(), error))
 }
 
 /// The cause is only logged, because the client is not authenticated.

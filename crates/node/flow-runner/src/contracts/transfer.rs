@@ -1,4 +1,4 @@
-//! The peer query for a contract module. It transfers a package without its flow module.
+//! Transfers a contract module between members, as a package without its flow module.
 //!
 //! Any member that knows a code hash can fetch the module. Checking it is left to the caller.
 
@@ -7,39 +7,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::limits::MIN_MESSAGE_BYTES;
-use quorate_node_network::peer_queries::{
-    PeerClient, PeerQuery, QueryError, QueryFailure, QueryRouter,
-};
+use quorate_node_network::module_query::{CHUNK_BYTES, ModuleChunk};
+use quorate_node_network::peer_queries::{PeerClient, QueryError, QueryFailure, QueryRouter};
 use quorate_storage::Store;
 use quorate_wasm::sandbox::ModuleKind;
 
 use crate::applications::Applications;
-
-/// The size of every chunk but the last. It fits into a response on every network.
-const CHUNK_BYTES: usize = MIN_MESSAGE_BYTES;
 
 /// The number of chunks for the largest module, with its manifest and signatures.
 const MAX_CHUNKS: usize = ModuleKind::Contract.max_module_bytes() / CHUNK_BYTES + 1;
 
 /// The maximum number of preferred signers in a query.
 const MAX_SIGNERS: usize = 64;
-
-#[derive(BorshSerialize, BorshDeserialize)]
-struct ModuleChunk {
-    code: SecureHash,
-    /// Several releases can contain the module. The server prefers one with one of these signers.
-    signers: BTreeSet<SecureHash>,
-    index: u32,
-}
-
-impl PeerQuery for ModuleChunk {
-    const NAME: &'static str = "contract-module";
-    const MAX_RESPONSE_BYTES: usize = CHUNK_BYTES + 4;
-    type Response = Vec<u8>;
-}
 
 /// Serves the installed and the fetched modules.
 pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: &Store) {

@@ -14,6 +14,8 @@
 
 mod config;
 mod connection;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod message;
 mod session;
 mod stream;

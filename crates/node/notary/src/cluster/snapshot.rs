@@ -9,6 +9,8 @@
 //! between pages, so that the same task can renew a lease.
 
 mod file;
+#[cfg(feature = "fuzzing")]
+pub(super) mod fuzzing;
 #[cfg(test)]
 mod tests;
 

@@ -12,7 +12,7 @@ pub trait GrpcCall: Call<Response: Wire<Self::ProtoResponse>> + Wire<Self::Proto
     /// The protobuf message that carries the request.
     type ProtoRequest: prost::Message + Default + 'static;
     /// The protobuf message that carries the response.
-    type ProtoResponse: prost::Message + 'static;
+    type ProtoResponse: prost::Message + Default + 'static;
 
     /// Sends this request to the node through `client`, and returns the response.
     fn send(

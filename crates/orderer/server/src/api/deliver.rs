@@ -11,6 +11,8 @@
 //!
 //! Start reading at [`DeliverService`].
 
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 mod request;
 mod seek;
 mod session;

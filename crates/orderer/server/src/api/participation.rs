@@ -5,6 +5,8 @@
 //! registrar, which implements the trait, decides whether a join block is acceptable.
 
 mod form;
+#[cfg(feature = "fuzzing")]
+pub(crate) mod fuzzing;
 
 use std::fmt;
 use std::sync::Arc;

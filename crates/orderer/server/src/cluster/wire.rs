@@ -113,7 +113,7 @@ impl Step {
     }
 
     /// Encodes a decoded `StepRequest` again, or returns `None` if it has no payload.
-    #[cfg(any(test, fuzzing))]
+    #[cfg(any(test, feature = "fuzzing"))]
     pub(super) fn encode(self) -> Option<Bytes> {
         match self {
             Self::Consensus(step) => {

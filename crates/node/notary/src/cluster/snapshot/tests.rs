@@ -5,8 +5,8 @@ use quorate_testkit::hostile::{check_false_lengths, fuzz};
 use quorate_testkit::{assert_contains, own_process};
 
 use super::*;
-use crate::cluster::hostile_bytes::{history, keys};
 use crate::cluster::record::encode;
+use crate::cluster::samples::{history, keys};
 
 /// Returns the frames of a valid snapshot that follow the first.
 fn frames() -> Vec<Frame<'static>> {

@@ -8,16 +8,13 @@ use std::future::ready;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::X500Name;
-use quorate_node_flow_runner::notary_availability::IsServing;
 use quorate_node_flow_runner::system::notary_workers;
 use quorate_node_network::map::NetworkSnapshot;
-use quorate_node_network::peer_queries::{
-    PeerClient, PeerQuery, Ping, QueryError, QueryFailure, QueryRouter,
-};
+use quorate_node_network::notary_queries::{GetReport, IsServing, Report};
+use quorate_node_network::peer_queries::{PeerClient, Ping, QueryError, QueryFailure, QueryRouter};
 use quorate_notary::cluster::WorkerStatus;
-use quorate_notary::{Conflict, NotaryMetrics, RecentConflicts};
+use quorate_notary::{NotaryMetrics, RecentConflicts};
 use quorate_rpc::api::{self, Reachability};
 use quorate_runtime::Tasks;
 use quorate_runtime::tasks::{error_chain, lock};
@@ -38,26 +35,6 @@ const MAX_WAIT: Duration = Duration::from_millis(100);
 const MAX_AGE: Duration = Duration::from_secs(10);
 
 const MAX_PROBED_WORKERS: usize = 64;
-
-/// Requests a [`Report`] from a worker of the same notary.
-#[derive(BorshSerialize, BorshDeserialize)]
-struct GetReport;
-
-impl PeerQuery for GetReport {
-    const NAME: &'static str = "notary-report";
-    const MAX_RESPONSE_BYTES: usize = 64 * 1024;
-    type Response = Report;
-}
-
-#[derive(BorshSerialize, BorshDeserialize)]
-struct Report {
-    signed: u64,
-    conflicts: u64,
-    queued: u64,
-    /// The number of applied blocks and the height of the log, in a notary cluster.
-    blocks: Option<(u64, u64)>,
-    recent: Vec<Conflict>,
-}
 
 /// Responds to [`GetReport`] on a notary worker.
 #[derive(Clone)]

@@ -1,0 +1,51 @@
+//! The peer queries that a notary's workers serve. The crates above this one serve and send them.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use quorate_ledger::{NotaryStatusRequest, SignedNotaryStatus};
+use quorate_notary::Conflict;
+
+use crate::peer_queries::PeerQuery;
+
+/// Asks a worker whether it can decide notarisation requests.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct IsServing;
+
+impl PeerQuery for IsServing {
+    const NAME: &'static str = "notary-serving";
+    const MAX_RESPONSE_BYTES: usize = 1;
+    type Response = bool;
+}
+
+/// Asks a worker which states are spent, and which transactions the notary has signed.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct StatusQuery(pub NotaryStatusRequest);
+
+impl PeerQuery for StatusQuery {
+    const NAME: &'static str = "notary-status";
+    type Response = SignedNotaryStatus;
+}
+
+/// Requests a [`Report`] from a worker of the same notary.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct GetReport;
+
+impl PeerQuery for GetReport {
+    const NAME: &'static str = "notary-report";
+    const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+    type Response = Report;
+}
+
+/// A worker's counters and latest conflicts.
+#[derive(BorshSerialize, BorshDeserialize)]
+pub struct Report {
+    /// The number of transactions that the worker has committed.
+    pub signed: u64,
+    /// The number of requests that the worker has refused as a double spend.
+    pub conflicts: u64,
+    /// The current length of the worker's queue.
+    pub queued: u64,
+    /// The number of applied blocks and the height of the log, in a notary cluster.
+    pub blocks: Option<(u64, u64)>,
+    /// The latest conflicts.
+    pub recent: Vec<Conflict>,
+}
