@@ -110,7 +110,8 @@ impl Currency {
 
     /// Formats a number of minor units as major units, such as `100.50`.
     pub(crate) fn major_units(self, quantity: i128) -> String {
-        let (digits, unit) = (self.digits() as usize, 10_u128.pow(self.digits()));
+        let digits = self.digits() as usize;
+        let unit = 10_u128.pow(self.digits());
         let minor = quantity.unsigned_abs();
         let sign = if quantity < 0 { "-" } else { "" };
         match digits {

@@ -84,7 +84,10 @@ impl CurrencyBalance {
     /// Combines the groups of the locked and the unlocked states of one currency.
     fn from_groups(groups: &[Group]) -> Option<Self> {
         use AggregateValue::{Integer, Text};
-        let (mut currency, mut available, mut locked, mut states) = (None, 0, 0, 0);
+        let mut currency = None;
+        let mut available = 0;
+        let mut locked = 0;
+        let mut states = 0;
         for group in groups {
             let ([Text(code), Text(lock)], [Integer(sum), Integer(count)]) =
                 (&group.key[..], &group.values[..])

@@ -155,7 +155,8 @@ impl Coins {
     fn needed(&self, amount: Amount) -> impl Iterator<Item = &Coin> {
         let mut largest_first = Vec::from_iter(&self.states);
         largest_first.sort_by_key(|coin| Reverse(coin.cash.amount.quantity));
-        let (mut needed, mut missing) = (BTreeSet::new(), amount.quantity);
+        let mut needed = BTreeSet::new();
+        let mut missing = amount.quantity;
         for coin in largest_first {
             if missing > 0 {
                 needed.insert(coin.reference);
@@ -217,7 +218,8 @@ impl Coins {
     /// The move cancels a failed payment. Its recipient holds a signed transaction that consumes
     /// these states, and could otherwise have it notarised in addition to the next attempt.
     pub(crate) async fn set_aside(&mut self, ctx: &Context, parent: TxId) -> Result<(), FlowError> {
-        let (me, notary) = (ctx.me(), &self.notary);
+        let me = ctx.me();
+        let notary = &self.notary;
         let code = self.output_code(ctx).await?;
         let mut builder = TransactionBuilder::new(notary.clone())
             .add_command(cash::move_command([me.owning_key]));
@@ -277,8 +279,10 @@ impl Coins {
     pub(crate) fn split(&self, amount: Amount) -> Result<Split, FlowError> {
         let too_large =
             || failed("the total of the selected cash is larger than the ledger can represent");
-        let (mut spent, mut remainder) = (BTreeMap::new(), BTreeMap::new());
-        let (mut shortfall, mut change) = (amount.quantity, 0_i64);
+        let mut spent = BTreeMap::new();
+        let mut remainder = BTreeMap::new();
+        let mut shortfall = amount.quantity;
+        let mut change = 0_i64;
         let mut inputs = Vec::new();
         for Coin { reference, cash, .. } in self.needed(amount) {
             inputs.push(*reference);

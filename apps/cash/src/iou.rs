@@ -287,7 +287,8 @@ struct SettlementTotals(BTreeMap<(PublicKey, Currency, PublicKey), i64>);
 
 impl SettlementTotals {
     fn add(&mut self, iou: &Iou, paid: i64) -> Result<(), ContractViolation> {
-        let (currency, issuer) = (iou.amount.currency, iou.issuer.owning_key.clone());
+        let currency = iou.amount.currency;
+        let issuer = iou.issuer.owning_key.clone();
         let key = (iou.lender.owning_key.clone(), currency, issuer);
         let due = self.0.entry(key).or_default();
         *due = due
@@ -303,7 +304,8 @@ impl SettlementTotals {
         if self.0.is_empty() {
             return Ok(());
         }
-        let (inputs, outputs) = (tx.inputs_of::<Cash>()?, tx.outputs_of::<Cash>()?);
+        let inputs = tx.inputs_of::<Cash>()?;
+        let outputs = tx.outputs_of::<Cash>()?;
         for ((lender, currency, issuer), due) in &self.0 {
             // At most 4,096 values of 63 bits each cannot overflow an i128.
             let sum = |states: &[Cash]| -> i128 {

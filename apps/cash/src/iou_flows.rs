@@ -380,7 +380,8 @@ async fn sell(
         return Err(FlowError::unknown(format_args!("transaction {tx}")));
     };
     send_transaction(ctx, session, transaction).await?;
-    let (input, sold) = (input.reference, iou.with_lender(&buyer));
+    let input = input.reference;
+    let sold = iou.with_lender(&buyer);
     let check = |transaction: SignedTransaction| {
         let ctx = ctx.clone();
         async move { check_sale(&ctx, transaction.wire(), input, &sold, price).await }

@@ -505,7 +505,8 @@ proptest! {
         tx = outputs.iter().fold(tx, |tx, cash| tx.output(cash));
         if tx.rejection().is_none() {
             let signers: Vec<_> = commands.iter().flat_map(|command| &command.signers).collect();
-            let (before, after) = (sums(&inputs), sums(&outputs));
+            let before = sums(&inputs);
+            let after = sums(&outputs);
             for token in before.keys().chain(after.keys()) {
                 let change = after.get(token).unwrap_or(&0) - before.get(token).unwrap_or(&0);
                 prop_assert!(change == 0 || signers.contains(&&token.issuer.owning_key));

@@ -140,7 +140,8 @@ async fn serve(arguments: Arguments, configuration: Configuration) -> Result<Exi
     service::report_warnings(&configuration.findings);
 
     let tasks = Tasks::new("");
-    let (metrics, readiness) = (Metrics::new(), Readiness::new());
+    let metrics = Metrics::new();
+    let readiness = Readiness::new();
     if let Some(address) = &configuration.operations_address {
         let address = address.to_string();
         let server = in_use::retry_bind(|| Listener::bind("operations endpoint", &address)).await?;

@@ -117,7 +117,8 @@ async fn migrate(location: &ServiceLocation) -> Result<ExitCode> {
 
 /// Reads a CSR, CRL or node info, which may come from another organisation.
 fn read_document(path: &Path) -> Result<Vec<u8>> {
-    let (mut bytes, limit) = (Vec::new(), MAX_NETWORK_FILE_BYTES);
+    let mut bytes = Vec::new();
+    let limit = MAX_NETWORK_FILE_BYTES;
     let file = std::fs::File::open(path);
     let read = file.and_then(|file| file.take(limit as u64 + 1).read_to_end(&mut bytes));
     read.with_context(|| format!("cannot read {}", path.display()))?;

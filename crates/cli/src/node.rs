@@ -373,11 +373,13 @@ async fn serve(
     };
     let describe = |(name, version): &(String, u32)| format!("{name} (version {version})");
     let apps: Vec<String> = node.applications().iter().map(describe).collect();
-    let (count, apps) = (apps.len(), apps.join(", "));
+    let count = apps.len();
+    let apps = apps.join(", ");
     show!("Loaded {count} app(s)                  : {apps}");
 
     let result = node.run(&tasks, &mut on_event).await;
-    let (reason, failure) = (shutdown.reason(), shutdown.failure::<NodeError>());
+    let reason = shutdown.reason();
+    let failure = shutdown.failure::<NodeError>();
     let report = tasks.stop(STOP_TIMEOUT).await;
     if !report.is_clean() {
         tracing::warn!(%report, "some tasks had not finished at shutdown");

@@ -98,7 +98,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
         Some(Command::Preflight) => return migrate::preflight(&environment),
         Some(Command::Export(export)) => return migrate::export(&export, &environment),
         Some(Command::Version) => {
-            let (version, commit) = (crate::RELEASE, crate::REVISION);
+            let version = crate::RELEASE;
+            let commit = crate::REVISION;
             show!("orderer:\n Version: {version}\n Commit SHA: {commit}");
             return Ok(ExitCode::SUCCESS);
         }

@@ -165,7 +165,8 @@ async fn supervise(
         let event = tokio::select! {
             status = or_pending(child.as_mut().map(Child::wait)) => {
                 // Discard any health check in progress, because the child has exited.
-                (child, check) = (None, None);
+                child = None;
+                check = None;
                 Event::Exited(child_exit(status?))
             }
             health = or_pending(check.as_mut()) => {
@@ -188,7 +189,8 @@ async fn supervise(
                         }
                     },
                     Action::Check => {
-                        let (base, check_timeout) = (base.to_owned(), arguments.check_timeout);
+                        let base = base.to_owned();
+                        let check_timeout = arguments.check_timeout;
                         check =
                             Some(Box::pin(
                                 async move { NodeHealth::check(&base, check_timeout).await },

@@ -109,7 +109,8 @@ impl<'a> CaKeys<'a> {
     /// former doorman can still sign its CRL.
     pub(crate) fn key(&mut self, alias: &str) -> Result<SigningKey, CaKeysError> {
         if let Some(pkcs8) = self.store.private_key(alias) {
-            let (path, alias) = (self.path.clone(), alias.to_owned());
+            let path = self.path.clone();
+            let alias = alias.to_owned();
             let pair = KeyPair::from_pkcs8(pkcs8).map_err(|source| KeyStoreError::Key {
                 path,
                 alias,
@@ -129,7 +130,8 @@ impl<'a> CaKeys<'a> {
     /// Returns an entry's certificates, or `None` if its key is not certified yet.
     pub(crate) fn certificates(&self, alias: &str) -> Result<Option<CertificatePath>, CaKeysError> {
         let ders = self.store.certificates(alias).filter(|ders| !ders.is_empty());
-        let (path, alias) = (self.path.clone(), alias.to_owned());
+        let path = self.path.clone();
+        let alias = alias.to_owned();
         let parsed = ders.map(CertificatePath::from_ders).transpose();
         Ok(parsed.map_err(|source| KeyStoreError::Certificate { path, alias, source })?)
     }
@@ -141,7 +143,8 @@ impl<'a> CaKeys<'a> {
         certificates: CertificatePath,
     ) -> Result<Identity, CaKeysError> {
         let identity = Identity::new(self.key(alias)?, certificates);
-        let (path, alias) = (self.path.clone(), alias.to_owned());
+        let path = self.path.clone();
+        let alias = alias.to_owned();
         Ok(identity.map_err(|source| KeyStoreError::Mismatch { path, alias, source })?)
     }
 

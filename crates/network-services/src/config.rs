@@ -85,7 +85,8 @@ impl Configuration {
         let path = file.map_or_else(|| base.join(FILE_NAME), Path::to_owned);
         let environment = &options.environment;
         let tree = hocon::parse_file(&path, &substitution_variables(environment, base))?;
-        let (mut tree, report) = (expand_dotted_keys(tree), Report::new(options.on_unknown_keys));
+        let mut tree = expand_dotted_keys(tree);
+        let report = Report::new(options.on_unknown_keys);
         apply_environment(&mut tree, environment, &options.reserved_variables, &report);
         let decoded = decode(&Section::root(&tree, &report), &report, base, options);
         let findings = report.finish()?;

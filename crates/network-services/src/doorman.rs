@@ -105,7 +105,8 @@ async fn admit(
     if kind == Kind::Renewal || request.client == OPERATOR {
         return Ok(None);
     }
-    let (limits, client) = (&registry.configuration().limits, &request.client);
+    let limits = &registry.configuration().limits;
+    let client = &request.client;
     let limit = limits.max_pending_requests_per_client;
     if session.count_pending(Some(client)).await? >= limit {
         return Err(Error::ClientLimit(format!(
@@ -240,7 +241,8 @@ impl KnownNames {
 pub async fn list(registry: &Registry) -> Result<Vec<Review>, Error> {
     let mut session = registry.read().await?;
     let requests = session.requests(Filter::All).await?;
-    let (known, mut reviews) = (KnownNames::new(registry, &requests), Vec::new());
+    let known = KnownNames::new(registry, &requests);
+    let mut reviews = Vec::new();
     let revoked = requests.iter().filter(|it| matches!(it.status, Status::Revoked(_)));
     let revoked = BTreeSet::from_iter(revoked.map(|it| it.name.clone()));
     for request in requests {
@@ -310,9 +312,12 @@ pub async fn approve(
     allow_similar_name: bool,
 ) -> Result<Request, Error> {
     let mut change = registry.change().await?;
-    let (session, now) = (&mut change.session, change.now);
+    let session = &mut change.session;
+    let now = change.now;
     let mut request = find_pending(session, id_or_name).await?;
-    let (name, key, role) = (request.name.clone(), request.key.clone(), request.role);
+    let name = request.name.clone();
+    let key = request.key.clone();
+    let role = request.role;
     if classify(registry, session, &request).await? == Kind::New && !allow_similar_name {
         let known = KnownNames::new(registry, &session.requests(Filter::All).await?);
         if let Some(other) = known.look_alike(&name) {
@@ -324,12 +329,14 @@ pub async fn approve(
     }
     let path = registry
         .sign(move |signers| Ok(signers.doorman().certify(role, &name, &key, now.into())?));
-    (request.status, request.changed_at) = (Status::Approved(path.await?), now);
+    request.status = Status::Approved(path.await?);
+    request.changed_at = now;
     session.put_request(&request).await?;
     for mut other in session.requests(Filter::Name(&request.name)).await? {
         if other.status == Status::Pending {
             let reason = "the name is taken: another request for it was approved";
-            (other.status, other.changed_at) = (Status::Rejected(reason.into()), now);
+            other.status = Status::Rejected(reason.into());
+            other.changed_at = now;
             session.put_request(&other).await?;
         }
     }
@@ -353,7 +360,8 @@ pub async fn reject(
         requests.retain(|request| request.client == client);
     }
     for request in &mut requests {
-        (request.status, request.changed_at) = (Status::Rejected(reason.into()), registry.now());
+        request.status = Status::Rejected(reason.into());
+        request.changed_at = registry.now();
         session.put_request(request).await?;
     }
     session.commit().await?;

@@ -67,7 +67,8 @@ pub(crate) async fn publish(
     throttle: impl FnOnce(&X500Name) -> Result<(), Error>,
 ) -> Result<(), Error> {
     // Check without the write turn first, so that only a member's own changes delay other writers.
-    let (published, now) = (registry.published().await?, registry.now());
+    let published = registry.published().await?;
+    let now = registry.now();
     registry.check_signers(&published)?;
     let info = signed.verify(&published.trust, now.into()).map_err(Error::forbidden)?;
     for identity in &info.identities {
@@ -119,7 +120,8 @@ async fn revoke_if_missed(
         return Ok(());
     };
     let name = path.name().clone();
-    (request.id, request.status) = (new_id(), Status::Revoked(path));
+    request.id = new_id();
+    request.status = Status::Revoked(path);
     let mut change = registry.change().await?;
     change.session.put_request(&request).await?;
     change.renew_signatures();
@@ -167,7 +169,8 @@ pub(crate) async fn check_certified(
     let info = signed.verify(&change.before.trust, change.now.into());
     let info = info.map_err(Error::forbidden)?;
     for identity in &info.identities {
-        let (name, path) = (identity.name(), issued_path(identity.path())?);
+        let name = identity.name();
+        let path = issued_path(identity.path())?;
         let approved = change.session.requests(Filter::Approved(name)).await?;
         // Serials are compared, because a certificate's ECDSA signature can be altered.
         let is_recorded = approved.iter().any(|request| {
@@ -279,7 +282,8 @@ pub async fn revoke(registry: &Registry, name: &X500Name, force: bool) -> Result
     change.session.delete_node(name).await?;
     change.renew_signatures();
     change.commit().await?;
-    let (trust, now) = (registry.published().await?.trust.clone(), registry.now().into());
+    let trust = registry.published().await?.trust.clone();
+    let now = registry.now().into();
     let is_accepted = |path: &&CertificatePath| {
         path.expires_at() >= now && trust.check_revocation(path, now).is_ok()
     };

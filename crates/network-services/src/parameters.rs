@@ -102,7 +102,8 @@ async fn proposal(published: &Published, session: &mut Session) -> Result<Option
     };
     let update = update.unverified()?;
     let hash = update.parameters.hash();
-    let (mut accepted_by, mut not_accepted_by) = (Vec::new(), Vec::new());
+    let mut accepted_by = Vec::new();
+    let mut not_accepted_by = Vec::new();
     for node in session.nodes().await? {
         if node.accepted_parameters == Some(hash) {
             accepted_by.push(node.name);
@@ -174,7 +175,8 @@ pub async fn propose(
         return Err(Error::Invalid("the proposal changes no parameter".into()));
     }
     parameters.last_epoch += 1;
-    (content.epoch, content.modified_time) = (parameters.last_epoch, change.now);
+    content.epoch = parameters.last_epoch;
+    content.modified_time = change.now;
     let update = ParametersUpdate {
         parameters: sign(registry, content.clone()).await?,
         description: description.to_owned(),

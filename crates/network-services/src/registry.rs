@@ -108,7 +108,8 @@ impl Registry {
     /// # Errors
     /// Fails if either is unavailable, or if a migration is pending and `runMigration` is not set.
     pub async fn open(configuration: &Configuration, clock: Clock) -> Result<Self, Error> {
-        let (options, now) = (configuration.signer_options()?, UnixTime(clock.now_seconds()));
+        let options = configuration.signer_options()?;
+        let now = UnixTime(clock.now_seconds());
         let signers = blocking("load signers", move || Signers::load(&options, now)).await??;
         Self::with_signers(configuration, signers, clock).await
     }
@@ -255,7 +256,8 @@ impl Registry {
         };
         if change.state.signers.adopt(&self.signers) {
             // `signers import` has no database, so it cannot check the published CRLs.
-            let (trust, now) = (&change.before.trust, change.now.into());
+            let trust = &change.before.trust;
+            let now = change.now.into();
             for signer in [self.signers.doorman(), self.signers.network_map()] {
                 if let Err(error) = trust.check_revocation(signer.path(), now) {
                     return Err(Error::Invalid(format!(
@@ -340,7 +342,8 @@ impl Change<'_> {
     }
 
     async fn sign_crls(&mut self) -> Result<(), Error> {
-        let (registry, now) = (self.registry, UnixTime::from(self.now));
+        let registry = self.registry;
+        let now = UnixTime::from(self.now);
         let validity = registry.configuration.crl_validity;
         let next_update = UnixTime::from(self.now + validity);
         let revoked = self.session.requests(Filter::Revoked).await?;
@@ -355,7 +358,8 @@ impl Change<'_> {
                 if let Status::Revoked(path) = &request.status
                     && issuer_key(path) == Some(key)
                 {
-                    let (serial, time) = (path.leaf().serial().clone(), request.changed_at.into());
+                    let serial = path.leaf().serial().clone();
+                    let time = request.changed_at.into();
                     entries.push(Revocation { serial, time });
                 }
             }
@@ -394,7 +398,8 @@ impl Change<'_> {
         let Some(Parameters { current, update, .. }) = self.state.parameters.clone() else {
             return Ok(false);
         };
-        let (now, configuration) = (self.now, &self.registry.configuration);
+        let now = self.now;
+        let configuration = &self.registry.configuration;
         let previous = self.before.map.as_ref().map(|(_, map)| map);
         if previous.is_some_and(|map| map.expires_at < now) {
             self.state.grace_until = Some(now + MIN_EVENT_HORIZON);

@@ -111,7 +111,8 @@ impl Root {
     /// # Errors
     /// Returns an error if the request has another role, or if signing or writing fails.
     pub fn sign(&self, request: &Csr, now: UnixTime) -> Result<CertificatePath, RootError> {
-        let (name, key) = (request.name(), request.public_key());
+        let name = request.name();
+        let key = request.public_key();
         let path = self.identity.certify(request.role(), name, key, now)?;
         let copy = format!("issued-{}.pem", path.leaf().serial());
         write_public(&self.directory.join(copy), &path.to_pem())?;

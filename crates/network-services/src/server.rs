@@ -62,7 +62,8 @@ pub async fn start(
     let configuration = registry.configuration();
     let tls = match &configuration.tls_files {
         Some(files) => {
-            let (identity, clock) = (RpcIdentity::load_files(files, "")?, registry.clock().clone());
+            let identity = RpcIdentity::load_files(files, "")?;
+            let clock = registry.clock().clone();
             let clock = Arc::new(move || UnixTime(clock.now_seconds()));
             Some(rpc_server_config(&identity, &[b"http/1.1"], clock)?.into())
         }
@@ -95,14 +96,16 @@ fn listen(
     router: Router,
     tasks: &Tasks,
 ) {
-    let (limits, connections) = (&registry.configuration().limits, Connections::default());
+    let limits = &registry.configuration().limits;
+    let connections = Connections::default();
     // A proxy's connections carry the requests of many clients.
     let limit = match limits.trusted_proxies {
         0 => limits.max_connections_per_client,
         _ => u64::MAX,
     };
     http::serve_with(listener, tasks, move |mut tcp| {
-        let (tls, router) = (tls.clone(), router.clone());
+        let tls = tls.clone();
+        let router = router.clone();
         let peer = tcp.peer_addr().ok().and_then(|peer| {
             Some(Peer { address: peer.ip(), _permit: connections.admit(client(peer.ip()), limit)? })
         });

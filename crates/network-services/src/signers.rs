@@ -184,7 +184,9 @@ impl Signers {
         options: &SignerOptions,
         now: UnixTime,
     ) -> Result<Self, SignersError> {
-        let (mut doorman, mut former, mut map) = (None, Vec::new(), None);
+        let mut doorman = None;
+        let mut former = Vec::new();
+        let mut map = None;
         for signer in entries(keys)? {
             let mut identity = |path| keys.identity(&signer.id, path);
             match (signer.role, signer.state) {

@@ -233,7 +233,8 @@ fn lender_refuses_valid_but_dishonest_proposals() {
     net.install("Alice", Arc::new(HostileApp));
     net.run("Alice", Propose(iou(1))).unwrap();
 
-    let (mut reversed, mut impersonated) = (owed_to("Alice", iou(1)), iou(1));
+    let mut reversed = owed_to("Alice", iou(1));
+    let mut impersonated = iou(1);
     reversed.borrower = party("Bob");
     impersonated.borrower.name = party("Carol").name;
     for (iou, reason) in [

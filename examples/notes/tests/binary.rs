@@ -30,7 +30,8 @@ fn notes(dir: &Path, arguments: &[&str]) -> Command {
 
 /// Writes a node's configuration and returns its RPC address.
 fn configure(dir: &Path, organisation: &str, extra: &str) -> String {
-    let (p2p, rpc) = (free_port(), free_port());
+    let p2p = free_port();
+    let rpc = free_port();
     let text = format!(
         r#"myLegalName = "O={organisation}, L=London, C=GB"
 p2pAddress = "127.0.0.1:{p2p}"

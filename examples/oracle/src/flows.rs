@@ -93,7 +93,8 @@ impl Responder for Attest {
     const INITIATED_BY: &'static str = Convert::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let (session, key) = (session.with_timeout(TIMEOUT), ctx.me().owning_key);
+        let session = session.with_timeout(TIMEOUT);
+        let key = ctx.me().owning_key;
         // A notary's signature on a tear-off could pass for the notarisation of hidden inputs.
         let notaries = ctx.notaries().await?;
         if notaries.iter().any(|it| it.identity.owning_key == key) {

@@ -73,7 +73,8 @@ fn verify_make(tx: &LedgerTransaction, promise: &Promise) -> Result<(), Contract
         until.is_some_and(|until| until <= promise.due),
         "a promise must be made before it is due",
     )?;
-    let (signers, parties) = (tx.signers_of(MAKE), promise.participants());
+    let signers = tx.signers_of(MAKE);
+    let parties = promise.participants();
     ContractViolation::require(parties[0] != parties[1], "the parties must differ")?;
     ContractViolation::require(
         parties.iter().all(|key| signers.contains(key)),

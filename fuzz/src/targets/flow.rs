@@ -117,7 +117,8 @@ struct Node {
 impl Node {
     fn new() -> Self {
         let owner = Owner { instance: "fuzz".to_owned(), generation: 1 };
-        let (registry, network) = (REGISTRY.clone(), NETWORK.clone());
+        let registry = REGISTRY.clone();
+        let network = NETWORK.clone();
         let (limits, retries) = Default::default();
         Self {
             machine: Machine::new(registry, network, owner, limits, retries),

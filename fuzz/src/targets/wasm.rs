@@ -93,7 +93,8 @@ fn call(module: &Module, input: &[u8], slice: u64) -> Result<(Vec<u8>, u64), San
 
 fn contract(output: &[u8]) {
     let data: String = output.iter().map(|byte| format!("\\{byte:02x}")).collect();
-    let (length, pages) = (output.len(), output.len().div_ceil(1 << 16));
+    let length = output.len();
+    let pages = output.len().div_ceil(1 << 16);
     let text = format!(
         r#"(module
         (import "quorate_v1" "output" (func $output (param i32 i32)))
@@ -103,7 +104,8 @@ fn contract(output: &[u8]) {
             (call $output (i32.const 0) (i32.const {length}))))"#
     );
     let module = ContractModule::compile(&wat::parse_str(text).unwrap()).unwrap();
-    let (name, code) = ("evil.Contract".to_owned(), module.code());
+    let name = "evil.Contract".to_owned();
+    let code = module.code();
     let contract = module.contract(&name, Vec::new());
     let state = TransactionState {
         contract: ContractRef { name, code },

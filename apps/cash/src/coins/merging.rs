@@ -119,7 +119,8 @@ impl Coins {
         sums: &BTreeMap<Token, i64>,
     ) -> Result<Vec<Coin>, FlowError> {
         ctx.progress("Merging small cash states.");
-        let (me, notary) = (ctx.me(), &self.notary);
+        let me = ctx.me();
+        let notary = &self.notary;
         let code = self.output_code(ctx).await?;
         let builder = TransactionBuilder::new(notary.clone())
             .add_command(cash::move_command([me.owning_key.clone()]));

@@ -22,7 +22,8 @@ const COIN: i64 = 100;
 
 /// Returns a final transaction that turns `inputs` into coins of these values, all of them Alice's.
 fn transaction(inputs: &[StateRef], outputs: &[i64]) -> SignedTransaction {
-    let (alice, notary) = (party("Alice"), party("Notary"));
+    let alice = party("Alice");
+    let notary = party("Notary");
     let token = Token {
         currency: "GBP".parse().unwrap(),
         issuer: alice.clone(),
@@ -255,10 +256,13 @@ impl Flow for RawOffer {
 
 #[test]
 fn hostile_sender_gets_nothing_recorded() {
-    let (history, unrelated) = (history(1, 505), transaction(&[], &[5]));
+    let history = history(1, 505);
+    let unrelated = transaction(&[], &[5]);
     let newest_first: Vec<TxId> = history.iter().rev().map(SignedTransaction::id).collect();
-    let (offered, all) = (newest_first[0], &newest_first[1..]);
-    let (parent, unrelated_id) = (all[0], unrelated.id());
+    let offered = newest_first[0];
+    let all = &newest_first[1..];
+    let parent = all[0];
+    let unrelated_id = unrelated.id();
     let pages = |length: usize| Vec::from_iter(all.chunks(length).map(<[TxId]>::to_vec));
     for (ancestors, pages, max_transactions, reason) in [
         (vec![unrelated_id], vec![], 1_000, "was not requested"),

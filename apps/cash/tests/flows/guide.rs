@@ -260,7 +260,8 @@ impl App for PromiseApp {
 fn promise_is_made_and_kept() {
     let mut net = MockNetwork::new(Arc::new(PromiseApp), &["Alice", "Bob"]);
     net.crash_at_every_commit();
-    let (receiver, text) = (party("Bob").name, "dinner on Friday".to_owned());
+    let receiver = party("Bob").name;
+    let text = "dinner on Friday".to_owned();
     let id = net.run("Alice", Make { receiver, text }).unwrap().id;
     assert_eq!(net.node("Bob").states::<Promise>()[0].id, id);
 

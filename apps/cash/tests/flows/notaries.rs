@@ -49,7 +49,8 @@ fn payment_moves_cash_to_the_notary_with_the_most_despite_crashes() {
 #[test]
 fn errors_give_the_amount_under_each_notary() {
     let mut net = split_net();
-    let (first, second) = (name("Notary"), name("OtherNotary"));
+    let first = name("Notary");
+    let second = name("OtherNotary");
     let split = format!("the vault has 10.00 GBP under '{first}' and 15.00 GBP under '{second}'");
     assert_eq!(
         failure(net.run("Alice", parse::<Payment>(payment("26", "Bob")))),

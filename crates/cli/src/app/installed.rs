@@ -63,7 +63,8 @@ fn describe(app: &InstalledApp) -> Vec<String> {
 }
 
 pub(super) async fn retire(args: RetireArgs) -> Result<ExitCode> {
-    let (name, version) = (args.name, args.app_version);
+    let name = args.name;
+    let version = args.app_version;
     let options = client_options(&args.connection)?;
     let timeout = options.call_timeout;
     let client = connect(options).await?;

@@ -124,7 +124,8 @@ impl Join {
         let Some(address) = &self.join else {
             return Ok(None);
         };
-        let (certificate, key) = (&self.admin_client_cert, &self.admin_client_key);
+        let certificate = &self.admin_client_cert;
+        let key = &self.admin_client_key;
         let client_files = certificate.as_deref().zip(key.as_deref());
         let roots = self.admin_ca_file.as_deref();
         let tls = load_client_tls(roots, client_files, access.time_shift())?;

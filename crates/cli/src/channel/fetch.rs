@@ -96,7 +96,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
     } else {
         write_atomically(&path, block.encoded(), IfExists::Replace)
             .with_context(|| format!("cannot write {}", path.display()))?;
-        let (number, path) = (block.number(), path.display());
+        let number = block.number();
+        let path = path.display();
         show!("block {number} of channel {channel} written to {path}");
     }
     Ok(ExitCode::SUCCESS)

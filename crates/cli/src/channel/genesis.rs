@@ -112,7 +112,8 @@ fn load_profile(arguments: &Arguments) -> Result<(Profile, PathBuf)> {
             file.display()
         )
     })?;
-    let (text, variable) = (yaml::text(&bytes), |name: &str| env::var(name).ok());
+    let text = yaml::text(&bytes);
+    let variable = |name: &str| env::var(name).ok();
     let profile = Profile::from_yaml_and_environment(&text, &arguments.profile, &variable)
         .with_context(|| file.display().to_string())?;
     let dir = file.parent().unwrap_or(Path::new("."));

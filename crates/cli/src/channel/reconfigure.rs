@@ -163,7 +163,8 @@ fn print_event(
         }
         Event::CatchingUp { address, info, last } => {
             let progress = format_progress(info, last.0);
-            let (relation, status) = (&info.consensus_relation, &info.status);
+            let relation = &info.consensus_relation;
+            let status = &info.status;
             show!("{address}: {relation}, {status}, {progress}");
         }
         Event::CaughtUp { address, height } => show!("{address} has {}", format_height(height)),
@@ -266,7 +267,8 @@ fn explain(error: &ReconfigureError, access: &ChannelAccess, msp: &LocalMsp) -> 
 
 /// Prints a channel configuration update's changes, the policies it must satisfy and its signers.
 fn print_summary(current: &ChannelConfig, review: &UpdateReview) {
-    let (before, after) = (current.proto(), review.next.proto());
+    let before = current.proto();
+    let after = review.next.proto();
     show!(
         "channel {}, config sequence {} -> {}",
         current.channel_id(),
@@ -317,7 +319,8 @@ fn write_update(path: &Path, envelope: &RawEnvelope, review: &UpdateReview) -> R
 
 /// Prints the commands for signing and submitting a channel configuration update file.
 fn print_next_steps(path: &Path, review: &UpdateReview, access: &ChannelAccess) {
-    let (file, access_flags) = (path.display(), access.to_command_line());
+    let file = path.display();
+    let access_flags = access.to_command_line();
     if review.is_authorised() {
         show!("next: quorate channel update {file} {access_flags} --wait");
         return;

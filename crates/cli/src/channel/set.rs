@@ -125,7 +125,8 @@ pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
         ),
         outcome => Ok(outcome?),
     };
-    let (options, access) = (&arguments.options, &arguments.access);
+    let options = &arguments.options;
+    let access = &arguments.access;
     options.run(access, PathBuf::new(), change).await?;
     Ok(ExitCode::SUCCESS)
 }

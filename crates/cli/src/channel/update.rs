@@ -53,7 +53,8 @@ pub(super) struct SignArguments {
 }
 
 pub(super) async fn run(arguments: &Arguments) -> Result<ExitCode> {
-    let (access, options) = (&arguments.access, &arguments.options);
+    let access = &arguments.access;
+    let options = &arguments.options;
     let mut copies = Vec::new();
     for path in &arguments.files {
         let bytes = read_file(path)?;
@@ -135,7 +136,8 @@ pub(super) fn sign(arguments: &SignArguments) -> Result<ExitCode> {
     };
     write_atomically(target, message.encoded(), if_exists)
         .with_context(|| format!("cannot write {}", target.display()))?;
-    let (msp_id, target) = (&arguments.identity.msp_id, target.display());
+    let msp_id = &arguments.identity.msp_id;
+    let target = target.display();
     show!("signed by {msp_id}: {subject}, written to {target}");
     Ok(ExitCode::SUCCESS)
 }

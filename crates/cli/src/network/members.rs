@@ -54,7 +54,8 @@ pub(super) async fn list(arguments: ListArguments) -> Result<ExitCode> {
 }
 
 fn describe(member: &Member, registry: &Registry) -> Value {
-    let (request, node) = (&member.request, member.node.as_ref());
+    let request = &member.request;
+    let node = member.node.as_ref();
     // The node info shows which certificate the member uses, which may not be its newest.
     let (status, path) = match (&request.status, node) {
         (_, Some((_, info))) if member.is_listed => ("listed", Some(info.identities[0].path())),

@@ -153,7 +153,8 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
 }
 
 fn report(action: &str, parameters: &NetworkParameters) {
-    let (epoch, hash) = (parameters.epoch, parameters.hash());
+    let epoch = parameters.epoch;
+    let hash = parameters.hash();
     show!("{action} the network parameters of epoch {epoch}, hash {hash}");
     if parameters.notaries.is_empty() {
         eprintln!("warning: they list no notary");

@@ -114,7 +114,8 @@ async fn execute(registry: &Registry, command: Command) -> Result<()> {
 }
 
 async fn list(registry: &Registry, all: bool, json: bool) -> Result<()> {
-    let (mut rows, mut notes) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut notes = Vec::new();
     for Review { request, kind, similar_names, reuses_revoked_name } in
         doorman::list(registry).await?
     {

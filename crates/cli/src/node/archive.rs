@@ -72,7 +72,8 @@ pub(super) async fn run(
         }
         Some(Command::Verify { files }) => drop(verify(files).await?),
         Some(Command::Import { files }) => {
-            let (configuration, archives) = (load()?, verify(files).await?);
+            let configuration = load()?;
+            let archives = verify(files).await?;
             let imported = with_node_options(configuration, apps, async |node| {
                 let progress = Progress::new();
                 let on_progress = |stage: &str, done, total| progress.update(stage, done, total);

@@ -67,11 +67,14 @@ pub(super) async fn back_up(
     arguments: &BackupArguments,
     configuration: &NodeConfiguration,
 ) -> Result<ExitCode> {
-    let (to, clock, bar) = (&arguments.to, Clock::system(), StepBar::new()?);
+    let to = &arguments.to;
+    let clock = Clock::system();
+    let bar = StepBar::new()?;
     let progress = |step, done, total| bar.update(step, done, total);
     let manifest = backup::back_up(configuration, to, crate::RELEASE, &clock, &progress).await?;
     drop(bar);
-    let (name, size) = (&configuration.my_legal_name, HumanBytes(manifest.size()));
+    let name = &configuration.my_legal_name;
+    let size = HumanBytes(manifest.size());
     show!("Backed up {name} to {} ({size}).", to.display());
     if manifest.has_shared_database() {
         show!("The backup includes the database that the notary's workers share.");
@@ -102,13 +105,15 @@ pub(super) async fn restore(
         shared_database: arguments.shared_database,
     };
     let manifest = backup.manifest();
-    let (time, release) = (&manifest.created_at, &manifest.release);
+    let time = &manifest.created_at;
+    let release = &manifest.release;
     let report = backup.restore(staged, &configuration, &apps, options, &progress);
     let report = report.await.with_context(|| {
         format!("cannot restore the backup that release {release} made at {time}")
     })?;
     drop(bar);
-    let (database, files) = (&report.database, report.restored_files);
+    let database = &report.database;
+    let files = report.restored_files;
     show!("Restored {database} to its state at {time}, and copied back {files} file(s).");
     for file in &report.skipped_files {
         show!("Not restored; copy it if it is needed: {}", file.display());

@@ -337,7 +337,8 @@ async fn print_rpc_audit(selection: &AuditSelection, store: &Store) -> Result<bo
         action: selection.action.clone(),
     };
     let mut out = BufWriter::new(io::stdout());
-    let (mut after, mut found) = (None, false);
+    let mut after = None;
+    let mut found = false;
     loop {
         let page = store.rpc_audit(&filter, after, PAGE_SIZE).await?;
         found |= !page.is_empty();
@@ -370,7 +371,9 @@ async fn print_rpc_audit(selection: &AuditSelection, store: &Store) -> Result<bo
 /// consuming transaction is missing from the database.
 async fn print_spent_states(json: bool, store: &Store) -> Result<ExitCode> {
     let mut out = BufWriter::new(io::stdout());
-    let (mut after, mut count, mut corrupt) = (None, 0_u64, 0_u64);
+    let mut after = None;
+    let mut count = 0_u64;
+    let mut corrupt = 0_u64;
     loop {
         let page = store.spent_states(after, PAGE_SIZE).await?;
         for spent in &page {
@@ -417,7 +420,8 @@ async fn print_spent_state(state: &StateRef, json: bool, store: &Store) -> Resul
 }
 
 fn format_spent_state(spent: &SpentState, json: bool) -> String {
-    let (state, consumed_by) = (&spent.state, &spent.consumed_by);
+    let state = &spent.state;
+    let consumed_by = &spent.consumed_by;
     match (json, &spent.request) {
         (true, request) => json!({
             "state": state,

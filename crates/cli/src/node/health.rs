@@ -84,7 +84,8 @@ pub(super) async fn run(location: &NodeLocation) -> ExitCode {
     let name = display_name(location, &base, response.as_ref().ok());
     let (code, level, text) = match response {
         Ok(response) => {
-            let (role, message) = (response.role.clone(), response.message.clone());
+            let role = response.role.clone();
+            let message = response.message.clone();
             let has_flag = |flag: &str| response.report.get(flag) == Some(&true.into());
             // A node that is draining or has handed over is healthy but accepts no new work.
             let idle = has_flag("draining") || has_flag("handedOver");

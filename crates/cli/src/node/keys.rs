@@ -68,7 +68,9 @@ pub(super) fn run_hsm_command(
             None => "not used by this node",
         };
         let suffix = if entry.generated { ", newly generated" } else { "" };
-        let (token, label, public) = (&entry.token, &entry.key.label, &entry.key.public);
+        let token = &entry.token;
+        let label = &entry.key.label;
+        let public = &entry.key.public;
         show!("{token}  {label}  {public}  ({purpose}{suffix})");
     }
     Ok(ExitCode::SUCCESS)

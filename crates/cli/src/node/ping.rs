@@ -32,7 +32,8 @@ pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> ExitCo
         }
     };
     for result in &results {
-        let (node, millis) = (&result.node, result.elapsed.as_secs_f64() * 1_000.0);
+        let node = &result.node;
+        let millis = result.elapsed.as_secs_f64() * 1_000.0;
         match (&result.failure, &result.notary) {
             (Some(reason), _) => show!("FAILED  {node}: {reason}"),
             (None, Some(notary)) => show!("OK      {node}: signed as {notary} in {millis:.1} ms"),
@@ -40,7 +41,8 @@ pub(super) async fn run(arguments: Arguments, location: &NodeLocation) -> ExitCo
         }
     }
     let passed = results.iter().filter(|result| result.failure.is_none());
-    let (passed, total) = (passed.count(), results.len());
+    let passed = passed.count();
+    let total = results.len();
     show!("{passed} of {total} succeeded");
     crate::exit_code(passed == total)
 }

@@ -117,7 +117,9 @@ pub(super) fn exit_code(is_complete: bool) -> ExitCode {
 }
 
 fn print_member(member: &MemberReport, dry_run: bool) {
-    let (name, missing, recovered) = (&member.name, member.missing, member.recovered);
+    let name = &member.name;
+    let missing = member.missing;
+    let recovered = member.recovered;
     let counts = match dry_run {
         true => format!("{missing} missing"),
         false => format!("{missing} missing, {recovered} recovered including backchains"),

@@ -155,7 +155,8 @@ fn write_csrs(
 fn install(registration: Registration<'_>, mode: Mode, directory: &Path) -> Result<()> {
     let is_needed = registration.is_needed();
     let keys = registration.install(crate::now())?;
-    let (name, directory) = (keys.name(), directory.display());
+    let name = keys.name();
+    let directory = directory.display();
     if !is_needed {
         show!("{name} is already registered. To change that, pass --renew or --replace-keys.");
         return Ok(());
@@ -253,7 +254,8 @@ impl Exchange<'_> {
     where
         F: Future<Output = Result<T, DoormanError>>,
     {
-        let (started, mut retries) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut retries = 0;
         loop {
             let reason = match attempt().await {
                 Err(error) if error.is_transient() => error_chain(&error),

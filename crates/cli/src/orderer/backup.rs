@@ -91,7 +91,9 @@ pub(super) fn back_up(
 }
 
 fn format_copied(copied: &CopySummary) -> String {
-    let (first, height, added) = (copied.first, copied.height, copied.added);
+    let first = copied.first;
+    let height = copied.height;
+    let added = copied.added;
     let head = copied.head.map_or_else(|| "none".to_owned(), hex::encode);
     match height.checked_sub(1) {
         Some(last) if height > first => {

@@ -89,7 +89,9 @@ pub(super) async fn run(
         }
         None => prune_offline(&location, channel, below)?,
     };
-    let (first, files, bytes) = (pruned.first, pruned.files, pruned.bytes);
+    let first = pruned.first;
+    let files = pruned.files;
+    let bytes = pruned.bytes;
     if files == 0 {
         show!(
             "channel {channel}: nothing to remove, because only whole block files are pruned \
@@ -114,7 +116,8 @@ fn block_range(
     let mut walk = ChainReader::open(dir, channel)?;
     let first = walk.first_block();
     let mut height = first;
-    let (mut done, total) = (0, walk.remaining_bytes());
+    let mut done = 0;
+    let total = walk.remaining_bytes();
     while let Some(ScanItem::Record(record)) = walk.next_item()? {
         done += record.end - record.offset;
         progress(done, total);

@@ -580,7 +580,8 @@ impl ShellSession {
         self.awaited_flow = Some(flow.id().clone());
         let result = self.wait_for_result(&flow, sink).await;
         self.awaited_flow = None;
-        let (id, seconds) = (flow.id(), self.flow_timeout.as_secs());
+        let id = flow.id();
+        let seconds = self.flow_timeout.as_secs();
         let result = result.map_err(|error| match error {
             ClientError::TimedOut { .. } => CommandError::Unreachable(format!(
                 "flow {id} did not finish within {seconds} s; it is still running, and 'flow \

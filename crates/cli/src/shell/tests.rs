@@ -146,7 +146,8 @@ async fn corda_shell_commands_work() {
     assert_eq!(party["name"], "O=PartyA, L=Osaka, C=JP");
 
     let dir = tempfile::tempdir().unwrap();
-    let (file, copy) = (dir.path().join("a file"), dir.path().join("copy"));
+    let file = dir.path().join("a file");
+    let copy = dir.path().join("copy");
     std::fs::write(&file, b"content").unwrap();
     let line = format!("attachments upload {}", file.display());
     let hash = run_ok(&mut shell, &line).await;
@@ -178,8 +179,10 @@ async fn corda_shell_commands_work() {
 async fn party_lookups_match_corda() {
     let instance = Instance::start(&FakeDatabase::new());
     let mut shell = session(&instance, "ops").await;
-    let (a, notary) = (fake::party("PartyA"), fake::party("Notary"));
-    let (a, notary) = (json!(a), json!(notary));
+    let a = fake::party("PartyA");
+    let notary = fake::party("Notary");
+    let a = json!(a);
+    let notary = json!(notary);
     for (line, expected) in [
         (r#"notaryPartyFromX500Name x500Name: "O=Notary, L=Osaka, C=JP""#, notary),
         (r#"notaryPartyFromX500Name x500Name: "O=PartyA, L=Osaka, C=JP""#, Value::Null),
@@ -202,7 +205,8 @@ async fn node_and_key_lookups_match_corda() {
     shared.set_other_nodes(vec![node.clone()]);
     let instance = Instance::start(&shared);
     let mut shell = session(&instance, "ops").await;
-    let (b, unknown) = (fake::party("PartyB"), fake::party("Nobody"));
+    let b = fake::party("PartyB");
+    let unknown = fake::party("Nobody");
     for (line, expected) in [
         (format!("partyFromKey key: {}", b.owning_key), json!(b)),
         (format!("partyFromKey key: {}", unknown.owning_key), Value::Null),
@@ -383,7 +387,8 @@ async fn scripts_do_not_resolve_abbreviations() {
     for (watched, format) in
         [(false, OutputFormat::Yaml), (false, OutputFormat::Json), (true, OutputFormat::Json)]
     {
-        (shell.interactive, shell.format) = (watched, format);
+        shell.interactive = watched;
+        shell.format = format;
         let failure = run_command(&mut shell, "flow start Hold").await.unwrap_err();
         let text = failure.to_string();
         assert!(text.contains("there is no flow 'Hold'"), "{text}");

@@ -118,7 +118,8 @@ fn api_of(request: &Request) -> Result<ConsoleApi, PageError> {
 }
 
 fn redirect_to_login(request: &Request, cookies: &Cookies) -> Response {
-    let (path, query) = (request.uri().path(), request.uri().query());
+    let path = request.uri().path();
+    let query = request.uri().query();
     let page = path.strip_prefix('/').unwrap_or(path);
     let original = request.extensions().get::<OriginalUri>();
     if page.contains('/') || original.is_some_and(|uri| uri.path().contains("//")) {
@@ -303,7 +304,8 @@ async fn log_in(
             response
         }
         Err(error) => {
-            let (status, error) = (error.status, Some(error));
+            let status = error.status;
+            let error = Some(error);
             let form = LoginForm { user, error, ..LoginForm::new(&api, &destination) };
             (status, Page::new("", "Log in", &form)).into_response()
         }

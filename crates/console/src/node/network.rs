@@ -72,7 +72,8 @@ async fn network(session: Session, Query(filter): Query<Filter>) -> Result<Page,
         session.call(methods::PeerQueues {}),
         session.call(methods::NetworkParameters {}),
     );
-    let (mut nodes, text) = (nodes?, filter.name.trim().to_lowercase());
+    let mut nodes = nodes?;
+    let text = filter.name.trim().to_lowercase();
     let matches = |name: &X500Name| name.as_str().to_lowercase().contains(&text);
     nodes.retain(|node| node.legal_identities.iter().any(|it| matches(&it.party.name)));
     let mut hidden_queues = 0;

@@ -82,7 +82,8 @@ impl From<SummaryError> for PageError {
 
 fn read(store: &BlockStore, number: u64) -> Result<Block, PageError> {
     let missing = || {
-        let (channel, height) = (store.channel(), store.height());
+        let channel = store.channel();
+        let height = store.height();
         PageError::not_found(format!(
             "this orderer does not have block {number} of channel {channel}"
         ))
@@ -181,7 +182,8 @@ pub(super) async fn list(
     Query(ListQuery { channel, before }): Query<ListQuery>,
 ) -> Result<Page, PageError> {
     let build = move |store: &BlockStore| {
-        let (first, height) = (store.first_block().0, store.height().0);
+        let first = store.first_block().0;
+        let height = store.height().0;
         let end = before.unwrap_or(height).max(first + 1).min(height);
         let start = end.saturating_sub(LIST_BLOCKS).max(first);
         let mut budget = MAX_LIST_BYTES;
@@ -229,10 +231,12 @@ pub(super) async fn block(
     reader: LedgerReader,
     Query(query): Query<BlockQuery>,
 ) -> Result<Page, PageError> {
-    let (number, page) = (query.number, query.page);
+    let number = query.number;
+    let page = query.page;
     let build = move |store: &BlockStore| {
         let block = read(store, number)?;
-        let (all, header) = (envelopes(&block), block.header.clone().unwrap_or_default());
+        let all = envelopes(&block);
+        let header = block.header.clone().unwrap_or_default();
         let parameters = [("channel", store.channel()), ("number", &number.to_string())];
         let pager = Pager::new(all.len(), page, "block", &parameters);
         let row = |index: usize| (index, size(all[index].len()), Envelope::decode(&all[index]));
@@ -342,7 +346,8 @@ pub(super) async fn transaction(
     reader: LedgerReader,
     Query(query): Query<TransactionQuery>,
 ) -> Result<Page, PageError> {
-    let (number, index) = (query.block, query.index);
+    let number = query.block;
+    let index = query.index;
     let build = move |store: &BlockStore| {
         let block = read(store, number)?;
         let encoded = envelopes(&block).get(index).ok_or_else(|| {

@@ -84,7 +84,9 @@ impl Certificates {
             0 => String::new(),
             count => format!(" and {}", format::count(count, "other")),
         };
-        let (role, owner, status) = (first.role, &first.owner, &first.status);
+        let role = first.role;
+        let owner = &first.owner;
+        let status = &first.status;
         let text = format!("The {role} certificate of {owner} {status}. Renew it{others}.");
         Some((first.tone, text))
     }

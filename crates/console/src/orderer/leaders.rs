@@ -82,7 +82,8 @@ impl Timeline {
     /// Returns `None` if this orderer has not known any leader of the channel.
     pub(super) fn new(orderer: &OrdererView, channel: &str) -> Option<Self> {
         let history = orderer.leader_history(channel)?;
-        let (first, last) = (history.periods().front()?, history.periods().back()?);
+        let first = history.periods().front()?;
+        let last = history.periods().back()?;
         let now = orderer.clock().now_micros().max(last.end.unwrap_or(last.start));
         let percent = |micros: i64| 100.0 * micros as f64 / (now - first.start).max(1) as f64;
         let bar = |name: &str, start: i64, end: i64| Bar {

@@ -241,7 +241,8 @@ async fn bench_node(arguments: NodeArguments) -> Result<ExitCode> {
     let expected = [balances.issued - balances.paid, balances.paid];
     let [a, b] =
         holdings::settle([&client_a, &client_b], currency, expected, SETTLE_TIMEOUT).await?;
-    (balances.party_a, balances.party_b) = (a.quantity, b.quantity);
+    balances.party_a = a.quantity;
+    balances.party_b = b.quantity;
     balances.correct = a.states.is_disjoint(&b.states) && [a.quantity, b.quantity] == expected;
     print_line(report.balances.to_string());
     network.stop().await?;

@@ -164,7 +164,8 @@ fn print_verdict(correct: bool, subject: &str, started_at: Instant) -> ExitCode 
 fn print_nodes(network: &LocalNetwork, heading: &str, width: usize) {
     println!("  {heading:<width$} process  P2P    RPC    web    operations");
     for node in &network.nodes {
-        let (process, ports) = (node.pid(), &node.ports);
+        let process = node.pid();
+        let ports = &node.ports;
         println!(
             "  {:<width$} {process:<8} {:<6} {:<6} {:<6} {}",
             node.label, ports.p2p, ports.rpc, ports.web, ports.operations

@@ -153,7 +153,8 @@ pub(crate) async fn run(arguments: Arguments) -> Result<ExitCode> {
 
 /// Locks the network's directory, which must be new, empty or created by this command.
 fn lock(dir: &Path) -> Result<File> {
-    let (path, shown) = (dir.join(LOCK_FILE), dir.display());
+    let path = dir.join(LOCK_FILE);
+    let shown = dir.display();
     fs::create_dir_all(dir).with_context(|| format!("cannot create {shown}"))?;
     ensure!(
         path.exists() || fs::read_dir(dir)?.next().is_none(),
@@ -174,7 +175,8 @@ fn lock(dir: &Path) -> Result<File> {
 }
 
 fn open_or_create(arguments: &Arguments) -> Result<Layout> {
-    let (dir, file) = (&arguments.dir, arguments.dir.join(LAYOUT_FILE));
+    let dir = &arguments.dir;
+    let file = arguments.dir.join(LAYOUT_FILE);
     if file.exists() && !arguments.reset {
         let layout: Layout = serde_json::from_slice(&fs::read(&file)?)
             .with_context(|| format!("{} is damaged; add --reset", file.display()))?;
@@ -219,7 +221,8 @@ async fn supervise(arguments: &Arguments, layout: Layout) -> Result<()> {
     let stopped = stop_signal()?;
     let mut nodes = Vec::new();
     for (node, ports) in layout.nodes() {
-        let (label, name) = (node.organisation, node.legal_name().parse()?);
+        let label = node.organisation;
+        let name = node.legal_name().parse()?;
         let directory = arguments.dir.join(label);
         let node = LocalNode::existing(process::quorate, label, name, directory, ports);
         nodes.push(node.with_context(|| format!("cannot read {label}/node.conf; add --reset"))?);
@@ -253,7 +256,9 @@ async fn start_and_watch(nodes: &mut [LocalNode], packages: &[PathBuf]) -> Resul
     }
     println!("\n  {:<28} {:<16} console", "node", "RPC");
     for node in &*nodes {
-        let (name, rpc, web) = (node.name.to_string(), node.rpc_address(), node.ports.web);
+        let name = node.name.to_string();
+        let rpc = node.rpc_address();
+        let web = node.ports.web;
         println!("  {name:<28} {rpc:<16} http://127.0.0.1:{web}/console/");
     }
     println!("\nThe user name and the password are both `{RPC_USER}`.\n{READY}");
@@ -265,7 +270,8 @@ async fn start_and_watch(nodes: &mut [LocalNode], packages: &[PathBuf]) -> Resul
         tokio::time::sleep(POLL_INTERVAL).await;
         for node in nodes.iter_mut().filter(|node| node.pid() != 0) {
             if !node.is_running()? {
-                let (label, directory) = (&node.label, node.directory.display());
+                let label = &node.label;
+                let directory = node.directory.display();
                 eprintln!("{label} has exited. To restart it: quorate node -b {directory}");
             }
         }

@@ -104,7 +104,8 @@ impl LocalNetwork {
         let name: X500Name = node.legal_name().parse()?;
         let mut replica = None;
         let database = if let Some(mode) = node.replication {
-            let (server, database) = (Postgres::start(options)?, organisation.to_ascii_lowercase());
+            let server = Postgres::start(options)?;
+            let database = organisation.to_ascii_lowercase();
             server.create_database(&database)?;
             replica = Some(Arc::new(server.start_replica(mode)?));
             let server = Arc::new(server);

@@ -74,7 +74,8 @@ impl LocalNotaryCluster {
                 web: 0,
                 operations: machine.operations_port,
             };
-            let (name, directory) = (files.worker_name, files.worker_directory);
+            let name = files.worker_name;
+            let directory = files.worker_directory;
             let worker = LocalNode::existing(spec.program, WORKERS[index], name, directory, ports);
             network.nodes.push(worker?);
         }

@@ -70,7 +70,8 @@ impl LocalOrderers {
     pub(crate) fn prepare(spec: &ClusterSpec) -> Result<Self> {
         let cluster_dir = NetworkDir::create(spec.directory.as_deref(), spec.keep)?;
         let root = cluster_dir.path();
-        let (count, crypto) = (spec.count + spec.spares, root.join("crypto"));
+        let count = spec.count + spec.spares;
+        let crypto = root.join("crypto");
         generate_crypto(root, count)?;
         let mut orderers = Vec::new();
         for number in 0..count {

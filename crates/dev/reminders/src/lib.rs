@@ -131,7 +131,8 @@ impl Flow for Set {
     type Output = Vec<(UniqueId, StateRef)>;
 
     async fn call(self, ctx: Context) -> Result<Self::Output, FlowError> {
-        let (me, now) = (ctx.me(), ctx.now().await?);
+        let me = ctx.me();
+        let now = ctx.now().await?;
         let owner = ctx.party(self.owner.as_ref().unwrap_or(&me.name)).await?;
         let notary = ctx.notaries().await?.remove(0).identity;
         let code = ctx.contract(Reminder::CONTRACT).await?.code;

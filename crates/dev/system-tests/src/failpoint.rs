@@ -18,7 +18,8 @@ pub(crate) fn arm() {
     let counted = setting.rsplit_once(':');
     let counted = counted.and_then(|(name, hit)| Some((name, hit.parse::<u32>().ok()?)));
     let (name, fatal_hit) = counted.unwrap_or((&setting, 1));
-    let (message, hits) = (format!("crashing at failpoint {name}"), AtomicU32::new(0));
+    let message = format!("crashing at failpoint {name}");
+    let hits = AtomicU32::new(0);
     let signal = std::env::var_os("TEST_FREEZE").map_or(Signal::KILL, |_| Signal::STOP);
     let crash = move || {
         if hits.fetch_add(1, Ordering::SeqCst) + 1 >= fatal_hit {

@@ -58,7 +58,8 @@ pub fn fuzz(
     }
     let count = tier::scale(count.div_ceil(10), count);
     let mut mutator = Mutator::new(seed_from_name(name) ^ tier::seed(), format, samples);
-    let (run_started, mut slowest) = (Instant::now(), (Duration::ZERO, 0));
+    let run_started = Instant::now();
+    let mut slowest = (Duration::ZERO, 0);
     for number in 0..count {
         let input = mutator.next_input();
         let started = thread_cpu_time();

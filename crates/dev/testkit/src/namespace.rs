@@ -46,7 +46,8 @@ impl Namespace {
         if !has_entered {
             return Err(io::Error::other("cannot create a network namespace; run as root"));
         }
-        let (link, pid) = (format!("quorate{number}"), namespace.holder.id());
+        let link = format!("quorate{number}");
+        let pid = namespace.holder.id();
         run_script(
             Command::new("sh"),
             &format!(

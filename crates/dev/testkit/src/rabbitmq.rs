@@ -39,7 +39,9 @@ pub struct RabbitMq {
 impl RabbitMq {
     /// Writes the configuration and a self-signed certificate. Does not start the broker.
     pub fn new() -> io::Result<Self> {
-        let (dir, port, tls_port) = (tempfile::tempdir()?, free_port(), free_port());
+        let dir = tempfile::tempdir()?;
+        let port = free_port();
+        let tls_port = free_port();
         let path = dir.path().display();
         let settings = format!(
             "listeners.tcp.1 = 127.0.0.1:{port}\nlisteners.ssl.1 = 127.0.0.1:{tls_port}\n\

@@ -48,7 +48,8 @@ pub fn with_token(label: &str, test: impl FnOnce(Tokens)) {
 
 /// Creates a token under `dir`, and returns the path of SoftHSM's configuration file.
 fn create_token(dir: &Path, label: &str) -> io::Result<PathBuf> {
-    let (tokens, config_path) = (dir.join("tokens"), dir.join("softhsm2.conf"));
+    let tokens = dir.join("tokens");
+    let config_path = dir.join("softhsm2.conf");
     std::fs::create_dir(&tokens)?;
     let settings = format!(
         "directories.tokendir = {}\nobjectstore.backend = file\nlog.level = ERROR\n",

@@ -99,7 +99,8 @@ pub fn create_log(path: &Path) -> io::Result<File> {
 #[expect(clippy::print_stdout, reason = "the test runner captures only `print!`")]
 fn save_logs(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
-        let (path, saved) = (entry.path(), to.join(entry.file_name()));
+        let path = entry.path();
+        let saved = to.join(entry.file_name());
         let Ok(kind) = entry.file_type() else {
             continue;
         };
@@ -128,7 +129,8 @@ mod tests {
     #[test]
     fn logs_of_every_start_survive_a_panic() {
         let dir = TestDir::new().unwrap();
-        let (path, saved) = (dir.path().to_owned(), dir.destination());
+        let path = dir.path().to_owned();
+        let saved = dir.destination();
         fs::create_dir(path.join("node")).unwrap();
         fs::write(path.join("node/database"), "not a log").unwrap();
         for start in ["first", "second"] {

@@ -116,7 +116,8 @@ impl SignerHistory {
             let old = before.current.iter().chain(former).map(CertificatePath::leaf);
             let old = old.filter(|old| current.iter().all(|new| new.leaf() != *old));
             self.replaced.extend(old.map(|old| old.fingerprint()));
-            (self.current, self.doormen) = (current.into(), held);
+            self.current = current.into();
+            self.doormen = held;
         }
         *self != before
     }

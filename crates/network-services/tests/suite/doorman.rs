@@ -20,7 +20,8 @@ async fn racing_instances_give_a_name_to_one_key(database: Database) {
         let own = key();
         let (first, again) =
             tokio::join!(a.submit(organisation, &own), b.submit(organisation, &own));
-        let (first, second) = (first.ok(), b.submit(organisation, &key()).await.ok());
+        let first = first.ok();
+        let second = b.submit(organisation, &key()).await.ok();
         assert_eq!(first, again.ok());
         let pending = b.decision(&first).await;
         pending.expect(204, "");
@@ -44,9 +45,11 @@ async fn racing_instances_give_a_name_to_one_key(database: Database) {
 
 async fn hostile_requests_are_refused(database: Database) {
     let network = Network::start(database, "").await;
-    let (b, (member, _)) = (&network.b, network.join("Modern Oil").await);
+    let b = &network.b;
+    let (member, _) = network.join("Modern Oil").await;
     let request = |name, role| Csr::create(name, None, role, &key()).unwrap().der().to_vec();
-    let (mut forged, other) = (csr("Other", &key()), name("Other"));
+    let mut forged = csr("Other", &key());
+    let other = name("Other");
     *forged.last_mut().unwrap() ^= 1;
     for (body, status, reason) in [
         (forged, 400, "signature of the CSR"),

@@ -43,7 +43,8 @@ fn tomorrow(network: &Network) -> Timestamp {
 async fn newest_node_info_wins_and_changes_are_limited(database: Database) {
     let network = Network::start(database, "").await;
     let Network { a, b, .. } = &network;
-    let ((ca, alice), (_, bob)) = (network.join("Alice").await, network.join("Bob").await);
+    let (ca, alice) = network.join("Alice").await;
+    let (_, bob) = network.join("Bob").await;
     let publish = |serial: u64| [a, b][serial as usize % 2].publish(&alice, serial);
     let (_, other) = tokio::join!(join_all((2..=9).map(publish)), b.publish(&bob, 2));
     other.ok();
@@ -86,7 +87,8 @@ fn forge(ca: &Identity, ca_key: &rcgen::KeyPair, common_name: Option<&str>) -> I
     let role = CustomExtension::from_oid_content(&[1, 3, 6, 1, 4, 1, 50530, 1, 1], role);
     params.custom_extensions = vec![role];
     let issuer = Issuer::from_ca_cert_der(ca.path().leaf().der(), ca_key).unwrap();
-    let (key, mut ders) = (rcgen::KeyPair::generate().unwrap(), ca.path().to_ders());
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut ders = ca.path().to_ders();
     ders.insert(0, params.signed_by(&key, &issuer).unwrap().der().to_vec());
     Identity::new(signing_key(&key), CertificatePath::from_ders(&ders).unwrap()).unwrap()
 }
@@ -97,7 +99,8 @@ fn signing_key(key: &rcgen::KeyPair) -> SigningKey {
 
 async fn member_cannot_claim_another_identity(database: Database) {
     let network = Network::start(database, "").await;
-    let (b, path) = (&network.b, "/network-map/publish");
+    let b = &network.b;
+    let path = "/network-map/publish";
     let ca_key = rcgen::KeyPair::generate().unwrap();
     let ca = b.certify(&name("Mallory"), CertRole::NodeCa, signing_key(&ca_key)).await;
     let victim = name("Mallory").with_common_name("Victim").unwrap();
@@ -128,7 +131,8 @@ async fn member_cannot_claim_another_identity(database: Database) {
 async fn revocation_covers_all_certificates_and_racing_publications(database: Database) {
     let network = Network::start(database, "").await;
     let Network { a, b, .. } = &network;
-    let ((ca, alice), _) = (network.join("Alice").await, network.join("Bob").await);
+    let (ca, alice) = network.join("Alice").await;
+    network.join("Bob").await;
     network.time.advance(DAY);
     let renewed = b.certify(ca.name(), CertRole::NodeCa, ca.key().clone()).await;
     b.publish(&alice, 2).await.ok();
@@ -161,7 +165,8 @@ async fn revocation_covers_all_certificates_and_racing_publications(database: Da
 
 async fn certificate_lost_in_a_restore_is_recorded_again(database: Database) {
     let network = Network::start(database, "").await;
-    let (b, doorman) = (&network.b, network.ca.doorman());
+    let b = &network.b;
+    let doorman = network.ca.doorman();
     let lost = || network.legal_identity(&certify(&network, doorman, CertRole::NodeCa, "Alice"));
     let alice = lost();
     b.publish(&alice, 1).await.ok();
@@ -173,7 +178,9 @@ async fn certificate_lost_in_a_restore_is_recorded_again(database: Database) {
 
 async fn renewal_lost_in_a_restore_is_revoked_when_published(database: Database) {
     let network = Network::start(database, "").await;
-    let (b, doorman, now) = (&network.b, network.ca.doorman(), network.now());
+    let b = &network.b;
+    let doorman = network.ca.doorman();
+    let now = network.now();
     let (ca, _) = network.join("Alice").await;
     let lost = doorman.certify(CertRole::NodeCa, ca.name(), ca.key().public(), now);
     let lost = network.legal_identity(&Identity::new(ca.key().clone(), lost.unwrap()).unwrap());
@@ -188,7 +195,8 @@ async fn renewal_lost_in_a_restore_is_revoked_when_published(database: Database)
 async fn silent_node_is_dropped_unless_the_service_was_down(database: Database) {
     let network = Network::start(database, "mapValidity = 20d").await;
     let Network { a, b, .. } = &network;
-    let ((_, alice), (_, bob)) = (network.join("Alice").await, network.join("Bob").await);
+    let (_, alice) = network.join("Alice").await;
+    let (_, bob) = network.join("Bob").await;
     let wait = async |days: u32| {
         network.time.advance(DAY * days);
         a.registry.refresh().await.unwrap();
@@ -212,8 +220,10 @@ async fn silent_node_is_dropped_unless_the_service_was_down(database: Database) 
 
 async fn proposal_takes_effect_on_the_flag_day(database: Database) {
     let network = Network::start(database, "").await;
-    let (a, b) = (&network.a.registry, &network.b.registry);
-    let ((ca, alice), (_, worker)) = (network.join("Alice").await, network.join("Worker").await);
+    let a = &network.a.registry;
+    let b = &network.b.registry;
+    let (ca, alice) = network.join("Alice").await;
+    let (_, worker) = network.join("Worker").await;
     let service = network.a.certify(&name("Notary"), CertRole::ServiceIdentity, key()).await;
     let info = node_info(&[&worker, &service], 2);
     network.a.post("/network-map/publish", &info.encode()).await.ok();
@@ -264,8 +274,11 @@ async fn proposal_takes_effect_on_the_flag_day(database: Database) {
 
 async fn old_signers_never_sign_over_new_ones(database: Database) {
     let network = Network::start(database, "").await;
-    let (old, old_ca, ca) = (&network.b, &network.ca, new_ca());
-    let ((alice_ca, alice), (_, bob)) = (network.join("Alice").await, network.join("Bob").await);
+    let old = &network.b;
+    let old_ca = &network.ca;
+    let ca = new_ca();
+    let (alice_ca, alice) = network.join("Alice").await;
+    let (_, bob) = network.join("Bob").await;
     network.join("Late").await;
     let changes = Changes { event_horizon_days: Some(40), ..Changes::default() };
     parameters::propose(&old.registry, &changes, "", tomorrow(&network)).await.unwrap();
@@ -301,7 +314,9 @@ async fn old_signers_never_sign_over_new_ones(database: Database) {
 
 async fn revoked_signers_do_not_replace_valid_ones(database: Database) {
     let network = Network::start(database, "").await;
-    let (root, time, registry) = (network.ca.root_identity(), network.now(), &network.a.registry);
+    let root = network.ca.root_identity();
+    let time = network.now();
+    let registry = &network.a.registry;
     let revoked = certify(&network, root, CertRole::NetworkMap, "Second");
     let serial = revoked.path().leaf().serial().clone();
     let crl = Crl::issue(root, &[Revocation { serial, time }], 1, time, time.plus_days(1));
@@ -313,8 +328,10 @@ async fn revoked_signers_do_not_replace_valid_ones(database: Database) {
 
 async fn retired_doorman_keeps_its_crl_until_the_root_revokes_it(database: Database) {
     let network = Network::start(database, "").await;
-    let (ca, now) = (&network.ca, network.now());
-    let ((_, alice), (_, bob)) = (network.join("Alice").await, network.join("Bob").await);
+    let ca = &network.ca;
+    let now = network.now();
+    let (_, alice) = network.join("Alice").await;
+    let (_, bob) = network.join("Bob").await;
     network.join("Late").await;
     revoke(&network.a.registry, alice.name(), false).await.unwrap();
     let doorman = certify(&network, ca.root_identity(), CertRole::DoormanCa, "Second");

@@ -69,7 +69,8 @@ fn invalid_settings_are_refused() {
 #[tokio::test]
 async fn token_is_required_and_unsupported_features_say_so() {
     let network = Network::start(Database::sqlite(), "csrToken = ${TOKEN}").await;
-    let (a, csr) = (&network.a, csr("Alice", &key()));
+    let a = &network.a;
+    let csr = csr("Alice", &key());
     for (headers, status, reason) in [
         ("", 403, "csrToken"),
         ("X-CENM-Submission-Token: sesam\r\n", 403, "csrToken"),
@@ -139,7 +140,8 @@ async fn slow_clients_block_no_member() {
 async fn instances_survive_a_database_outage() {
     let settings = "pollingInterval = 1s, dataSourceProperties.connectionTimeout = 2s";
     let network = Network::start(Database::postgres(), settings).await;
-    let (b, postgres) = (&network.b, network.database.postgres.as_ref().unwrap());
+    let b = &network.b;
+    let postgres = network.database.postgres.as_ref().unwrap();
     let wait_for = async |is_ready: bool| {
         let reached = async {
             while b.monitoring.readiness.report().ready != is_ready

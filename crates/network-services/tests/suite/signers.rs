@@ -77,7 +77,8 @@ fn former_doorman_is_kept_until_it_is_retired() {
 #[ignore = "full tier: derives many key store keys"]
 fn invalid_import_changes_nothing() {
     let (_dir, service, [old, new]) = fixture();
-    let (valid, other) = (certify(&service, &old), certify(&service, &new));
+    let valid = certify(&service, &old);
+    let other = certify(&service, &new);
     let rejection =
         |parts: &[&[Certificate]]| signers::import(&service, &parts.concat(), NOW).unwrap_err();
     assert!(matches!(rejection(&[&valid[..2]]), SignersError::NoCertificate(Role::NetworkMap)));
@@ -94,7 +95,8 @@ fn invalid_import_changes_nothing() {
 #[test]
 fn root_certifies_and_revokes_only_signers() {
     let (dir, service, [root, other]) = fixture();
-    let (first, second) = (rotate(&service, &root), rotate(&service, &root));
+    let first = rotate(&service, &root);
+    let second = rotate(&service, &root);
     let member = Csr::create(&name(), None, CertRole::NodeCa, first.doorman().key()).unwrap();
     assert!(root.sign(&member, NOW).unwrap_err().to_string().contains("role node CA"));
 

@@ -89,7 +89,8 @@ impl Database {
     }
 
     pub(crate) fn configure(&self, settings: &str) -> Result<Configuration, ConfigurationError> {
-        let (base, url) = (self.directory.path(), &self.url);
+        let base = self.directory.path();
+        let url = &self.url;
         let text = format!(
             "address = \"127.0.0.1:0\"\ndataSourceProperties.dataSource.url = {url:?}\n\
              database {{ runMigration = true, schema = services }}\n{settings}"
@@ -156,7 +157,8 @@ impl Instance {
     ) -> Result<Self, Error> {
         let registry =
             Arc::new(Registry::with_signers(configuration, signers, clock.clone()).await?);
-        let (tasks, monitoring) = (Tasks::new("test"), Monitoring::default());
+        let tasks = Tasks::new("test");
+        let monitoring = Monitoring::default();
         let address = server::start(registry.clone(), &tasks, monitoring.clone()).await?;
         Ok(Self { registry, address, monitoring, tasks })
     }
@@ -169,7 +171,8 @@ impl Instance {
     }
 
     pub(crate) async fn send(&self, client: u8, target: &str, headers: &str, body: &[u8]) -> Reply {
-        let (mut stream, length) = (self.connect(client).await, body.len());
+        let mut stream = self.connect(client).await;
+        let length = body.len();
         let head = format!(
             "{target} HTTP/1.1\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"
         );
@@ -225,7 +228,8 @@ pub(crate) struct Network {
 
 impl Network {
     pub(crate) async fn start(database: Database, settings: &str) -> Self {
-        let (configuration, ca) = (database.configure(settings).unwrap(), new_ca());
+        let configuration = database.configure(settings).unwrap();
+        let ca = new_ca();
         let (clock, time) = Clock::manual(Clock::system().now_micros());
         let start =
             async || Instance::start(&configuration, signers_of(&ca), &clock).await.unwrap();

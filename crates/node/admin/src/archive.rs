@@ -169,7 +169,8 @@ pub async fn archive(
     };
     with_stopped_node(options, async |store, writer| {
         if let Some(oldest) = store.flow_summaries(1).await?.pop() {
-            let (flow, class) = (oldest.id, oldest.class);
+            let flow = oldest.id;
+            let class = oldest.class;
             return Err(ArchiveError::UnfinishedFlow { flow, class });
         }
         let mut plan = store.plan_archive(cutoff, progress).await?;
@@ -197,10 +198,12 @@ async fn export(
         .prefix(&format!("{name}.partial-"))
         .tempfile_in(directory)
         .map_err(file_error(directory))?;
-    let (path, partial_path) = (directory.join(name), partial.path().to_owned());
+    let path = directory.join(name);
+    let partial_path = partial.path().to_owned();
     let failed = file_error::<io::Error>(&partial_path);
     let mut encoder = Encoder::new(BufWriter::new(partial.as_file()), header).map_err(&failed)?;
-    let (mut done, total) = (0, plan.summary().transactions);
+    let mut done = 0;
+    let total = plan.summary().transactions;
     // The plan lists children first, for pruning. An import needs parents first.
     for number in plan.batches().rev() {
         progress("Writing the archive", done, total);
@@ -275,7 +278,8 @@ async fn prune(
 pub async fn verify(path: &Path, progress: OnProgress<'_>) -> Result<VerifiedArchive> {
     let read = async {
         let (mut decoder, header, size) = open(path)?;
-        let (mut transactions, mut attachments) = (0, 0);
+        let mut transactions = 0;
+        let mut attachments = 0;
         loop {
             // A large file takes longer than a lease lasts, and `archive` renews it in this task.
             tokio::task::yield_now().await;
@@ -360,7 +364,8 @@ async fn import_file(
     // notes the running checksum after each batch, and checks that the last is the verified one.
     // The second pass commits a batch only if its running checksum is unchanged.
     let (mut decoder, _, size) = open(path).map_err(file_error(path))?;
-    let (mut checksums, mut is_last) = (Vec::new(), false);
+    let mut checksums = Vec::new();
+    let mut is_last = false;
     while !is_last {
         // This task also renews the lease.
         tokio::task::yield_now().await;
@@ -391,7 +396,8 @@ async fn import_file(
 
 /// Reads the records for one commit. Also returns whether they are the last ones.
 fn read_batch(decoder: &mut FileDecoder) -> std::result::Result<(Import, bool), FileError> {
-    let (mut batch, start) = (Import::default(), decoder.position());
+    let mut batch = Import::default();
+    let start = decoder.position();
     while batch.transactions.len() + batch.attachments.len() < MAX_IMPORT_RECORDS
         && decoder.position() - start < MAX_IMPORT_BYTES
     {

@@ -79,7 +79,8 @@ pub async fn back_up(
     let on_rows = |done, total| progress("Copying the database", done, total);
     files.push(dump(options, owner, root, DATABASE, on_rows).await?);
     if let Some((shared, service)) = identities.shared_database(configuration) {
-        let (options, owner) = (shared.shared_store_options(), (NOTARY_SETTING, service));
+        let options = shared.shared_store_options();
+        let owner = (NOTARY_SETTING, service);
         let on_rows = |done, total| progress("Copying the shared database", done, total);
         files.push(dump(options, owner, root, NOTARY_DATABASE, on_rows).await?);
     }

@@ -178,7 +178,8 @@ pub async fn recover(
     }
     with_notary(options, async |node, spent| {
         node.peers().track(pending);
-        let (unasked, names) = (unasked_members(node), members(node, spent));
+        let unasked = unasked_members(node);
+        let names = members(node, spent);
         if dry_run {
             let members = names.into_iter().map(MemberReport::new).collect();
             let collector = Collector::new(node, spent, None, on_progress);

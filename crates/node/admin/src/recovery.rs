@@ -148,7 +148,8 @@ pub struct Examples<T> {
 
 impl<T> Default for Examples<T> {
     fn default() -> Self {
-        let (count, first) = (0, Vec::new());
+        let count = 0;
+        let first = Vec::new();
         Self { count, first }
     }
 }
@@ -175,8 +176,10 @@ pub async fn recover_node(
 ) -> Result<RecoveryReport, RecoveryError> {
     node_options.configuration.database.run_migration &= !options.dry_run;
     let node = restore::open_unless_notary(node_options).await?;
-    let (prepared, mut router) = (&node.prepared, QueryRouter::new());
-    let (store, network) = (&prepared.store, &prepared.network);
+    let prepared = &node.prepared;
+    let mut router = QueryRouter::new();
+    let store = &prepared.store;
+    let network = &prepared.network;
     ledger_queries::serve(&mut router, store, network, &prepared.entropy);
     transfer::serve(&mut router, &prepared.applications, store);
     node.serve(router);

@@ -189,7 +189,8 @@ fn certificates(configuration: &NodeConfiguration) -> Collected {
             writeln!(text, "{file}, alias {alias}")?;
             writeln!(text, "  subject: {}", certificate.subject())?;
             writeln!(text, "  issuer:  {}", certificate.issuer())?;
-            let (from, until) = (validity.not_before, validity.not_after);
+            let from = validity.not_before;
+            let until = validity.not_after;
             writeln!(text, "  valid:   {from} to {until}")?;
             writeln!(text, "  SHA-256: {}", certificate.fingerprint())?;
         }
@@ -231,7 +232,8 @@ async fn describe_database(store: &Store, text: &mut String) -> Collected<()> {
             MigrationState::Changed => "changed",
             _ => "applied",
         };
-        let (component, version) = (migration.component, migration.version);
+        let component = migration.component;
+        let version = migration.version;
         writeln!(text, "migration: {component} {version} {state}")?;
     }
     match store.quarantine_status().await? {
@@ -240,20 +242,25 @@ async fn describe_database(store: &Store, text: &mut String) -> Collected<()> {
     }
     if let Some(lease) = lease::current(store, LEASE_RESOURCE).await? {
         let state = if lease.released { "released" } else { "held" };
-        let (holder, age) = (lease.holder.instance(), lease.age());
+        let holder = lease.holder.instance();
+        let age = lease.age();
         writeln!(text, "lease: {state} by {holder}, renewed {age:.1?} ago")?;
     }
     for term in lease::history(store, LEASE_RESOURCE, MAX_LEASE_TERMS).await? {
-        let (holder, since) = (term.holder.instance(), term.acquired_at);
+        let holder = term.holder.instance();
+        let since = term.acquired_at;
         writeln!(text, "generation {}: {holder} at {since}", term.generation)?;
     }
     for queue in store.outbox_peers().await? {
         let oldest = queue.oldest_at.map(|at| format!(", the oldest since {at}"));
-        let (waiting, oldest) = (queue.waiting, oldest.unwrap_or_default());
+        let waiting = queue.waiting;
+        let oldest = oldest.unwrap_or_default();
         writeln!(text, "queue for {}: {waiting} messages{oldest}", queue.peer)?;
     }
     for flow in store.flow_summaries(MAX_FLOWS).await? {
-        let (class, status, since) = (flow.class, flow.status, flow.started_at);
+        let class = flow.class;
+        let status = flow.status;
+        let since = flow.started_at;
         writeln!(text, "flow {}: {class}, {status}, started {since}", flow.id)?;
     }
     Ok(())

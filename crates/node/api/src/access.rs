@@ -568,7 +568,8 @@ impl Authenticator {
         let hashing = Arc::clone(&self.hashing).lock_owned().await;
         // Earlier logins in the queue may have exhausted the rate limit.
         lock(&self.logins).check(user, address, now)?;
-        let (this, user) = (self.clone(), user.to_owned());
+        let this = self.clone();
+        let user = user.to_owned();
         let password = zeroize::Zeroizing::new(password.to_owned());
         // The task holds the lock and counts the failure, so that a client cannot avoid either
         // limit by disconnecting.
@@ -995,7 +996,8 @@ mod tests {
         password: &str,
         count: usize,
     ) -> Vec<ErrorCode> {
-        let (connection, now) = (connection_from("10.0.0.1:1"), Instant::now());
+        let connection = connection_from("10.0.0.1:1");
+        let now = Instant::now();
         let log_in = |_| authenticator.log_in(&connection, "ops", password, GRPC_INTERFACE, now);
         let results = futures::future::join_all((0..count).map(log_in)).await;
         results.into_iter().filter_map(|result| Some(result.err()?.code)).collect()

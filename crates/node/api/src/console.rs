@@ -65,7 +65,8 @@ impl ConsoleHost {
     /// If RPC uses TLS, the port accepts both protocols. Probes keep using plain HTTP, and the
     /// passwords of RPC users are still never sent without encryption.
     pub fn serve_operations(&self, listener: Listener, tasks: &Tasks, operations: Router) {
-        let (host, router) = (self.clone(), operations.merge(self.routes(None)));
+        let host = self.clone();
+        let router = operations.merge(self.routes(None));
         http::serve_with(listener, tasks, move |tcp| host.clone().accept(tcp, router.clone()));
     }
 

@@ -180,7 +180,8 @@ impl RpcDispatcher {
         authorization: &[u8],
         interface: &'static str,
     ) -> Option<RpcResult<Caller>> {
-        let (oidc, token) = (self.oidc.as_ref()?, bearer_token(authorization)?);
+        let oidc = self.oidc.as_ref()?;
+        let token = bearer_token(authorization)?;
         let user = oidc.verify_access_token(token).await?;
         Some(user.map(|user| oidc.caller(connection, &user, interface)))
     }
@@ -205,7 +206,8 @@ impl RpcDispatcher {
         user: &str,
         password: &str,
     ) -> RpcResult<Caller> {
-        let (authenticator, now) = (&self.authenticator, Instant::now());
+        let authenticator = &self.authenticator;
+        let now = Instant::now();
         let result = authenticator.log_in(connection, user, password, CONSOLE_INTERFACE, now).await;
         match &result {
             Ok(caller) => log_call(caller, "login", None, result.as_ref().err()),
@@ -472,7 +474,8 @@ impl RpcDispatcher {
         let text = traceparent.and_then(|bytes| std::str::from_utf8(bytes).ok());
         let parent = text.and_then(|text| text.parse::<TraceContext>().ok());
         let random: [u8; 32] = self.entropy.bytes();
-        let (mut trace_id, mut span) = ([0; 16], [0; 8]);
+        let mut trace_id = [0; 16];
+        let mut span = [0; 8];
         trace_id.copy_from_slice(&random[..16]);
         span.copy_from_slice(&random[16..24]);
         let trace = parent.map_or(trace_id, |parent| parent.trace);

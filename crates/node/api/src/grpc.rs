@@ -130,7 +130,8 @@ async fn table_call<C: GrpcCall>(
     caller: Caller,
     request: C::ProtoRequest,
 ) -> Reply<C::ProtoResponse> {
-    let (method, bytes) = (C::METHOD, Some(request.encoded_len() as u64));
+    let method = C::METHOD;
+    let bytes = Some(request.encoded_len() as u64);
     server.dispatcher.admit_body(&caller, method, bytes).await?;
     let request: C = wire::decode(request)?;
     Ok(server.call(&caller, request).await?.into_proto())
@@ -265,7 +266,8 @@ async fn start_flow(
     caller: Caller,
     request: proto::StartFlowRequest,
 ) -> Reply<proto::FlowHandle> {
-    let (method, bytes) = (Method::StartFlow, Some(request.encoded_len() as u64));
+    let method = Method::StartFlow;
+    let bytes = Some(request.encoded_len() as u64);
     server.dispatcher.admit_body(&caller, method, bytes).await?;
     let request = wire::decode(request)?;
     let handle = server.call(&caller, methods::StartFlow { request }).await?;
@@ -499,7 +501,9 @@ fn abbreviate(flow: api::FlowStatus) -> proto::FlowStatus {
 /// Splits a list into one or more parts of about [`PART_BYTES`] each. The list of all flows, for
 /// example, may not fit into one message.
 fn split_into_parts<M: Message>(items: Vec<M>) -> Vec<Vec<M>> {
-    let (mut parts, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let mut parts = Vec::new();
+    let mut part = Vec::new();
+    let mut bytes = 0;
     for item in items {
         let size = item.encoded_len();
         if bytes > 0 && bytes + size > PART_BYTES {

@@ -112,7 +112,8 @@ impl Listener {
     ) where
         C: GracefulConnection<Error = hyper::Error> + Send + 'static,
     {
-        let (owner, limit) = (tasks.clone(), self.max_connections);
+        let owner = tasks.clone();
+        let limit = self.max_connections;
         let slots = Slots::new(limit);
         let admit = move |stream, peer| {
             let connection = access::Connection::new(peer).with_tls(self.tls.is_some());
@@ -124,8 +125,10 @@ impl Listener {
                 );
                 return None;
             };
-            let (tls, serve_http) = (self.tls.clone(), serve_http.clone());
-            let (owner, login_timeout) = (owner.clone(), self.login_timeout);
+            let tls = self.tls.clone();
+            let serve_http = serve_http.clone();
+            let owner = owner.clone();
+            let login_timeout = self.login_timeout;
             let handling =
                 handle_connection(stream, connection, tls, login_timeout, serve_http, owner);
             let handling = Box::pin(handling);

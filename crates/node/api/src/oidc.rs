@@ -168,7 +168,8 @@ impl Oidc {
 
     /// Returns a digest of the client secret and of the settings that give a session its meaning.
     pub(crate) fn session_secret(&self) -> Option<SecureHash> {
-        let (settings, client) = (&self.settings, self.settings.console.as_ref()?);
+        let settings = &self.settings;
+        let client = self.settings.console.as_ref()?;
         let claims = (&settings.user_claim, &settings.roles_claim);
         let parts = (&settings.issuer, claims, &client.id, client.secret.expose());
         Some(SecureHash::sha256(&borsh::to_vec(&parts).ok()?))
@@ -182,7 +183,8 @@ impl Oidc {
     }
 
     fn user(&self, token: &Token, expires_at: Timestamp) -> RpcResult<OidcUser> {
-        let (claims, settings) = (&token.claims, &self.settings);
+        let claims = &token.claims;
+        let settings = &self.settings;
         let claim = &settings.user_claim;
         let id = claims[claim].as_str().unwrap_or_default();
         let name = format!("{USER_PREFIX}{id}");

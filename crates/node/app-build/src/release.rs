@@ -101,7 +101,8 @@ impl Release {
     /// Returns an error if an earlier version does not fit, or a node would reject the package.
     pub fn package(self, key: &KeyPair) -> Result<Package, ReleaseError> {
         let description = app::describe(&self.flow_module).map_err(ReleaseError::FlowModule)?;
-        let (name, version) = (description.name, self.version.unwrap_or(description.version));
+        let name = description.name;
+        let version = self.version.unwrap_or(description.version);
         let check_earlier = |old: &Package| {
             let is_earlier = old.name() == name && old.version() < version;
             is_earlier.then_some(()).ok_or_else(|| ReleaseError::NotEarlier(old.file_name()))

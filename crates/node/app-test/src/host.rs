@@ -147,7 +147,9 @@ impl Host<'_> {
     }
 
     fn transactions(&self, ids: &[TxId], max_bytes: usize) -> Vec<SignedTransaction> {
-        let (mut seen, mut found, mut bytes) = (BTreeSet::new(), Vec::new(), 0);
+        let mut seen = BTreeSet::new();
+        let mut found = Vec::new();
+        let mut bytes = 0;
         let distinct = ids.iter().filter(|id| seen.insert(**id));
         for transaction in distinct.filter_map(|id| self.store.transactions.get(id)) {
             bytes += transaction.encoded_len();
@@ -170,7 +172,8 @@ impl Host<'_> {
         match self.store.vault.select(&demand).map_err(internal)? {
             Selection::Locked(selected) => Ok(Reply::States(selected.states)),
             Selection::Insufficient(shortages) => {
-                let (wanted, available) = (demand.amount(), shortages[0].available);
+                let wanted = demand.amount();
+                let available = shortages[0].available;
                 Err(FlowError::Insufficient { wanted, available }.into())
             }
         }

@@ -151,7 +151,8 @@ impl MockNetwork {
     /// history, or the store of a dishonest party.
     #[track_caller]
     pub fn import(&mut self, node: &str, transaction: SignedTransaction, states: StatesToRecord) {
-        let (key, now) = (key(node), self.now());
+        let key = key(node);
+        let now = self.now();
         let store = &mut self.parts(node).0.store;
         store.add_final(transaction, states, key.public(), now);
     }
@@ -228,7 +229,8 @@ impl MockNetwork {
     /// Delivers one message, or else serves the due timers of one node. Returns false if the
     /// network is idle.
     pub fn step(&mut self) -> bool {
-        let (now, env) = (self.now(), &mut self.env);
+        let now = self.now();
+        let env = &mut self.env;
         let is_deliverable = |it: &Envelope| !self.stopped.contains(it.recipient.organisation());
         let next = env.in_transit.iter().position(is_deliverable);
         let Some(message) = next.and_then(|index| env.in_transit.remove(index)) else {

@@ -214,7 +214,8 @@ impl MockNode {
     #[track_caller]
     pub(crate) fn install(&mut self, app: Arc<dyn App>) {
         if let Some(installed) = self.app(app.name()) {
-            let (name, version) = (app.name(), installed.version());
+            let name = app.name();
+            let version = installed.version();
             assert!(
                 app.version() > version,
                 "version {version} of {name} is already installed; use a higher version"
@@ -223,7 +224,8 @@ impl MockNode {
         self.contracts.install(app.as_ref());
         self.store.vault.install(app.schemas());
         self.apps.push(app);
-        let (mut registry, mut names) = (FlowRegistry::new(), BTreeSet::new());
+        let mut registry = FlowRegistry::new();
+        let mut names = BTreeSet::new();
         // Only one native version can run, because flows pin packages.
         let mut origins = BTreeSet::new();
         let newest_first = self.apps.iter().rev();
@@ -271,8 +273,10 @@ impl MockNode {
 
     fn replace_process(&mut self, env: &mut Environment) {
         let owner = Owner { instance: self.view.me.name.to_string(), generation: 1 };
-        let (registry, view) = (Arc::clone(&self.registry), Arc::clone(&self.view));
-        let (limits, retries) = (Limits::default(), RetryPolicy::default());
+        let registry = Arc::clone(&self.registry);
+        let view = Arc::clone(&self.view);
+        let limits = Limits::default();
+        let retries = RetryPolicy::default();
         let flows = self.store.flows.keys();
         let mut events = VecDeque::from_iter(flows.map(|flow| self.load(*flow, env)));
         for (inbox, envelope) in self.store.inbox.clone() {
@@ -298,7 +302,8 @@ impl MockNode {
 
     #[track_caller]
     pub(crate) fn start(&mut self, start: FlowStart, env: &mut Environment) -> FlowId {
-        let (machine, class) = (&self.process().machine, &start.class);
+        let machine = &self.process().machine;
+        let class = &start.class;
         let checked = match start.origin {
             Origin::Scheduled { .. } => machine.check_scheduled_start(class, &start.arguments),
             _ => machine.check_start(class, &start.arguments),
@@ -307,13 +312,15 @@ impl MockNode {
             panic!("{} cannot start {class}: {error}", self.view.me);
         }
         let flow = FlowId::from_bytes(u128::from(env.next_number()).to_be_bytes());
-        let (trace, seed) = (None, env.seed());
+        let trace = None;
+        let seed = env.seed();
         self.handle(Event::Start { flow, start, trace, seed }, env);
         flow
     }
 
     pub(crate) fn receive(&mut self, envelope: Envelope, env: &mut Environment) {
-        let (peer, sequence) = (envelope.sender.clone(), env.next_number());
+        let peer = envelope.sender.clone();
+        let sequence = env.next_number();
         let inbox = InboxId { peer, sequence };
         self.store.inbox.insert(inbox.clone(), envelope.clone());
         self.handle(env.delivery(inbox, envelope), env);
@@ -439,7 +446,9 @@ impl MockNode {
 
     /// Answers a request, or queues it if it waits for soft locks.
     fn execute(&mut self, request: Request, env: &mut Environment) -> Option<Event> {
-        let (process, flow, sequence) = (self.process.as_mut()?, request.flow, request.sequence);
+        let process = self.process.as_mut()?;
+        let flow = request.flow;
+        let sequence = request.sequence;
         let host = Host {
             operation: (flow, sequence),
             now: env.now(),

@@ -46,14 +46,17 @@ impl Notary {
                         NotarisationResponse::SignedRefusal(signed.remove(0))
                     }
                 };
-                let (payload, last) = (response.encode(), true);
+                let payload = response.encode();
+                let last = true;
                 SessionMessage::Data { payload, last }
             }
             _ => SessionMessage::Error {
                 message: "a mock notary accepts only notarisation requests".to_owned(),
             },
         };
-        let (from, to, session) = (request.recipient, request.sender, (request.session, false));
+        let from = request.recipient;
+        let to = request.sender;
+        let session = (request.session, false);
         Some(Envelope::new(from, to, session, 0, request.owner, body))
     }
 
@@ -63,12 +66,15 @@ impl Notary {
         message: &NotarisationMessage,
         now: Timestamp,
     ) -> Result<TxId, NotaryError> {
-        let (payload, signature) = (&message.payload, &message.request_signature);
-        let (tx, request) = (payload.id(), payload.request());
+        let payload = &message.payload;
+        let signature = &message.request_signature;
+        let tx = payload.id();
+        let request = payload.request();
         let complete = payload.check_complete();
         complete.map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
         if payload.notary() != Some(&self.identity) {
-            let (wanted, asked) = (payload.notary().cloned(), self.identity.clone());
+            let wanted = payload.notary().cloned();
+            let asked = self.identity.clone();
             return Err(NotaryError::WrongNotary { wanted, asked });
         }
         if signature.by != requester.owning_key || request.verify(signature).is_err() {

@@ -79,7 +79,8 @@ impl Store {
             entries: Vec::new(),
             damage: None,
         });
-        (flow.status, flow.header) = (step.status, step.checkpoint);
+        flow.status = step.status;
+        flow.header = step.checkpoint;
         flow.progress = step.progress.or(flow.progress.take());
         flow.entries.extend(step.entries);
         if let Origin::Scheduled { state } = flow.start.origin {
@@ -127,7 +128,8 @@ impl Store {
     }
 
     fn record(&mut self, recording: Recording, me: &PublicKey, now: Timestamp) {
-        let (id, transaction) = (recording.transaction.id(), recording.transaction);
+        let id = recording.transaction.id();
+        let transaction = recording.transaction;
         match recording.finality {
             Finality::InFlight if self.transactions.contains_key(&id) => {}
             Finality::InFlight => {
@@ -158,7 +160,8 @@ impl Store {
         me: &PublicKey,
         now: Timestamp,
     ) {
-        let (id, wire) = (transaction.id(), transaction.wire());
+        let id = transaction.id();
+        let wire = transaction.wire();
         let mut outputs = wire.outputs_with_refs();
         outputs.retain(|output| match states {
             StatesToRecord::None => false,

@@ -107,7 +107,8 @@ impl Vault {
             Criteria::Column { schema, column, op, value } => {
                 let declared = self.kind(schema, column)?;
                 if value.kind().is_some_and(|kind| kind != declared) {
-                    let (column, op) = (column.clone(), *op);
+                    let column = column.clone();
+                    let op = *op;
                     return Err(QueryError::Comparison { column, op });
                 }
                 Ok(())

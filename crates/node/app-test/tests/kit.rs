@@ -238,7 +238,8 @@ fn crashes_reveal_a_flow_that_is_not_deterministic() {
 
 #[test]
 fn lost_step_repeats_its_side_effect_with_the_same_key() {
-    let (mut net, (sender, keys)) = (network(), mpsc::channel());
+    let mut net = network();
+    let (sender, keys) = mpsc::channel();
     net.stub_side_effect("test.echo", move |key, arguments| {
         sender.send(key.to_owned()).unwrap();
         Ok(arguments)

@@ -175,6 +175,7 @@ fn load(work_dir: &Path, file: &Path) -> Result<Option<CertificateAuthority>, Bo
 }
 
 fn ca_file_error(file: &Path, source: KeyStoreError) -> BootstrapError {
-    let (path, source) = (file.to_owned(), Box::new(source));
+    let path = file.to_owned();
+    let source = Box::new(source);
     BootstrapError::CaFile { path, source }
 }

@@ -54,7 +54,8 @@ impl ExistingParameters {
             }
             match read_parameters(&path, &ca.trust(), now) {
                 Ok((signed, parameters)) => {
-                    let (epoch, hash) = (parameters.epoch, signed.hash());
+                    let epoch = parameters.epoch;
+                    let hash = signed.hash();
                     let known = newest.as_ref().map(|(s, p)| (p.epoch, s.hash()));
                     match known {
                         Some((known, other)) if known == epoch => diverged |= other != hash,

@@ -112,7 +112,8 @@ impl fmt::Display for BootstrapReport {
                 ConfigurationChange::Replaced => ", node.conf replaced",
                 ConfigurationChange::InitialDigestAdded => ", initialDigest added to node.conf",
             };
-            let (name, directory) = (&node.name, node.directory.display());
+            let name = &node.name;
+            let directory = node.directory.display();
             writeln!(f, "{name}: {directory} ({keys}{configuration})")?;
         }
         for (name, file) in &self.members {

@@ -103,7 +103,8 @@ pub struct MutualExclusion {
 impl MutualExclusion {
     /// Returns the policy with which an instance acquires the node's lease.
     pub fn lease_policy(&self) -> Policy {
-        let (update_interval, wait_interval) = (self.update_interval, self.wait_interval);
+        let update_interval = self.update_interval;
+        let wait_interval = self.wait_interval;
         match self.mode {
             _ if !self.enabled => Policy::Always,
             Mode::HotCold | Mode::HotWarm => Policy::Exclusive { update_interval, wait_interval },
@@ -241,7 +242,8 @@ fn mutual_exclusion(
         true => own.required("mode", "set it to hot-cold, hot-warm or hot-hot"),
         false => None,
     };
-    let (enabled, mode) = (is_on || mode.is_some(), mode.unwrap_or(Mode::HotCold));
+    let enabled = is_on || mode.is_some();
+    let mode = mode.unwrap_or(Mode::HotCold);
     let (default_update, default_wait) = match mode {
         Mode::HotCold => (DEFAULT_UPDATE_INTERVAL, DEFAULT_WAIT_INTERVAL),
         Mode::HotWarm | Mode::HotHot => (FAST_UPDATE_INTERVAL, FAST_WAIT_INTERVAL),

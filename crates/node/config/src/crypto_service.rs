@@ -178,7 +178,8 @@ fn decode_token(
 /// # Errors
 /// Returns an error if the file cannot be read or contains invalid settings.
 pub fn load_hsm_file(path: &Path, options: &LoadOptions) -> Result<HsmConfiguration, ConfigError> {
-    let (report, base) = (Report::new(options.on_unknown_keys), Path::new("."));
+    let report = Report::new(options.on_unknown_keys);
+    let base = Path::new(".");
     let decoded =
         decode_file(path, &Section::root(None, &report), &report, base, options, DEFAULT_TIMEOUT);
     report.finish()?;

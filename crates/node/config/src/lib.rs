@@ -719,8 +719,10 @@ fn flow_timeout(root: &Section<'_>) -> FlowTimeout {
 }
 
 fn backchain_limits(root: &Section<'_>) -> BackchainLimits {
-    let (section, defaults) = (root.section("backchain"), BackchainLimits::default());
-    let (count, staged) = (defaults.max_transactions, defaults.max_staged_bytes_per_peer);
+    let section = root.section("backchain");
+    let defaults = BackchainLimits::default();
+    let count = defaults.max_transactions;
+    let staged = defaults.max_staged_bytes_per_peer;
     // A longer backchain could exceed `MAX_ROUNDS`, the fixed limit on the rounds of a transfer.
     let limits = BackchainLimits {
         max_transactions: section.integer_or("maxTransactions", count, 100..=4_000_000),

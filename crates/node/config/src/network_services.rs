@@ -21,7 +21,8 @@ pub(crate) fn decode(root: &Section<'_>, base: &Path) -> Option<NetworkServices>
         true => section.required(key, "set it to the URL from the network's operator"),
         false => section.parsed(key).or_else(|| zone.clone()),
     };
-    let (doorman_url, network_map_url) = (url("doormanURL"), url("networkMapURL"));
+    let doorman_url = url("doormanURL");
+    let network_map_url = url("networkMapURL");
     let csr_token = section.secret(TOKEN);
     if let Some(token) = &csr_token {
         let token = token.expose();

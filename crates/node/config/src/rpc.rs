@@ -150,7 +150,8 @@ pub(crate) fn users(root: &Section<'_>) -> Vec<RpcUser> {
 }
 
 fn user(section: Section<'_>) -> Option<RpcUser> {
-    let (user, username) = (section.text("user"), section.text("username"));
+    let user = section.text("user");
+    let username = section.text("username");
     let password = section.secret("password");
     let permissions = section.texts("permissions");
     if user.is_some() && username.is_some() {

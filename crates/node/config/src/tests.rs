@@ -855,7 +855,8 @@ fn invalid_ordering_is_rejected() {
 #[test]
 fn suggested_commands_use_same_file() {
     let directory = tempfile::tempdir().unwrap();
-    let (base, file) = (directory.path(), directory.path().join("other.conf"));
+    let base = directory.path();
+    let file = directory.path().join("other.conf");
     let notary = "notary { validating = false, serviceLegalName = \"O=Notary, L=Zurich, C=CH\"\n\
                   jpa.dataSourceProperties.dataSource.url = \"jdbc:sqlite:shared.db\" }";
     for name in [FILE_NAME, "other.conf"] {
@@ -969,7 +970,8 @@ fn audit_and_maintenance_settings_are_decoded() {
     assert!(warnings[0].contains("maintenanceMode"), "{warnings:?}");
 
     const MODE: &str = "enterpriseConfiguration.maintenanceMode";
-    let (daily, retention) = ("0 0 0 * * *", "rpcAuditDataRetentionPeriod");
+    let daily = "0 0 0 * * *";
+    let retention = "rpcAuditDataRetentionPeriod";
     for (schedule, duration, period, key, expected_text) in [
         ("0 30 14 * *", "10m", "1w", "schedule", "6"),
         ("0 0 0 30 2 *", "10m", "1w", "schedule", "never matches"),

@@ -98,7 +98,8 @@ impl Applications {
         loaded: &LoadedPackages,
     ) -> Result<Self, AppError> {
         let mut this = Self::default();
-        let (mut registry, mut contracts) = (FlowRegistry::new(), ContractRegistry::new());
+        let mut registry = FlowRegistry::new();
+        let mut contracts = ContractRegistry::new();
         let standard: Arc<dyn App> = Arc::new(StandardApp);
         for app in std::iter::once(&standard).chain(built_in) {
             let is_current = catalog.newest(app.name()).is_none();
@@ -164,7 +165,8 @@ impl Applications {
             let known = self.codes.entry(contract.name().to_owned());
             let (version, code) = known.or_insert((0, contract.code()));
             if app.version() >= *version {
-                (*version, *code) = (app.version(), contract.code());
+                *version = app.version();
+                *code = contract.code();
             }
         }
         self.names.push((name(), app.version()));
@@ -248,7 +250,8 @@ impl Applications {
         read: impl Fn(&dyn App) -> Option<T>,
     ) -> Option<T> {
         // The encoding may differ between versions, so prefer a package with the state's contract.
-        let (mut loaded, code) = (self.loaded.iter(), Some(state.contract.code));
+        let mut loaded = self.loaded.iter();
+        let code = Some(state.contract.code);
         if let Some((_, exact)) = loaded.find(|(entry, _)| entry.contract_code == code) {
             return read(exact.app.as_ref());
         }

@@ -185,7 +185,8 @@ impl FlowChangeLog {
     /// been evicted.
     pub fn since(&self, after: u64) -> Option<(u64, Vec<FlowChange>)> {
         let log = lock(&self.log);
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         for change in log.since(after)? {
             bytes += record_bytes(change);
             if bytes > MAX_BATCH_BYTES && !batch.is_empty() {

@@ -150,7 +150,8 @@ impl Contracts {
 }
 
 fn module_error(tx: &SignedTransaction, contract: &ContractRef, error: &ModuleError) -> HostError {
-    let (ContractRef { name, code }, cause) = (contract, error_chain(error));
+    let ContractRef { name, code } = contract;
+    let cause = error_chain(error);
     let reason =
         format!("contract {name} with code hash {code} is not installed on this node, and {cause}");
     match error.is_transient() {
@@ -166,7 +167,8 @@ struct UpgradeEffect {
 
 impl SideEffect for UpgradeEffect {
     fn perform(&self, _: String, arguments: Value) -> BoxFuture<'static, Result<Value, HostError>> {
-        let (installed, runner) = (Arc::clone(&self.installed), Arc::clone(&self.runner));
+        let installed = Arc::clone(&self.installed);
+        let runner = Arc::clone(&self.runner);
         Box::pin(async move {
             let request: UpgradeRequest = serde_json::from_value(arguments).map_err(|error| {
                 FlowError::internal(format!("invalid upgrade request: {error}"))

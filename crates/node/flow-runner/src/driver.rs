@@ -265,7 +265,8 @@ impl FlowDriver {
     }
 
     fn restore(&mut self, checkpoint: Box<Checkpoint>) {
-        let (flow, start) = (checkpoint.flow, checkpoint.start.clone());
+        let flow = checkpoint.flow;
+        let start = checkpoint.start.clone();
         let seed = self.context.entropy.bytes();
         self.handle_event(Event::Restore { checkpoint, seed });
         // A flow that was killed while being loaded no longer exists, and its client id is free.
@@ -277,7 +278,8 @@ impl FlowDriver {
     fn restore_headers(&mut self, headers: Vec<StoredHeader>, missing: Vec<FlowId>) {
         for stored in headers {
             self.starts.register(stored.flow(), stored.start(), None);
-            let (stored, seed) = (Box::new(stored), self.context.entropy.bytes());
+            let stored = Box::new(stored);
+            let seed = self.context.entropy.bytes();
             self.handle_event(Event::RestoreHeader { stored, seed });
         }
         for flow in missing {
@@ -459,13 +461,15 @@ impl FlowDriver {
 
     /// Returns a random flow id in an adopted partition, or `None` if there is no such partition.
     fn new_flow_id(&self) -> Option<FlowId> {
-        let (adopted, entropy) = (*self.channel.partitions.borrow(), &self.context.entropy);
+        let adopted = *self.channel.partitions.borrow();
+        let entropy = &self.context.entropy;
         let index = usize::from_le_bytes(entropy.bytes()).checked_rem(adopted.len())?;
         Some(FlowId::from_bytes(entropy.bytes()).in_partition(adopted.iter().nth(index)?))
     }
 
     fn start(&mut self, request: StartRequest) {
-        let (start, reply) = (request.start, request.reply);
+        let start = request.start;
+        let reply = request.reply;
         let machine = &self.context.machine;
         let checked = match start.origin {
             Origin::Scheduled { .. } => {
@@ -544,10 +548,13 @@ impl FlowDriver {
             }
             Action::Fetch { flow, inbox } => {
                 self.releases.work_started(Partition::of_flow(flow));
-                let (store, id) = (self.context.store.clone(), inbox.clone());
+                let store = self.context.store.clone();
+                let id = inbox.clone();
                 let buffered = self.context.writer.buffered_message(&id);
                 let read = move || {
-                    let (store, id, buffered) = (store.clone(), id.clone(), buffered.clone());
+                    let store = store.clone();
+                    let id = id.clone();
+                    let buffered = buffered.clone();
                     async move {
                         match buffered {
                             Some(envelope) => Ok(Some(envelope)),
@@ -951,7 +958,8 @@ async fn commit_with_retries(
     writer: &Writer,
     unit: impl Fn() -> UnitOfWork,
 ) -> Result<Committed, CommitError> {
-    let (mut attempt, mut may_lock) = (0, true);
+    let mut attempt = 0;
+    let mut may_lock = true;
     loop {
         let mut unit = unit();
         unit.lock = unit.lock.take().filter(|_| may_lock);

@@ -569,7 +569,8 @@ impl FlowHost {
             None => self.next_in_flight(before).await?,
         };
         // A peer can leave large transactions in flight, so the page also ends at a size limit.
-        let (mut in_flight, mut bytes) = (Vec::new(), 0);
+        let mut in_flight = Vec::new();
+        let mut bytes = 0;
         for tx in ids {
             let mut stored = self.store.transactions(&[tx]).await.map_err(store_error)?;
             let Some(stored) = stored.remove(&tx).filter(|stored| !stored.is_final) else {

@@ -66,7 +66,8 @@ impl HttpEffect {
     }
 
     fn describe(&self, reason: impl ToString) -> String {
-        let (name, reason) = (&self.endpoint.name, reason.to_string());
+        let name = &self.endpoint.name;
+        let reason = reason.to_string();
         format!("the request to httpEndpoints.{name} failed: {reason}")
     }
 

@@ -115,8 +115,10 @@ impl InFlightResolver {
     pub async fn run(self) {
         let mut ticker = interval(ROUND_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut schedule, mut unreachable) = (Schedule::default(), BTreeSet::new());
-        let (mut after, mut overdue) = (None, 0);
+        let mut schedule = Schedule::default();
+        let mut unreachable = BTreeSet::new();
+        let mut after = None;
+        let mut overdue = 0;
         loop {
             ticker.tick().await;
             let now = Timestamp::from_micros(self.clock.now_micros());
@@ -135,7 +137,8 @@ impl InFlightResolver {
             after = page.last().copied();
             if page.len() < PAGE_SIZE as usize {
                 self.overdue.set(overdue as i64);
-                (after, overdue) = (None, 0);
+                after = None;
+                overdue = 0;
                 schedule.end_pass();
             }
         }
@@ -157,7 +160,8 @@ impl InFlightResolver {
         schedule.select(&mut due, &active, Instant::now());
 
         let mut questions: BTreeMap<X500Name, Vec<(Party, Question)>> = BTreeMap::new();
-        let (mut verdicts, mut states) = (Vec::new(), 0);
+        let mut verdicts = Vec::new();
+        let mut states = 0;
         for tx in due {
             let stored = self.store.transactions(&[tx]).await;
             let stored = stored.inspect_err(|_| schedule.unresolved(tx, Instant::now()));
@@ -191,7 +195,9 @@ impl InFlightResolver {
             let inputs = group.iter().flat_map(|(_, it)| it.inputs.iter().copied());
             let inputs: Vec<StateRef> = inputs.collect();
             let ids: Vec<TxId> = group.iter().map(|(_, it)| it.tx).collect();
-            let (peers, network, notary) = (&self.peers, &network, &group[0].0);
+            let peers = &self.peers;
+            let network = &network;
+            let notary = &group[0].0;
             asking.push(async move { ask_notary(peers, network, notary, &inputs, &ids).await });
         }
         let responses = join_all(asking).await;
@@ -323,7 +329,8 @@ impl Schedule {
     /// starts again.
     fn unanswered(&mut self, tx: TxId, now: Instant) {
         if let Some(entry) = self.entries.get_mut(&tx) {
-            (entry.due, entry.unresolved_since) = (now, None);
+            entry.due = now;
+            entry.unresolved_since = None;
         }
     }
 
@@ -351,7 +358,8 @@ mod tests {
     #[test]
     fn backoff_starts_late_grows_to_its_limit_and_restarts_after_an_outage() {
         let tx = TxId::new(SecureHash::sha256(b"abandoned"));
-        let (mut schedule, start) = (Schedule::default(), Instant::now());
+        let mut schedule = Schedule::default();
+        let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
         let mut asked = Vec::new();
         for second in 0..10_000 {

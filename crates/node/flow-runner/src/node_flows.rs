@@ -123,7 +123,8 @@ impl NodeFlows {
             request_permits: Semaphore::new(requests::MAX_CONCURRENT_REQUESTS),
         });
         if node_flows.shared_log.is_some() {
-            let (node_flows, shutdown) = (Arc::clone(&node_flows), tasks.shutdown().clone());
+            let node_flows = Arc::clone(&node_flows);
+            let shutdown = tasks.shutdown().clone();
             tasks.spawn_essential("flows of other instances", async move {
                 shutdown.run(node_flows.run()).await;
             });
@@ -236,7 +237,8 @@ impl NodeFlows {
     /// Lists the unfinished flows in the database. The driver only adds detail, because it may
     /// still list a flow that the shared log already shows as finished.
     async fn stored_list(&self) -> Result<Vec<FoundFlow>, StoreError> {
-        let (mut flows, mut after) = (Vec::new(), None);
+        let mut flows = Vec::new();
+        let mut after = None;
         loop {
             let page = self.context.store.stored_unfinished_flows(after).await?;
             let is_last = page.len() < MAX_ROWS as usize;
@@ -265,7 +267,8 @@ impl NodeFlows {
     /// Returns the final or current state of each changed flow, once per flow. A flow that finishes
     /// during this call is left to a later entry of the log.
     pub async fn changed(&self, changes: Vec<FlowChange>) -> Result<Vec<FoundFlow>, StoreError> {
-        let (mut running, mut flows) = (HashSet::new(), Vec::<FoundFlow>::new());
+        let mut running = HashSet::new();
+        let mut flows = Vec::<FoundFlow>::new();
         for (flow, record) in changes {
             if let Some(record) = record {
                 running.remove(&flow);

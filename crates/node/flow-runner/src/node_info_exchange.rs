@@ -49,7 +49,8 @@ pub struct StoredNodeInfos {
 impl StoredNodeInfos {
     /// Imports the node infos that are new since the last call.
     pub async fn load(&mut self, store: &Store, map: &MapHandle) -> Result<(), StoreError> {
-        let (mut infos, mut hashes) = (Vec::<SignedNodeInfo>::new(), BTreeSet::new());
+        let mut infos = Vec::<SignedNodeInfo>::new();
+        let mut hashes = BTreeSet::new();
         for stored in store.settings(NODE_INFO_PREFIX).await? {
             let hash = SecureHash::sha256(stored.as_bytes());
             hashes.insert(hash);

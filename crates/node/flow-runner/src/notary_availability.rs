@@ -119,7 +119,8 @@ pub struct FailureDetector {
 impl FailureDetector {
     /// Runs until it is cancelled. Cancellation-safe.
     pub async fn run(self) {
-        let (mut probes, mut last_use) = (Probes::default(), BTreeMap::new());
+        let mut probes = Probes::default();
+        let mut last_use = BTreeMap::new();
         let mut reported = BTreeSet::new();
         loop {
             let network = Arc::clone(&self.network.borrow());

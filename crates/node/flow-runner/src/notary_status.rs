@@ -98,7 +98,8 @@ async fn ask_any_worker<T, F: Future<Output = Result<T, WorkerFailure>>>(
     ask: impl Fn(X500Name) -> F,
 ) -> Result<T, NotaryStatusError> {
     let mut failures = Vec::new();
-    let (mut untried, mut queries) = (0..workers.len(), FuturesUnordered::new());
+    let mut untried = 0..workers.len();
+    let mut queries = FuturesUnordered::new();
     loop {
         if let Some(index) = untried.next() {
             let query = ask(workers[index].clone());
@@ -222,7 +223,8 @@ mod tests {
             }
             (worker.organisation() == "Up").then_some(()).ok_or(WorkerFailure::NotSigned)
         };
-        let (notary, start) = (name("Notary"), Instant::now());
+        let notary = name("Notary");
+        let start = Instant::now();
         for _ in 0..2 {
             ask_any_worker(&notary, &mut workers, ask).await.unwrap();
             assert_eq!(start.elapsed(), HEDGE_DELAY);

@@ -114,7 +114,8 @@ mod tests {
     }
 
     fn http_request(endpoint: &str) -> HostRequest {
-        let (name, arguments) = (format!("{endpoint}{HTTP_EFFECT_SUFFIX}"), String::new());
+        let name = format!("{endpoint}{HTTP_EFFECT_SUFFIX}");
+        let arguments = String::new();
         HostRequest::SideEffect { name, arguments }
     }
 

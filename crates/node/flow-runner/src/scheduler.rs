@@ -85,8 +85,10 @@ impl Scheduler {
 
     /// Starts one batch for each flow name. Returns whether a batch was full, and the last error.
     async fn poll(&self) -> Result<(bool, Option<SchedulingError>), SchedulingError> {
-        let (mut after, mut delay) = (String::new(), Duration::ZERO);
-        let (mut has_more, mut last_error) = (false, None);
+        let mut after = String::new();
+        let mut delay = Duration::ZERO;
+        let mut has_more = false;
+        let mut last_error = None;
         while let Some((class, due_at)) = self.store.next_scheduled_flow(&after).await? {
             let now = Timestamp::from_micros(self.clock.now_micros());
             if due_at <= now {

@@ -445,7 +445,8 @@ impl Context {
     /// The attachment is stored only when a transaction that references it is recorded, so a peer
     /// cannot fill the store by sending transactions that are never recorded.
     pub(crate) fn hold_attachment(&self, attachment: Attachment) {
-        let (id, mut state) = (attachment.id(), self.state.lock());
+        let id = attachment.id();
+        let mut state = self.state.lock();
         state.received_attachments().insert(id, attachment);
     }
 

@@ -67,7 +67,8 @@ fn describe(app: &impl App, registry: &FlowRegistry) -> Description {
     let schemas = app.schemas().into_iter();
     let schemas =
         Vec::from_iter(schemas.map(|it| (it.name, it.table, it.versions, it.state_types)));
-    let (flows, side_effects) = (registry.flows(), app.side_effects().into_iter());
+    let flows = registry.flows();
+    let side_effects = app.side_effects().into_iter();
     Description {
         name: app.name().to_owned(),
         version: app.version(),

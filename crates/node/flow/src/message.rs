@@ -166,7 +166,8 @@ impl Envelope {
     /// `recipient` fail every session between the two. Both are legal names of nodes. The sender
     /// must queue it before any message of a new flow.
     pub fn reset(sender: X500Name, recipient: X500Name) -> Self {
-        let (endpoint, owner) = ((SessionId::from_bytes([0; 16]), true), Owner::anonymous(0));
+        let endpoint = (SessionId::from_bytes([0; 16]), true);
+        let owner = Owner::anonymous(0);
         Self::new(sender, recipient, endpoint, 0, owner, SessionMessage::Reset)
     }
 
@@ -194,8 +195,10 @@ impl Envelope {
     /// sending flow as if the recipient had sent it.
     pub fn undeliverable(self, cause: &str) -> (Self, Self) {
         let body = SessionMessage::Error { message: truncate_reason(cause) };
-        let (sender, recipient) = (self.recipient.clone(), self.sender.clone());
-        let (endpoint, owner) = ((self.session, !self.from_initiator), self.owner.clone());
+        let sender = self.recipient.clone();
+        let recipient = self.sender.clone();
+        let endpoint = (self.session, !self.from_initiator);
+        let owner = self.owner.clone();
         let reply = Self::new(sender, recipient, endpoint, 0, owner, body.clone());
         (Self { body, ..self }, reply)
     }

@@ -87,7 +87,8 @@ impl SharedState {
 
     /// Performs one operation of a flow or, during replay, returns its recorded result.
     pub(crate) async fn operation(&self, request: Request) -> Reply {
-        let (mut request, mut sequence) = (Some(request), None);
+        let mut request = Some(request);
+        let mut sequence = None;
         future::poll_fn(|_| match sequence {
             None => self.lock().start_operation(&mut request, &mut sequence),
             Some(sequence) => self.lock().poll_reply(sequence),
@@ -263,7 +264,8 @@ impl FlowState {
         if self.is_catching_up {
             return;
         }
-        let (at, timeline) = (self.now, &mut self.output.timeline);
+        let at = self.now;
+        let timeline = &mut self.output.timeline;
         if timeline.len() == MAX_EVENTS_PER_STEP {
             timeline.remove(0);
         }
@@ -292,7 +294,8 @@ impl FlowState {
     /// Ends a round, and adds its journal entry and its staged data to the current step.
     pub(crate) fn end_round(&mut self, reply: &Reply, staged: Option<StagedWrites>) {
         self.in_round = false;
-        let (kind, tag) = (Request::Round.kind(), Request::Round.tag());
+        let kind = Request::Round.kind();
+        let tag = Request::Round.tag();
         self.add_entry(self.next_sequence, kind, tag, reply);
         self.next_sequence += 1;
         self.output.staged = staged;
@@ -311,7 +314,8 @@ impl FlowState {
         self.availability = Arc::clone(availability);
         self.now = self.now.max(now);
         self.yield_requested = false;
-        (self.guest.fuel, self.guest.is_preempted) = (0, false);
+        self.guest.fuel = 0;
+        self.guest.is_preempted = false;
     }
 
     /// Returns the number of recorded operations that the flow has not replayed yet.
@@ -515,7 +519,8 @@ impl FlowState {
                  into several flows"
             ));
         }
-        let (kind, tag) = (requested.kind(), requested.tag());
+        let kind = requested.kind();
+        let tag = requested.tag();
         if let Some(entry) = self.replay.pop_front() {
             if entry.kind != kind || entry.tag != tag {
                 let detail = match entry.kind == kind {
@@ -560,7 +565,8 @@ impl FlowState {
     fn poll_reply(&mut self, sequence: u32) -> Poll<Reply> {
         match (&self.pending, self.reply.take()) {
             (Some(pending), Some(reply)) if pending.sequence == sequence => {
-                let (kind, tag) = (pending.kind, pending.tag);
+                let kind = pending.kind;
+                let tag = pending.tag;
                 self.add_entry(sequence, kind, tag, &reply);
                 self.pending = None;
                 Poll::Ready(reply)

@@ -33,7 +33,8 @@ pub struct TraceContextError;
 
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (trace, span) = (hex::encode(self.trace), hex::encode(self.span));
+        let trace = hex::encode(self.trace);
+        let span = hex::encode(self.span);
         write!(f, "00-{trace}-{span}-01")
     }
 }
@@ -50,7 +51,8 @@ impl FromStr for TraceContext {
         }
         let mut parts = text.split('-');
         let version = parts.next().filter(|version| version.len() == 2 && *version != "ff");
-        let (trace, span) = (bytes(parts.next()), bytes(parts.next()));
+        let trace = bytes(parts.next());
+        let span = bytes(parts.next());
         match (version, trace, span) {
             (Some(_), Some(trace), Some(span)) => Ok(Self { trace, span }),
             _ => Err(TraceContextError),

@@ -342,7 +342,8 @@ pub const BACKUP_SUFFIX: &str = ".former";
 /// `NAME.3.former` and so on, because an older backup may hold the only copy of a key. Returns the
 /// path of the copy.
 pub fn back_up(store: &Path) -> io::Result<PathBuf> {
-    let (mut backup, mut number) = (store.as_os_str().to_owned(), 1);
+    let mut backup = store.as_os_str().to_owned();
+    let mut number = 1;
     backup.push(BACKUP_SUFFIX);
     while fs::exists(&backup)? {
         number += 1;

@@ -179,7 +179,8 @@ impl<'a> Registration<'a> {
         };
         if let Some(held) = &held {
             if held.name() != name {
-                let (found, configured) = (held.name().clone(), name.clone());
+                let found = held.name().clone();
+                let configured = name.clone();
                 return Err(RegistrationError::OtherName { found, configured });
             }
             if let Some(entry) = &imported

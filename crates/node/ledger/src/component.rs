@@ -208,7 +208,8 @@ impl RawTransaction {
             let kind = ComponentGroup::ALL.get(usize::from(group));
             let kind =
                 kind.ok_or_else(|| invalid("is unknown; it may come from a newer version"))?;
-            let (count, limit) = (components.len(), kind.limit());
+            let count = components.len();
+            let limit = kind.limit();
             if last.is_some_and(|last| last >= group) || count == 0 {
                 return Err(invalid("is empty, repeated or out of order"));
             }

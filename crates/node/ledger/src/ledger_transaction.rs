@@ -117,7 +117,8 @@ impl ContractRegistry {
     /// # Errors
     /// Returns an error if a contract with the same name and code hash is already registered.
     pub fn register(&mut self, contract: Arc<dyn Contract>) -> Result<(), DuplicateContractError> {
-        let (name, code) = (contract.name().to_owned(), contract.code());
+        let name = contract.name().to_owned();
+        let code = contract.code();
         let versions = self.by_name.entry(name.clone()).or_default();
         if versions.contains_key(&code) {
             return Err(DuplicateContractError(ContractRef { name, code }));
@@ -393,7 +394,8 @@ impl LedgerTransaction {
             }
             found
         };
-        let (inputs, references) = (look_up(wire.inputs()), look_up(wire.references()));
+        let inputs = look_up(wire.inputs());
+        let references = look_up(wire.references());
         if !missing.is_empty() {
             return Err(ResolutionError::States { tx, missing });
         }
@@ -428,7 +430,8 @@ impl LedgerTransaction {
         // that other code has created as its own.
         for (one, other) in named.iter().zip(named.iter().skip(1)) {
             if one.name == other.name {
-                let (name, codes) = (one.name.clone(), [one.code, other.code]);
+                let name = one.name.clone();
+                let codes = [one.code, other.code];
                 return Err(VerificationError::MixedCodes { name, codes });
             }
         }

@@ -188,7 +188,8 @@ impl TryFrom<UncheckedProof> for MerkleProof {
     type Error = ProofError;
 
     fn try_from(proof: UncheckedProof) -> Result<Self, ProofError> {
-        let (depth, positions) = (proof.depth, proof.positions);
+        let depth = proof.depth;
+        let positions = proof.positions;
         if depth > MAX_MERKLE_DEPTH {
             return Err(ProofError::TooDeep { depth });
         }

@@ -536,7 +536,8 @@ impl NetworkParameters {
         if self.epoch == 0 || self.minimum_platform_version == 0 {
             return Err(FieldError::ZeroVersion);
         }
-        let (current, former) = (&self.notaries, &self.former_notaries);
+        let current = &self.notaries;
+        let former = &self.former_notaries;
         if current.len() > MAX_NOTARIES {
             return Err(FieldError::TooManyNotaries(current.len(), "notaries"));
         }

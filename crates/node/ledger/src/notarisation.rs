@@ -72,7 +72,8 @@ impl NotarisationRequest {
 
     /// Creates the notarisation request for a transaction.
     pub fn for_transaction(wire: &WireTransaction) -> Self {
-        let (inputs, references) = (wire.inputs().iter(), wire.references().iter());
+        let inputs = wire.inputs().iter();
+        let references = wire.references().iter();
         Self::new(inputs.copied(), references.copied(), wire.id())
     }
 
@@ -253,7 +254,8 @@ impl NotarisationMessage {
         if let NotarisationPayload::Full { dependencies, .. } = &message.payload
             && dependencies.len() > MAX_NOTARISATION_DEPENDENCIES
         {
-            let (count, max) = (dependencies.len(), MAX_NOTARISATION_DEPENDENCIES);
+            let count = dependencies.len();
+            let max = MAX_NOTARISATION_DEPENDENCIES;
             let reason = format!("{count} dependencies exceed the limit of {max}");
             return Err(DecodeError::invalid(WHAT, reason));
         }

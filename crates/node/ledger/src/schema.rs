@@ -376,12 +376,14 @@ impl MappedSchema {
         let Some(row) = mapped else {
             return Ok(None);
         };
-        let (values, columns) = (row.len(), table.columns.len());
+        let values = row.len();
+        let columns = table.columns.len();
         if values != columns {
             return Err(row_error(format!("{values} values for {columns} columns")));
         }
         for (value, column) in row.iter().zip(&table.columns) {
-            let (name, expected) = (column.name, column.kind);
+            let name = column.name;
+            let expected = column.kind;
             let reason = match (value.kind(), value.check()) {
                 (None, _) if !column.nullable => format!("column {name} must have a value"),
                 (Some(kind), _) if kind != expected => {
@@ -728,14 +730,16 @@ mod tests {
         ] {
             rejects(vec![table(), change], reason);
         }
-        let (first, second) = (index("i", &["currency"]), index("i", &["quantity"]));
+        let first = index("i", &["currency"]);
+        let second = index("i", &["quantity"]);
         rejects(vec![table(), first, second], "index i already exists");
         let misnamed = MappedSchema { table: "cashier", ..schema(vec![table()]) };
         let error = misnamed.describe().unwrap_err();
         assert!(matches!(error, SchemaError::TableName { .. }));
         for name in ["vault_states", "pg_class"] {
             let mut node = schema(vec![table()]);
-            (node.name, node.table) = (name, name);
+            node.name = name;
+            node.table = name;
             assert!(matches!(node.describe(), Err(SchemaError::Reserved { .. })));
         }
     }

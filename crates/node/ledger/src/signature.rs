@@ -170,7 +170,8 @@ impl TransactionSignature {
     /// Checks the scheme and the shape of the batch proof, which does not require the transaction.
     /// This also limits the size of the signature.
     pub(crate) fn check_structure(&self) -> Result<(), TransactionSignatureError> {
-        let (by, scheme) = (&self.by, self.metadata.scheme);
+        let by = &self.by;
+        let scheme = self.metadata.scheme;
         if scheme != by.scheme().code() {
             let by = by.clone();
             return Err(TransactionSignatureError::Scheme { by, scheme });

@@ -117,7 +117,8 @@ impl FilteredTransaction {
         if visible.is_empty() {
             return Err(TearOffError::Empty(wire.id()));
         }
-        let (salt, mut bytes) = (wire.privacy_salt(), wire.encode_groups());
+        let salt = wire.privacy_salt();
+        let mut bytes = wire.encode_groups();
         let leaves: [Vec<SecureHash>; GROUP_COUNT] =
             std::array::from_fn(|group| component::leaves(salt, group, &bytes[group]));
         let mut groups = Vec::new();
@@ -150,7 +151,8 @@ impl FilteredTransaction {
         let content: TearOffContent = canonical::decode_v1(WHAT, bytes, MAX_VALUE_BYTES)?;
         let mut visible = BTreeMap::new();
         for revealed in &content.groups {
-            let (group, positions) = (revealed.group, revealed.proof.positions());
+            let group = revealed.group;
+            let positions = revealed.proof.positions();
             if revealed.components.len() != positions.len() || positions.len() > group.limit() {
                 let error = TearOffError::GroupHashMismatch(group);
                 return Err(DecodeError::invalid(WHAT, error));
@@ -170,7 +172,8 @@ impl FilteredTransaction {
     /// [`decode`](Self::decode) already does this, but a signer may repeat the check before
     /// signing.
     pub fn verify(&self) -> Result<(), TearOffError> {
-        let (id, groups) = (self.content.id, &self.content.groups);
+        let id = self.content.id;
+        let groups = &self.content.groups;
         let group_hashes = &self.content.group_hashes;
         if groups.is_empty() {
             return Err(TearOffError::Empty(id));

@@ -95,7 +95,8 @@ impl Sub<Duration> for Timestamp {
 
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (seconds, micros) = (self.as_seconds(), self.0.rem_euclid(MICROS_PER_SECOND));
+        let seconds = self.as_seconds();
+        let micros = self.0.rem_euclid(MICROS_PER_SECOND);
         let shifted = UtcDateTime::from_unix_timestamp(seconds.rem_euclid(CYCLE_SECONDS));
         let shifted = shifted.map_err(|_| fmt::Error)?;
         let year = i64::from(shifted.year()) + seconds.div_euclid(CYCLE_SECONDS) * CYCLE_YEARS;

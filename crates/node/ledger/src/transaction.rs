@@ -556,7 +556,8 @@ impl TransactionParts {
 
     fn from_groups(salt: [u8; 32], groups: &EncodedGroups) -> Result<Self, DecodeError> {
         let mut parts = Self { salt, ..Self::default() };
-        let (mut commands, mut signers) = (Vec::new(), Vec::new());
+        let mut commands = Vec::new();
+        let mut signers = Vec::new();
         for group in ComponentGroup::ALL {
             for bytes in &groups[group.number()] {
                 match Component::decode(group, bytes)? {
@@ -573,7 +574,8 @@ impl TransactionParts {
             }
         }
         if signers.len() != commands.len() {
-            let (signers, commands) = (signers.len(), commands.len());
+            let signers = signers.len();
+            let commands = commands.len();
             let reason = format!("there are {commands} commands but {signers} signer lists");
             return Err(DecodeError::invalid("transaction", reason));
         }

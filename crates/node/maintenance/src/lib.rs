@@ -220,7 +220,8 @@ impl MaintenanceScheduler {
     /// Runs maintenance windows until the node stops. `tasks` is called at the start of each window
     /// to get the tasks to run.
     pub async fn run(self, cleaner: TableCleaner, tasks: impl Fn() -> Vec<MaintenanceTask> + Send) {
-        let (this, cleaner) = (&self, &cleaner);
+        let this = &self;
+        let cleaner = &cleaner;
         this.run_windows(|| this.perform_all(cleaner, tasks())).await;
     }
 
@@ -245,7 +246,8 @@ impl MaintenanceScheduler {
 
     /// Calls `window` each time the maintenance schedule is due, until shutdown.
     async fn run_windows<F: Future<Output = ()>>(&self, window: impl Fn() -> F) {
-        let (schedule, duration) = (&self.mode.schedule, self.mode.duration);
+        let schedule = &self.mode.schedule;
+        let duration = self.mode.duration;
         let mut now = self.now();
         self.warn_of_overlaps(now);
         while let Some(due) = schedule.next_after(now) {
@@ -265,7 +267,8 @@ impl MaintenanceScheduler {
                 now = started_at;
                 continue;
             }
-            let (start_instant, running) = (self.clock.monotonic(), &self.metrics.running);
+            let start_instant = self.clock.monotonic();
+            let running = &self.metrics.running;
             tracing::info!(%due, "starting a maintenance window");
             running.set(1);
             window().await;
@@ -316,7 +319,8 @@ impl MaintenanceScheduler {
     }
 
     fn warn_of_overlaps(&self, now: Timestamp) {
-        let (schedule, duration) = (&self.mode.schedule, self.mode.duration);
+        let schedule = &self.mode.schedule;
+        let duration = self.mode.duration;
         let (overlaps, count) = schedule.overlaps(now, now + OVERLAP_HORIZON, duration);
         for Overlap { first, second } in &overlaps {
             tracing::warn!(

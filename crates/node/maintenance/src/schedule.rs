@@ -109,7 +109,8 @@ fn parse(fields: [&str; 6]) -> Option<Cron> {
         .year(Year::Disallowed)
         .dom_and_dow(match_both_day_fields);
     let cron = parser.build().parse(&text).ok()?;
-    let (days, weekdays) = (&cron.pattern.days, &cron.pattern.days_of_week);
+    let days = &cron.pattern.days;
+    let weekdays = &cron.pattern.days_of_week;
     let is_extended = text.contains('+') || days.has_modifiers() || weekdays.has_modifiers();
     (!is_extended).then_some(cron)
 }
@@ -198,7 +199,8 @@ impl Schedule {
         last: Timestamp,
         duration: Duration,
     ) -> (Vec<Overlap>, usize) {
-        let (mut overlaps, mut count) = (Vec::new(), 0);
+        let mut overlaps = Vec::new();
+        let mut count = 0;
         let mut previous: Option<Timestamp> = None;
         for second in self.between(time, last).take(MAX_WINDOWS) {
             if let Some(first) = previous

@@ -43,7 +43,8 @@ impl TestScheduler {
             metrics: MaintenanceMetrics::new(&Metrics::new()),
         });
         let started = Arc::new(AtomicUsize::new(0));
-        let (running, count) = (maintenance.clone(), started.clone());
+        let running = maintenance.clone();
+        let count = started.clone();
         tokio::spawn(async move {
             let window = || {
                 count.fetch_add(1, Ordering::SeqCst);

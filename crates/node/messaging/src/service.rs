@@ -115,7 +115,8 @@ impl Messaging {
         let tasks = tasks.child("messaging");
         let listening = inbound::listen(context.clone(), self.port, self.queries, tasks.clone());
         tasks.spawn_essential("listener", listening);
-        let (checked, shutdown) = (context.clone(), tasks.shutdown().clone());
+        let checked = context.clone();
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn_essential("CRL checks", async move {
             shutdown.run(checked.open.enforce(&checked.security)).await;
         });
@@ -162,7 +163,8 @@ impl Handle {
         sender.stop(STOP_SENDING_TIMEOUT).await;
         let previous = {
             let mut state = peer.state();
-            (state.unsettled, state.last_error) = (0, None);
+            state.unsettled = 0;
+            state.last_error = None;
             std::mem::take(&mut state.outbound)
         };
         if matches!(previous, OutboundState::Connected(_)) {

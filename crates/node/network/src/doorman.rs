@@ -94,7 +94,8 @@ impl DoormanClient {
 
     /// Submits a CSR and returns its request ID. Repeating a pending request returns the same ID.
     pub async fn submit(&self, csr: &Csr) -> Result<String, DoormanError> {
-        let (headers, body) = (self.submission_headers.clone(), csr.der().to_vec());
+        let headers = self.submission_headers.clone();
+        let body = csr.der().to_vec();
         let response = self.http.send(Method::POST, &self.url, headers, body, MAX_RESPONSE_BYTES);
         let response = response.await?;
         if response.status() != StatusCode::OK {
@@ -108,7 +109,8 @@ impl DoormanClient {
 
     /// Fetches the state of the request with this ID.
     pub async fn status(&self, id: &str) -> Result<RequestStatus, DoormanError> {
-        let (url, headers) = (self.url.join(id), HeaderMap::new());
+        let url = self.url.join(id);
+        let headers = HeaderMap::new();
         let response = self.http.send(Method::GET, &url, headers, Vec::new(), MAX_RESPONSE_BYTES);
         let response = response.await?;
         match response.status() {

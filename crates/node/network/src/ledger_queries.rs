@@ -229,7 +229,8 @@ impl LedgerServer {
         let mut ancestors = MAX_TRANSACTIONS.min(query.ancestors as usize);
         let mut queue = self.authorise(&peer, &query.wanted).await?;
         let mut seen: BTreeSet<TxId> = queue.iter().map(|(id, _)| *id).collect();
-        let (mut delivery, mut bytes) = (Delivery::default(), 0);
+        let mut delivery = Delivery::default();
+        let mut bytes = 0;
         'fill: while !queue.is_empty() {
             let batch: Vec<_> = queue.drain(..queue.len().min(READ_BATCH_SIZE)).collect();
             let permitted = batch.iter().filter_map(|(id, scope)| scope.map(|_| *id));

@@ -330,7 +330,8 @@ impl NetworkMap {
     /// Adds `crls` to the node's trust store, and removes the members that its CRLs revoke.
     /// Skips CRLs of untrusted CAs. Returns whether a new snapshot was published. Blocks.
     fn add_crls(&mut self, crls: &[Crl]) -> bool {
-        let (network, now) = (self.snapshot(), poll_time(&self.clock).wall);
+        let network = self.snapshot();
+        let now = poll_time(&self.clock).wall;
         let changed = self.revocations.update(crls, &network, now);
         if changed {
             self.publish(&[]);

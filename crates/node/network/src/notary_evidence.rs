@@ -85,7 +85,8 @@ pub fn serve(
     store: &Store,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
-    let (store, network) = (store.clone(), network.clone());
+    let store = store.clone();
+    let network = network.clone();
     router.register(move |peer, query: EvidenceQuery| {
         respond(store.clone(), Arc::clone(&network.borrow()), peer, query)
     });
@@ -115,13 +116,15 @@ pub async fn read_page(
     query: &EvidenceQuery,
     max_bytes: usize,
 ) -> Result<EvidencePage, quorate_storage::Error> {
-    let (from, limit) = (query.from.to_be_bytes(), MAX_PAGE_TRANSACTIONS as u32 + 1);
+    let from = query.from.to_be_bytes();
+    let limit = MAX_PAGE_TRANSACTIONS as u32 + 1;
     let mut listed = store.final_transactions_from(&from, limit).await?;
     listed.extend(store.tombstones_from(&from, limit).await?);
     // The sort is stable, so an archived transaction that is stored again keeps its stored size.
     listed.sort_by_key(|(id, _)| *id);
     listed.dedup_by_key(|(id, _)| *id);
-    let (mut ids, mut examined_bytes) = (Vec::new(), 0);
+    let mut ids = Vec::new();
+    let mut examined_bytes = 0;
     for (id, size) in listed.iter().take(MAX_PAGE_TRANSACTIONS) {
         examined_bytes += size;
         if examined_bytes > MAX_EXAMINED_BYTES && !ids.is_empty() {

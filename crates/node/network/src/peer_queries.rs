@@ -186,9 +186,11 @@ impl QueryRouter {
     /// Makes the handlers that are registered so far wait until `ready` is true.
     pub fn delay_until(&mut self, ready: &watch::Receiver<bool>) {
         for handler in self.handlers.values_mut() {
-            let (inner, ready) = (Arc::clone(handler), ready.clone());
+            let inner = Arc::clone(handler);
+            let ready = ready.clone();
             let delayed = move |peer: X500Name, request: &[u8]| -> BoxFuture<'static, Vec<u8>> {
-                let (responding, mut ready) = (inner(peer, request), ready.clone());
+                let responding = inner(peer, request);
+                let mut ready = ready.clone();
                 Box::pin(async move {
                     if ready.wait_for(|ready| *ready).await.is_err() {
                         return Reply::<()>::Unavailable.encode();
@@ -266,7 +268,8 @@ struct PendingQuery {
 impl PendingQueries {
     /// Lists a query until the returned value is dropped.
     fn add(&self, peer: &X500Name) -> Arc<PendingQuery> {
-        let (peer, sent) = (peer.clone(), Instant::now());
+        let peer = peer.clone();
+        let sent = Instant::now();
         let query = Arc::new(PendingQuery { peer, sent });
         let mut queries = lock(&self.0);
         queries.retain(|query| query.strong_count() > 0);

@@ -138,7 +138,8 @@ impl MessageRouter {
         for (name, topic) in [("inbox follower", Topic::Inbox), ("outbox follower", Topic::Outbox)]
         {
             // Subscribe now, so that no change after an adoption is missed.
-            let (this, changes) = (router.clone(), router.writer.changes(topic));
+            let this = router.clone();
+            let changes = router.writer.changes(topic);
             tasks.spawn_essential(name, async move {
                 this.shutdown.run(this.follow(topic, changes)).await;
             });
@@ -175,7 +176,8 @@ impl MessageRouter {
 
     /// Returns when no more messages of `partitions` are dispatched or sent to peers.
     pub async fn release(&self, partitions: PartitionSet) {
-        let (inbox, outboxes) = (&self.inbox, &self.outboxes);
+        let inbox = &self.inbox;
+        let outboxes = &self.outboxes;
         let ((), peers) = tokio::join!(inbox.release(partitions), outboxes.release(partitions));
         for peer in peers {
             self.spans.finish_send_spans(&peer, u64::MAX);
@@ -472,7 +474,8 @@ impl OutboundQueue for MessageRouter {
         sequence: u64,
         reason: &str,
     ) -> BoxFuture<'_, Result<(), QueueError>> {
-        let (peer, reason) = (peer.clone(), reason.to_owned());
+        let peer = peer.clone();
+        let reason = reason.to_owned();
         Box::pin(async move { self.fail_oversized_message(&peer, sequence, &reason).await })
     }
 }
@@ -610,7 +613,8 @@ mod tests {
     fn network() -> Arc<NetworkSnapshot> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        let (scheme, now) = (SignatureScheme::Ed25519, UnixTime(1_800_000_000));
+        let scheme = SignatureScheme::Ed25519;
+        let now = UnixTime(1_800_000_000);
         let time = Timestamp::from_seconds(now.0);
         let ca = CertificateAuthority::generate(&name("Some Network"), scheme, now).unwrap();
         let parameters = NetworkParameters::initial(Vec::new(), time);
@@ -621,7 +625,8 @@ mod tests {
             |organisation: &str| NodeKeys::generate(&ca, &name(organisation), scheme, now).unwrap();
         let service = ca.service_identity(&name("Notary"), scheme, now);
         let worker = keys_of("Worker").with_notary_service(service.unwrap());
-        let (party_a, party_b) = (keys_of("PartyA"), keys_of("PartyB"));
+        let party_a = keys_of("PartyA");
+        let party_b = keys_of("PartyB");
         let addresses = [NetworkHostAndPort::new("localhost", 10002).unwrap()];
         let [own_info, others @ ..] = [&party_a, &party_b, &worker].map(|keys| LocalNodeInfo {
             keys,

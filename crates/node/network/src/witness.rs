@@ -155,9 +155,11 @@ pub fn serve(
     store: &Store,
     network: &watch::Receiver<Arc<NetworkSnapshot>>,
 ) {
-    let (store, network) = (store.clone(), network.clone());
+    let store = store.clone();
+    let network = network.clone();
     router.register(move |peer: X500Name, _: WitnessQuery| {
-        let (store, workers) = (store.clone(), fellow_workers(&network.borrow(), &peer));
+        let store = store.clone();
+        let workers = fellow_workers(&network.borrow(), &peer);
         let mut nodes = vec![peer];
         nodes.extend(workers.into_iter().take(MAX_SURVEY_WITNESSES - 1));
         async move {
@@ -259,7 +261,8 @@ impl Witnesses {
             shutdown.run(witnesses.certify(attempted)).await;
         });
         let _ = timeout(SURVEY_WAIT, certifying.changed()).await;
-        let (witnesses, handle) = (Arc::clone(self), messaging.clone());
+        let witnesses = Arc::clone(self);
+        let handle = messaging.clone();
         tasks.spawn("witness survey", async move {
             let shutdown = &witnesses.context.shutdown;
             let survey = async {
@@ -449,7 +452,8 @@ impl OutboundQueue for Witnesses {
     }
 
     fn witness(&self) -> Option<Arc<[u8]>> {
-        let (key, shared) = (self.key.get()?, self.context.shared.as_ref());
+        let key = self.key.get()?;
+        let shared = self.context.shared.as_ref();
         let mut latest = lock(&self.latest);
         let positions = Positions {
             own: self.context.own.1.borrow().clone(),
@@ -574,7 +578,8 @@ mod hostile_tests {
             started: Timestamp::from_seconds(4),
             batch: 5,
         };
-        let (own, shared) = (Some(position.clone()), Some(position));
+        let own = Some(position.clone());
+        let shared = Some(position);
         let key = TermKey::certify(&identity).unwrap();
         let witness = key.sign(&Positions { own, shared, pages: 0 });
         ([witness], identity.public().clone())

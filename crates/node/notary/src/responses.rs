@@ -93,7 +93,9 @@ impl BatchResponder {
         results: &[NotaryResult],
     ) -> Result<Vec<NotarisationResponse>, SigningError> {
         let batch_signatures = self.signatures(results)?;
-        let (mut responses, mut positions, mut refusals) = (Vec::new(), Vec::new(), Vec::new());
+        let mut responses = Vec::new();
+        let mut positions = Vec::new();
+        let mut refusals = Vec::new();
         for (status, digest) in requests {
             let response = self.unsigned_response(status, results, &batch_signatures);
             if let (Some(error), Some(digest)) = (response.error(), digest)
@@ -169,7 +171,8 @@ impl BatchResponder {
         let responses = self.responses(requests, results)?;
         let envelopes = self.sessions.iter().zip(responses).map(|((address, _), response)| {
             let body = SessionMessage::Data { payload: response.encode(), last: true };
-            let (from, to) = (address.recipient.clone(), address.peer.clone());
+            let from = address.recipient.clone();
+            let to = address.peer.clone();
             let owner = self.identity.owner.clone();
             Envelope::new(from, to, (address.session, false), 0, owner, body)
         });

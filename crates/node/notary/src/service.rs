@@ -206,7 +206,8 @@ impl Service {
 
     async fn run(mut self, shutdown: Shutdown, sink: Sink) {
         loop {
-            let (mut pending, mut declined) = (Vec::new(), Vec::new());
+            let mut pending = Vec::new();
+            let mut declined = Vec::new();
             if self.carried_over.is_none() {
                 tokio::select! {
                     biased;

@@ -123,7 +123,8 @@ pub(crate) async fn respond(
     results: Vec<NotaryResult>,
 ) -> BatchResult {
     let outgoing = if batch.respond_may_block {
-        let (respond, results) = (batch.respond, results.clone());
+        let respond = batch.respond;
+        let results = results.clone();
         let signed = blocking("signing a notary batch", move || respond(&results)).await;
         signed.map_err(|failure| {
             tracing::error!(error = %error_chain(&failure), "cannot sign a notary batch");

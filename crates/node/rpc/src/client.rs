@@ -291,7 +291,8 @@ impl Client {
                     return Ok((stub.clone(), *incarnation));
                 }
                 ConnectionState::Rejected(error) => {
-                    let (method, error) = (call.method, error.clone());
+                    let method = call.method;
+                    let error = error.clone();
                     return Err(ClientError::Rejected { method, error });
                 }
                 ConnectionState::Disconnected { reason } => reason.clone(),

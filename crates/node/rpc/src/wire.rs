@@ -82,7 +82,8 @@ fn parse_text<T: std::str::FromStr<Err: Display>>(
 }
 
 fn parse_json<T: serde::de::DeserializeOwned>(field: &'static str, text: &str) -> WireResult<T> {
-    let (size, limit) = (text.len(), api::MAX_JSON_BYTES);
+    let size = text.len();
+    let limit = api::MAX_JSON_BYTES;
     if size > limit {
         let reason = format!("{size} bytes of JSON exceed the limit of {limit} bytes");
         return Err(WireError::new(field, reason));
@@ -102,7 +103,8 @@ fn parse_request_json<T: serde::de::DeserializeOwned>(
 /// Rejects JSON text with more than [`api::MAX_JSON_VALUES`] values, without parsing it. An empty
 /// array or object counts as having one element. `field` names the text in the error.
 pub fn check_json_values(field: &'static str, json: &[u8]) -> Result<(), WireError> {
-    let (mut values, mut in_string) = (0, false);
+    let mut values = 0;
+    let mut in_string = false;
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match byte {

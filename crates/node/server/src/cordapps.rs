@@ -87,7 +87,8 @@ impl AppLoader {
         if latest.applications.catalog == catalog {
             return Ok(latest);
         }
-        let (mut known, mut failures) = (latest.loaded, Vec::new());
+        let mut known = latest.loaded;
+        let mut failures = Vec::new();
         known.extend(lock(&self.scan).admitted.clone());
         let mut loaded = LoadedPackages::new();
         for entry in catalog.entries() {
@@ -102,7 +103,8 @@ impl AppLoader {
                 Err(refusal) => failures.push(load_failure(entry, &refusal)),
             }
         }
-        let (built_in, store) = (self.built_in.clone(), store.clone());
+        let built_in = self.built_in.clone();
+        let store = store.clone();
         let configuration = self.configuration.clone();
         let combine = move || {
             let set = AppSet::combine(&built_in, &catalog, &store, loaded, failures);
@@ -184,7 +186,8 @@ impl AppLoader {
         self: &Arc<Self>,
         store: &Store,
     ) -> Result<Applications, NodeError> {
-        let (set, files) = (self.load(store).await?, self.files().await?);
+        let set = self.load(store).await?;
+        let files = self.files().await?;
         let (plan, _) = self.admit(set, store, files, |_| async { Ok(()) }).await?;
         Ok(Applications::with_packages(&self.built_in, &plan.catalog, &plan.loaded)?)
     }
@@ -213,7 +216,8 @@ impl AppLoader {
             if plan.catalog.entries().iter().any(|it| Some(it.package) == package) {
                 continue;
             }
-            let (this, before) = (Arc::clone(self), plan.clone());
+            let this = Arc::clone(self);
+            let before = plan.clone();
             let add = move || before.add(read?, &this.built_in, &this.configuration);
             let admitted = async {
                 let next = blocking("validate a package", add).await??;
@@ -287,7 +291,8 @@ async fn load_stored(
     entry: &Entry,
     is_used: bool,
 ) -> Result<Result<LoadedPackage, Refusal>, NodeError> {
-    let (started, hash) = (Instant::now(), entry.package);
+    let started = Instant::now();
+    let hash = entry.package;
     let bytes = store.app_package(&hash).await?;
     let load = move || {
         let package = Package::decode(&bytes.ok_or(Refusal::Missing)?)?;
@@ -329,7 +334,8 @@ pub async fn required_schemas(
     store: &Store,
 ) -> Result<RequiredSchemas, NodeError> {
     let loader = AppLoader::new(configuration, built_in)?;
-    let (set, files) = (loader.load(store).await?, loader.files().await?);
+    let set = loader.load(store).await?;
+    let files = loader.files().await?;
     let failures = set.failures.clone();
     // A file that contradicts the applied migrations must not prevent the others.
     let check = |store: Store| async move {

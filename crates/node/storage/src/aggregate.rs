@@ -146,7 +146,9 @@ impl Store {
             filter: Filter::for_query(schemas, &query.criteria)?,
             columns: Vec::new(),
         };
-        let (mut group_by, mut keys, mut aggregates) = (Vec::new(), Vec::new(), Vec::new());
+        let mut group_by = Vec::new();
+        let mut keys = Vec::new();
+        let mut aggregates = Vec::new();
         for field in &query.group_by {
             let (sql, kind) = list.field(field)?;
             keys.push(list.value(&sql, kind, field));
@@ -176,7 +178,8 @@ impl Store {
             let read = |outputs: &[Output<'_>]| -> Result<Vec<_>, Error> {
                 outputs.iter().map(|output| output.read(row)).collect()
             };
-            let (key, values) = (read(&keys)?, read(&aggregates)?);
+            let key = read(&keys)?;
+            let values = read(&aggregates)?;
             groups.push(Group { key, values });
         }
         groups.sort_by(|a, b| a.key.cmp(&b.key));

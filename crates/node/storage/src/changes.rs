@@ -151,7 +151,8 @@ impl Changes {
                        CASE WHEN term = $1 THEN 0 ELSE number END
                    FROM write_turn WHERE singleton = 1";
         let mut connection = store.database().connect(ConnectionPurpose::Read).await?;
-        let (mut seen, mut interval) = (None, MIN_POLL_INTERVAL);
+        let mut seen = None;
+        let mut interval = MIN_POLL_INTERVAL;
         loop {
             interval = (interval * 5 / 4).min(MAX_POLL_INTERVAL);
             let row = connection.fetch_one(operation, sql, values![&fence.term]);

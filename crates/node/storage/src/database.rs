@@ -201,7 +201,8 @@ impl Database {
     }
 
     fn connect_error(&self, source: sqlx::Error) -> Error {
-        let (database, source) = (self.name.clone(), source.into());
+        let database = self.name.clone();
+        let source = source.into();
         match self.engine() {
             Engine::Postgres => Error::Connect { database, source },
             Engine::Sqlite => Error::Open { database, source },
@@ -254,7 +255,8 @@ impl Database {
         purpose: ConnectionPurpose,
         is_pooled: bool,
     ) -> BoxFuture<'_, Result<Connection, Error>> {
-        let (timeout, is_read) = (self.options.connect_timeout, purpose == ConnectionPurpose::Read);
+        let timeout = self.options.connect_timeout;
+        let is_read = purpose == ConnectionPurpose::Read;
         Box::pin(async move {
             let connection = match &self.pools {
                 Pools::Postgres { servers, readers, control } => {
@@ -312,7 +314,8 @@ impl Database {
     /// Fails if two open connections share a server process, which shows a pooler in transaction or
     /// statement mode. A busy pooler may escape this check.
     async fn reject_transaction_pooling(&self, servers: &Arc<Servers>) -> Result<(), Error> {
-        let (purpose, timeout) = (ConnectionPurpose::Control, self.options.connect_timeout);
+        let purpose = ConnectionPurpose::Control;
+        let timeout = self.options.connect_timeout;
         let first = self.open_session(servers, purpose, timeout).await;
         let first = first.map_err(|source| self.connect_error(source))?;
         let second = self.open_session(servers, purpose, timeout).await;
@@ -386,7 +389,8 @@ impl Database {
         let sql = "SELECT name, setting FROM pg_settings
                    WHERE name IN ('fsync', 'full_page_writes', 'server_version')";
         for row in connection.fetch(operation, sql, values![]).await? {
-            let (name, setting) = (row.text(0)?, row.text(1)?);
+            let name = row.text(0)?;
+            let setting = row.text(1)?;
             if name == "server_version" {
                 info!("connected to PostgreSQL {setting} at {}", self.name);
             } else if setting == "off" {

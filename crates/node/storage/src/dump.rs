@@ -169,7 +169,8 @@ impl Store {
         if <[u8; 8]>::deserialize_reader(input)? != MAGIC {
             return Err(DumpError::Invalid("its format is unknown"));
         }
-        let (found, known) = (u64::deserialize_reader(input)?, migrate::CORE_VERSION);
+        let found = u64::deserialize_reader(input)?;
+        let known = migrate::CORE_VERSION;
         if found != known {
             return Err(DumpError::Version { found, known });
         }
@@ -248,7 +249,8 @@ async fn dump(
         let count = rows.first().map_or(Ok(0), |row| row.count(0))?;
         tables.push((Table::read(connection, name).await?, count));
     }
-    let (mut done, total) = (0, tables.iter().map(|(_, count)| count).sum::<u64>());
+    let mut done = 0;
+    let total = tables.iter().map(|(_, count)| count).sum::<u64>();
     (MAGIC, migrate::CORE_VERSION).serialize(output)?;
     for (table, count) in tables {
         (table.fingerprint(), count).serialize(output)?;
@@ -411,12 +413,15 @@ impl Table {
         let names: Vec<String> = (0..self.columns.len()).map(|i| format!("c{i}")).collect();
         let kinds = self.columns.iter().map(|(_, kind)| *kind);
         let columns: Vec<_> = names.iter().map(String::as_str).zip(kinds).collect();
-        let (name, targets, sources) = (self.name, self.column_list(), names.join(", "));
+        let name = self.name;
+        let targets = self.column_list();
+        let sources = names.join(", ");
         let sql = format!("INSERT INTO {name} ({targets}) SELECT {sources} FROM {{rows}}");
         let insert = BatchStatement::new(&sql, 0, &columns);
         let mut remaining = u64::deserialize_reader(input)?;
         while remaining > 0 {
-            let (mut rows, mut bytes) = (Vec::new(), 0);
+            let mut rows = Vec::new();
+            let mut bytes = 0;
             while remaining > 0 && bytes < BATCH_BYTES && rows.len() < BATCH_ROWS * names.len() {
                 bytes += self.decode(input, &mut rows)?;
                 remaining -= 1;
@@ -444,12 +449,14 @@ mod hostile_tests {
     /// Also claims the largest row, so that the row's length does not limit those of its values.
     fn check(input: &[u8]) {
         let columns = [Kind::Int, Kind::Text, Kind::Bytes].map(|kind| (String::new(), kind));
-        let (name, columns) = ("table", columns.to_vec());
+        let name = "table";
+        let columns = columns.to_vec();
         let table = Table { name, columns };
         let values = input.get(4..).unwrap_or_default();
         let largest = [&MAX_ROW_BYTES.to_le_bytes()[..], values].concat();
         for row in [input, &largest[..]] {
-            let (mut rest, mut values) = (row, Vec::new());
+            let mut rest = row;
+            let mut values = Vec::new();
             if let Ok(size) = table.decode(&mut rest, &mut values) {
                 assert_eq!((4 + size + rest.len(), values.len()), (row.len(), 3));
             }

@@ -51,7 +51,8 @@ fn contents(units: &[Arc<PreparedUnit>], locks: &[Arc<PreparedLock>]) -> Vec<Con
         }
         contents.extend(unit.received.iter().map(|_| Content::Inbox));
         if let Some(last) = unit.buffered.last() {
-            let (peer, number) = (&last.message.peer, last.number);
+            let peer = &last.message.peer;
+            let number = last.number;
             let mut consumed = units.iter().flat_map(|unit| &unit.consumed);
             let is_consumed = consumed.any(|id| (&id.peer, id.sequence) == (peer, number));
             contents.push(match is_consumed {

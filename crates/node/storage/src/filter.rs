@@ -130,7 +130,8 @@ impl Filter {
             Criteria::Notaries(names) => self.any_of("v.notary", names.iter()),
             Criteria::Refs(refs) => {
                 let conditions = refs.iter().map(|state| {
-                    let (tx, index) = (self.bind(state.tx.as_bytes()), self.bind(state.index));
+                    let tx = self.bind(state.tx.as_bytes());
+                    let index = self.bind(state.index);
                     format!("(v.tx_id = {tx} AND v.idx = {index})")
                 });
                 join(conditions.collect(), " OR ", FALSE)
@@ -306,7 +307,8 @@ impl Filter {
         states: &str,
         extra: &str,
     ) -> String {
-        let (from, condition) = (self.tables(schemas, states), &self.condition);
+        let from = self.tables(schemas, states);
+        let condition = &self.condition;
         format!(
             "SELECT {columns} FROM {from}
              WHERE CASE WHEN ({condition}) AND {extra} THEN 1 ELSE 0 END > 0"
@@ -333,8 +335,10 @@ impl Filter {
         amount: &str,
     ) -> (String, Vec<Value>) {
         let matches = format!("({}) AND l.flow_id IS NULL", self.condition);
-        let (state_type, limit) = (self.bind(state_type), self.bind(limit));
-        let (position, index) = (self.bind(after.0), self.bind(after.1));
+        let state_type = self.bind(state_type);
+        let limit = self.bind(limit);
+        let position = self.bind(after.0);
+        let index = self.bind(after.1);
         let states = format!(
             "(SELECT * FROM vault_states WHERE status = 0 AND state_type = {state_type}
               AND (produced_seq, idx) > ({position}, {index})

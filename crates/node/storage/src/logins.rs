@@ -16,7 +16,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 impl Store {
     /// Returns the secret key that authenticates login sessions. It never changes.
     pub async fn login_key(&self) -> Result<HmacKey, Error> {
-        let (operation, sql) = ("reading the login key", "SELECT secret FROM login_key");
+        let operation = "reading the login key";
+        let sql = "SELECT secret FROM login_key";
         match self.fetch_rows(operation, sql, values![]).await?.first() {
             Some(row) => Ok(HmacKey::new(&row.bytes(0)?)),
             None => Err(Error::corrupt("login key", "its table is empty")),

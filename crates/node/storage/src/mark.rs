@@ -204,7 +204,9 @@ impl State {
         fail::fail_point!("mark::before_sync");
         self.file.iter().try_for_each(File::sync_data)?;
         fail::fail_point!("mark::after_sync");
-        (self.slot, self.is_dirty, self.has_failed) = (1 - self.slot, false, false);
+        self.slot = 1 - self.slot;
+        self.is_dirty = false;
+        self.has_failed = false;
         Ok(())
     }
 }
@@ -309,7 +311,8 @@ mod tests {
     #[tokio::test]
     async fn torn_write_keeps_the_last_synced_position() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, copy) = (directory.path().join("a"), directory.path().join("b"));
+        let path = directory.path().join("a");
+        let copy = directory.path().join("b");
         let mark = Mark::open(path.clone(), false).await.unwrap();
         for synced in [10, 20, 30] {
             raise(&mark, synced, Synced).await.unwrap();

@@ -437,7 +437,8 @@ async fn read_usable(
 /// ones first, so a history that differs from the start is never reported as a newer release.
 fn check_history(migrations: &[Migration]) -> Result<(), SchemaError> {
     for migration in migrations {
-        let (component, version) = (migration.component.clone(), migration.version);
+        let component = migration.component.clone();
+        let version = migration.version;
         match migration.state {
             MigrationState::Changed => return Err(SchemaError::Changed { component, version }),
             MigrationState::Unknown(_) => {
@@ -480,7 +481,8 @@ async fn check(store: &Store, is_missing: fn(MigrationState) -> bool) -> Result<
             MigrationState::BackfillPending(_) => " (its table needs a backfill)",
             _ => "",
         };
-        let (component, version) = (&migration.component, migration.version);
+        let component = &migration.component;
+        let version = migration.version;
         pending.push(format!("{component} {version}{suffix}"));
     }
     if pending.is_empty() {

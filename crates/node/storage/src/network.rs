@@ -138,7 +138,8 @@ impl NetworkStore {
 
     /// Starts a write transaction, once no other is open. Dropping the session rolls it back.
     pub async fn write(&self) -> Result<Session, Error> {
-        let (database, operation) = (self.0.database(), "waiting for the write turn");
+        let database = self.0.database();
+        let operation = "waiting for the write turn";
         let mut session =
             Session { guard: DiscardGuard(Some(database.control().await?)), in_transaction: true };
         let begun = database.queued(session.connection().begin()).await;

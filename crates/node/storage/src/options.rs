@@ -211,7 +211,8 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     if servers.len() > MAX_SERVERS {
         return Err(malformed(format!("it lists more than {MAX_SERVERS} servers")));
     }
-    let (mut user, mut password) = (None, None);
+    let mut user = None;
+    let mut password = None;
     if let Some(credentials) = credentials {
         let (name, secret) = match credentials.split_once(':') {
             Some((name, secret)) => (name, Some(secret)),
@@ -223,7 +224,10 @@ fn parse_postgres(rest: &str) -> Result<DatabaseUrl, UrlError> {
     if servers.iter().any(|server| server.host.is_empty()) || database.is_empty() {
         return Err(malformed("it lacks a host or a database; expected //HOST[:PORT]/DATABASE"));
     }
-    let (mut schema, mut tls, mut root, mut ignored) = (None, None, None, Vec::new());
+    let mut schema = None;
+    let mut tls = None;
+    let mut root = None;
+    let mut ignored = Vec::new();
     let mut target = ServerType::default();
     for parameter in parameters.split('&').filter(|text| !text.is_empty()) {
         let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));

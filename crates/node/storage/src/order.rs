@@ -63,7 +63,8 @@ impl Order {
     /// Returns the terms of the `ORDER BY` clause.
     pub(crate) fn terms(&self) -> String {
         let terms = self.0.iter().map(|key| {
-            let (column, direction) = (&key.column, if key.descending { " DESC" } else { "" });
+            let column = &key.column;
+            let direction = if key.descending { " DESC" } else { "" };
             match key.nullable {
                 true => format!("({column} IS NULL), {column}{direction}"),
                 false => format!("{column}{direction}"),
@@ -100,7 +101,8 @@ impl Order {
         // the database start an index scan at the position.
         let mut on_tie = "1 = 0".to_owned();
         for (key, value) in self.0.iter().zip(position).rev() {
-            let (column, op) = (&key.column, if key.descending { '<' } else { '>' });
+            let column = &key.column;
+            let op = if key.descending { '<' } else { '>' };
             let value: Value = match (value, key.kind) {
                 (ColumnValue::Null, _) if key.nullable => {
                     on_tie = format!("({column} IS NULL AND {on_tie})");

@@ -33,7 +33,8 @@ const MAX_INLINE_BYTES: usize = 16 * 1024;
 /// a blocking thread.
 pub(crate) fn may_block(unit: &UnitOfWork) -> bool {
     let of_steps = unit.steps.iter().flat_map(|step| &step.recordings);
-    let (mut states, mut bytes) = (0, 0);
+    let mut states = 0;
+    let mut bytes = 0;
     for recording in of_steps.chain(&unit.recordings) {
         if recording.states != StatesToRecord::None && recording.finality == Finality::Final {
             let outputs = recording.transaction.wire().outputs();
@@ -190,7 +191,8 @@ impl PreparedUnit {
             released: unit.released,
             ..Self::default()
         };
-        let (mut outgoing, mut recordings) = (Vec::new(), Vec::new());
+        let mut outgoing = Vec::new();
+        let mut recordings = Vec::new();
         for step in unit.steps {
             prepared.consumed.extend(step.consumed);
             outgoing.extend(step.outgoing);
@@ -260,7 +262,8 @@ impl PreparedUnit {
 
 impl PreparedRecording {
     pub(crate) fn new(recording: Recording, relevance: &Relevance, schemas: &Schemas) -> Self {
-        let (states, finality) = (recording.states, recording.finality);
+        let states = recording.states;
+        let finality = recording.finality;
         let transaction = recording.transaction;
         let wire = transaction.wire();
         let mut outputs = Vec::new();
@@ -287,7 +290,8 @@ impl PreparedRecording {
                 });
             }
         }
-        let (tx, inputs) = (transaction.id(), wire.inputs().to_vec());
+        let tx = transaction.id();
+        let inputs = wire.inputs().to_vec();
         if let Some(error) = mapping_error {
             // Log once per transaction, regardless of the number of affected states.
             tracing::warn!(
@@ -326,7 +330,8 @@ pub(crate) struct PreparedLock {
 
 impl PreparedLock {
     pub(crate) fn new(request: LockRequest, schemas: &Schemas) -> Result<Self, QueryError> {
-        let (criteria, target) = (request.criteria, request.target);
+        let criteria = request.criteria;
+        let target = request.target;
         let mut types = types(&criteria).unwrap_or_default().to_vec();
         let by_reference_only =
             matches!(target, LockTarget::References(_)) && criteria == Criteria::unconsumed();
@@ -337,7 +342,8 @@ impl PreparedLock {
             LockTarget::Sum { .. } | LockTarget::Count(_) => criteria,
         };
         let mut filter = Filter::new(schemas, &criteria)?;
-        let (mut amount, mut ranges) = (None, None);
+        let mut amount = None;
+        let mut ranges = None;
         if let LockTarget::Sum { schema, column, .. } = &target {
             amount = Some(filter.numeric_column(schemas, schema, column)?);
             ranges = schemas.index_ranges(schema, column, &criteria);

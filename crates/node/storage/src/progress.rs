@@ -100,7 +100,8 @@ impl Progress {
         connection: &mut Connection,
         in_transaction: bool,
     ) -> Result<FenceCheck, Error> {
-        let (store, fence) = (&self.store, &self.fence);
+        let store = &self.store;
+        let fence = &self.fence;
         // This commit will replace the mark, which may be the only evidence of another instance's
         // lost commit.
         let mark = store.mark_position().filter(|_| !self.is_recovery);

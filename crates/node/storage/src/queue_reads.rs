@@ -110,13 +110,17 @@ impl Store {
                    WHERE peer = $1 AND sequence > $2 AND sequence <= $3
                        AND (partitions & $4) <> 0
                    ORDER BY sequence LIMIT $6";
-        let (first, last, wanted) = (int(after)?, int(up_to)?, mask(partitions));
+        let first = int(after)?;
+        let last = int(up_to)?;
+        let wanted = mask(partitions);
         let rows = retry_if_disconnected(|| {
             let parameters = values![peer, first, last, wanted, MAX_INLINE_BYTES, INBOX_PAGE_ROWS];
             self.fetch_rows(operation, sql, parameters)
         });
         let rows = rows.await?;
-        let (mut messages, mut end, mut bytes) = (Vec::new(), after, 0);
+        let mut messages = Vec::new();
+        let mut end = after;
+        let mut bytes = 0;
         let mut is_last_page = rows.len() < INBOX_PAGE_ROWS as usize;
         for row in rows {
             if bytes >= MAX_PAGE_BYTES {

@@ -250,7 +250,8 @@ impl Store {
         };
         let parameters = values![before.as_micros(), since, last, page_limit(limit)];
         let decode = |row: &Row| {
-            let (since, tx) = (row.timestamp(0)?, row.tx_id(1)?);
+            let since = row.timestamp(0)?;
+            let tx = row.tx_id(1)?;
             Ok(InFlightTransaction { since, tx })
         };
         self.fetch_all(operation, sql, parameters, decode).await
@@ -427,14 +428,16 @@ impl Store {
         let Some(last) = size_rows[..count_within_page(sizes)].last() else {
             return Ok(Vec::new());
         };
-        let (last_peer, last_sequence) = (last.text(0)?, last.int(1)?);
+        let last_peer = last.text(0)?;
+        let last_sequence = last.int(1)?;
         let sql = "SELECT peer, sequence, envelope FROM inbox
                    WHERE (peer, sequence) > ($1, $2) AND (peer, sequence) <= ($3, $4)
                    ORDER BY peer, sequence";
         let parameters = values![peer, sequence, last_peer, last_sequence];
         let mut messages = Vec::new();
         for row in reader.fetch(operation, sql, parameters).await? {
-            let (peer, sequence) = (name(&row, 0)?, row.count(1)?);
+            let peer = name(&row, 0)?;
+            let sequence = row.count(1)?;
             messages.push(InboxMessage {
                 id: InboxId { peer, sequence },
                 envelope: row.bytes(2)?.into(),

@@ -71,7 +71,8 @@ impl Store {
         let sql = "SELECT page, CAST(LENGTH(spends) AS BIGINT) FROM notary_history
                    WHERE page > $1 ORDER BY page LIMIT $2";
         let parameters = values![int(after_page)?, limit.min(MAX_ROWS)];
-        let (mut last_page, mut bytes) = (after_page, 0);
+        let mut last_page = after_page;
+        let mut bytes = 0;
         for row in self.fetch_rows(operation, sql, parameters).await? {
             last_page = row.count(0)?;
             bytes += row.count(1)?;
@@ -92,7 +93,8 @@ fn digest(row: &Row, column: usize) -> Result<SecureHash, Error> {
 }
 
 fn history_page(row: &Row) -> Result<HistoryPage, Error> {
-    let (pages, digest) = (row.count(0)?, digest(row, 1)?);
+    let pages = row.count(0)?;
+    let digest = digest(row, 1)?;
     let spends = borsh::from_slice(&row.bytes(2)?)
         .map_err(|error| Error::corrupt(format!("page {pages} of the notary's history"), error))?;
     let head = HistoryHead { pages, digest };

@@ -328,7 +328,8 @@ impl Store {
                    WHERE valid_from <= $2 AND (quarantine IS NULL OR newest_evidence < $2)
                        AND (database_id = $3 OR NOT EXISTS (SELECT 1 FROM lease_history)
                            OR EXISTS (SELECT 1 FROM settings WHERE name = $4 AND value = $5))";
-        let (started, database) = (evidence.started.as_micros(), &evidence.database);
+        let started = evidence.started.as_micros();
+        let database = &evidence.database;
         let parameters = values![reason.as_str(), started, database, owner_setting, ours];
         let operation = "quarantining the database";
         fail::fail_point!("quarantine::before_detection");
@@ -361,7 +362,8 @@ impl Store {
             Err(error) => return Err(error),
         };
         let database = row.array(0, "database id")?;
-        let (valid_from, last_batch) = (row.timestamp(1)?, row.opt_int(3)?);
+        let valid_from = row.timestamp(1)?;
+        let last_batch = row.opt_int(3)?;
         let latest = row.optional(5, |row, column| {
             Ok(Position {
                 database,
@@ -449,7 +451,8 @@ pub(crate) fn compare(
     if evidence.database != *database {
         return Some(Rollback::Replaced);
     }
-    let (generation, expected) = (evidence.generation, evidence.batch);
+    let generation = evidence.generation;
+    let expected = evidence.batch;
     let Some(found) = last_batch.and_then(|batch| u64::try_from(batch).ok()) else {
         return Some(Rollback::TermLost { generation });
     };

@@ -280,7 +280,8 @@ fn insert_statement(table: &TableDescription) -> BatchStatement {
     // The input rows use generated column names, which cannot collide with the table's columns.
     let inputs: Vec<String> = (0..table.columns.len()).map(|i| format!("c{i}")).collect();
     let mut columns = vec![("tx", Kind::Bytes), ("number", Kind::Int)];
-    let (mut targets, mut sources) = (String::new(), String::new());
+    let mut targets = String::new();
+    let mut sources = String::new();
     for (input, column) in inputs.iter().zip(&table.columns) {
         columns.push((input.as_str(), kind(column.kind)));
         targets.push_str(&format!(", \"{}\"", column.name));

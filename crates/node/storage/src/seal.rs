@@ -51,7 +51,8 @@ async fn export<E: From<Error>>(
     connection.for_each_row(OPERATION, sql, read_total).await?;
     let total = total.ok_or(Error::NotaryNotSealed)?;
 
-    let (mut page, mut done) = (Spends::default(), 0);
+    let mut page = Spends::default();
+    let mut done = 0;
     for (sql, is_state) in [
         (
             "SELECT tx_id, requester, request_signature, committed_at FROM notary_transactions

@@ -205,7 +205,9 @@ impl Selector {
             amount: requested,
             max_states: request.max_states,
         };
-        let (flow, seq, wait) = (request.flow, request.seq, false);
+        let flow = request.flow;
+        let seq = request.seq;
+        let wait = false;
         let (selection, _) = self.serve(flow, seq, &demand, wait).await?;
         match selection {
             Selection::Locked(selected) => Ok(selected.states),
@@ -377,7 +379,8 @@ impl Selector {
         searcher.own_commits.mark_unchanged();
         searcher.foreign_commits.mark_unchanged();
         lock(&queue.waiters).begin_round();
-        let (started, avoided) = (Instant::now(), self.avoided());
+        let started = Instant::now();
+        let avoided = self.avoided();
         // Enough for the largest selection, and for one state for each of many small ones.
         let limit = demand.state_limit() + avoided.len() + MAX_PARALLEL_FLOWS;
         let mut supplies = Vec::new();
@@ -387,7 +390,8 @@ impl Selector {
             supply.mark_avoided(&avoided);
             supplies.push(supply);
         }
-        let (now, mut waiters) = (Instant::now(), lock(&queue.waiters));
+        let now = Instant::now();
+        let mut waiters = lock(&queue.waiters);
         searcher.needs_totals = waiters.finish_round(&mut supplies, now);
         searcher.is_due = searcher.needs_totals;
         searcher.not_before = now + (now - started).min(MAX_SEARCH_PAUSE);

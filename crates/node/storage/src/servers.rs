@@ -101,7 +101,8 @@ impl Servers {
     ) -> BoxFuture<'a, SqlResult<Session>> {
         Box::pin(async move {
             let mut deadline = Instant::now() + limit;
-            let (mut attempts, mut failures) = (FuturesUnordered::new(), Vec::new());
+            let mut attempts = FuturesUnordered::new();
+            let mut failures = Vec::new();
             for server in 0..self.servers.len() {
                 attempts.push(self.attempt(server, settings, Duration::ZERO));
                 failures.push(None);
@@ -309,7 +310,8 @@ impl Watchdog {
     /// plain timeout could not distinguish a slow statement from a server that has disappeared.
     fn is_working(&self) -> BoxFuture<'_, bool> {
         Box::pin(async move {
-            let ((pid, started), limit) = (self.backend, self.servers.silence_timeout);
+            let (pid, started) = self.backend;
+            let limit = self.servers.silence_timeout;
             let sql = format!(
                 "SELECT COUNT(*) > 0 FROM pg_stat_activity
                  WHERE pid = {pid} AND {SERVER_START} = {started} AND (state NOT LIKE 'idle%'

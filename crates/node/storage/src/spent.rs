@@ -123,7 +123,8 @@ impl Store {
     ) -> Result<Vec<(TxId, u64)>, Error> {
         let sql = "SELECT tx_id, CAST(LENGTH(bytes) AS BIGINT) FROM transactions
                    WHERE tx_id >= $1 AND status = 1 ORDER BY tx_id LIMIT $2";
-        let (operation, parameters) = ("listing transactions", values![from, limit.min(MAX_ROWS)]);
+        let operation = "listing transactions";
+        let parameters = values![from, limit.min(MAX_ROWS)];
         let decode = |row: &Row| Ok((row.tx_id(0)?, row.count(1)?));
         self.fetch_all(operation, sql, parameters, decode).await
     }

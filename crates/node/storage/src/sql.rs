@@ -614,7 +614,8 @@ impl<'a> Chunks<'a> {
         scalars: &'a [Value],
         rows: Vec<Value>,
     ) -> Self {
-        let (sql, partial_row) = (&batch.sql, rows.len() % batch.columns.len());
+        let sql = &batch.sql;
+        let partial_row = rows.len() % batch.columns.len();
         assert_eq!(scalars.len(), batch.scalars, "wrong number of scalar parameters for {sql}");
         assert_eq!(partial_row, 0, "incomplete input row for {sql}");
         Self { engine, batch, scalars, rows: rows.into_iter() }

@@ -58,7 +58,8 @@ impl Store {
             rows.await
         });
         let decode = |row: &Row| {
-            let (tx, bytes) = (row.tx_id(0)?, row.opt_bytes(1)?);
+            let tx = row.tx_id(0)?;
+            let bytes = row.opt_bytes(1)?;
             let transaction = bytes.map(|bytes| decode_transaction(tx, &bytes));
             Ok((tx, transaction.transpose()?))
         };
@@ -100,7 +101,8 @@ impl Store {
                    WHERE t.peer = $1";
         let parameters = values![peer, transfer.map(|id| id.0.to_vec())];
         let decode = |row: &Row| {
-            let (bytes, ahead) = (row.count(0)?, row.count(1)?);
+            let bytes = row.count(0)?;
+            let ahead = row.count(1)?;
             Ok(StagingUsage { bytes, ahead })
         };
         let operation = "reading the size of staged backchains";

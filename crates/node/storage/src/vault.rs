@@ -72,11 +72,13 @@ impl Store {
     pub async fn vault_query(&self, query: &VaultQuery) -> Result<Page, Error> {
         let operation = "querying the vault";
         query.validate()?;
-        let (schemas, page) = (self.schemas(), &query.page);
+        let schemas = self.schemas();
+        let page = &query.page;
         let filter = Filter::for_query(schemas, &query.criteria)?;
         let (count, count_values) = filter.select(schemas, "COUNT(*)", "");
         let (order, select, values) = page_statement(filter, schemas, query)?;
-        let (number, size) = (page.number, page.size as usize);
+        let number = page.number;
+        let size = page.size as usize;
         let wants_total = page.after.is_none() && !page.skip_total;
         let found = self.database().snapshot(async move |connection| {
             configure_planner(connection, query).await?;

@@ -108,7 +108,8 @@ impl WriteHealth {
     /// Records a failed commit. Logs a warning only if the reason differs from that of the previous
     /// failure.
     pub(crate) fn record_failure(&self, error: &Error) {
-        let (reason, mut state) = (error_chain(error), lock(&self.0));
+        let reason = error_chain(error);
+        let mut state = lock(&self.0);
         if state.commits.as_ref().is_none_or(|last| last.reason != reason) {
             warn!("the database could not commit; retrying: {reason}");
         }

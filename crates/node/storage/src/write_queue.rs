@@ -48,9 +48,11 @@ impl WriteQueue {
 
     /// Runs `work`, which takes the write lock, once no other connection has waited longer.
     pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        let (since, started) = (now(), Instant::now());
+        let since = now();
+        let started = Instant::now();
         let mut work = std::pin::pin!(work);
-        let (mut may_start, mut has_waited) = (false, false);
+        let mut may_start = false;
+        let mut has_waited = false;
         let result = loop {
             let is_first = self.first_waiter().is_none_or(|first| first >= since);
             if is_first && has_waited {

@@ -173,7 +173,8 @@ impl Writer {
     /// If the returned future is dropped, the unit may still be committed.
     pub async fn commit(&self, unit: UnitOfWork) -> Result<Committed, CommitError> {
         let prepared = if crate::prepare::may_block(&unit) {
-            let (store, relevance) = (self.store.clone(), self.relevance.clone());
+            let store = self.store.clone();
+            let relevance = self.relevance.clone();
             let prepare = move || PreparedUnit::new(unit, &relevance, store.schemas());
             // A mapper's panic is caught, so this fails only while the process stops.
             let prepared = quorate_runtime::tasks::blocking("map states", prepare).await;
@@ -216,7 +217,8 @@ impl Writer {
             target: LockTarget::References(Vec::new()),
             max_states: 0,
         })?;
-        (prepared.target, prepared.is_selection) = (LockTarget::References(states), true);
+        prepared.target = LockTarget::References(states);
+        prepared.is_selection = true;
         self.send_lock(prepared).await
     }
 
@@ -433,7 +435,8 @@ impl WriterService {
     /// renewal whenever the writer is idle, so that [`Writer::health`] also reports the outages of
     /// an idle node. It runs until it is dropped.
     pub fn probe(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (store, fence) = (self.store.clone(), self.fence.clone());
+        let store = self.store.clone();
+        let fence = self.fence.clone();
         let space = self.health.clone().watch_space(store.clone());
         let renewals = self.health.clone().probe(store, fence, self.heartbeats.clone());
         async move {
@@ -444,7 +447,8 @@ impl WriterService {
     /// Returns a future that feeds [`Writer::changes`]. It runs until it is dropped, and does
     /// nothing under an exclusive lease.
     pub fn follow_changes(&self) -> impl Future<Output = ()> + Send + use<> {
-        let (store, fence) = (self.store.clone(), self.fence.clone());
+        let store = self.store.clone();
+        let fence = self.fence.clone();
         let changes = self.changes.clone();
         async move { changes.follow(&store, &fence).await }
     }
@@ -613,7 +617,8 @@ impl WriterService {
     async fn attempt(&mut self, group: &mut Vec<Job>) -> Result<BatchResults, AttemptError> {
         let may_grow = std::mem::take(&mut self.accepts_late_jobs);
         self.connect().await.map_err(AttemptError::NotCommitted)?;
-        let (requested, mut taken) = (Instant::now(), None);
+        let requested = Instant::now();
+        let mut taken = None;
         let outcome = self.transact(group, may_grow, &mut taken).await;
         self.changes.note_transaction_time(requested.elapsed());
         if let Some(metrics) = &self.metrics {
@@ -631,14 +636,16 @@ impl WriterService {
         may_grow: bool,
         taken: &mut Option<Instant>,
     ) -> Result<BatchResults, AttemptError> {
-        let (mut units, mut locks) = (Vec::new(), Vec::new());
+        let mut units = Vec::new();
+        let mut locks = Vec::new();
         let response_timeout = self.store.database().response_timeout();
         // Move the session into this future, so that dropping the future also drops the connection
         // and its open transaction.
         let mut session = self.session.take().expect("the caller opens the session");
         let started = Instant::now();
         let in_transaction = std::mem::take(&mut session.in_transaction);
-        let (connection, combiner) = (&mut session.connection, &mut session.combiner);
+        let connection = &mut session.connection;
+        let combiner = &mut session.combiner;
         let work = async {
             let checked = self.progress.check_fence(connection, in_transaction);
             let (turn, owned) = match checked.await.map_err(AttemptError::NotCommitted)? {
@@ -655,8 +662,10 @@ impl WriterService {
                     Job::Lock(lock, _) => locks.push(lock.clone()),
                 }
             }
-            let (schemas, fence) = (self.store.schemas(), &self.fence);
-            let (now, number) = (turn.now, turn.number);
+            let schemas = self.store.schemas();
+            let fence = &self.fence;
+            let now = turn.now;
+            let number = turn.number;
             let mut batch = Batch::new(connection, combiner, schemas, fence, now, number, owned);
             let results = apply::apply(&mut batch, &units, &locks).await;
             let results = results.map_err(AttemptError::Rejected)?;
@@ -803,7 +812,8 @@ impl WriterService {
                 "SELECT CAST(pid AS BIGINT), CAST(backend_start AS TEXT) FROM pg_stat_activity
                        WHERE pid = pg_backend_pid()";
             if let Some(row) = connection.fetch_one(operation, sql, values![]).await? {
-                let (pid, started) = (row.int(0)?, row.text(1)?);
+                let pid = row.int(0)?;
+                let started = row.text(1)?;
                 backend = Some(Backend { pid, started });
             }
         }
@@ -852,7 +862,8 @@ fn partitions_after(
 }
 
 fn send_results(jobs: Vec<Job>, (committed, locked): BatchResults) {
-    let (mut committed, mut locked) = (committed.into_iter(), locked.into_iter());
+    let mut committed = committed.into_iter();
+    let mut locked = locked.into_iter();
     for job in jobs {
         // A send fails only if the caller has stopped waiting.
         match job {

@@ -101,7 +101,8 @@ pub(crate) async fn run(
         Err(fault) => fault,
     };
     Supervisor(ctx).abort();
-    let (app, version) = (package.name(), package.version());
+    let app = package.name();
+    let version = package.version();
     Err(FlowError::internal(format!(
         "flow {flow} of application {app} version {version} was stopped: {fault}"
     )))
@@ -179,7 +180,8 @@ impl GuestFlow<'_> {
 
     /// Counts `fuel` and a message of `bytes`, checks all limits, and lets other flows run.
     async fn charge(&mut self, fuel: u64, bytes: usize) -> Result<(), Fault> {
-        let (supervisor, usage) = (Supervisor(self.ctx), &mut self.usage);
+        let supervisor = Supervisor(self.ctx);
+        let usage = &mut self.usage;
         let fuel = fuel + FUEL_PER_BYTE * bytes as u64;
         usage.fuel += fuel;
         usage.bytes += bytes;
@@ -216,7 +218,8 @@ impl GuestFlow<'_> {
 // Authorising and performing calls.
 impl GuestFlow<'_> {
     async fn perform(&mut self, call: Call) -> Result<Vec<u8>, FlowError> {
-        let (ctx, app) = (self.ctx, self.package.name());
+        let ctx = self.ctx;
+        let app = self.package.name();
         match call {
             Call::Finish(_) | Call::Checked(_) => unreachable!("`serve` returns these calls"),
             Call::OpenSession(peer, flow) => reply(self.open_session(&peer, &flow).await),
@@ -337,7 +340,8 @@ impl GuestFlow<'_> {
             return Err(self.forbid(format!("open a session for the flow '{flow}'")));
         }
         let session = self.ctx.session_for(peer, flow).await?;
-        let (index, timeout) = (self.sessions.len() as u32, None);
+        let index = self.sessions.len() as u32;
+        let timeout = None;
         let chosen = session.counterparty().clone();
         self.sessions.push(session);
         Ok((SessionHandle { index, timeout }, chosen))
@@ -392,7 +396,8 @@ impl GuestFlow<'_> {
     }
 
     fn forbid(&self, action: impl AsRef<[u8]>) -> FlowError {
-        let (app, action) = (self.package.name(), sanitise(action));
+        let app = self.package.name();
+        let action = sanitise(action);
         FlowError::internal(format!("application {app} may not {action}"))
     }
 }

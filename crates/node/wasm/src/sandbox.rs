@@ -165,7 +165,8 @@ fn invalid_module(reason: impl ToString) -> SandboxError {
 /// Returns the size of the largest section that is not custom, code or data. Each instance has its
 /// own copy of the element section. The compiler reports a malformed module.
 fn largest_declaration_section(module: &[u8]) -> usize {
-    let (mut rest, mut largest) = (module.get(8..).unwrap_or_default(), 0);
+    let mut rest = module.get(8..).unwrap_or_default();
+    let mut largest = 0;
     // A section has an ID, a size in LEB128, and its content.
     while let [id, tail @ ..] = rest
         && let Some(last) = tail.iter().take(5).position(|byte| *byte < 0x80)

@@ -54,7 +54,9 @@ impl Organisation {
 
     /// Returns the organisation's entry in `crypto-config.yaml`.
     fn crypto_config(self, specs: &[String]) -> String {
-        let (name, domain, specs) = (self.msp_id(), self.domain(), specs.join(", "));
+        let name = self.msp_id();
+        let domain = self.domain();
+        let specs = specs.join(", ");
         format!("[{{Name: {name}, Domain: {domain}, EnableNodeOUs: true, Specs: [{specs}]}}]")
     }
 }
@@ -72,7 +74,8 @@ impl Credentials {
 
     /// Creates both organisations, with one orderer and one worker for each machine.
     pub(super) fn generate(admin: &Path, machines: &[Machine]) -> Result<Self> {
-        let (mut orderers, mut workers) = (Vec::new(), Vec::new());
+        let mut orderers = Vec::new();
+        let mut workers = Vec::new();
         for (number, Machine { host, .. }) in (1..).zip(machines) {
             // Commands on an orderer's own machine connect to the loopback address.
             let names = format!("[\"{host}\", localhost, 127.0.0.1]");
@@ -127,7 +130,8 @@ impl Credentials {
     /// Adds a CRL for a worker's signing certificate to the MSP directory of its organisation.
     pub(super) fn revoke_worker(&self, number: u32) -> Result<()> {
         let workers = Organisation::Workers;
-        let (domain, ca) = (workers.domain(), self.directory(workers).join("ca"));
+        let domain = workers.domain();
+        let ca = self.directory(workers).join("ca");
         let certificate = format!("msp/signcerts/worker{number}.{domain}-cert.pem");
         let crl = crypto_material::revocation_list(
             &read_text(&ca.join(format!("ca.{domain}-cert.pem")))?,
@@ -187,7 +191,8 @@ fn worker_spec(number: u32) -> String {
 fn copy_msp(source: &Path, target: &Path) -> Result<()> {
     for entry in fs::read_dir(source).map_err(GenerateError::read(source))? {
         let name = entry.map_err(GenerateError::read(source))?.file_name();
-        let (from, to) = (source.join(&name), target.join(&name));
+        let from = source.join(&name);
+        let to = target.join(&name);
         if from.is_dir() {
             copy_msp(&from, &to)?;
         } else if source.ends_with("keystore") {

@@ -37,9 +37,11 @@ pub(super) fn genesis_block(admin: &Path, machines: &[Machine]) -> Result<Vec<u8
 }
 
 fn configtx(machines: &[Machine]) -> String {
-    let (mut consenters, mut endpoints) = (String::new(), Vec::new());
+    let mut consenters = String::new();
+    let mut endpoints = Vec::new();
     for (number, machine) in (1..).zip(machines) {
-        let (host, port) = (&machine.host, machine.orderer_port);
+        let host = &machine.host;
+        let port = machine.orderer_port;
         let certificate = format!("{}/tls/server.crt", Organisation::Orderers.member(number));
         consenters += &format!(
             r#"
@@ -129,7 +131,8 @@ pub(super) fn write(
 }
 
 fn configuration(machine: &Machine) -> String {
-    let (public, private) = (public_interface(&machine.host), private_interface(&machine.host));
+    let public = public_interface(&machine.host);
+    let private = private_interface(&machine.host);
     let Machine { orderer_port, orderer_admin_port, orderer_operations_port, .. } = machine;
     format!(
         "General:

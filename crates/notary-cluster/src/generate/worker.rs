@@ -83,9 +83,11 @@ impl ClusterSettings {
     ) -> Result<Zeroizing<String>> {
         let WorkerAddress { host, p2p_port, rpc_port, operations_port } = address;
         check_host(host)?;
-        let (public, private) = (public_interface(host), private_interface(host));
+        let public = public_interface(host);
+        let private = private_interface(host);
         let name = quote(self.worker_name(number)?.as_str());
-        let (service, validating) = (quote(self.service_name.as_str()), self.validating);
+        let service = quote(self.service_name.as_str());
+        let validating = self.validating;
         let orderers: Vec<_> = self.orderers.iter().map(|text| quote(text)).collect();
         let orderers = orderers.join(", ");
         let password = || hex::encode(Entropy::system().bytes::<24>());

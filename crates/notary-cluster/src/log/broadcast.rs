@@ -91,7 +91,8 @@ impl Broadcaster {
 
     /// Submits an envelope to one orderer. Describes the problem unless the orderer accepts it.
     async fn submit_to(&self, index: usize, envelope: RawEnvelope) -> Option<String> {
-        let (orderer, queue) = (&self.channel.orderers[index], &self.queues[index]);
+        let orderer = &self.channel.orderers[index];
+        let queue = &self.queues[index];
         let connection_problem = || orderer.health().broadcast_problem.clone();
         if let Some(problem) = connection_problem() {
             return Some(problem);
@@ -145,7 +146,8 @@ async fn keep_connected(
                     run_stream(&connection, &orderer, &mut submissions, &mut pending).await;
                 {
                     let mut health = orderer.health();
-                    (health.failed_at, health.waiting_since) = (Some(Instant::now()), None);
+                    health.failed_at = Some(Instant::now());
+                    health.waiting_since = None;
                 }
                 match result {
                     Ok(()) => pending.clear(),

@@ -70,7 +70,8 @@ pub(super) fn genesis_position(encoded: &[u8], channel: &str) -> Result<LogPosit
     let genesis = Block::decode(encoded)?;
     let header = block::header(&genesis)?;
     if header.number != 0 {
-        let (expected, found) = (0, header.number);
+        let expected = 0;
+        let found = header.number;
         return Err(BlockFault::WrongNumber { expected, found });
     }
     block::check_data_hash(&genesis)?;
@@ -139,12 +140,14 @@ impl Chain {
     /// block, which is not verified. After an error the chain is unchanged.
     pub(super) fn append(&mut self, block: &Block) -> Result<Option<LogBlock>, Rejection> {
         let header = block::header(block)?;
-        let (number, hash) = (header.number, block::header_hash(header));
+        let number = header.number;
+        let hash = block::header_hash(header);
         if number < self.position.block || hash == self.position.hash {
             return Ok(None);
         }
         if number > self.next() {
-            let (expected, found) = (self.next(), number);
+            let expected = self.next();
+            let found = number;
             return Err(Rejection::Copy(BlockFault::WrongNumber { expected, found }));
         }
         block::verify_signatures(block, &self.policy)?;
@@ -158,7 +161,8 @@ impl Chain {
                 .map_err(|fault| Rejection::Permanent(invalid_block(number, &fault)))?;
             self.position.configuration = configuration;
         }
-        (self.position.block, self.position.hash) = (number, hash);
+        self.position.block = number;
+        self.position.hash = hash;
         let records = envelopes.iter().filter_map(|entry| self.record(entry));
         Ok(Some(LogBlock { position: self.position.clone(), records: records.collect() }))
     }

@@ -168,7 +168,8 @@ enum SourceError {
 /// Returns the error with which to give up on block `next`, if no orderer is going to deliver it.
 /// An orderer without an error, such as one that is behind, may still do so.
 fn permanent_error(source_errors: &[Option<SourceError>], next: u64) -> Option<LogError> {
-    let (mut is_pruned, mut reasons) = (false, Vec::new());
+    let mut is_pruned = false;
+    let mut reasons = Vec::new();
     for source_error in source_errors {
         match source_error.as_ref()? {
             SourceError::Pruned { block } if *block == next => is_pruned = true,
@@ -216,7 +217,8 @@ impl Reader {
 
     /// Records a failure. Returns the error that ends the download, if any.
     fn report(&self, failure: &Failure) -> Option<LogError> {
-        let (next, reason) = (self.download.next(), failure.to_string());
+        let next = self.download.next();
+        let reason = failure.to_string();
         {
             let mut health = self.orderer.health();
             health.delivered = 0;
@@ -296,7 +298,8 @@ impl Reader {
     /// Streams the blocks from `first` on. Returns `Ok` if the stream has fallen too far behind.
     async fn read_stream(&self, connection: &Connection, first: u64) -> Result<(), Failure> {
         let channel = &self.download.channel;
-        let (start, stop) = (BlockNumber(first), BlockNumber::MAX);
+        let start = BlockNumber(first);
+        let stop = BlockNumber::MAX;
         let seek = SeekRequest {
             // A block in a ledger is committed, so it is safe to read without a leader. Otherwise
             // every election would end all streams.
@@ -412,7 +415,8 @@ mod tests {
     const PRUNED: Option<SourceError> = Some(SourceError::Pruned { block: 7 });
 
     fn invalid() -> Option<SourceError> {
-        let (block, reason) = (7, "bad signature".to_owned());
+        let block = 7;
+        let reason = "bad signature".to_owned();
         Some(SourceError::Invalid { block, reason })
     }
 

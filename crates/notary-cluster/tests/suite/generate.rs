@@ -88,7 +88,8 @@ fn key_ids(worker: &Path) -> Vec<String> {
 fn bootstrapper_gives_all_workers_one_notary_key() {
     let network = tempdir().unwrap();
     let mut plan = plan(&["a.example", "b.example", "10.0.0.3"]);
-    (plan.dev_mode, plan.validating) = (false, true);
+    plan.dev_mode = false;
+    plan.validating = true;
     let machines = generate(&plan, network.path()).unwrap();
     let first = run_bootstrapper(network.path()).unwrap();
     assert!(!first.development);

@@ -248,7 +248,8 @@ impl CryptoMaterial {
         check_count(org, "Users.Count", user_count)?;
         for number in 1..=user_count {
             let name = format!("User{number}@{domain}");
-            let (role, algorithm) = (MemberRole::Client, clients.public_key_algorithm);
+            let role = MemberRole::Client;
+            let algorithm = clients.public_key_algorithm;
             self.add_member(&users.join(&name), &name, &[], role, algorithm, &cas)?;
         }
         // As in `cryptogen`, the administrator always has an ECDSA key.
@@ -308,7 +309,8 @@ impl CryptoMaterial {
         name: &str,
         now: OffsetDateTime,
     ) -> Result<Ca> {
-        let (key, certificate) = (dir.join("priv_sk"), dir.join(certificate_file(name)));
+        let key = dir.join("priv_sk");
+        let certificate = dir.join(certificate_file(name));
         if self.exists_in_base(dir) {
             let certificate = self.read_from_base(&certificate)?.to_string();
             return Ca::load(name, &org.ca, now, certificate, &self.read_from_base(&key)?);

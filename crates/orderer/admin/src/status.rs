@@ -141,7 +141,9 @@ pub struct Progress {
 
 impl std::fmt::Display for Progress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (height, target, rate) = (self.height, self.target, self.blocks_per_second);
+        let height = self.height;
+        let target = self.target;
+        let rate = self.blocks_per_second;
         write!(f, "{height} of {target} blocks, {rate} blocks/s")?;
         match self.seconds_left {
             Some(seconds) => write!(f, ", about {} left", format_duration(seconds)),

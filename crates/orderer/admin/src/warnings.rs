@@ -52,7 +52,8 @@ pub(crate) fn raft_option_risks(config: &ChannelConfig) -> Vec<String> {
 
 fn add_ca_warnings(config: &ChannelConfig, out: &mut Vec<String>) {
     for msp in config.membership().msps() {
-        let (id, cas) = (msp.id(), [msp.roots(), msp.intermediates()].concat());
+        let id = msp.id();
+        let cas = [msp.roots(), msp.intermediates()].concat();
         let is_ed25519 = |ca: &Certificate| ca.public_key().kind() == KeyKind::Ed25519;
         if !config.capabilities().has_v3_0() && cas.iter().any(is_ed25519) {
             out.push(format!(

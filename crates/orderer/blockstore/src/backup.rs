@@ -177,7 +177,8 @@ pub fn backup(
     channel: &str,
     progress: &mut dyn FnMut(u64, u64),
 ) -> Result<CopySummary, CopyError> {
-    let (from, to) = (chain_dir(location, channel), chain_dir(to, channel));
+    let from = chain_dir(location, channel);
+    let to = chain_dir(to, channel);
     copy(&from, &to, channel, CopyExtent::All, progress)
 }
 
@@ -249,7 +250,8 @@ pub fn compare_with_chain(ours: &ChainOnDisk, theirs: &ChainOnDisk) -> Result<u6
     };
     let numbers = BTreeSet::from([last]);
     let hashes = |chain: &ChainOnDisk| header_hashes(&chain.dir, &chain.channel, &numbers);
-    let (mine, other) = (hashes(ours)?, hashes(theirs)?);
+    let mine = hashes(ours)?;
+    let other = hashes(theirs)?;
     match (mine.get(&last), other.get(&last)) {
         (Some(mine), Some(other)) if mine != other => {
             Err(ours.fork_error(last, mine, theirs.dir.display().to_string(), other))

@@ -101,7 +101,8 @@ impl ChainBase {
             return None;
         }
         let first = BlockNumber(u64::from_le_bytes(*bytes[12..].first_chunk()?));
-        let (file, count) = (read_u32(20)?, read_u32(56)?);
+        let file = read_u32(20)?;
+        let count = read_u32(56)?;
         if count > MAX_RETAINED_BLOCKS || first == BlockNumber::ZERO {
             return None;
         }

@@ -613,7 +613,8 @@ impl Inner {
             let (location, body) = match self.readers.read_record(file, offset)? {
                 RecordRead::Complete(location, body) => (location, body),
                 RecordRead::End => {
-                    (file, offset) = (file + 1, 0);
+                    file += 1;
+                    offset = 0;
                     continue;
                 }
                 RecordRead::Truncated => return Err(damaged()),
@@ -657,7 +658,8 @@ impl Inner {
         }
         // Binary search for the first block in `file`. File numbers never decrease as block numbers
         // increase.
-        let (mut low, mut high) = (base.first, below.min(newest));
+        let mut low = base.first;
+        let mut high = below.min(newest);
         while low < high {
             let middle = low + high.blocks_since(low) / 2;
             if self.location(middle)?.file < file {

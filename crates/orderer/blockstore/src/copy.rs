@@ -198,7 +198,8 @@ pub fn copy(
         head: base.previous_hash,
         ..CopySummary::default()
     };
-    let (mut done, total) = (0, source.reader.remaining_bytes());
+    let mut done = 0;
+    let total = source.reader.remaining_bytes();
     progress(done, total);
     while let Some(verified) = source.next_file()? {
         if let CopyExtent::WholeFilesBelow(below) = extent
@@ -252,7 +253,8 @@ fn refine_mismatch(error: CopyError, source: &Path, copy: &Path, channel: &str) 
     };
     let numbers = BTreeSet::from([*block, block.saturating_add(1)]);
     let hashes = |dir| header_hashes(dir, channel, &numbers).unwrap_or_default();
-    let (ours, theirs) = (hashes(source), hashes(copy));
+    let ours = hashes(source);
+    let theirs = hashes(copy);
     let mut common =
         ours.iter().filter_map(|(number, hash)| Some((hash, theirs.get(number)?))).peekable();
     if common.peek().is_some() && common.all(|(ours, theirs)| ours == theirs) {
@@ -443,7 +445,8 @@ fn first_difference(
     (right, right_path): (&File, &Path),
     range: Range<u64>,
 ) -> Result<Option<u64>, StoreError> {
-    let (mut left_bytes, mut right_bytes) = (Vec::new(), Vec::new());
+    let mut left_bytes = Vec::new();
+    let mut right_bytes = Vec::new();
     for (offset, length) in files::chunks(range) {
         left_bytes.resize(length, 0);
         right_bytes.resize(length, 0);

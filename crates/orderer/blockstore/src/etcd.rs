@@ -170,7 +170,8 @@ impl EtcdFiles<'_> {
         // A torn write can keep the first entries of a term and lose the hard state after them.
         let last_term = state.entries.last().map_or(0, |entry| entry.term);
         if state.hard_state.term < last_term {
-            (state.hard_state.term, state.hard_state.vote) = (last_term, 0);
+            state.hard_state.term = last_term;
+            state.hard_state.vote = 0;
         }
         state.hard_state.commit = state.hard_state.commit.max(start.0);
         state.validate().map_err(|reason| unusable(&dir, reason))?;
@@ -187,7 +188,8 @@ impl EtcdFiles<'_> {
         wal.put(METADATA, Vec::new());
         wal.put(SNAPSHOT, SnapshotMark::default().encode_to_vec());
         if let Some(snapshot) = &state.snapshot {
-            let (term, index) = (snapshot.term.0, snapshot.index.0);
+            let term = snapshot.term.0;
+            let index = snapshot.index.0;
             let snapshot = eraftpb::Snapshot::from(snapshot);
             let members = raftpb::encode_conf_state(snapshot.get_metadata().get_conf_state());
             wal.put(SNAPSHOT, SnapshotMark { index, term, members }.encode_to_vec());
@@ -267,7 +269,8 @@ fn file_name(first: u64, second: u64, suffix: &str) -> String {
 fn numbers(name: &str, suffix: &str) -> Option<(u64, u64)> {
     let (first, second) = name.strip_suffix(suffix)?.split_once('-')?;
     let parse = |hex| u64::from_str_radix(hex, 16).ok();
-    let (first, second) = (parse(first)?, parse(second)?);
+    let first = parse(first)?;
+    let second = parse(second)?;
     (file_name(first, second, suffix) == name).then_some((first, second))
 }
 
@@ -315,7 +318,8 @@ fn read_segment(
     state: &mut MemberState,
 ) -> Result<(), EtcdError> {
     let file = File::open(path).context("open", path)?;
-    let (mut input, mut offset) = (BufReader::new(&file), 0);
+    let mut input = BufReader::new(&file);
+    let mut offset = 0;
     loop {
         let damaged = move || unusable(path, format!("the record at offset {offset} is damaged"));
         let header = read_up_to(&mut input, 8).context("read", path)?;
@@ -359,7 +363,8 @@ fn read_segment(
 
 /// Decodes the record at the start of `frame`, which ends with its data or before an invalid field.
 fn leading_record(frame: Bytes) -> Option<Record> {
-    let (mut record, mut fields) = (Record::default(), FieldReader::new(&frame));
+    let mut record = Record::default();
+    let mut fields = FieldReader::new(&frame);
     for number in 1..=3 {
         let field = fields.next().ok().flatten().filter(|field| field.number == number);
         match (number, field.map(|field| field.value)) {
@@ -419,7 +424,8 @@ struct SegmentWriter {
 impl SegmentWriter {
     fn put(&mut self, kind: i64, data: Vec<u8>) {
         self.checksum = crc32c::crc32c_append(self.checksum, &data);
-        let (checksum, data) = (self.checksum, data.into());
+        let checksum = self.checksum;
+        let data = data.into();
         let record = Record { kind, checksum, data }.encode_to_vec();
         self.bytes.extend(frame_header(record.len() as u64).to_le_bytes());
         self.bytes.extend(record);

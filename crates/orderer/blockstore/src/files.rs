@@ -78,7 +78,8 @@ pub(super) fn list_names(dir: &Path) -> Result<Vec<String>, StoreError> {
 /// Durably deletes the block files numbered lower than `first`. Returns the number of files and of
 /// bytes deleted.
 pub(super) fn remove_before(dir: &Path, first: u32) -> Result<(u32, u64), StoreError> {
-    let (mut files, mut bytes) = (0, 0);
+    let mut files = 0;
+    let mut bytes = 0;
     let numbers = list_numbers(dir)?;
     for number in numbers.into_iter().filter(|number| *number < first) {
         let path = path(dir, number);

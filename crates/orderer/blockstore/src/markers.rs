@@ -84,7 +84,8 @@ impl MarkerFiles {
 
     /// Returns the sorted names of the channels that have a marker file.
     pub fn channels(&self) -> Result<Vec<String>, StoreError> {
-        let (files, suffix) = (list_names(&self.dir)?, format!(".{}", self.kind));
+        let files = list_names(&self.dir)?;
+        let suffix = format!(".{}", self.kind);
         let names = files.iter().filter_map(|name| name.strip_suffix(&suffix));
         let mut names = Vec::from_iter(names.map(str::to_owned));
         names.sort();

@@ -146,7 +146,8 @@ pub(super) fn set_aside(root: &Path, dir: &str, names: &[String]) -> Result<(), 
     if names.is_empty() {
         return Ok(());
     }
-    let (from, parent) = (root.join(dir), root.join(SET_ASIDE_DIR).join(dir));
+    let from = root.join(dir);
+    let parent = root.join(SET_ASIDE_DIR).join(dir);
     let earlier = list_names(&parent)?;
     let newest = earlier.iter().flat_map(|name| name.parse::<u32>()).max();
     let to = parent.join((u64::from(newest.unwrap_or(0)) + 1).to_string());

@@ -144,7 +144,8 @@ impl ChainReader {
 
     /// Continues the scan at the start of the block file with the number `file`.
     pub(super) fn skip_to_file(&mut self, file: u32) {
-        (self.files.start, self.position) = (file, None);
+        self.files.start = file;
+        self.position = None;
     }
 
     /// Returns the next block record, or the incomplete record at the end of a file, or `None`

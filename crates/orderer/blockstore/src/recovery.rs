@@ -117,7 +117,8 @@ pub(super) fn open(dir: &Path, channel: &str) -> Result<RecoveredChain, StoreErr
         }
     };
     let trusted_height = start.height;
-    let (start_file, start_offset) = (start.file, start.offset);
+    let start_file = start.file;
+    let start_offset = start.offset;
     let end = scanner.run(start)?;
     let height = end.height;
     if let Some(synced) = scanner.synced
@@ -422,7 +423,8 @@ fn verify_successor(
     position: &ScanPosition,
 ) -> Result<StoredBlock, SuccessorError> {
     let stored = StoredBlock::new(block)?;
-    let (found, expected) = (stored.number().0, position.height);
+    let found = stored.number().0;
+    let expected = position.height;
     if found != expected {
         return Err(SuccessorError::Number { found, expected });
     }

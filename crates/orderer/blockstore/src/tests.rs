@@ -157,7 +157,8 @@ impl LedgerDir {
     }
 
     fn copy_to(&self, destination: &Self) -> Result<CopySummary, CopyError> {
-        let (from, to) = (self.chain_dir(), destination.chain_dir());
+        let from = self.chain_dir();
+        let to = destination.chain_dir();
         copy(&from, &to, CHANNEL, CopyExtent::All, &mut |_, _| {})
     }
 }
@@ -951,7 +952,8 @@ fn archive_contains_only_complete_files() {
     let blocks = blocks_with_last_config(50);
     let (dir, store) = store_with_small_files(&blocks);
     let archive = LedgerDir::new();
-    let (from, to) = (dir.chain_dir(), archive.chain_dir());
+    let from = dir.chain_dir();
+    let to = archive.chain_dir();
     let archive_below =
         |number| copy(&from, &to, CHANNEL, CopyExtent::WholeFilesBelow(number), &mut |_, _| {});
     let copied = archive_below(30).unwrap();
@@ -1013,7 +1015,8 @@ fn opening_a_chain_removes_temporary_files() {
     let dir = TempDir::new().unwrap();
     let chain = dir.path().join("chains").join(CHANNEL);
     fs::create_dir_all(&chain).unwrap();
-    let (temporary, other) = (chain.join(".tmpAb12Cd~"), chain.join("notes~"));
+    let temporary = chain.join(".tmpAb12Cd~");
+    let other = chain.join("notes~");
     fs::write(&temporary, b"partial").unwrap();
     fs::write(&other, b"notes").unwrap();
     let ledgers = Ledgers::open(dir.path()).unwrap();

@@ -223,7 +223,8 @@ impl Group {
     /// Returns [`GroupError::WalLost`] if the message proves that this member has lost its WAL,
     /// which should be reported to the operator. Any other error affects only this message.
     pub fn step(&mut self, mut message: Message) -> Result<(), GroupError> {
-        let (kind, from) = (message.get_msg_type(), RaftId(message.from));
+        let kind = message.get_msg_type();
+        let from = RaftId(message.from);
         let rejection =
             |reason| Err(GroupError::InvalidMessage { from, kind: format!("{kind:?}"), reason });
         if let Err(reason) = validation::validate_message(self.options.id, &message) {
@@ -245,7 +246,8 @@ impl Group {
             return Ok(());
         }
         let raft = &self.node.raft;
-        let (is_leader, last) = (raft.state == StateRole::Leader, raft.raft_log.last_index());
+        let is_leader = raft.state == StateRole::Leader;
+        let last = raft.raft_log.last_index();
         match kind {
             MessageType::MsgAppendResponse
                 if is_leader && message.reject && message.term == raft.term =>
@@ -491,7 +493,9 @@ impl Group {
     /// Reports that the WAL writes of the work batch ([`Ready`]) with this number and of all
     /// earlier batches are durable.
     pub fn persisted(&mut self, number: u64) {
-        let (mut raft, mut last, mut installed) = (None, LogIndex::ZERO, None);
+        let mut raft = None;
+        let mut last = LogIndex::ZERO;
+        let mut installed = None;
         while let Some(write) = self.pending_writes.pop_front_if(|write| write.number <= number) {
             raft = write.raft_ready_number.or(raft);
             installed = write.snapshot_index.or(installed);
@@ -586,7 +590,8 @@ impl Group {
     /// Taking a snapshot right after a membership change lets a new member start with the current
     /// member set.
     pub fn take_snapshot(&mut self, index: LogIndex, data: Bytes) -> Result<WalWrite, GroupError> {
-        let (applied, store) = (LogIndex(self.node.raft.raft_log.applied), self.node.store());
+        let applied = LogIndex(self.node.raft.raft_log.applied);
+        let store = self.node.store();
         let previous = store.newest_snapshot().map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let rejection = GroupError::InvalidSnapshotIndex { index, applied, previous };
         if data.len() > MAX_ENTRY_BYTES {
@@ -618,7 +623,8 @@ impl Group {
 
     /// Returns this member's role, term, log indexes and view of the other members.
     pub fn status(&self) -> Status {
-        let (raft, store) = (&self.node.raft, self.node.store());
+        let raft = &self.node.raft;
+        let store = self.node.store();
         let is_leader = raft.state == StateRole::Leader;
         let member = |&id: &RaftId| {
             let progress = raft.prs().get(id.0).filter(|_| is_leader);

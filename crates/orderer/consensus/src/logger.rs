@@ -51,7 +51,8 @@ impl Drain for TracingDrain {
         if pairs.count > 0 {
             text.push(']');
         }
-        let (channel, node) = (self.name.as_str(), self.id.0);
+        let channel = self.name.as_str();
+        let node = self.id.0;
         match record.level() {
             Level::Critical | Level::Error => {
                 tracing::error!(target: LOG_TARGET, channel, node, "{text}");

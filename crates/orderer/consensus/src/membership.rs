@@ -96,7 +96,9 @@ pub(crate) fn change_in(entry: &Entry) -> Result<Option<MembershipChange>, Entry
 
 fn decode(bytes: &Bytes) -> Result<(MembershipChange, Bytes), EntryError> {
     let mut rest = &bytes[..];
-    let (mut kind, mut member, mut context) = (ADD_NODE, 0, Bytes::new());
+    let mut kind = ADD_NODE;
+    let mut member = 0;
+    let mut context = Bytes::new();
     while !rest.is_empty() {
         let key = take_varint(&mut rest)?;
         match (key >> 3, key & 7) {

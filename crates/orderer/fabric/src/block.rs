@@ -142,7 +142,8 @@ pub enum ParseError {
 /// Returns an error if the bytes are not a block, or if it has too many entries.
 pub fn parse(encoded: Bytes) -> Result<Block, ParseError> {
     const DATA_AND_METADATA_TAGS: [u32; 2] = [2, 3];
-    let (mut rest, mut entries) = (&encoded[..], 0);
+    let mut rest = &encoded[..];
+    let mut entries = 0;
     while !rest.is_empty() {
         let (tag, mut list) = next_field(&mut rest)?;
         while DATA_AND_METADATA_TAGS.contains(&tag) && !list.is_empty() {
@@ -426,14 +427,16 @@ pub fn sign(
             identifier_header: Vec::new(),
         }],
     };
-    let (signed, unsigned) = (signed.encode_to_vec(), unsigned_metadata(&last_config));
+    let signed = signed.encode_to_vec();
+    let unsigned = unsigned_metadata(&last_config);
     set_metadata(block, BlockMetadataIndex::Signatures, signed.into());
     set_metadata(block, BlockMetadataIndex::LastConfig, unsigned.into());
     Ok(())
 }
 
 fn unsigned_metadata(value: &impl Message) -> Vec<u8> {
-    let (value, signatures) = (value.encode_to_vec(), Vec::new());
+    let value = value.encode_to_vec();
+    let signatures = Vec::new();
     Metadata { value, signatures }.encode_to_vec()
 }
 

@@ -262,20 +262,23 @@ impl ChannelConfig {
     /// group, changes an organisation's MSP ID, or changes the consensus type without the required
     /// capability.
     pub fn check_successor(&self, next: &Self) -> Result<(), ConfigError> {
-        let (old_type, new_type) = (self.consensus_type(), next.consensus_type());
+        let old_type = self.consensus_type();
+        let new_type = next.consensus_type();
         if !self.capabilities.consensus_type_migration() && old_type != new_type {
             return reject(format!(
                 "attempted to change consensus type from {old_type} to {new_type}"
             ));
         }
-        let (old, new) = (&self.orderer.organisations, &next.orderer.organisations);
+        let old = &self.orderer.organisations;
+        let new = &next.orderer.organisations;
         check_msp_ids("orderer", old, new, |org| &org.organisation.msp_id)?;
 
         if let Some(application) = &self.application {
             let Some(next_application) = &next.application else {
                 return reject("current config has application section, but new config does not");
             };
-            let (old, new) = (&application.organisations, &next_application.organisations);
+            let old = &application.organisations;
+            let new = &next_application.organisations;
             check_msp_ids("application", old, new, |org| &org.organisation.msp_id)?;
         }
 
@@ -292,7 +295,8 @@ impl ChannelConfig {
                     let Some(next_consortium) = next_consortiums.get(name) else {
                         continue;
                     };
-                    let (old, new) = (&consortium.organisations, &next_consortium.organisations);
+                    let old = &consortium.organisations;
+                    let new = &next_consortium.organisations;
                     check_msp_ids(&format!("consortium {name}"), old, new, |org| &org.msp_id)?;
                 }
             }

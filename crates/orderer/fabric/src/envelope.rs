@@ -82,7 +82,8 @@ impl RawEnvelope {
             });
         }
         let unknown: Vec<&[u8]> = unknown.into_iter().map(|span| &received[span]).collect();
-        let (payload, signature) = (&received[payload], &received[signature]);
+        let payload = &received[payload];
+        let signature = &received[signature];
         Ok(Self::assemble(payload, signature, &unknown))
     }
 
@@ -384,7 +385,8 @@ pub fn tx_id(nonce: &[u8], creator: &[u8]) -> String {
 /// Encodes the `SignatureHeader` that identifies `signer` in an envelope, a block signature or a
 /// configuration update.
 pub(crate) fn signature_header(signer: &dyn Signer, nonce: &[u8]) -> Vec<u8> {
-    let (creator, nonce) = (signer.creator().to_vec(), nonce.to_vec());
+    let creator = signer.creator().to_vec();
+    let nonce = nonce.to_vec();
     common::SignatureHeader { creator, nonce }.encode_to_vec()
 }
 

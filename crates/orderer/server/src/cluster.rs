@@ -361,7 +361,8 @@ impl Transport {
         let previous_members = core.consenters(channel).unwrap_or_default();
         let mut updated = ChannelMembers::default();
         for member in members {
-            let (id, endpoint) = (member.id, member.address());
+            let id = member.id;
+            let endpoint = member.address();
             let client = public_key(&member.client_cert).inspect_err(|error| {
                 tracing::error!(target: LOG, %channel,
                     "Cannot parse the client certificate of consenter {id}({endpoint}), so its \
@@ -682,7 +683,8 @@ impl TransportState {
         routes.retain(|_, route| route.strong_count() > 0);
         let dialler = self.context.dialler.clone();
         let connection = Arc::new(Connection::new(destination.clone(), dialler));
-        let (context, kind) = (self.context.clone(), StreamKind::Heartbeats);
+        let context = self.context.clone();
+        let kind = StreamKind::Heartbeats;
         let heartbeats = SendQueue::new(context, "", RaftId::NONE, kind, connection.clone());
         let new = Arc::new(Route { connection, heartbeats });
         routes.insert(destination.clone(), Arc::downgrade(&new));

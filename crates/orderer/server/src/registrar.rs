@@ -272,7 +272,8 @@ impl Registrar {
         let mut task = RegistrarTask::new(registrar.clone(), tasks);
         task.open().await?;
         if task.system.is_some() {
-            let (tracker, shutdown) = (registrar.clone(), tasks.shutdown().clone());
+            let tracker = registrar.clone();
+            let shutdown = tasks.shutdown().clone();
             tasks.spawn("track inactive channels", async move {
                 shutdown.run(tracker.track_inactive_channels()).await;
             });

@@ -97,7 +97,8 @@ pub fn restore(
     // Write the marker before any block. Without the marker, the orderer would mistake a short
     // chain for a new channel.
     let recovering = !is_importable && Incarnations::open(location)?.mark_lost(channel, entropy)?;
-    let (source, destination) = (chain_dir(from, channel), chain_dir(location, channel));
+    let source = chain_dir(from, channel);
+    let destination = chain_dir(location, channel);
     let copied = copy(&source, &destination, channel, CopyExtent::All, progress)?;
     // Opening the chain builds the index and checks that all block files are readable.
     drop(ledgers.get(channel)?);

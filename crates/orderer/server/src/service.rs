@@ -269,7 +269,8 @@ impl Orderer {
         local.monitor(&health, clock, tasks);
 
         let storage = Storage::open(&context).await?;
-        let (ledgers, log) = (storage.ledgers.clone(), storage.log.clone());
+        let ledgers = storage.ledgers.clone();
+        let log = storage.log.clone();
         maintenance::spawn_wal_metrics(&log, &metrics.maintenance, clock, tasks);
         health.register("WAL", move || {
             let failure = log.failure().map(|failure| error_chain(failure));
@@ -277,7 +278,8 @@ impl Orderer {
         });
 
         let resources = context.registrar_context(storage, local.signer, &tls);
-        let (transport, checker) = (resources.transport.clone(), resources.checker.clone());
+        let transport = resources.transport.clone();
+        let checker = resources.checker.clone();
         // With a system channel, starting the registrar may take a long time.
         let registrar = tokio::select! {
             registrar = Registrar::start(resources, tasks) => registrar?,
@@ -299,7 +301,8 @@ impl Orderer {
         }
         ports.general.serve(routes, &metrics.grpc, tasks);
         if let Some(port) = ports.admin {
-            let (api, entropy) = (&options.channel_participation, context.entropy.clone());
+            let api = &options.channel_participation;
+            let entropy = context.entropy.clone();
             let router = participation::router(api, channels.clone(), entropy);
             https::serve(port, tasks, tls.admin, router);
         }
@@ -359,7 +362,9 @@ impl OrdererContext {
         tls: &TlsConfigs,
         state: Arc<ArcSwap<OverviewState>>,
     ) -> (Health, Readiness) {
-        let (version, metrics, clock) = (&self.version, &self.metrics, &self.clock);
+        let version = &self.version;
+        let metrics = &self.metrics;
+        let clock = &self.clock;
         let health = Health::new();
         let readiness = Readiness::new();
         metrics.set_version(&version.version);
@@ -389,7 +394,8 @@ impl OrdererContext {
                 });
                 let scheme = tls.operations.as_ref().map_or("http", |_| "https");
                 info!(target: LOG_TARGET, "The console is at {scheme}://{}/console/", port.address());
-                let (operations, admin) = (tls.operations.clone(), tls.admin.clone());
+                let operations = tls.operations.clone();
+                let admin = tls.admin.clone();
                 console::serve(port, &self.tasks, operations, admin, router, pages);
             }
             _ => https::serve(port, &self.tasks, tls.operations.clone(), router),
@@ -444,8 +450,10 @@ impl OrdererContext {
         channels: &Arc<Registrar>,
         checker: MessageValidator,
     ) -> AtomicBroadcastServer {
-        let (options, metrics) = (&self.options, &self.metrics);
-        let (clock, tasks) = (&self.clock, &self.tasks);
+        let options = &self.options;
+        let metrics = &self.metrics;
+        let clock = &self.clock;
+        let tasks = &self.tasks;
         let general = &options.general;
         let ack = match options.quorate.ack {
             config::Ack::Enqueued => Ack::Enqueued,
@@ -579,8 +587,10 @@ fn overview_provider(state: Arc<ArcSwap<OverviewState>>, shared: Operations) -> 
     Arc::new(move || {
         // Read the readiness first, so that a ready orderer is never reported without its channels.
         let ready = shared.readiness.report().ready;
-        let (state, health) = (state.load_full(), shared.health.clone());
-        let (version, now) = (shared.version.version.clone(), shared.clock.now_seconds());
+        let state = state.load_full();
+        let health = shared.health.clone();
+        let version = shared.version.version.clone();
+        let now = shared.clock.now_seconds();
         let certificates = state
             .certificates
             .iter()

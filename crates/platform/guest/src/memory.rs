@@ -103,13 +103,17 @@ unsafe extern "C" fn memcmp(mut left: *const u8, mut right: *const u8, mut lengt
     unsafe {
         let word = |at: *const u8| at.cast::<u64>().read_unaligned();
         while length >= 8 && word(left) == word(right) {
-            (left, right, length) = (left.add(8), right.add(8), length - 8);
+            left = left.add(8);
+            right = right.add(8);
+            length -= 8;
         }
         while length > 0 {
             if *left != *right {
                 return i32::from(*left) - i32::from(*right);
             }
-            (left, right, length) = (left.add(1), right.add(1), length - 1);
+            left = left.add(1);
+            right = right.add(1);
+            length -= 1;
         }
     }
     0

@@ -191,7 +191,9 @@ struct HsmSigner {
 
 impl RemoteSigner for HsmSigner {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, RemoteError> {
-        let (name, scheme, message) = (self.name.clone(), self.scheme, message.to_vec());
+        let name = self.name.clone();
+        let scheme = self.scheme;
+        let message = message.to_vec();
         let sign = move || {
             self.hsm.workers.run(true, move |session| session.sign(&name, scheme, &message))
         };

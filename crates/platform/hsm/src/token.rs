@@ -176,7 +176,8 @@ impl TokenSession {
     /// Reads a public key object. Returns `None` unless it is a valid P-256 or Ed25519 key.
     fn read_public_key(&self, handle: ObjectHandle) -> Result<Option<PublicKey>, HsmError> {
         let attribute_types = [AttributeType::EcParams, AttributeType::EcPoint];
-        let (mut parameters, mut point) = (Vec::new(), Vec::new());
+        let mut parameters = Vec::new();
+        let mut point = Vec::new();
         for attribute in self.session.get_attributes(handle, &attribute_types)? {
             match attribute {
                 Attribute::EcParams(bytes) => parameters = bytes,

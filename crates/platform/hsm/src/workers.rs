@@ -64,7 +64,8 @@ impl WorkerPool {
         let job_receiver = Arc::new(Mutex::new(job_receiver));
         let mut pool = Self { jobs: Some(jobs), threads: Vec::new(), timeout: options.timeout };
         for number in 0..options.sessions.max(1) {
-            let (context, job_receiver) = (Arc::clone(&context), Arc::clone(&job_receiver));
+            let context = Arc::clone(&context);
+            let job_receiver = Arc::clone(&job_receiver);
             let thread = thread::Builder::new()
                 .name(format!("hsm {number}"))
                 .spawn(move || run_worker(&context, &job_receiver))

@@ -103,7 +103,8 @@ fn concurrent_signing_survives_token_outages() {
         let hsm = Hsm::open(&options()).unwrap();
         let public = hsm.generate("identity", EcdsaP256).unwrap();
         let key = hsm.signing_key("identity", &public).unwrap();
-        let (signed, failed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let signed = AtomicUsize::new(0);
+        let failed = AtomicUsize::new(0);
         let done = AtomicBool::new(false);
         // The deadline also stops the signing threads if the main thread panics.
         let deadline = Instant::now() + Duration::from_secs(60);

@@ -435,7 +435,8 @@ impl Extensions {
         }
         // An external CA without a key usage is unrestricted (RFC 5280, 6.1.4 n).
         if extensions.role.is_none() && matches!(parsed.key_usage(), Ok(None)) {
-            (extensions.signs_certificates, extensions.signs_crls) = (true, true);
+            extensions.signs_certificates = true;
+            extensions.signs_crls = true;
         }
         Ok(extensions)
     }

@@ -176,8 +176,10 @@ impl<'a> Fields<'a> {
     fn read(content: &'a [u8]) -> Option<Self> {
         let mut info = Reader::new(content);
         let version = info.integer()?;
-        let (subject, spki) = (info.element()?.raw, info.element()?.raw);
-        let (mut email, mut roles) = (&[][..], Vec::new());
+        let subject = info.element()?.raw;
+        let spki = info.element()?.raw;
+        let mut email = &[][..];
+        let mut roles = Vec::new();
         let mut attributes = Reader::new(info.expect(explicit(0))?);
         while !attributes.is_empty() {
             let mut attribute = Reader::new(attributes.expect(der::SEQUENCE)?);

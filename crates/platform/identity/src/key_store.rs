@@ -548,7 +548,8 @@ fn write_error(path: &Path, source: io::Error) -> KeyStoreError {
 }
 
 fn corrupt(path: &Path, detail: impl Into<String>) -> KeyStoreError {
-    let (path, detail) = (path.to_owned(), detail.into());
+    let path = path.to_owned();
+    let detail = detail.into();
     KeyStoreError::Corrupt { path, detail }
 }
 
@@ -570,7 +571,8 @@ impl KeyStoreReader {
     }
 
     fn certificate_path(&self, alias: &str) -> Result<CertificatePath, KeyStoreError> {
-        let (path, alias) = (self.path.clone(), alias.to_owned());
+        let path = self.path.clone();
+        let alias = alias.to_owned();
         let Some(ders) = self.store.certificates(&alias) else {
             return Err(KeyStoreError::MissingEntry { path, alias });
         };
@@ -589,7 +591,8 @@ impl KeyStoreReader {
         hsm_lookup: Option<&HsmKeyLookup<'_>>,
     ) -> Result<Identity, KeyStoreError> {
         let certificates = self.certificate_path(alias)?;
-        let (path, alias) = (self.path.clone(), alias.to_owned());
+        let path = self.path.clone();
+        let alias = alias.to_owned();
         let key = match (self.store.private_key(&alias), hsm_lookup) {
             (Some(pkcs8), None) => {
                 KeyPair::from_pkcs8(pkcs8).map(SigningKey::from).map_err(|source| {

@@ -368,7 +368,8 @@ impl<'a> NameBuilder<'a> {
     }
 
     fn build(self) -> Result<X500Name, NameError> {
-        let (mut text, mut values) = (String::new(), String::new());
+        let mut text = String::new();
+        let mut values = String::new();
         for (attribute, value) in Attribute::ALL.into_iter().zip(self.0) {
             values.push_str(value.as_deref().unwrap_or_default());
             values.push(VALUE_END);

@@ -211,7 +211,8 @@ impl<'a> Chain<'a> {
     /// Checks that the leaf has the role `expected` and the extensions which that role needs.
     pub(crate) fn check_leaf(&self, expected: CertRole) -> Result<(), PathError> {
         let leaf = self.below.first().ok_or(PathError::Empty)?;
-        let (subject, role) = (leaf.subject().clone(), leaf.role());
+        let subject = leaf.subject().clone();
+        let role = leaf.role();
         if role != Some(expected) {
             return Err(PathError::WrongRole { subject, role, expected });
         }

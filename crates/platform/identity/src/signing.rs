@@ -153,7 +153,8 @@ impl SigningKey {
         };
         let key = || public.to_string_short();
         let bytes = signer.sign(message).map_err(|error| {
-            let (key, reason) = (key(), error.reason);
+            let key = key();
+            let reason = error.reason;
             match error.transient {
                 true => SigningError::Unavailable { key, reason },
                 false => SigningError::Rejected { key, reason },
@@ -303,7 +304,8 @@ mod tests {
         let (done, outcomes) = mpsc::channel();
         let busy_guard = busy.write().unwrap();
         for _ in 0..=MAX_WAITING_HANDSHAKES {
-            let (key, done) = (key.clone(), done.clone());
+            let key = key.clone();
+            let done = done.clone();
             thread::spawn(move || {
                 let signer = key.choose_scheme(&[TlsSignatureScheme::ED25519]).unwrap();
                 done.send(signer.sign(b"handshake").is_ok()).unwrap();

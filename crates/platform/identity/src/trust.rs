@@ -183,10 +183,12 @@ impl TrustStore {
 
     fn check_chain(&self, chain: &Chain<'_>, now: UnixTime, strict: bool) -> Result<(), PathError> {
         let state = self.read();
-        let (mut outcome, mut is_member) = (Ok(()), false);
+        let mut outcome = Ok(());
+        let mut is_member = false;
         for (certificate, ca) in chain.links() {
             let held = state.by_issuer_key.get(&ca.key_hash());
-            let (subject, issuer) = (certificate.subject().clone(), ca.subject().clone());
+            let subject = certificate.subject().clone();
+            let issuer = ca.subject().clone();
             if held.is_some_and(|held| held.serials.contains(certificate.serial())) {
                 let serial = certificate.serial().clone();
                 return Err(PathError::Revoked { subject, issuer, serial });

@@ -87,7 +87,8 @@ mod tests {
 
     #[test]
     fn seeded_source_is_deterministic_and_shared_by_clones() {
-        let (first, second) = (Entropy::seeded(7), Entropy::seeded(7));
+        let first = Entropy::seeded(7);
+        let second = Entropy::seeded(7);
         assert_eq!(first.bytes::<33>(), second.bytes::<33>());
         let clone = first.clone();
         assert_ne!(first.bytes::<8>(), clone.bytes::<8>());

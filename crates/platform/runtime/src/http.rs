@@ -48,12 +48,14 @@ pub fn serve_with<S, F>(
     F: Future<Output = Option<(S, Router)>> + Send + 'static,
 {
     let tasks = tasks.child(listener.endpoint());
-    let (owner, slots) = (tasks.clone(), Slots::new(MAX_CONNECTIONS));
+    let owner = tasks.clone();
+    let slots = Slots::new(MAX_CONNECTIONS);
     let admit = move |tcp, peer: SocketAddr| {
         let slot = slots.acquire_for(peer.ip())?;
         // Each connection keeps the task group alive. Otherwise its task would be aborted as soon
         // as the accept loop exits.
-        let (owner, handshake) = (owner.clone(), handshake(tcp));
+        let owner = owner.clone();
+        let handshake = handshake(tcp);
         Some(async move {
             let connection = Box::pin(serve_connection(handshake, owner.shutdown()));
             match slot.run(connection).await {
@@ -147,8 +149,10 @@ mod tests {
         let tasks = Tasks::new("test");
         let server = Listener::bind("endpoint", "127.0.0.1:0").await.unwrap();
         let address = server.address();
-        let (started, finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let (started_signal, finish_signal) = (Arc::clone(&started), Arc::clone(&finish));
+        let started = Arc::new(Notify::new());
+        let finish = Arc::new(Notify::new());
+        let started_signal = Arc::clone(&started);
+        let finish_signal = Arc::clone(&finish);
         let respond = move || async move {
             started_signal.notify_one();
             finish_signal.notified().await;

@@ -277,7 +277,8 @@ mod tests {
 
     #[tokio::test]
     async fn refuses_large_slow_and_redirected_responses() {
-        let (long, short) = (Duration::from_secs(60), Duration::from_millis(100));
+        let long = Duration::from_secs(60);
+        let short = Duration::from_millis(100);
         let complete = "HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\n1234";
         assert_eq!(get(complete, long).await.unwrap(), b"1234");
         let redirect = "HTTP/1.1 302 Found\r\nlocation: /b\r\ncontent-length: 3\r\n\r\na\nb";

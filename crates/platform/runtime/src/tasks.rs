@@ -578,7 +578,8 @@ mod tests {
     async fn stop_waits_for_tasks_to_finish() {
         let tasks = Tasks::new("test");
         let finished = Arc::new(AtomicBool::new(false));
-        let (flag, shutdown) = (finished.clone(), tasks.shutdown().clone());
+        let flag = finished.clone();
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn("worker", async move {
             shutdown.requested().await;
             tokio::task::yield_now().await;
@@ -651,7 +652,8 @@ mod tests {
         let root = Shutdown::new();
         let child = root.child();
         let failure = |outcome: &str| {
-            let (task, outcome) = ("flows".to_owned(), outcome.to_owned());
+            let task = "flows".to_owned();
+            let outcome = outcome.to_owned();
             Arc::new(TaskFailure { task, outcome })
         };
         child.root().fail(failure("ended early"));
@@ -683,7 +685,8 @@ mod tests {
     #[tokio::test]
     async fn spawning_works_while_draining_but_not_after_stop() {
         let tasks = Tasks::new("");
-        let (group, shutdown) = (tasks.clone(), tasks.shutdown().clone());
+        let group = tasks.clone();
+        let shutdown = tasks.shutdown().clone();
         let done = Arc::new(AtomicBool::new(false));
         let flag = done.clone();
         tasks.spawn("first", async move {

@@ -324,7 +324,8 @@ mod tests {
     async fn hung_collector_loses_spans_without_delaying_shutdown() {
         let collector = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", collector.local_addr().unwrap());
-        let (metrics, tasks) = (Metrics::new(), Tasks::new(""));
+        let metrics = Metrics::new();
+        let tasks = Tasks::new("");
         let traces = Traces::start(url.parse().unwrap(), Vec::new(), &metrics, &tasks);
         let count = MAX_QUEUED_SPANS + 1;
         for _ in 0..count {

@@ -36,7 +36,8 @@ const ATTACHMENT: &[u8] = b"terms";
 /// Each transaction spends outputs of the two before it. Together they are too large for the
 /// journal, so the receiver needs the staging area.
 static HISTORY: LazyLock<Vec<SignedTransaction>> = LazyLock::new(|| {
-    let (me, notary) = (&NETWORK.me, &NETWORK.parties[&name("Other")]);
+    let me = &NETWORK.me;
+    let notary = &NETWORK.parties[&name("Other")];
     let state = TransactionState {
         state_type: "fuzz.State".to_owned(),
         contract: ContractRef { name: "fuzz.Contract".to_owned(), code: SecureHash::ZERO },
@@ -96,7 +97,8 @@ fn payload(part: &[u8]) -> Vec<u8> {
         [b'a'] => encode(&(3_u8, AttachmentId::of(ATTACHMENT))),
         [b'o', offered, rest @ ..] => encode(&(0_u8, transaction(offered), transactions(rest))),
         [b'p', length, limit, rest @ ..] => {
-            let (ids, limit) = (BTreeSet::from_iter(ids(rest)), u64::from(*limit));
+            let ids = BTreeSet::from_iter(ids(rest));
+            let limit = u64::from(*limit);
             encode(&(1_u8, ids, u32::from(*length), limit, limit << 16))
         }
         _ => part.to_vec(),

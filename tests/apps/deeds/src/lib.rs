@@ -46,7 +46,8 @@ impl Contract for DeedContract {
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        let (inputs, outputs) = (tx.inputs_of::<Deed>()?, tx.outputs_of::<Deed>()?);
+        let inputs = tx.inputs_of::<Deed>()?;
+        let outputs = tx.outputs_of::<Deed>()?;
         let signer = match (&inputs[..], &outputs[..]) {
             ([], [new]) => &new.issuer,
             ([old], [new]) if old.issuer == new.issuer => &old.owner,
@@ -84,7 +85,8 @@ impl Flow for Sell {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let (me, notary) = (ctx.me().owning_key, ctx.notaries().await?.remove(0).identity);
+        let me = ctx.me().owning_key;
+        let notary = ctx.notaries().await?.remove(0).identity;
         let code = ctx.contract(Deed::CONTRACT).await?.code;
         let deed = Deed { issuer: me.clone(), owner: me.clone(), upgrades: 0 };
         let builder = TransactionBuilder::new(notary.clone())
@@ -113,7 +115,8 @@ impl Responder for Buy {
     const INITIATED_BY: &'static str = Sell::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let (me, seller) = (ctx.me().owning_key, ctx.party(session.counterparty()).await?);
+        let me = ctx.me().owning_key;
+        let seller = ctx.party(session.counterparty()).await?;
         let issued = receive_transaction(&ctx, &session, SignaturePolicy::All).await?.transaction;
         let old_deed = issued.wire().outputs_with_refs().remove(0);
         ctx.record(vec![issued], StatesToRecord::None, quorate_flow::Finality::Final).await?;

@@ -113,7 +113,8 @@ impl Flow for Write {
     type Output = u32;
 
     async fn call(self, ctx: Context) -> Result<u32, FlowError> {
-        let (notary, key) = (ctx.notaries().await?.remove(0).identity, ctx.me().owning_key);
+        let notary = ctx.notaries().await?.remove(0).identity;
+        let key = ctx.me().owning_key;
         let code = ctx.contract(Note::CONTRACT).await?.code;
         let command = Command::new(Self::NAME, [key.clone()]);
         let mut builder = TransactionBuilder::new(notary.clone()).add_command(command);

@@ -58,8 +58,10 @@ pub(super) async fn run(command: Command, node: NodeOptions) -> Result<ExitCode>
 }
 
 pub(super) fn print_snapshot(verb: &str, snapshot: &Snapshot) {
-    let (checkpoint, history) = (&snapshot.checkpoint, snapshot.checkpoint.history());
-    let (path, size) = (snapshot.path.display(), HumanBytes(snapshot.size));
+    let checkpoint = &snapshot.checkpoint;
+    let history = snapshot.checkpoint.history();
+    let path = snapshot.path.display();
+    let size = HumanBytes(snapshot.size);
     show!("{verb} {path} ({size})");
     show!(
         "  {} transaction(s) and {} spent state(s) in {} page(s)",

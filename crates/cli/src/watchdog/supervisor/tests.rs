@@ -238,7 +238,9 @@ proptest! {
     ) {
         let limits = limits();
         let mut rules = Supervisor::new(limits.clone());
-        let (mut now, mut child, mut starts) = (Duration::ZERO, false, Vec::new());
+        let mut now = Duration::ZERO;
+        let mut child = false;
+        let mut starts = Vec::new();
         for (seconds, event) in events {
             now += Duration::from_secs(seconds);
             if matches!(event, Event::Exited(_)) {

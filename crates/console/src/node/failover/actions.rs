@@ -126,8 +126,11 @@ pub(super) async fn perform(
     session: Session,
     Query(query): Query<ActionQuery>,
 ) -> Result<Response, PageError> {
-    let (action, instance, generation) = (query.action, query.instance.clone(), query.generation);
-    let (preferred, drained) = (action == Action::Prefer, action == Action::Drain);
+    let action = query.action;
+    let instance = query.instance.clone();
+    let generation = query.generation;
+    let preferred = action == Action::Prefer;
+    let drained = action == Action::Drain;
     match action {
         Action::HandOver => session.call(methods::HandOver { instance, generation }).await,
         Action::Prefer | Action::ClearPreference => {
@@ -190,7 +193,8 @@ impl<'a> Effects<'a> {
 
     /// Returns the other instances that are running.
     fn others(&self) -> impl Iterator<Item = &'a InstanceStatus> + use<'a> {
-        let (all, target) = (&self.history.data.instances, self.target);
+        let all = &self.history.data.instances;
+        let target = self.target;
         all.iter().filter(move |it| it.instance != target.instance && it.role != "down")
     }
 
@@ -200,7 +204,8 @@ impl<'a> Effects<'a> {
     }
 
     fn hand_over(&mut self) {
-        let (name, data) = (self.name, &self.history.data);
+        let name = self.name;
+        let data = &self.history.data;
         let backoff = millis(data.handover_backoff_millis);
         self.stopping = Some(self.target);
         self.add(match self.names(|it| it.role == "standby", " or ").as_str() {
@@ -247,7 +252,8 @@ impl<'a> Effects<'a> {
     }
 
     fn drain(&mut self) {
-        let (name, target) = (self.name, self.target);
+        let name = self.name;
+        let target = self.target;
         let (work, separator) = match self.history.is_hot_hot() {
             true => (format::count(target.partitions.len(), "partition"), " and "),
             false => ("the lease".to_owned(), " or "),

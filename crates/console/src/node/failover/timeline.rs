@@ -120,7 +120,8 @@ impl Timeline {
 /// Returns `None` if the period is too short to be visible.
 fn bar(history: &History, range: Range, period: &OwnershipPeriod, baseline: usize) -> Option<Bar> {
     let until = period.until.unwrap_or(history.data.now);
-    let (start, end) = (range.percent(period.from), range.percent(until));
+    let start = range.percent(period.from);
+    let end = range.percent(until);
     if percent(start) == percent(end) {
         return None;
     }
@@ -151,7 +152,8 @@ fn gaps(
     let mut labelled = Vec::<f64>::new();
     let gap = |change: &Change<'_>| {
         let transfer = change.transfer;
-        let (start, end) = (range.percent(transfer.lost_at), range.percent(change.end));
+        let start = range.percent(transfer.lost_at);
+        let end = range.percent(change.end);
         let x = start.midpoint(end).clamp(LABEL_WIDTH / 2.0, 100.0 - LABEL_WIDTH / 2.0);
         let has_room = labelled.iter().all(|other| (other - x).abs() >= LABEL_WIDTH);
         labelled.extend(has_room.then_some(x));

@@ -169,7 +169,8 @@ pub(super) struct Scope {
 
 impl Scope {
     fn query(&self, filter: &Filter) -> Result<FlowQuery, PageError> {
-        let (query, spec) = (filter.query()?, self.action.spec());
+        let query = filter.query()?;
+        let spec = self.action.spec();
         let mut states = spec.states.to_vec();
         states.retain(|state| query.states.is_empty() || query.states.contains(state));
         if states.is_empty() {
@@ -272,7 +273,9 @@ pub(super) async fn apply_to_all(
     Query(scope): Query<Scope>,
     Query(filter): Query<Filter>,
 ) -> Result<Response, PageError> {
-    let (session, action, deadline) = (&session, scope.action, Instant::now() + TIME_LIMIT);
+    let session = &session;
+    let action = scope.action;
+    let deadline = Instant::now() + TIME_LIMIT;
     session.require(action.spec().method)?;
     let mut query = scope.query(&filter)?;
     let mut page = find(session, &query).await?;
@@ -281,7 +284,9 @@ pub(super) async fn apply_to_all(
         let message = "Nothing was changed, because more flows match than you confirmed.";
         return Ok(done(&scope.url(&filter, &query), message));
     }
-    let (mut report, mut applied, mut skipped) = (Report::default(), 0_u64, 0_u64);
+    let mut report = Report::default();
+    let mut applied = 0_u64;
+    let mut skipped = 0_u64;
     loop {
         let calls = futures::stream::iter(page.flows).map(|flow| async move {
             let id = flow.status.flow_id;

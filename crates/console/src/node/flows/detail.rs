@@ -104,7 +104,8 @@ fn steps(details: &FlowDetails) -> Vec<Step> {
     let mut steps = vec![step(status.started_at, "Started", "info")];
     steps.extend(details.timeline.iter().map(|event| {
         // The time of an event is rounded down.
-        let (at, text) = (event.at.max(status.started_at), &event.text);
+        let at = event.at.max(status.started_at);
+        let text = &event.text;
         match event.kind {
             FlowEventKind::Progress => step(at, text.trim_end_matches('.'), "info"),
             FlowEventKind::Waiting => step(at, &format!("Waiting for {text}"), "neutral"),

@@ -56,7 +56,8 @@ struct Listing {
 impl Listing {
     async fn load(session: &Session, filter: &Filter, path: &str) -> Result<Self, PageError> {
         let query = filter.query()?;
-        let (states, is_first) = (query.states.clone(), query.after.is_none());
+        let states = query.states.clone();
+        let is_first = query.after.is_none();
         let FlowPage { flows, remaining, next } =
             session.call(methods::QueryFlows { query }).await?;
         let states = match is_first && remaining == 0 {

@@ -65,7 +65,8 @@ impl Graph {
         let mut columns: Vec<(Vec<(usize, usize)>, usize)> = Vec::new();
         let mut pending = vec![0];
         for column in 0..column_count {
-            let (mut slots, mut top) = (Vec::new(), 0);
+            let mut slots = Vec::new();
+            let mut top = 0;
             for slot in std::mem::take(&mut pending) {
                 if slots.iter().all(|(placed, _)| *placed != slot) {
                     let height = ROW_GAP + if is_box(slot, column) { BOX_HEIGHT } else { 0 };
@@ -82,11 +83,13 @@ impl Graph {
                 slots.iter().map(move |(slot, y)| (*slot, y + (height - used) / 2))
             })
         };
-        let (mut nodes, mut edges) = (Vec::new(), Vec::new());
+        let mut nodes = Vec::new();
+        let mut edges = Vec::new();
         for column in 0..column_count {
             let x = MARGIN + column * (BOX_WIDTH + COLUMN_GAP);
             let right = x + BOX_WIDTH;
-            let (middle, end) = (right + COLUMN_GAP / 2, right + COLUMN_GAP);
+            let middle = right + COLUMN_GAP / 2;
+            let end = right + COLUMN_GAP;
             for (slot, y) in centres(column) {
                 let has_arrow = is_box(slot, column);
                 let start = if has_arrow { right } else { x };

@@ -84,7 +84,8 @@ pub(super) async fn page(
     let Some(signed) = &details.signed else {
         return Page::new(super::SECTION, title, &ArchivedPage { id });
     };
-    let (wire, offset) = (signed.wire(), offset as usize);
+    let wire = signed.wire();
+    let offset = offset as usize;
     let outputs = Vec::from_iter((0..wire.outputs().len() as u32).map(|it| StateRef::new(id, it)));
     let shown = outputs.iter().skip(offset).take(PAGE_SIZE).copied().collect();
     let query = VaultQuery::new(Criteria::All.and(Criteria::Refs(shown)));

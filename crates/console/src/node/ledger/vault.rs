@@ -65,7 +65,8 @@ impl Filter {
             })?;
             all.push(Criteria::Participants(vec![key.clone()]));
         }
-        let (from, until) = (start_of_day(&self.from)?, start_of_day(&self.before)?);
+        let from = start_of_day(&self.from)?;
+        let until = start_of_day(&self.before)?;
         if from.or(until).is_some() {
             all.push(Criteria::RecordedBetween { from, until });
         }

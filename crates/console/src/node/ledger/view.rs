@@ -201,7 +201,8 @@ mod tests {
 
     #[test]
     fn a_party_cannot_pose_as_another() {
-        let (bank, mint) = (party("Bank", "Osaka", 1), party("Mint", "Osaka", 2));
+        let bank = party("Bank", "Osaka", 1);
+        let mint = party("Mint", "Osaka", 2);
         let names = Names::new([bank.clone(), mint.clone(), party("Mint", "Kyoto", 3)]);
         let shown = [bank, mint, party("Bank", "Osaka", 3)].map(|it| names.value(&json!(it)));
         let forged = "O=Bank, L=Osaka, C=JP (unverified name)";

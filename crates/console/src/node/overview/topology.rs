@@ -66,7 +66,8 @@ impl Topology {
             storage.push(database_tile(database, name));
             storage.extend(replica_tile(database));
         }
-        let (instances, mut network) = (instance_tiles(node), network_tiles(node));
+        let instances = instance_tiles(node);
+        let mut network = network_tiles(node);
         for tile in &mut network {
             tile.url = tile.url.filter(|_| has_all_pages);
         }
@@ -92,7 +93,8 @@ pub(super) fn short_name(node: &NodeOverview, instance: &str) -> String {
 
 /// Connects the tiles of two vertically centred columns through one point. The width is 100.
 fn lines(left: &[Tile], right: &[Tile], height: usize) -> Vec<(&'static str, String)> {
-    let (mut lines, middle) = (Vec::new(), height / 2);
+    let mut lines = Vec::new();
+    let middle = height / 2;
     let hub: usize = match (left.len(), right.len()) {
         (_, 0) => return lines,
         (1, 2..) => 20,
@@ -100,7 +102,8 @@ fn lines(left: &[Tile], right: &[Tile], height: usize) -> Vec<(&'static str, Str
         _ => 50,
     };
     for (tiles, x) in [(left, 0), (right, 100)] {
-        let (top, bend) = (middle - tiles.len() * ROW_HEIGHT / 2, (x + hub) / 2);
+        let top = middle - tiles.len() * ROW_HEIGHT / 2;
+        let bend = (x + hub) / 2;
         for (row, tile) in tiles.iter().enumerate().filter(|(_, it)| !it.is_replica) {
             let y = top + row * ROW_HEIGHT + ROW_HEIGHT / 2;
             lines.push((tile.tone, format!("M{x} {y}C{bend} {y} {bend} {middle} {hub} {middle}")));
@@ -207,14 +210,16 @@ fn network_tiles(node: &NodeOverview) -> Vec<Tile> {
     };
     let notaries = node.notaries.iter().map(notary_tile).collect();
     let mut tiles = limited(notaries, node.notaries.len(), MAX_NOTARY_ROWS, "notaries", "notary");
-    let (peers, rows) = (node.peers.iter().map(peer_tile).collect(), MAX_ROWS - tiles.len());
+    let peers = node.peers.iter().map(peer_tile).collect();
+    let rows = MAX_ROWS - tiles.len();
     tiles.extend(limited(peers, node.peer_count as usize, rows, "peers", "network"));
     tiles
 }
 
 fn notary_tile(notary: &NotaryOverview) -> Tile {
     let count = |state| notary.workers.iter().filter(|it| it.reachability == state).count();
-    let (all, up) = (notary.workers.len(), count(Reachability::Up));
+    let all = notary.workers.len();
+    let up = count(Reachability::Up);
     let (status, tone) = match (up, count(Reachability::Unknown)) {
         _ if up == all => ("up".to_owned(), "ok"),
         (0, 0) => ("down".to_owned(), "bad"),

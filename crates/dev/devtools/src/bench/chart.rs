@@ -44,8 +44,10 @@ impl Panel {
         let mut svg = text(0.0, -12.0, "font-weight='bold'", self.title);
         for tick in 0..=TICKS {
             let share = f64::from(tick) / f64::from(TICKS);
-            let (x, y) = (WIDTH * share, HEIGHT * (1.0 - share));
-            let (x_label, y_label) = ((x_max * share).round(), y_max * share);
+            let x = WIDTH * share;
+            let y = HEIGHT * (1.0 - share);
+            let x_label = (x_max * share).round();
+            let y_label = y_max * share;
             svg += &format!("<path d='M0 {y}H{WIDTH}' stroke='#ddd'/>\n");
             svg += &text(-8.0, y + 4.0, "text-anchor='end'", &y_label.to_string());
             svg += &text(x, HEIGHT + 18.0, "text-anchor='middle'", &x_label.to_string());
@@ -72,7 +74,8 @@ pub(super) fn render(x_label: &str, panels: &[Panel]) -> String {
     let height = top(panels.len()) - 15.0;
     let mut svg = String::new();
     for (index, panel) in panels.iter().enumerate() {
-        let (y, elements) = (top(index), panel.render());
+        let y = top(index);
+        let elements = panel.render();
         svg += &format!("<g transform='translate({MARGIN} {y})'>\n{elements}</g>\n");
     }
     svg += &text(MARGIN + WIDTH / 2.0, height - 12.0, "text-anchor='middle'", x_label);
@@ -88,13 +91,15 @@ pub(super) struct BarGroup {
 
 /// Returns an SVG document with the groups one below the other, followed by the lines of `caption`.
 pub(super) fn render_bars(groups: &[BarGroup], caption: &str) -> String {
-    let (mut svg, mut y) = (String::new(), 1.5 * ROW);
+    let mut svg = String::new();
+    let mut y = 1.5 * ROW;
     for group in groups {
         svg += &text(MARGIN, y, "font-weight='bold'", &group.title);
         let longest = group.bars.iter().map(|bar| bar.1).fold(1.0, f64::max);
         for ((name, value), colour) in group.bars.iter().zip(COLOURS.iter().cycle()) {
             y += ROW;
-            let (top, width) = (y - 12.0, (WIDTH * value / longest).round());
+            let top = y - 12.0;
+            let width = (WIDTH * value / longest).round();
             svg += &text(MARGIN - 8.0, y, "text-anchor='end'", name);
             svg += &format!(
                 "<rect x='{MARGIN}' y='{top}' width='{width}' height='16' fill='{colour}'/>\n"

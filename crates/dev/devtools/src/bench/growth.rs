@@ -143,7 +143,8 @@ pub(super) async fn run(arguments: Arguments) -> Result<ExitCode> {
     let mut members = Vec::new();
     for party in PARTIES {
         let node = network.node(party);
-        let (name, client) = (node.name.clone(), node.client().await?);
+        let name = node.name.clone();
+        let client = node.client().await?;
         run_flow(&client, Issue::NAME, &issue).await?;
         members.push(Member { name, client });
     }
@@ -193,13 +194,15 @@ async fn pay(
     currency: Currency,
     completed: &Cell<u32>,
 ) -> Result<Run> {
-    let (entropy, failed) = (Entropy::seeded(arguments.seed), Cell::new(0));
+    let entropy = Entropy::seeded(arguments.seed);
+    let failed = Cell::new(0);
     let numbers = (0..arguments.payments).take_while(|_| failed.get() < MAX_FAILURES);
     let payments = numbers.map(|_| {
         let count = members.len() as u64;
         let payer = entropy.below(count);
         let payee = (payer + 1 + entropy.below(count - 1)) % count;
-        let (payer, payee) = (payer as usize, payee as usize);
+        let payer = payer as usize;
+        let payee = payee as usize;
         let quantity = 1 + entropy.below(MAX_AMOUNT) as i64;
         let payment = json!({
             "amount": Decimal::from(Amount::new(quantity, currency)),
@@ -300,7 +303,8 @@ impl fmt::Display for Report {
         }
         for sample in &run.samples {
             let stored = mebibytes(sample.databases.iter().map(|size| size.bytes).sum());
-            let (payments, per_second) = (sample.payments, sample.per_second);
+            let payments = sample.payments;
+            let per_second = sample.per_second;
             write!(f, "\n{payments:>10}  {per_second:>10.1}  {stored:>13.1}{:10}", "")?;
             for usage in &sample.memory {
                 write!(f, " {:>10.1}", mebibytes(usage.resident_bytes))?;

@@ -63,7 +63,9 @@ pub(super) async fn run_load<L>(
     let stop = Arc::new(AtomicBool::new(false));
     let mut workers = JoinSet::new();
     for client in clients.iter().cycle().take(load.in_flight) {
-        let (client, arguments, stop) = (client.clone(), arguments.clone(), Arc::clone(&stop));
+        let client = client.clone();
+        let arguments = arguments.clone();
+        let stop = Arc::clone(&stop);
         workers.spawn(async move {
             let mut worker = WorkerStats::default();
             while !stop.load(Ordering::Relaxed) {

@@ -70,7 +70,8 @@ fn file_system(directory: &Path) -> Option<String> {
     let mounts = fs::read_to_string("/proc/mounts").ok()?;
     let containing = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ');
-        let (_, mount_point, kind) = (words.next()?, words.next()?, words.next()?);
+        let mount_point = words.nth(1)?;
+        let kind = words.next()?;
         let contains = directory.starts_with(mount_point);
         contains.then_some((mount_point.len(), kind))
     });

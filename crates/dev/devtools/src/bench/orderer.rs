@@ -186,7 +186,8 @@ impl Workload {
     fn new(cluster: &LocalOrderers, count: usize, arguments: &Arguments) -> Result<Arc<Self>> {
         progress::announce("signing the messages");
         let signers = cluster.issue_signers(arguments.signers.into())?;
-        let (bytes, entropy) = (arguments.bytes as usize, Entropy::system());
+        let bytes = arguments.bytes as usize;
+        let entropy = Entropy::system();
         let sign_message = |number: usize| {
             let signer = &signers[number % signers.len()];
             signed_message(signer, &entropy, &format!("{number};"), bytes)
@@ -426,7 +427,8 @@ impl BroadcastSender {
         let mut numbers = (self.first..messages.len()).step_by(self.step).cycle();
         let mut pending = 0_usize;
         let started_at = Instant::now();
-        let (mut count, mut total) = (0_u32, 0);
+        let mut count = 0_u32;
+        let mut total = 0;
         loop {
             let stopping = self.workload.stop.load(Ordering::Relaxed) || total == self.limit;
             let is_due =

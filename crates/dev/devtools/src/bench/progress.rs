@@ -15,7 +15,8 @@ pub(super) fn announce(phase: &str) {
 
 /// Runs `work`, and shows the text that `describe` returns at its start and then at intervals.
 pub(super) async fn during<T>(describe: impl Fn() -> String, work: impl Future<Output = T>) -> T {
-    let (mut work, mut ticks) = (Box::pin(work), interval(INTERVAL));
+    let mut work = Box::pin(work);
+    let mut ticks = interval(INTERVAL);
     let started_at = Instant::now();
     announce(&describe());
     ticks.reset();

@@ -164,7 +164,8 @@ impl fmt::Display for ScenarioReport {
         let (others, benchmark): (Vec<&CpuUsage>, Vec<&CpuUsage>) =
             self.cpu.iter().partition(|cpu| cpu.process == OTHERS);
         let sum = |usages: &[&CpuUsage]| usages.iter().map(|cpu| cpu.seconds).sum::<f64>();
-        let (used, used_by_others) = (sum(&benchmark), sum(&others).max(0.0));
+        let used = sum(&benchmark);
+        let used_by_others = sum(&others).max(0.0);
         f.write_str("  CPU s       ")?;
         for CpuUsage { process, seconds } in benchmark {
             write!(f, "{process} {seconds:.1}, ")?;

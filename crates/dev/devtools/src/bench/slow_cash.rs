@@ -65,7 +65,8 @@ impl Contract for SlowContract {
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        let (mut spent, mut last) = (Duration::ZERO, Instant::now());
+        let mut spent = Duration::ZERO;
+        let mut last = Instant::now();
         while spent < COST {
             let now = Instant::now();
             spent += (now - last).min(MAX_STEP);

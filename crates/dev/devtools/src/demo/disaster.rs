@@ -96,7 +96,8 @@ impl Drill {
     }
 
     async fn recover(&mut self, victim: &str) -> Result<()> {
-        let (node, started_at) = (self.network.node(victim), Instant::now());
+        let node = self.network.node(victim);
+        let started_at = Instant::now();
         if victim == NOTARY {
             for command in ["recover", "resume"] {
                 print_command("notary", command, &node.run_notary(&[command])?);

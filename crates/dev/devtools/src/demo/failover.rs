@@ -288,7 +288,8 @@ impl FailoverDemo {
     fn pay_both_ways(&mut self) -> Result<JoinSet<Result<PaymentOutcome>>> {
         let forward = self.payment_arguments(PAID_DURING_FAILOVER, &self.name_b);
         let back = self.payment_arguments(PAID_BACK, &self.name_a);
-        let (client_a, client_b) = (self.client_a.clone(), self.client_b.clone());
+        let client_a = self.client_a.clone();
+        let client_b = self.client_b.clone();
         let id = ClientId::new(format!("demo {}: payment back", self.timeline.step()))?;
         self.timeline.record_now(format!(
             "PartyA starts paying {} to PartyB, and PartyB {} to PartyA",

@@ -191,7 +191,8 @@ impl Demo {
 
     async fn compare(&mut self) -> Result<()> {
         self.timeline.start_step("Final consistency checks");
-        let (timeline, clients) = (&mut self.timeline, self.clients.each_ref());
+        let timeline = &mut self.timeline;
+        let clients = self.clients.each_ref();
         self.payers.audit(timeline, clients, &mut self.vault).await
     }
 }

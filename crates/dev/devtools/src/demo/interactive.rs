@@ -122,7 +122,8 @@ impl<'a> Demo<'a> {
     async fn serve(mut self) -> Result<()> {
         self.print_status();
         println!("{HELP}\n\nOpen the console's Failover page, then type `kill`.");
-        let (mut commands, mut has_input) = (read_commands(), true);
+        let mut commands = read_commands();
+        let mut has_input = true;
         loop {
             let line = tokio::select! {
                 line = commands.recv(), if has_input => line,
@@ -210,7 +211,8 @@ impl<'a> Demo<'a> {
         if serving != self.serving {
             println!("  {serving} now serves the console");
         }
-        (self.states, self.serving) = (states, serving);
+        self.states = states;
+        self.serving = serving;
         Ok(())
     }
 
@@ -262,7 +264,8 @@ impl Fault {
     }
 
     fn apply(self, node: &mut LocalNode) -> Result<()> {
-        let (label, pid) = (node.label.clone(), node.pid());
+        let label = node.label.clone();
+        let pid = node.pid();
         ensure!(
             pid != 0 || self == Self::Restart,
             "{label} is not running; type `restart {label}`"
@@ -328,7 +331,8 @@ async fn pay_continuously(
 fn read_commands() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || -> Result<()> {
-        let (mut input, mut line) = (io::stdin().lock(), Vec::new());
+        let mut input = io::stdin().lock();
+        let mut line = Vec::new();
         while input.by_ref().take(MAX_COMMAND_BYTES).read_until(b'\n', &mut line)? > 0 {
             if !line.ends_with(b"\n") {
                 input.skip_until(b'\n')?;

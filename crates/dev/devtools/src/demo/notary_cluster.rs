@@ -91,7 +91,8 @@ impl Demo {
     /// Kills the machine of the Raft leader, and returns its index.
     async fn kill_leader(&mut self) -> Result<usize> {
         let machine = self.cluster.leader().await?;
-        let (orderer, worker) = (&self.cluster.orderers[machine].label, WORKERS[machine]);
+        let orderer = &self.cluster.orderers[machine].label;
+        let worker = WORKERS[machine];
         let title = format!("kill -9 of {orderer}, which is the Raft leader, and of {worker}");
         self.timeline.start_step(&title);
         self.cluster.kill(machine)?;

@@ -82,7 +82,8 @@ pub(super) async fn run(directory: Option<PathBuf>, keep: bool) -> Result<ExitCo
         ));
     }
     let same = chains.iter().all(|chain| chain.hashes == chains[0].hashes);
-    let (lost, duplicates) = (outcome.lost(&chains[0]), chains[0].duplicates());
+    let lost = outcome.lost(&chains[0]);
+    let duplicates = chains[0].duplicates();
     print_event(format!(
         "{} distinct messages in the chain; {lost} acknowledged messages lost, {duplicates} \
          duplicated; the three chains are {}",

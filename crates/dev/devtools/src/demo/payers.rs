@@ -78,8 +78,10 @@ impl Payers {
         let mut tasks = JoinSet::new();
         for payer in 0..2 * PAYERS {
             let party = payer % 2;
-            let (client, arguments) = (clients[party].clone(), arguments[party].clone());
-            let (sender, stopped) = (sender.clone(), stopped.clone());
+            let client = clients[party].clone();
+            let arguments = arguments[party].clone();
+            let sender = sender.clone();
+            let stopped = stopped.clone();
             tasks.spawn(async move {
                 for number in (1_u64..).take_while(|_| !*stopped.borrow()) {
                     let started_at = Instant::now();
@@ -102,7 +104,8 @@ impl Payers {
     /// Lets the clients pay for a while, until each has completed another payment. Prints the
     /// number of payments since the last report, and the duration of the slowest.
     pub(super) async fn report(&mut self, timeline: &mut Timeline) -> Result<()> {
-        let (reported, until) = (self.paid.len(), Instant::now() + OBSERVATION);
+        let reported = self.paid.len();
+        let until = Instant::now() + OBSERVATION;
         let mut waiting: Vec<usize> = (0..2 * PAYERS).collect();
         while !waiting.is_empty() {
             let paid = self.completed.recv().await;

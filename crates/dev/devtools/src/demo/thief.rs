@@ -119,7 +119,8 @@ impl Thief {
             app_version: 1,
             first: Some(request),
         };
-        let (from, to) = (self.keys.name().clone(), &worker.name);
+        let from = self.keys.name().clone();
+        let to = &worker.name;
         let owner = Owner::anonymous(1);
         let envelope = Envelope::new(from, to.clone(), (session, true), 0, owner, body);
         let (sender, response) = oneshot::channel();

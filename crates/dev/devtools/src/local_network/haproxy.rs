@@ -80,6 +80,7 @@ pub async fn start(
 /// Returns the shell command that restarts HAProxy, if it has run in the network's `directory`.
 pub(crate) fn restart_command(directory: &Path) -> Option<String> {
     let [variables, file] = [ENV_FILE, CONFIG_FILE].map(|name| directory.join(name));
-    let (variables, path) = (variables.display(), file.display());
+    let variables = variables.display();
+    let path = file.display();
     file.exists().then(|| format!("env $(cat {variables}) haproxy -f {path}"))
 }

@@ -181,7 +181,8 @@ impl LocalNode {
         if self.is_running()? {
             return Ok(());
         }
-        (self.process.exit_status, self.process.suspended) = (None, false);
+        self.process.exit_status = None;
+        self.process.suspended = false;
         let spawned = self.process.child.spawn(command);
         spawned.with_context(|| format!("cannot start node {}", self.label))
     }

@@ -17,10 +17,12 @@ impl LocalNetwork {
     pub fn fail_over_database(&mut self, organisation: &str) -> Result<()> {
         let first = self.node(organisation);
         first.fail_over_database()?;
-        let (database, replica) = (first.database.clone(), first.replica.clone());
+        let database = first.database.clone();
+        let replica = first.replica.clone();
         for node in &mut self.nodes {
             if node.organisation == organisation {
-                (node.database, node.replica) = (database.clone(), replica.clone());
+                node.database = database.clone();
+                node.replica = replica.clone();
             }
         }
         Ok(())
@@ -51,7 +53,8 @@ impl LocalNode {
         primary.kill()?;
         replica.promote()?;
         if let DatabaseLocation::Postgres { server, .. } = &mut self.database {
-            (*server, self.replica) = (replica, Some(primary));
+            *server = replica;
+            self.replica = Some(primary);
         }
         Ok(())
     }

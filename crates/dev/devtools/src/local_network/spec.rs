@@ -197,7 +197,8 @@ impl NodeSpec {
         let mut addresses = advertised.iter().map(|(host, port)| format!("\"{host}:{port}\""));
         let first = addresses.next().unwrap_or_default();
         let additional = addresses.collect::<Vec<_>>().join(", ");
-        let (name, ports) = (quote(&self.legal_name()), &ports[index]);
+        let name = quote(&self.legal_name());
+        let ports = &ports[index];
         let host = ports.host;
         let mut text = format!(
             r#"myLegalName = {name}

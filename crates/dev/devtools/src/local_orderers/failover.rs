@@ -61,9 +61,11 @@ impl FailoverLoad {
     ) -> Result<FailoverOutcome> {
         let leader = cluster.leader().await?;
         let follower = (leader + 1) % cluster.orderers.len();
-        let (entropy, identity) = (Entropy::system(), cluster.user.clone());
+        let entropy = Entropy::system();
+        let identity = cluster.user.clone();
         let mut outcome = FailoverOutcome::default();
-        let (mut next, mut on_kill) = (0, Some(on_kill));
+        let mut next = 0;
+        let mut on_kill = Some(on_kill);
         let started_at = Instant::now();
         let mut last_ack = started_at;
         let time_until_due = |next: usize| match self.interval {
@@ -115,7 +117,8 @@ impl FailoverLoad {
                         last_ack = Instant::now();
                     }
                     Ok(Some(response)) if response.status() != Status::ServiceUnavailable => {
-                        let (status, info) = (response.status(), &response.info);
+                        let status = response.status();
+                        let info = &response.info;
                         bail!("the orderer rejected a message: {status:?} {info}");
                     }
                     // The stream has failed, so the outcome of all pending messages is unknown.

@@ -268,7 +268,8 @@ impl LocalOrderer {
 
     /// Builds the error message for a timed-out wait on this orderer, with the end of its log.
     pub(super) fn timeout_message(&self, action: &str) -> String {
-        let (label, seconds) = (&self.label, TIMEOUT.as_secs());
+        let label = &self.label;
+        let seconds = TIMEOUT.as_secs();
         let output = self.process.output_tail();
         format!("{label} did not {action} within {seconds} s:\n{output}")
     }

@@ -57,7 +57,8 @@ async fn check_one_cluster(seed: u64, engine: Engine) -> usize {
 #[tokio::test]
 #[ignore = "full tier: takes minutes"]
 async fn history_on_real_orderers_is_linearizable() {
-    let (mut seed, mut decided) = (tier::seed(), 0);
+    let mut seed = tier::seed();
+    let mut decided = 0;
     while decided < tier::scale(1, 1_000_000) {
         let engine = match seed % 4 {
             0 => Engine::Postgres,

@@ -73,7 +73,8 @@ impl Orderers {
             nodes: Vec::new(),
         };
         let mut cluster = LocalNotaryCluster::prepare(&spec).unwrap();
-        let (mut peer_proxies, mut ports) = (Vec::new(), Vec::new());
+        let mut peer_proxies = Vec::new();
+        let mut ports = Vec::new();
         for orderer in &mut cluster.orderers {
             let port = free_port();
             let variable = "ORDERER_GENERAL_LISTENPORT".to_owned();
@@ -143,7 +144,8 @@ pub(super) struct Channel(Arc<[Route]>);
 impl TestLog for Channel {
     fn open(&self, worker: usize, tasks: &Tasks) -> Arc<dyn Log> {
         // The orderers would reject the worker's manual clock, which is years behind theirs.
-        let (ordering, clock) = (&self.0[worker].ordering, Clock::system());
+        let ordering = &self.0[worker].ordering;
+        let clock = Clock::system();
         quorate_notary_cluster::connect(ordering, &clock, &Entropy::system(), tasks).unwrap()
     }
 

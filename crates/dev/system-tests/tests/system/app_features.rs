@@ -84,7 +84,8 @@ impl Scenario {
         package: Option<TestApp>,
     ) -> Result<Self> {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        let (address, requests) = (listener.local_addr()?, Requests::default());
+        let address = listener.local_addr()?;
+        let requests = Requests::default();
         let router = axum::Router::new().fallback(respond).with_state(requests.clone());
         tokio::spawn(axum::serve(listener, router).into_future());
         let endpoint = format!(
@@ -172,7 +173,8 @@ impl Scenario {
     }
 
     async fn check_linear_states(&self, party_a: Value) -> Result<()> {
-        let (client, peer) = (&self.client, &self.network.client("PartyB")?);
+        let client = &self.client;
+        let peer = &self.network.client("PartyB")?;
         let find = async |criteria| {
             let page = client.vault_query(VaultQuery::new(criteria)).await.unwrap();
             Vec::from_iter(page.states.iter().map(|it| it.state.reference))

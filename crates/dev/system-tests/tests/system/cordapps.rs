@@ -77,12 +77,14 @@ async fn generation(node: &LocalNode) -> Result<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()> {
-    let (cash, bank) = (|| TestApp::new("apps/cash"), NodeSpec::single("PartyA"));
+    let cash = || TestApp::new("apps/cash");
+    let bank = NodeSpec::single("PartyA");
     let mut network =
         network_of(Engine::Postgres, bank.with_config("cordapps.replaceBuiltIn = [cash]"))?;
     let node = network.node("PartyA");
     node.start().await?;
-    let (client, directory) = (node.client().await?, node.directory.join("cordapps"));
+    let client = node.client().await?;
+    let directory = node.directory.join("cordapps");
     let issue = json!({ "amount": "5", "currency": "GBP" });
     run(&client, "cash.Issue", issue.clone()).await?;
     cash().version(7).write_to(&directory);
@@ -107,7 +109,8 @@ async fn package_replaces_the_built_in_app_and_outlives_its_file() -> Result<()>
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: compiles the notes application"]
 async fn manual_standby_still_waits_after_an_installation() -> Result<()> {
-    let (app, instances) = (notes(1), ["", "whenHeld = MANUAL"]);
+    let app = notes(1);
+    let instances = ["", "whenHeld = MANUAL"];
     let mut network = network_of(Engine::Postgres, NodeSpec::hot_cold("PartyB", &instances))?;
     network.start().await?;
     network.node("PartyB-2").signal(Signal::STOP)?;
@@ -166,11 +169,13 @@ async fn node_starts_with_settings_for_later_versions() -> Result<()> {
 
 /// Only the first instance ever has the files. It is killed after the upgrade.
 async fn upgrade_and_fail_over(engine: Engine, bank: NodeSpec) -> Result<()> {
-    let (first, second, mode) = (notes(1), notes(2), bank.mode);
+    let first = notes(1);
+    let second = notes(2);
+    let mode = bank.mode;
     let mut network = network_of(engine, bank)?;
     network.start().await?;
-    let (client, directory) =
-        (network.client("PartyB")?, network.node("PartyB-1").directory.join("cordapps"));
+    let client = network.client("PartyB")?;
+    let directory = network.node("PartyB-1").directory.join("cordapps");
     let mut waiting = Vec::new();
     for (release, app) in [(1, first), (2, second)] {
         app.write_to(&directory);
@@ -323,10 +328,8 @@ async fn retirement_is_audited_and_survives_a_restore() -> Result<()> {
     let config = r#"enterpriseConfiguration.auditService.eventsToRecord = RPC
         rpcUsers += { user = viewer, password = viewer, permissions = ["InvokeRpc.installedApps"] }"#;
     let mut network = network_of(Engine::Postgres, NodeSpec::single("PartyA").with_config(config))?;
-    let (backup, directory) = (
-        network.path().join("backup").display().to_string(),
-        network.node("PartyA").directory.join("cordapps"),
-    );
+    let backup = network.path().join("backup").display().to_string();
+    let directory = network.node("PartyA").directory.join("cordapps");
     notes(1).write_to(&directory);
     notes(2).upgrades(&notes(1).package()).write_to(&directory);
     network.start().await?;
@@ -376,7 +379,8 @@ async fn read_only_instance_follows_an_installation() -> Result<()> {
     ))?;
     reader.spawn()?;
     reader.wait_for_role("read-only").await?;
-    let (reader, active) = (reader.client().await?, network.node("PartyB-1"));
+    let reader = reader.client().await?;
+    let active = network.node("PartyB-1");
     app.write_to(active.directory.join("cordapps"));
     wait_for_version(&reader, 2).await?;
     write(&active.client().await?, "visible").await?;
@@ -391,7 +395,8 @@ async fn misbehaving_app_fails_only_its_own_work() -> Result<()> {
     let node = network.node("PartyA");
     notes(1).write_to(node.directory.join("cordapps"));
     node.start().await?;
-    let (client, before) = (node.client().await?, generation(node).await?);
+    let client = node.client().await?;
+    let before = generation(node).await?;
     let faults = async {
         for part in ["flow", "contract"] {
             for (fault, reason) in
@@ -434,7 +439,8 @@ async fn recovery_uses_a_package_that_is_newer_than_the_backup() -> Result<()> {
         TestApp::new("apps/cash").version(7).write_to(node.directory.join("cordapps"));
         wait_for_version(&node.client().await?, 7).await?;
     }
-    let (payer, node) = (network.client("PartyA")?, network.node("PartyB"));
+    let payer = network.client("PartyA")?;
+    let node = network.node("PartyB");
     run(&payer, "cash.Issue", json!({ "amount": "5", "currency": "GBP" })).await?;
     run(
         &payer,

@@ -52,7 +52,8 @@ fn write_passwords(dir: &Path) {
 fn key_stores() -> TempDir {
     let dir = tempfile::tempdir().unwrap();
     let name = "O=PartyA, L=London, C=GB".parse().unwrap();
-    let (ca, now) = (CertificateAuthority::development(), std::time::SystemTime::now().into());
+    let ca = CertificateAuthority::development();
+    let now = std::time::SystemTime::now().into();
     let keys = NodeKeys::generate(&ca, &name, SignatureScheme::Ed25519, now).unwrap();
     keys.save(dir.path(), OLD, DEVELOPMENT_TRUST_STORE_PASSWORD).unwrap();
     write_passwords(dir.path());

@@ -85,7 +85,8 @@ async fn wiped_worker_needs_only_the_snapshot_and_the_new_key() -> Result<()> {
     payer.pay(PAYMENTS + 1, 1).await?;
     cluster.settled_statuses().await?;
     for (number, orderer) in (1..).zip(&cluster.orderers) {
-        let (base, port) = (format!("{prefix}-orderer{number}"), orderer.ports.admin);
+        let base = format!("{prefix}-orderer{number}");
+        let port = orderer.ports.admin;
         let prune = format!(
             "orderer prune --config-path {base} -c notary --below {below} --archive {base}/archive
              -o 127.0.0.1:{port} --ca-file {base}/tls/ca.crt

@@ -67,8 +67,10 @@ fn wait_for(server: &Postgres, query: &str) -> Result<(), PostgresError> {
 
 fn start_member(etcd_port: u16) -> Result<Postgres, PostgresError> {
     let server = Postgres::without_data()?;
-    let (port, api_port) = (server.port, free_port());
-    let (dir, bin_dir) = (server.dir.path().display(), server.bin_dir.display());
+    let port = server.port;
+    let api_port = free_port();
+    let dir = server.dir.path().display();
+    let bin_dir = server.bin_dir.display();
     let configuration = format!(
         r#"scope: quorate
 name: member{port}

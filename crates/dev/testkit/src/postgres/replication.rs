@@ -75,7 +75,8 @@ impl Postgres {
             program: "the replication proxy".into(),
             source,
         })?;
-        let (name, port) = (self.replica_name(), proxy.port());
+        let name = self.replica_name();
+        let port = proxy.port();
         *self.upstream() = Some(proxy);
         // A promoted replica must not wait for the standbys of its former primary.
         let settings = format!(

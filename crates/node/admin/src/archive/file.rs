@@ -200,7 +200,8 @@ impl<R: Read> Decoder<R> {
 
 /// Returns whether the vault states name distinct outputs of the transaction, in ascending order.
 fn has_valid_states(archived: &ArchivedTransaction) -> bool {
-    let (states, outputs) = (&archived.states, archived.transaction.wire().outputs());
+    let states = &archived.states;
+    let outputs = archived.transaction.wire().outputs();
     states.is_sorted_by(|a, b| a.index < b.index)
         && states.iter().all(|it| (it.index as usize) < outputs.len())
 }

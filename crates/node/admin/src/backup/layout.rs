@@ -129,8 +129,8 @@ pub(super) fn sources(configuration: &NodeConfiguration) -> Result<Vec<Source>, 
     for (name, path) in key_stores(configuration) {
         sources.push(Source::new(name, path, false));
     }
-    let (base, certificates) =
-        (&configuration.base_directory, &configuration.certificates_directory);
+    let base = &configuration.base_directory;
+    let certificates = &configuration.certificates_directory;
     // If the two are the same, the remaining files include the database and the high-water mark.
     if certificates != base {
         for (name, path) in list_files(certificates, certificates)? {

@@ -153,7 +153,8 @@ pub(super) struct Checksummed<F> {
 
 impl<F> Checksummed<F> {
     pub(super) fn new(file: F) -> Self {
-        let (hasher, size) = (Hasher::default(), 0);
+        let hasher = Hasher::default();
+        let size = 0;
         Self { file, hasher, size }
     }
 
@@ -188,7 +189,8 @@ pub(super) struct VerifyingReader<'a> {
 
 impl Read for VerifyingReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (file, expected) = (&mut self.file, self.expected);
+        let file = &mut self.file;
+        let expected = self.expected;
         let count = file.file.read(buffer)?;
         file.add(&buffer[..count]);
         let is_at_end = count == 0 && !buffer.is_empty();

@@ -90,7 +90,8 @@ impl Backup {
     /// Returns an error if the manifest is invalid, or a file is missing or damaged.
     pub fn verify(directory: &Path, progress: Progress<'_>) -> Result<Self, BackupError> {
         let manifest = Manifest::read(directory)?;
-        let (mut done, total) = (0, manifest.size());
+        let mut done = 0;
+        let total = manifest.size();
         for entry in &manifest.files {
             let on_bytes = move |bytes| progress("Verifying the backup", done + bytes, total);
             let verified = io::copy(&mut entry.open(directory, &on_bytes)?, &mut io::sink());

@@ -84,14 +84,16 @@ impl<'a> Collector<'a> {
         share: f64,
         stop_at_first: bool,
     ) -> Result<MemberReport> {
-        let (mut done, started) = (0.0, Instant::now());
+        let mut done = 0.0;
+        let started = Instant::now();
         while started.elapsed() < MEMBER_TIMEOUT {
             let Some(from) = member.next else { break };
             let mut unit = UnitOfWork::new();
             match self.fetch_with_retries(&member.name, from).await {
                 Ok((spends, next)) => {
                     self.compare(&spends, &mut member).await?;
-                    (member.next, member.failure) = (next, None);
+                    member.next = next;
+                    member.failure = None;
                     unit.notary_repair = Some(NotaryRepair::Import(SignedSpends {
                         member: member.name.clone(),
                         // A validating notary also stores what it has signed but never sent.

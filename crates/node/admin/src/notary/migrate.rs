@@ -161,7 +161,8 @@ fn check_cluster<'a>(
     if old.service_legal_name.is_none() && spent.notary.key().is_remote() {
         return Err(MigrationError::KeyInHsm);
     }
-    let (notary, validating) = (spent.notary.name(), old.service.validating);
+    let notary = spent.notary.name();
+    let validating = old.service.validating;
     worker
         .notary
         .as_ref()

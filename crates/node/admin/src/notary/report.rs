@@ -51,7 +51,8 @@ impl MemberReport {
     }
 
     pub(super) fn restart(&mut self) {
-        (self.transactions, self.next) = (0, Some(0));
+        self.transactions = 0;
+        self.next = Some(0);
     }
 
     /// Returns the setting that stores this progress.
@@ -157,7 +158,8 @@ impl fmt::Display for RecoveryReport {
             writeln!(f, "NOT ASKED: {members}")?;
         }
         for spend in &self.double_spends {
-            let (state, [first, second]) = (spend.state, spend.transactions);
+            let state = spend.state;
+            let [first, second] = spend.transactions;
             writeln!(f, "DOUBLE SPEND: {state} by {first} and by {second}")?;
         }
         let overridden = self.overridden;

@@ -177,7 +177,8 @@ impl<'a> MemberRecovery<'a> {
         self.report.unrecovered = Examples::default();
         self.report.archived = 0;
         self.report.unconfirmed_observations = 0;
-        let (started, time_left) = (Instant::now(), self.timeout.saturating_sub(self.time_used));
+        let started = Instant::now();
+        let time_left = self.timeout.saturating_sub(self.time_used);
         let result = tokio::time::timeout(time_left, Box::pin(self.read_list(progress))).await;
         let result = result.unwrap_or(Err(PassError::Timeout(self.timeout)));
         self.time_used += started.elapsed();
@@ -205,7 +206,8 @@ impl<'a> MemberRecovery<'a> {
 
     async fn read_list(&mut self, on_progress: OnProgress<'_>) -> Result<(), PassError> {
         let stage = format!("Fetching from {}", self.report.name.organisation());
-        let (mut after, mut done) = (self.cursor, 0);
+        let mut after = self.cursor;
+        let mut done = 0;
         loop {
             let page = self.ask(|| ListExchanges { after }).await?;
             for exchange in &page {
@@ -268,7 +270,8 @@ impl<'a> MemberRecovery<'a> {
         }
         let mut needed = Vec::new();
         for exchange in exchanges {
-            let (holding, visibility) = (held.get(&exchange.tx), self.visibility(exchange));
+            let holding = held.get(&exchange.tx);
+            let visibility = self.visibility(exchange);
             let is_missing = holding.is_none_or(|held| exchange.is_final && !held.is_final);
             let states = holding.map_or(StatesToRecord::None, |held| held.states);
             self.report.missing += u64::from(is_missing && self.is_first_pass);
@@ -291,7 +294,8 @@ impl<'a> MemberRecovery<'a> {
         let Some(writer) = self.writer else {
             return Ok(());
         };
-        let (mut rest, mut batch_size) = (needed.as_slice(), MAX_TRANSACTIONS);
+        let mut rest = needed.as_slice();
+        let mut batch_size = MAX_TRANSACTIONS;
         while !rest.is_empty() {
             let batch = &rest[..rest.len().min(batch_size)];
             let wanted: Vec<_> = batch.iter().map(|it| (it.tx, None)).collect();
@@ -357,10 +361,12 @@ impl<'a> MemberRecovery<'a> {
     ) -> Result<Backchain, PassError> {
         let mut delivery = self.fetch(&wanted, 0).await?;
         let covered = delivery.covered as usize;
-        let (mut fetched, mut bytes) = (Fetched::default(), 0);
+        let mut fetched = Fetched::default();
+        let mut bytes = 0;
         // The transactions that are still to be fetched. Anything else in a response is ignored.
         let mut open: Frontier = wanted[..covered].iter().copied().collect();
-        let (mut ancestors, mut is_backchain) = (0, false);
+        let mut ancestors = 0;
+        let mut is_backchain = false;
         loop {
             let delivered = delivery.transactions.iter().map(|(it, _)| it.id());
             let held = self.holdings(delivered.filter(|_| is_backchain)).await?;
@@ -441,7 +447,8 @@ impl<'a> MemberRecovery<'a> {
         // An invalid ancestor explains the failure of its descendants better than they can.
         let mut first_cause = None;
         for transaction in topological_sort(fetched.transactions) {
-            let (id, ticket) = (transaction.id(), fetched.tickets.get(&transaction.id()));
+            let id = transaction.id();
+            let ticket = fetched.tickets.get(&transaction.id());
             let exchange = listed.remove(&id);
             let before = held.get(&id);
             let may_be_in_flight = exchange.is_some_and(|it| !it.is_final);
@@ -506,7 +513,8 @@ impl<'a> MemberRecovery<'a> {
         ticket: Option<Ticket>,
     ) -> Result<Vec<Attachment>, PassError> {
         let ids = transaction.wire().attachments();
-        let (mut attachments, mut bytes) = (Vec::new(), 0);
+        let mut attachments = Vec::new();
+        let mut bytes = 0;
         if ids.is_empty() {
             return Ok(attachments);
         }
@@ -545,12 +553,14 @@ impl<'a> MemberRecovery<'a> {
         &self,
         ids: impl Iterator<Item = TxId>,
     ) -> Result<BTreeMap<TxId, Holding>, PassError> {
-        let (store, ids) = (&self.node.prepared.store, Vec::from_iter(ids));
+        let store = &self.node.prepared.store;
+        let ids = Vec::from_iter(ids);
         Ok(store.holdings(&self.report.name, &ids).await?)
     }
 
     async fn ask<Q: PeerQuery>(&self, query: impl Fn() -> Q) -> Result<Q::Response, QueryError> {
-        let (peers, name) = (self.node.peers(), &self.report.name);
+        let peers = self.node.peers();
+        let name = &self.report.name;
         let mut attempt = 1;
         loop {
             match peers.ask(name, query(), QUERY_TIMEOUT).await {

@@ -45,7 +45,9 @@ struct Comparison<'a> {
 impl Comparison<'_> {
     async fn settle_in_flight(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         let store = &self.node.prepared.store;
-        let (any_time, mut after, mut done) = (Timestamp::from_micros(i64::MAX), None, 0);
+        let any_time = Timestamp::from_micros(i64::MAX);
+        let mut after = None;
+        let mut done = 0;
         loop {
             on_progress("Settling in-flight transactions", done, 0);
             let page = store.transactions_in_flight(any_time, after, TRANSACTIONS_PER_PAGE);
@@ -53,7 +55,8 @@ impl Comparison<'_> {
             if page.is_empty() {
                 return Ok(());
             }
-            (after, done) = (page.last().copied(), done + page.len() as u64);
+            after = page.last().copied();
+            done += page.len() as u64;
             let ids: Vec<TxId> = page.iter().map(|found| found.tx).collect();
             let mut by_notary: BTreeMap<Option<X500Name>, Vec<SignedTransaction>> = BTreeMap::new();
             for stored in store.transactions(&ids).await?.into_values() {
@@ -80,7 +83,8 @@ impl Comparison<'_> {
 
     /// Returns the recording that makes a transaction final or void, if its outcome is known.
     fn settle(&mut self, stored: SignedTransaction, status: &NotaryStatus) -> Option<Recording> {
-        let (id, signature) = (stored.id(), status.signatures.get(&stored.id()));
+        let id = stored.id();
+        let signature = status.signatures.get(&stored.id());
         let transaction = stored.with_signatures(signature.cloned()).unwrap_or(stored);
         let mut consumers =
             used_states(&transaction).into_iter().filter_map(|state| status.spent.get(&state));
@@ -101,14 +105,16 @@ impl Comparison<'_> {
     /// whose consuming transactions are still missing.
     async fn check_consumed(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         let store = &self.node.prepared.store;
-        let (mut after, mut done) = (None, 0);
+        let mut after = None;
+        let mut done = 0;
         loop {
             on_progress("Checking consumed states", done, 0);
             let page = store.consumed_references(after, STATES_PER_PAGE).await?;
             let Some((last, _)) = page.last() else {
                 return Ok(());
             };
-            (after, done) = (Some(*last), done + page.len() as u64);
+            after = Some(*last);
+            done += page.len() as u64;
             for (state, has_consumer) in page {
                 if !has_consumer {
                     self.report.spent_elsewhere.add(state);
@@ -119,14 +125,16 @@ impl Comparison<'_> {
 
     async fn check_vault(&mut self, on_progress: OnProgress<'_>) -> Result<(), RecoveryError> {
         let store = &self.node.prepared.store;
-        let (mut after, mut done) = (None, 0);
+        let mut after = None;
+        let mut done = 0;
         loop {
             on_progress("Checking the vault with the notary", done, 0);
             let page = store.unconsumed_references(after, STATES_PER_PAGE).await?;
             let Some((last, _)) = page.last() else {
                 return Ok(());
             };
-            (after, done) = (Some(*last), done + page.len() as u64);
+            after = Some(*last);
+            done += page.len() as u64;
             let mut by_notary: BTreeMap<X500Name, Vec<StateRef>> = BTreeMap::new();
             for (state, notary) in page {
                 by_notary.entry(notary).or_default().push(state);

@@ -77,7 +77,8 @@ impl<'a> Recorder<'a> {
     ) -> Result<Result<bool, Rejection>, RecoveryError> {
         // Further signatures could leave no space for those of a stored copy.
         let transaction = transaction.without_unrequired_signatures();
-        let (missing, is_own) = (transaction.missing_signers(), self.is_own(&transaction));
+        let missing = transaction.missing_signers();
+        let is_own = self.is_own(&transaction);
         let is_final = missing.is_empty();
         let policy = if is_final || !may_be_in_flight {
             SignaturePolicy::All

@@ -66,7 +66,8 @@ fn redact_urls(mut text: &str) -> String {
         let end = rest.find(|c: char| c.is_whitespace() || c == '"');
         let (url, after) = rest.split_at(end.unwrap_or(rest.len()));
         redacted.push_str(before);
-        let (credentials_end, parameters_start) = (url.rfind('@'), url.find('?'));
+        let credentials_end = url.rfind('@');
+        let parameters_start = url.find('?');
         if credentials_end.is_some() {
             redacted.push_str(REDACTED);
         }

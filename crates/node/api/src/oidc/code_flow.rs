@@ -149,9 +149,12 @@ impl CodeFlow {
         })?;
         let metadata = self.provider.metadata(None).await?;
         let endpoint = required(&metadata.token_endpoint, "token")?;
-        let (http, url) = (self.http.clone(), endpoint.clone());
+        let http = self.http.clone();
+        let url = endpoint.clone();
         let send = move |request: HttpRequest| {
-            let (http, url, (head, body)) = (http.clone(), url.clone(), request.into_parts());
+            let http = http.clone();
+            let url = url.clone();
+            let (head, body) = request.into_parts();
             async move { http.send(head.method, &url, head.headers, body, MAX_RESPONSE_BYTES).await }
         };
         let response = self

@@ -87,7 +87,8 @@ impl Provider {
         tasks: &Tasks,
     ) -> Arc<Self> {
         let provider = Self::new(issuer, url, http, clock);
-        let (this, shutdown) = (Arc::clone(&provider), tasks.shutdown().clone());
+        let this = Arc::clone(&provider);
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn("OIDC discovery", async move {
             shutdown.run(this.refresh_forever()).await;
         });

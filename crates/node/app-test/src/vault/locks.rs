@@ -124,7 +124,8 @@ impl Vault {
         criteria: &Criteria,
     ) -> Result<(Vec<Candidate>, Shortage), QueryError> {
         criteria.validate()?;
-        let (mut free, mut held) = (Vec::new(), BTreeMap::<FlowId, Vec<_>>::new());
+        let mut free = Vec::new();
+        let mut held = BTreeMap::<FlowId, Vec<_>>::new();
         for entry in self.matching(criteria)? {
             let candidate = (entry.state.reference, demand.contribution(entry));
             match entry.lock {

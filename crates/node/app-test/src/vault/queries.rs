@@ -33,7 +33,8 @@ impl Vault {
         if let Some(after) = query.position()? {
             rows.retain(|(position, _)| position.compare(&after).is_gt());
         }
-        let (page, size) = (&query.page, query.page.size as usize);
+        let page = &query.page;
+        let size = query.page.size as usize;
         let rest = rows.get((page.number as usize - 1) * size..);
         let rest = rest.unwrap_or_default();
         let states = rest.iter().take(size).map(|(_, entry)| VaultState {

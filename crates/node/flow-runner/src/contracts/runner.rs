@@ -72,7 +72,8 @@ mod tests {
 
     #[tokio::test]
     async fn slow_contract_moves_to_a_blocking_thread() {
-        let (runner, executor) = (ContractRunner::new(), thread::current().id());
+        let runner = ContractRunner::new();
+        let executor = thread::current().id();
         let is_inline = move || {
             // One verification of this length raises the average above the limit.
             thread::sleep(SLOW_VERIFICATION * 2 * HISTORY_WEIGHT);

@@ -23,7 +23,8 @@ const MAX_SIGNERS: usize = 64;
 
 /// Serves the installed and the fetched modules.
 pub fn serve(router: &mut QueryRouter, applications: &Arc<Applications>, store: &Store) {
-    let (applications, store) = (Arc::clone(applications), store.clone());
+    let applications = Arc::clone(applications);
+    let store = store.clone();
     router.register(move |_, query| respond(Arc::clone(&applications), store.clone(), query));
 }
 

@@ -267,7 +267,8 @@ impl TestNode {
             _directory: directory,
         };
         let mut driver = FlowDriver::new(parts, intake);
-        let (all, (done, _)) = (PartitionSet::ALL, oneshot::channel());
+        let all = PartitionSet::ALL;
+        let (done, _) = oneshot::channel();
         driver.apply(DriverCommand::BeginAdoption(all));
         driver.apply(DriverCommand::FinishAdoption(all, done));
         (node, driver)
@@ -326,7 +327,8 @@ impl TestNode {
 
     /// Returns a message from the node to itself that belongs to no session.
     fn stray_message(&self, sequence: u64) -> Envelope {
-        let (me, body) = (&self.me.name, quorate_flow::SessionMessage::End);
+        let me = &self.me.name;
+        let body = quorate_flow::SessionMessage::End;
         let session = (quorate_flow::SessionId::from_bytes([3; 16]), true);
         let owner = Owner { instance: "test:/".to_owned(), generation: 1 };
         Envelope::new(me.clone(), me.clone(), session, sequence, owner, body)
@@ -505,7 +507,8 @@ async fn release_moves_uncommitted_start_to_another_partition() {
     let (node, mut driver) = TestNode::with_idle_driver().await;
     let started = start_unchecked(&mut driver, flow_start(Lookup::NAME, "{}", "order 1"));
     let first = driver.context.machine.views().next().unwrap().flow;
-    let (released, (done, _)) = (Partition::of_flow(first).into(), oneshot::channel());
+    let released = Partition::of_flow(first).into();
+    let (done, _) = oneshot::channel();
     driver.apply(DriverCommand::Release(released, done));
     node.tasks.spawn("flows", driver.run());
     let flow = started.await.unwrap().unwrap().flow;
@@ -516,7 +519,8 @@ async fn release_moves_uncommitted_start_to_another_partition() {
 #[tokio::test]
 async fn hanging_flow_is_released_and_resumes_after_adoption() {
     let node = TestNode::new().await;
-    let (all, flow) = (PartitionSet::ALL, node.perform("hang", "order 1").await.flow);
+    let all = PartitionSet::ALL;
+    let flow = node.perform("hang", "order 1").await.flow;
     // A later commit gives the side effect time to start.
     node.record_nothing("order 2").await;
     let released = tokio::time::timeout(TIMEOUT, node.flows.release(all));
@@ -682,7 +686,8 @@ async fn already_processed_message_is_harmless() {
 #[tokio::test]
 async fn evicted_message_is_fetched_from_the_buffer() {
     let (node, mut driver) = TestNode::with_idle_driver().await;
-    let (peer, envelope) = (node.me.name.clone(), node.stray_message(0));
+    let peer = node.me.name.clone();
+    let envelope = node.stray_message(0);
     let [first, second] = [1, 2].map(|sequence| quorate_storage::Received {
         peer: peer.clone(),
         epoch: [1; 16],
@@ -797,9 +802,13 @@ async fn concurrent_flow_reads_are_limited() {
     let (_node, driver) = TestNode::with_idle_driver().await;
     let [active, peak, done] = [(); 3].map(|()| Arc::new(AtomicUsize::new(0)));
     for _ in 0..FLOWS {
-        let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
+        let active = Arc::clone(&active);
+        let peak = Arc::clone(&peak);
+        let done = Arc::clone(&done);
         let read = move || {
-            let (active, peak, done) = (Arc::clone(&active), Arc::clone(&peak), Arc::clone(&done));
+            let active = Arc::clone(&active);
+            let peak = Arc::clone(&peak);
+            let done = Arc::clone(&done);
             async move {
                 peak.fetch_max(active.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
                 // Let every read that can get a permit start.

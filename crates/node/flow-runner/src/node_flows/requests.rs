@@ -150,7 +150,8 @@ impl NodeFlows {
         reply: &mut Reply,
     ) -> Result<(), NodeFlowsError> {
         let _permit = self.request_permits.acquire().await;
-        let (store, writer) = (&self.context.store, &self.context.writer);
+        let store = &self.context.store;
+        let writer = &self.context.writer;
         let mut foreign = writer.changes(Topic::Requests);
         let id = self.context.entropy.bytes();
         self.write(InstanceRequest::Ask {

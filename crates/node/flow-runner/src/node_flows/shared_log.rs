@@ -85,7 +85,8 @@ impl SharedLog {
     /// `own` log and each commit of another instance.
     pub(super) async fn follow(&self, own: &FlowChangeLog, writer: &Writer) {
         loop {
-            let (seen, has_waiters) = (own.latest(), self.waiters.receiver_count() > 0);
+            let seen = own.latest();
+            let has_waiters = self.waiters.receiver_count() > 0;
             let foreign = has_waiters.then(|| writer.changes(Topic::FlowChanges));
             // The writer and the health check report a database outage.
             if self.catch_up().await.is_err() {

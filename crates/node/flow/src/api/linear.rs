@@ -55,7 +55,8 @@ impl Context {
         &self,
         transaction: &SignedTransaction,
     ) -> Result<(), FlowError> {
-        let (tx, wire) = (transaction.id(), transaction.wire());
+        let tx = transaction.id();
+        let wire = transaction.wire();
         let invalid = |reason| FlowError::Verification { tx, reason };
         let ids: Vec<UniqueId> = match wire.outputs_of::<S>() {
             Ok(outputs) => outputs.iter().map(S::linear_id).collect(),

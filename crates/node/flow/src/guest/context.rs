@@ -268,7 +268,8 @@ impl Session {
         &self,
         timeout: Option<Duration>,
     ) -> Result<Vec<u8>, FlowError> {
-        let (index, timeout) = (self.handle.index, timeout.map(Into::into));
+        let index = self.handle.index;
+        let timeout = timeout.map(Into::into);
         call(Call::Receive(SessionHandle { index, timeout })).await
     }
 

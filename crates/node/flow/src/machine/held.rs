@@ -79,7 +79,8 @@ impl HeldSessions {
         first.has_waited = true;
         self.arrivals += 1;
         self.messages += 1;
-        let (peer, session) = (first.sender.clone(), first.session);
+        let peer = first.sender.clone();
+        let session = first.session;
         self.arrival_by_session.insert((peer.clone(), session), self.arrivals);
         let held = self.peers.entry(peer).or_default();
         held.insert(self.arrivals, VecDeque::from([first]));

@@ -192,7 +192,8 @@ impl Machine {
     /// Starts to accept the flows and messages of `partitions`. Their timers do not fire yet,
     /// because an awaited message may have reached the inbox before its timeout expired.
     pub fn begin_adoption(&mut self, partitions: PartitionSet) {
-        let (owned, adopting) = (self.env.owned, self.env.adopting);
+        let owned = self.env.owned;
+        let adopting = self.env.adopting;
         self.set_partitions(owned.union(partitions), adopting.union(partitions));
     }
 
@@ -210,7 +211,8 @@ impl Machine {
     pub fn begin_release(&mut self, partitions: PartitionSet) {
         self.held.release(partitions);
         self.parked.release(partitions);
-        let (owned, adopting) = (self.env.owned, self.env.adopting);
+        let owned = self.env.owned;
+        let adopting = self.env.adopting;
         self.set_partitions(owned.difference(partitions), adopting.difference(partitions));
     }
 
@@ -225,7 +227,8 @@ impl Machine {
     }
 
     fn set_partitions(&mut self, owned: PartitionSet, adopting: PartitionSet) {
-        (self.env.owned, self.env.adopting) = (owned, adopting);
+        self.env.owned = owned;
+        self.env.adopting = adopting;
         let untimed = PartitionSet::ALL.difference(owned).union(adopting);
         self.flows.set_untimed(untimed);
     }
@@ -382,7 +385,8 @@ impl Machine {
     }
 
     fn apply(&mut self, event: Event) {
-        let (flows, env) = (&mut self.flows, &mut self.env);
+        let flows = &mut self.flows;
+        let env = &mut self.env;
         match event {
             Event::Start { flow, start, trace, seed } => {
                 if flows.get(flow).is_none() {
@@ -431,7 +435,9 @@ impl Machine {
     }
 
     fn on_restore(&mut self, checkpoint: Checkpoint, seed: [u8; 32]) {
-        let (flow, flows, env) = (checkpoint.flow, &mut self.flows, &mut self.env);
+        let flow = checkpoint.flow;
+        let flows = &mut self.flows;
+        let env = &mut self.env;
         if flows.consume_tombstone(flow)
             || flows.update(flow, |instance| instance.accept_reload(&checkpoint)) == Some(false)
         {

@@ -179,7 +179,8 @@ impl Machine {
 
     /// Starts the responder flow for a new session.
     fn start_responder(&mut self, flow: FlowId, delivery: Delivery) {
-        let (peer, id) = (delivery.sender, delivery.session);
+        let peer = delivery.sender;
+        let id = delivery.session;
         let me = self.env.network.local_identity(&delivery.recipient);
         let (Some(class), Some(me)) = (delivery.initiating_flow, me.cloned()) else {
             return;
@@ -202,7 +203,8 @@ impl Machine {
         };
         let inbox = delivery.message.inbox.clone();
         let mailboxes = Mailboxes::with_first(id, delivery.message);
-        let (seed, env) = (delivery.seed, &mut self.env);
+        let seed = delivery.seed;
+        let env = &mut self.env;
         let mut instance = FlowInstance::start(flow, start, header, mailboxes, seed, env);
         instance.evict_message_if_needed(id, &inbox);
         self.flows.insert(flow, instance);

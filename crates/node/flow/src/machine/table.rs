@@ -151,7 +151,8 @@ impl FlowTable {
         transition: impl FnOnce(&mut FlowInstance) -> R,
     ) -> Option<R> {
         let instance = self.flows.get_mut(&flow)?;
-        let (status, timer) = (instance.status(), instance.timer());
+        let status = instance.status();
+        let timer = instance.timer();
         let result = transition(instance);
         self.by_status[status as usize] -= 1;
         self.by_status[instance.status() as usize] += 1;
@@ -219,6 +220,7 @@ impl FlowTable {
 }
 
 fn timer_entry(instance: &FlowInstance, untimed: PartitionSet) -> Option<(Timestamp, FlowId)> {
-    let (at, flow) = (instance.timer()?, instance.id());
+    let at = instance.timer()?;
+    let flow = instance.id();
     (!untimed.contains_flow(flow)).then_some((at, flow))
 }

@@ -199,7 +199,8 @@ impl Upgrader {
         batch: &[Upgrade],
         sessions: &mut Vec<Session>,
     ) -> Result<Vec<StateRef>, FlowError> {
-        let (me, now) = (ctx.me().owning_key, ctx.now().await?);
+        let me = ctx.me().owning_key;
+        let now = ctx.now().await?;
         let wire = contract_upgrade::build(batch, code, now, ctx.entropy().await?)
             .map_err(|error| FlowError::internal(error.to_string()))?;
         let mut others = wire.commands()[0].signers.clone();
@@ -212,7 +213,8 @@ impl Upgrader {
             }
             peers.push(peer);
         }
-        let (inputs, count) = (wire.inputs().to_vec(), batch.len() as u32);
+        let inputs = wire.inputs().to_vec();
+        let count = batch.len() as u32;
         ctx.lock_states(Criteria::All, LockTarget::References(inputs), count).await?;
         let signatures = ctx.sign(wire.id(), vec![me]).await?;
         let mut transaction = SignedTransaction::new(wire, signatures)

@@ -137,7 +137,8 @@ async fn check_participants_have_sessions(
 
 async fn record_final(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
     ctx.progress("Recording the transaction.");
-    let (transactions, states) = (vec![transaction.clone()], StatesToRecord::OnlyRelevant);
+    let transactions = vec![transaction.clone()];
+    let states = StatesToRecord::OnlyRelevant;
     ctx.record(transactions, states, Finality::Final).await
 }
 
@@ -196,7 +197,8 @@ async fn distribute_in_flight(
     // A later peer's acceptance stays unread while an earlier peer is slow. If the later peer loses
     // its database meanwhile, its recovery must already find the transaction.
     for session in sessions.iter().skip(1) {
-        let (id, states) = (transaction.id(), StatesToRecord::OnlyRelevant);
+        let id = transaction.id();
+        let states = StatesToRecord::OnlyRelevant;
         session.record_distribution(id, Direction::Sent, states);
     }
     for (session, backchain) in sessions.iter().zip(offers) {
@@ -307,7 +309,8 @@ fn invalid_signatures_error(
     transaction: &SignedTransaction,
     error: impl std::fmt::Display,
 ) -> FlowError {
-    let (peer, id) = (session.counterparty(), transaction.id());
+    let peer = session.counterparty();
+    let id = transaction.id();
     FlowError::NeedsOperator(format!(
         "{peer} sent invalid signatures for transaction {id} ({error}); the transaction may be \
          notarised, so request it from {peer} before killing this flow"

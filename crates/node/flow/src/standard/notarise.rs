@@ -69,7 +69,8 @@ async fn request_until_decided(
     let validating = is_validating(ctx, &notary).await?;
     let request = NotarisationRequest::for_transaction(wire);
     let signature = ctx.sign_notarisation(request).await?;
-    let (mut attempt, mut refusals) = (0, 0);
+    let mut attempt = 0;
+    let mut refusals = 0;
     let mut workers = BTreeSet::new();
     let mut earlier: Vec<Session> = Vec::new();
     loop {
@@ -158,7 +159,8 @@ pub(super) async fn send_request(
     validating: bool,
 ) -> Result<(Session, RequestDigest), FlowError> {
     let (flow, payload) = if validating {
-        let (tx, dependencies) = (transaction.clone(), Vec::new());
+        let tx = transaction.clone();
+        let dependencies = Vec::new();
         (VALIDATING_NOTARISE, NotarisationPayload::Full { tx, dependencies })
     } else {
         let tear_off = NotarisationPayload::filtered(transaction.wire()).map_err(|error| {

@@ -114,7 +114,8 @@ pub(super) async fn resolve_in_flight(
             }
             // A signer's copy may lack the signatures of the parties that signed after it.
             if let Err(error) = transaction.verify_required_signatures() {
-                let (tx, reason) = (transaction.id(), error.to_string());
+                let tx = transaction.id();
+                let reason = error.to_string();
                 return Err(FlowError::Verification { tx, reason });
             }
             ctx.record(vec![transaction.clone()], states, Finality::Final).await?;

@@ -108,7 +108,8 @@ impl StepOutput {
 
     /// Loads transactions as the host would, or returns `None` if one of them needs the store.
     fn transactions(&self, ids: &[TxId], max_bytes: usize) -> Option<Vec<SignedTransaction>> {
-        let (mut found, mut bytes) = (Vec::<SignedTransaction>::new(), 0);
+        let mut found = Vec::<SignedTransaction>::new();
+        let mut bytes = 0;
         for id in ids {
             if found.iter().any(|transaction| transaction.id() == *id) {
                 continue;

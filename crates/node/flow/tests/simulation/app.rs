@@ -52,7 +52,8 @@ impl Contract for Coins {
     }
 
     fn verify(&self, tx: &LedgerTransaction) -> Result<(), ContractViolation> {
-        let (inputs, outputs) = (tx.inputs_of::<Coin>()?, tx.outputs_of::<Coin>()?);
+        let inputs = tx.inputs_of::<Coin>()?;
+        let outputs = tx.outputs_of::<Coin>()?;
         let sum = |coins: &[Coin]| coins.iter().map(|coin| coin.amount).sum::<i64>();
         let owners = |coins: &[Coin]| -> BTreeSet<PublicKey> {
             coins.iter().map(|coin| coin.owner.clone()).collect()
@@ -249,7 +250,8 @@ impl Flow for Swap {
             let transactions = vec![received.transaction];
             ctx.record(transactions, StatesToRecord::None, Finality::Final).await?;
         }
-        let (me, them) = (ctx.me().owning_key, ctx.party(&self.with).await?.owning_key);
+        let me = ctx.me().owning_key;
+        let them = ctx.party(&self.with).await?.owning_key;
         let outputs = vec![(them.clone(), self.give), (me.clone(), self.take)];
         let outputs = with_change(outputs, me, total_amount(&mine)? - self.give);
         let outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);

@@ -151,7 +151,8 @@ fn replay_seed() {
 #[test]
 fn simulation_is_deterministic() {
     for seed in tier::seeds(10, 20) {
-        let (first, other) = (simulate(seed, false), simulate(seed, false));
+        let first = simulate(seed, false);
+        let other = simulate(seed, false);
         assert_eq!(format!("{first:?}"), format!("{other:?}"));
     }
 }

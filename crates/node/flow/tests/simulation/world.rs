@@ -195,7 +195,8 @@ impl World {
             release: pick(&mut rng, &[0, 20, 100]),
             releases: 40,
         };
-        let (kills, validating) = (rng.random_bool(0.1), rng.random_bool(0.3));
+        let kills = rng.random_bool(0.1);
+        let validating = rng.random_bool(0.3);
         let flows = if validating || rng.random_bool(0.8) { 1_000 } else { 3 };
         let limits = Limits {
             flows,
@@ -523,7 +524,8 @@ impl World {
     }
 
     fn restore_event(&mut self, checkpoint: Checkpoint) -> Event {
-        let (checkpoint, seed) = (Box::new(checkpoint), self.rng.random());
+        let checkpoint = Box::new(checkpoint);
+        let seed = self.rng.random();
         Event::Restore { checkpoint, seed }
     }
 
@@ -616,7 +618,8 @@ impl World {
         self.machine(on).expect_flow(checkpoint.flow, class, origin);
         let bytes = checkpoint.entries.drain(..).map(|(_, it)| it.len()).sum();
         let stored = Box::new(StoredHeader::decode(checkpoint, bytes).expect("a readable header"));
-        let (seed, wait) = (self.rng.random(), self.rng.random_range(0..=200_000));
+        let seed = self.rng.random();
+        let wait = self.rng.random_range(0..=200_000);
         let event = Event::RestoreHeader { stored, seed };
         self.schedule_on(wait, on, InstanceEvent::Feed(event));
     }
@@ -719,7 +722,8 @@ impl World {
     /// Checks that only injected faults send a flow to the hospital.
     fn check_hospital_reason(&self, on: InstanceId, step: &StepCommit) {
         if step.status == FlowStatus::Hospitalised {
-            let (flow, machine) = (step.flow, self.instance(on).machine.as_ref());
+            let flow = step.flow;
+            let machine = self.instance(on).machine.as_ref();
             let reason = machine.and_then(|machine| machine.view(flow)?.hospital_reason);
             let reason = reason.unwrap_or_default();
             assert!(reason.contains(INJECTED_FAULT), "flow {flow} is hospitalised: {reason}");

@@ -146,7 +146,8 @@ async fn perform(
     ops: Vec<Op>,
 ) -> Result<Vec<String>, FlowError> {
     let mut results = Vec::new();
-    let (tx, file) = (transaction().id(), AttachmentId::of(b"file"));
+    let tx = transaction().id();
+    let file = AttachmentId::of(b"file");
     for op in ops {
         let session = |n: usize| sessions[n].clone();
         let output = match op {
@@ -175,7 +176,8 @@ async fn perform(
             }
             Op::Notarise => count(standard::notarise(ctx, &transaction()).await),
             Op::Offer(n) => {
-                let (session, transaction) = (session(n), successor());
+                let session = session(n);
+                let transaction = successor();
                 let accepted = standard::send_transaction(ctx, &session, &transaction);
                 format!("{:?}", accepted.await)
             }
@@ -600,8 +602,10 @@ pub(crate) fn discard(inbox: InboxId) -> Action {
 
 /// Returns the action for a message in an unknown session. `as_initiator` is the sender's role.
 pub(crate) fn report_lost(inbox: InboxId, session: SessionId, as_initiator: bool) -> Action {
-    let (ends, owner) = ((session, !as_initiator), owner("host:/opt/quorate", 4));
-    let (peer, body) = (inbox.peer.clone(), SessionMessage::Lost);
+    let ends = (session, !as_initiator);
+    let owner = owner("host:/opt/quorate", 4);
+    let peer = inbox.peer.clone();
+    let body = SessionMessage::Lost;
     let reply = Some(Box::new(Envelope::new(name("Me"), peer, ends, 0, owner, body)));
     Action::Discard { inbox, reply }
 }

@@ -15,7 +15,8 @@ fn names(organisations: &[&str]) -> BTreeSet<X500Name> {
 }
 
 fn info(organisation: &str) -> SignedNodeInfo {
-    let (scheme, now) = (SignatureScheme::Ed25519, UnixTime(1_750_000_000));
+    let scheme = SignatureScheme::Ed25519;
+    let now = UnixTime(1_750_000_000);
     let ca = CertificateAuthority::generate(&name("Some Network"), scheme, now).unwrap();
     let keys = NodeKeys::generate(&ca, &name(organisation), scheme, now).unwrap();
     let identity = keys.legal_identity();
@@ -79,7 +80,8 @@ fn only_missing_node_infos_are_requested() {
     assert_eq!(actions, []);
     let offered = BTreeMap::from([(name("Other"), 7), (name("You"), 3)]);
     let actions = deliver_from_peer(&mut harness, flow, 0, &offered);
-    let (lacking, other) = (NodeInfoRequest::Lacking(offered), names(&["Other"]));
+    let lacking = NodeInfoRequest::Lacking(offered);
+    let other = names(&["Other"]);
     let actions = respond(&mut harness, &actions, &lacking, &json!(other));
     assert_eq!(actions, []);
     assert_eq!(last_sent(&harness), json!(other));

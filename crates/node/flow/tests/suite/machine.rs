@@ -346,7 +346,8 @@ fn page_request(ids: Vec<quorate_ledger::TxId>) -> SessionMessage {
 
 #[test]
 fn pages_are_limited_and_start_only_at_unsent_ancestors() {
-    let (parent, unrelated) = (transaction().id(), crate::harness::successor().id());
+    let parent = transaction().id();
+    let unrelated = crate::harness::successor().id();
     for (ids, reason) in [
         (vec![parent], "was already delivered"),
         (vec![unrelated], "is not in the backchain"),
@@ -421,7 +422,8 @@ fn wrong_sender_and_duplicates_are_discarded() {
 
 #[test]
 fn error_or_rejection_fails_later_sends() {
-    let (message, reason) = ("no".to_owned(), "never".to_owned());
+    let message = "no".to_owned();
+    let reason = "never".to_owned();
     let error = SessionMessage::Error { message };
     let rejection = SessionMessage::Reject { reason };
     for (body, expected) in
@@ -490,7 +492,8 @@ fn errors_sent_to_peers(response: &HostError) -> [String; 2] {
 #[test]
 fn errors_are_disclosed_selectively() {
     let flow = FlowId::from_bytes([1; 16]);
-    let (you, tx) = (name("You"), transaction().id());
+    let you = name("You");
+    let tx = transaction().id();
     let reason = || "a reason".to_owned();
     let invalid = FlowError::Verification { tx, reason: reason() };
     let error = NotaryError::General(reason());
@@ -500,7 +503,8 @@ fn errors_are_disclosed_selectively() {
         reason: reason(),
     };
     let from_peer = FlowError::Counterparty { peer: you, message: reason() };
-    let (wanted, available) = (5, 3);
+    let wanted = 5;
+    let available = 3;
     let insufficient = FlowError::Insufficient { wanted, available };
     for (error, disclosed) in [
         (FlowError::failed(reason()), [true, true]),
@@ -561,7 +565,8 @@ fn set_max_message_size(harness: &mut Harness, max_message_size: usize) {
 
 #[test]
 fn oversized_message_is_not_sent() {
-    let (small, large) = (200_000, quorate_ledger::MAX_MESSAGE_BYTES);
+    let small = 200_000;
+    let large = quorate_ledger::MAX_MESSAGE_BYTES;
     for (limit, later) in [(small, large), (large, small)] {
         let mut harness = Harness::new();
         set_max_message_size(&mut harness, limit);
@@ -826,7 +831,8 @@ fn stored_response_wins_over_expired_timeout() {
 
 #[test]
 fn simultaneous_timers_span_several_ticks() {
-    let (mut harness, second) = (Harness::new(), Duration::from_secs(1));
+    let mut harness = Harness::new();
+    let second = Duration::from_secs(1);
     for id in 0..200 {
         harness.run_flow(id, &[Op::Sleep(second)]);
     }

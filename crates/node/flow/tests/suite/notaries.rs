@@ -274,7 +274,8 @@ fn requests_skip_unavailable_worker() {
 #[test]
 fn total_outage_causes_no_failover_until_a_worker_returns() {
     let (mut harness, flow) = start_notarisation(&WORKERS);
-    let (steps, timeout) = (harness.steps.len(), harness.machine.next_wakeup());
+    let steps = harness.steps.len();
+    let timeout = harness.machine.next_wakeup();
     set_unavailable(&mut harness, &WORKERS);
     assert_eq!(harness.machine.next_wakeup(), timeout);
     assert_eq!(harness.steps.len(), steps);

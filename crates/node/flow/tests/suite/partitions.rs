@@ -96,7 +96,8 @@ fn reset_affects_only_delivered_partitions_that_are_owned() {
 
 #[test]
 fn peers_that_use_one_session_id_get_separate_responders() {
-    let (mut harness, id) = (Harness::new(), SessionId::from_bytes([3; 16]));
+    let mut harness = Harness::new();
+    let id = SessionId::from_bytes([3; 16]);
     for peer in ["You", "Other"] {
         harness.run_delivery(peer, id, true, 0, initiate(&[Op::Receive(0)]));
     }

@@ -38,7 +38,8 @@ fn reset_ends_both_sides_of_a_paused_flows_session_once() {
 
 #[test]
 fn unknown_session_is_reported_unless_the_sender_has_ended_it() {
-    let (mut harness, id) = (Harness::new(), SessionId::from_bytes([3; 16]));
+    let mut harness = Harness::new();
+    let id = SessionId::from_bytes([3; 16]);
     for as_initiator in [false, true] {
         let mut reply_to = |body| match harness.deliver("You", id, as_initiator, 4, body).1.pop() {
             Some(Action::Discard { reply, .. }) => reply,

@@ -111,7 +111,8 @@ fn expected_flows_count_until_they_end_or_are_missing() {
     let actions = harness.handle(Event::Kill { flow: killed });
     assert_eq!(only_commit(&actions).outgoing.len(), 1);
     harness.settle(actions);
-    let (flow, reason) = (missing, String::new());
+    let flow = missing;
+    let reason = String::new();
     harness.handle(Event::NotRestored { flow, reason });
     assert_eq!((harness.machine.len(), check(&harness)), (1, Ok(())));
     harness.machine.release(PartitionSet::ALL);

@@ -228,10 +228,12 @@ impl AggregateValue {
         if count == 0 {
             return Self::Null;
         }
-        let (magnitude, count) = (sum.unsigned_abs(), u128::from(count));
+        let magnitude = sum.unsigned_abs();
+        let count = u128::from(count);
         let scale = 10_u128.pow(AVERAGE_DIGITS as u32);
         let fraction = (magnitude % count * scale + count / 2) / count;
-        let (whole, fraction) = (magnitude / count + fraction / scale, fraction % scale);
+        let whole = magnitude / count + fraction / scale;
+        let fraction = fraction % scale;
         let is_negative = sum < 0 && (whole, fraction) != (0, 0);
         let sign = if is_negative { "-" } else { "" };
         Self::Decimal(format!("{sign}{whole}.{fraction:0AVERAGE_DIGITS$}"))

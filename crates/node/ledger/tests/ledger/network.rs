@@ -95,7 +95,8 @@ fn invalid_node_infos_are_rejected() {
     let network = test_ca("Network");
     let node = node(&network, "PartyA");
     let identity = node.legal_identity();
-    let (mut no_address, mut no_identity) = (info(&[identity]), info(&[identity]));
+    let mut no_address = info(&[identity]);
+    let mut no_identity = info(&[identity]);
     no_address.addresses.clear();
     no_identity.identities.clear();
     for bad in [no_address, no_identity, info(&[identity, identity])] {
@@ -243,7 +244,8 @@ fn addresses() {
 #[test]
 fn map_verifies_only_from_the_map_signer_until_it_expires() {
     let network = test_ca("Network");
-    let (trust, signer) = (network.trust(), network.network_map());
+    let trust = network.trust();
+    let signer = network.network_map();
     let expires_at = Timestamp::from_seconds(NOW.0);
     let parameters = NetworkParameters::initial(Vec::new(), expires_at);
     let mut content = NetworkMapContent {
@@ -265,7 +267,8 @@ fn map_verifies_only_from_the_map_signer_until_it_expires() {
     // This byte is part of the serial.
     bytes[8] ^= 1;
     assert!(matches!(verify(&bytes, NOW), Err(NetworkError::Signature { .. })));
-    let (member, foreign) = (node(&network, "PartyA"), test_ca("Network"));
+    let member = node(&network, "PartyA");
+    let foreign = test_ca("Network");
     for forger in [member.legal_identity(), network.doorman(), foreign.network_map()] {
         assert_untrusted(verify(&sign(forger), NOW));
     }
@@ -281,7 +284,8 @@ fn map_verifies_only_from_the_map_signer_until_it_expires() {
 #[test]
 fn acknowledgement_binds_a_legal_identity_to_a_hash() {
     let network = test_ca("Network");
-    let (member, hash) = (node(&network, "PartyA"), SecureHash::sha256(b"parameters"));
+    let member = node(&network, "PartyA");
+    let hash = SecureHash::sha256(b"parameters");
     let sign = |signer| SignedParametersAck::sign(hash, signer).unwrap().encode();
     let verify =
         |bytes: &[u8]| SignedParametersAck::decode(bytes).unwrap().verify(&network.trust(), NOW);

@@ -131,7 +131,8 @@ fn conflict() -> NotaryError {
 
 /// Returns the rejection, at second `now`, of the time window from second 10 to second 20.
 fn outside_window(now: i64) -> NotaryError {
-    let (window, now) = (window(10, 20), Timestamp::from_seconds(now));
+    let window = window(10, 20);
+    let now = Timestamp::from_seconds(now);
     NotaryError::TimeWindowInvalid { window, now }
 }
 

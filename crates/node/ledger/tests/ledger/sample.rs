@@ -91,7 +91,8 @@ impl Contract for CoinContract {
             return ContractViolation::require(tx.inputs().is_empty(), "an issue consumes nothing");
         }
         tx.single_command("coin.Move")?;
-        let (inputs, outputs) = (tx.inputs_of::<Coin>()?, tx.outputs_of::<Coin>()?);
+        let inputs = tx.inputs_of::<Coin>()?;
+        let outputs = tx.outputs_of::<Coin>()?;
         let sum =
             |coins: &[Coin]| -> u128 { coins.iter().map(|coin| u128::from(coin.amount)).sum() };
         ContractViolation::require(

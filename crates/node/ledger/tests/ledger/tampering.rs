@@ -67,13 +67,15 @@ fn modified_tear_off_is_rejected() {
 fn substituted_component_is_rejected() {
     // The two transactions differ in one output. A tear-off of the first must not accept the output
     // of the second.
-    let (first, other) = (issue(100), issue(101));
+    let first = issue(100);
+    let other = issue(101);
     let tear = |wire| {
         FilteredTransaction::build(wire, |component| matches!(component, Component::Output(_)))
             .unwrap()
     };
     let mut bytes = tear(&first).encode();
-    let (data, replacement) = (&first.outputs()[0].data, &other.outputs()[0].data);
+    let data = &first.outputs()[0].data;
+    let replacement = &other.outputs()[0].data;
     overwrite(&mut bytes, data, replacement);
     assert!(FilteredTransaction::decode(&bytes).is_err());
 }

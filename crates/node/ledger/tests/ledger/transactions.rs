@@ -170,7 +170,8 @@ fn largest_transaction_is_within_limits() {
 
 #[test]
 fn required_and_missing_signers() {
-    let (alice, notary) = (public("Alice"), public("Notary"));
+    let alice = public("Alice");
+    let notary = public("Notary");
     let none = signed(payment(), &[]);
     let both = [alice.clone(), notary.clone()];
     assert_eq!(none.required_signers(), both.into());

@@ -90,7 +90,9 @@ fn outputs_keep_the_code_of_the_inputs() {
 fn upgrade_follows_the_new_contract() {
     use UpgradeError::*;
     upgrade_at(0).verify(&contracts()).unwrap();
-    let (old, new, both) = (coin(5, "Alice"), new_coin(500, "Alice"), ["Alice", "Bank"]);
+    let old = coin(5, "Alice");
+    let new = new_coin(500, "Alice");
+    let both = ["Alice", "Bank"];
     let untimed = |output, signers: &[&str]| spend(output, Command::CONTRACT_UPGRADE, signers);
     let to = |output, signers: &[&str]| untimed(output, signers).time_window(window(0, 3600));
     let valid = || to(new.clone(), &both);
@@ -118,7 +120,8 @@ fn upgrade_follows_the_new_contract() {
 #[test]
 fn retirement_keeps_history_and_timely_upgrades() {
     let old = coin(100, "Alice");
-    let (paid, contract) = (resolve(payment(), &old), old.contract.clone());
+    let paid = resolve(payment(), &old);
+    let contract = old.contract.clone();
     let referring = TransactionBuilder::new(party("Notary"))
         .add_reference(StateRef::new(tx_id(b"reference"), 0))
         .add_output(new_coin(1, "Bob"))
@@ -158,7 +161,8 @@ fn encoding_of_the_contract_policy_is_stable() {
         serde_json::from_value(policy).unwrap()
     };
     parameters.contracts = policy("c");
-    let (one, hash) = ([1, 0, 0, 0], *code().as_bytes());
+    let one = [1, 0, 0, 0];
+    let hash = *code().as_bytes();
     let trusted = [&one[..], &one, b"c", &one, &hash, &[0; 4]].concat();
     let retired = [&one[..], &hash, &[1], &7_i64.to_le_bytes(), &[0]].concat();
     assert_eq!(parameters.encode(), [start, trusted, retired].concat());

@@ -220,7 +220,8 @@ impl FrameGuard {
             if rest.len() < size {
                 return Ok(offset);
             }
-            let (kind, body) = (rest[5], &mut rest[FRAME_HEADER_BYTES..size]);
+            let kind = rest[5];
+            let body = &mut rest[FRAME_HEADER_BYTES..size];
             match kind {
                 FRAME_TYPE_AMQP => self.check_amqp(body)?,
                 FRAME_TYPE_SASL => self.check_sasl(body)?,
@@ -597,7 +598,8 @@ fn skip_compound(bytes: &[u8], offset: usize, code: u8, depth: usize) -> GuardRe
 /// arrays of lists or of arrays are rejected.
 fn skip_array(bytes: &[u8], offset: usize, code: u8) -> GuardResult<usize> {
     let (count, start, end) = extent(bytes, offset, code == 0xf0)?;
-    let (element, mut offset) = (read_u8(&bytes[..end], start)?, start + 1);
+    let element = read_u8(&bytes[..end], start)?;
+    let mut offset = start + 1;
     for _ in 0..count {
         offset = skip_primitive(&bytes[..end], offset, element)?;
         if offset > end {
@@ -779,7 +781,8 @@ mod tests {
             (b"\x52\xfa", b"\x52\x7d", b"\x52\xfa"),
         ] {
             let bytes = open_with(announced);
-            let (mut sender, mut receiver) = (bytes.clone(), bytes.clone());
+            let mut sender = bytes.clone();
+            let mut receiver = bytes.clone();
             assert_eq!(guard(Side::Sender).check(&mut sender), Ok(bytes.len()));
             assert!(sender.ends_with(halved));
             assert_eq!(guard(Side::Receiver).check(&mut receiver), Ok(bytes.len()));
@@ -824,7 +827,9 @@ mod tests {
             }
             bytes.extend_from_slice(&tail);
             let at_once = guard(side).check(&mut bytes.clone());
-            let (mut guard, mut buffer, mut checked) = (guard(side), Vec::new(), 0);
+            let mut guard = guard(side);
+            let mut buffer = Vec::new();
+            let mut checked = 0;
             let mut verdict = Ok(());
             for piece in bytes.chunks(step) {
                 buffer.extend_from_slice(piece);

@@ -147,7 +147,8 @@ impl GuardedStream {
     /// Reads and validates more input. Returns `false` at the end of the stream.
     fn poll_fill(&mut self, context: &mut Context<'_>) -> Poll<io::Result<bool>> {
         self.buffer.drain(..self.consumed);
-        (self.consumed, self.checked) = (0, self.checked - self.consumed);
+        self.checked -= self.consumed;
+        self.consumed = 0;
         let mut chunk = [0; READ_CHUNK_BYTES];
         let mut read = ReadBuf::new(&mut chunk);
         ready!(Pin::new(&mut self.tls).poll_read(context, &mut read))

@@ -69,7 +69,8 @@ pub(super) async fn maintain(
     shared: Arc<Shared>,
     shutdown: Shutdown,
 ) {
-    let (mut retries, mut last_logged) = (0_u32, None);
+    let mut retries = 0_u32;
+    let mut last_logged = None;
     loop {
         let mut is_usable = false;
         let on_usable = || {
@@ -83,7 +84,8 @@ pub(super) async fn maintain(
         };
         if is_usable {
             shared.usable.send_modify(|count| *count -= 1);
-            (retries, last_logged) = (0, None);
+            retries = 0;
+            last_logged = None;
         }
         let reason = error_chain(&error);
         if last_logged.as_ref() != Some(&reason) {

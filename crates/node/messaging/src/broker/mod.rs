@@ -80,7 +80,8 @@ impl Broker {
         let broker = Self::new(&connector.config.addresses, entropy);
         let connector = Arc::new(connector);
         for address in &connector.config.addresses {
-            let (shared, shutdown) = (broker.shared.clone(), tasks.shutdown().clone());
+            let shared = broker.shared.clone();
+            let shutdown = tasks.shutdown().clone();
             let maintain =
                 connection::maintain(connector.clone(), address.clone(), shared, shutdown);
             tasks.spawn_essential(format!("connection to broker {address}"), maintain);
@@ -212,7 +213,8 @@ impl Route {
 
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (name, broker) = (&self.instance.name, self.session.broker);
+        let name = &self.instance.name;
+        let broker = self.session.broker;
         write!(f, "{name} through the broker {broker}")
     }
 }

@@ -109,7 +109,8 @@ fn discover(process: &Broker, only: Option<X500Name>) -> (mpsc::Receiver<Arc<Rou
 
 /// Returns a bridge's and an instance's end of a stream, and the sessions of both.
 async fn open_stream(broker: &SimulatedBroker) -> (BoxStream, BoxStream, Vec<Task>) {
-    let (bridge, instance) = (process(1), process(2));
+    let bridge = process(1);
+    let instance = process(2);
     let sessions = vec![broker.connect(&bridge), broker.connect(&instance)];
     let mut accepted = instance.listen(name("PartyA"));
     let (mut routes, _discovery) = discover(&bridge, None);

@@ -218,7 +218,9 @@ impl AuditedConnection<'_> {
     /// Audits that a peer connection through the firewall has closed, with its traffic and the
     /// reason.
     pub(super) fn record_disconnect(mut self, summary: &RelaySummary) {
-        let (received, sent, reason) = (summary.received, summary.sent, &summary.reason);
+        let received = summary.received;
+        let sent = summary.sent;
+        let reason = &summary.reason;
         let audit = self.audit;
         audit.received.fetch_add(received, Ordering::Relaxed);
         audit.sent.fetch_add(sent, Ordering::Relaxed);

@@ -177,7 +177,8 @@ impl Bridge {
 
     /// Handles an inbound peer connection from a float, and relays it to the requested node.
     async fn handle_arrival(&self, arrival: InboundPeer, mut float: BoxStream) {
-        let (address, started) = (sanitise(&arrival.from), Instant::now());
+        let address = sanitise(&arrival.from);
+        let started = Instant::now();
         let opened = timeout(STEP_TIMEOUT, self.forward_to_node(arrival)).await;
         let (node, peer, service) = match opened.unwrap_or(Err(BridgeError::NodeTimeout)) {
             Ok(opened) => opened,
@@ -213,7 +214,8 @@ impl Bridge {
         &self,
         arrival: InboundPeer,
     ) -> Result<(BoxStream, X500Name, Service), BridgeError> {
-        let (mut tried, mut failure) = (Vec::new(), BridgeError::NoNode);
+        let mut tried = Vec::new();
+        let mut failure = BridgeError::NoNode;
         while let Some((endpoint, control, service)) =
             self.assign_instance(arrival.requested, &mut tried)
         {
@@ -270,7 +272,8 @@ impl Bridge {
         let (tls, found) = match dialled.unwrap_or(Err(BridgeError::DialTimeout)) {
             Ok(dialled) => dialled,
             Err(error) => {
-                let (address, reason) = (sanitise(&request.address), error_chain(&error));
+                let address = sanitise(&request.address);
+                let reason = error_chain(&error);
                 let peer = Some(&request.requested);
                 self.audit.rejected(Direction::Outbound, &address, peer, &reason);
                 OpenResponse::Failed(reason).send(&mut stream).await;
@@ -285,7 +288,8 @@ impl Bridge {
         }
         let identity = node.path.name();
         let elapsed = started.elapsed();
-        let (audit, address) = (&self.audit, &request.address);
+        let audit = &self.audit;
+        let address = &request.address;
         let connection = audit.connected(Direction::Outbound, address, &found, identity, elapsed);
         let guard = FrameGuard::relay(Side::Sender, request.max_message);
         let summary = relay(tls, stream, guard, self.lifetime).await;

@@ -262,7 +262,8 @@ impl Configuration {
     ) -> Result<Self, ConfigurationError> {
         let report = Report::new(options.on_unknown_keys);
         let mut tree = expand_dotted_keys(tree);
-        let (environment, reserved) = (&options.environment, &options.reserved_variables);
+        let environment = &options.environment;
+        let reserved = &options.reserved_variables;
         apply_environment(&mut tree, environment, reserved, &report);
         let root = Section::root(&tree, &report);
         let decoded = decode(&root, base);
@@ -422,8 +423,8 @@ impl LinkFiles {
             }
             secret
         };
-        let (key_store_password, trust_store_password) =
-            (secret("keyStorePassword"), secret("trustStorePassword"));
+        let key_store_password = secret("keyStorePassword");
+        let trust_store_password = secret("trustStorePassword");
         link.finish();
         Some(Self {
             key_store: base.join(key_store?),
@@ -445,7 +446,8 @@ impl LinkFiles {
             (&self.key_store, self.key_store_password.expose()),
             (&self.trust_store, self.trust_store_password.expose()),
         )?;
-        let (path, root) = (party.identity().path(), party.trust());
+        let path = party.identity().path();
+        let root = party.trust();
         if let Err(source) = validate_path(path, root, now, CertRole::Tls) {
             let path = self.key_store.clone();
             return Err(LinkError::Certificates { path, source });
@@ -510,7 +512,8 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
     let version = section.required::<ProxyVersion>("version", "specify SOCKS4, SOCKS5 or HTTP");
     let address =
         section.required::<HostAndPort>("proxyAddress", "specify the proxy's host and port");
-    let (user, password) = (section.text("userName"), section.secret("password"));
+    let user = section.text("userName");
+    let password = section.secret("password");
     let timeout = section.duration_or(
         "proxyTimeoutMS",
         "milliseconds",
@@ -523,7 +526,8 @@ fn proxy(section: Section<'_>) -> Option<Proxy> {
     if password.is_some() && version == Some(ProxyVersion::Socks4) {
         section.report_problem("password", "is not supported by SOCKS4; use SOCKS5 or remove it");
     }
-    let (user_text, password_text) = (user.as_deref(), password.as_ref().map(Secret::expose));
+    let user_text = user.as_deref();
+    let password_text = password.as_ref().map(Secret::expose);
     let has_password = password_text.is_some_and(|password| !password.is_empty());
     if version == Some(ProxyVersion::Socks5) && user.is_some() && !has_password {
         // RFC 1929 does not allow an empty password.

@@ -88,8 +88,9 @@ impl Float {
             self.listening.send_replace(Some(listener.address()));
             tracing::info!("listening for peers on {}", listener.address());
             let admit = |tcp, from| {
-                let (float, slot, shutdown) =
-                    (self.clone(), self.pending.acquire(), shutdown.clone());
+                let float = self.clone();
+                let slot = self.pending.acquire();
+                let shutdown = shutdown.clone();
                 Some(async move { float.serve(tcp, from, slot, &shutdown).await })
             };
             tokio::select! {
@@ -192,7 +193,9 @@ impl Float {
             Err(error) => return reject(Some(&name), &error_chain(&error)),
         };
         let identity = service.path.name();
-        let (audit, address, elapsed) = (&self.audit, from.to_string(), started.elapsed());
+        let audit = &self.audit;
+        let address = from.to_string();
+        let elapsed = started.elapsed();
         let connection = audit.connected(Direction::Inbound, &address, &name, identity, elapsed);
         let guard = FrameGuard::relay(Side::Receiver, service.max_message);
         let summary = relay(tls, inside, guard, self.lifetime).await;

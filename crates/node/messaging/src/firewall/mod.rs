@@ -317,7 +317,8 @@ impl Firewall {
             }
         }
         let shutdown = tasks.shutdown().clone();
-        let (audit, statistics_interval) = (self.audit, self.statistics_interval);
+        let audit = self.audit;
+        let statistics_interval = self.statistics_interval;
         tasks.spawn("statistics", async move {
             while shutdown.run(sleep(statistics_interval)).await.is_some() {
                 tracing::info!("peer connection statistics: {:?}", audit.statistics());
@@ -407,7 +408,8 @@ impl BridgeAcceptor {
         tracing::info!("listening for bridges on {}", port.listener.address());
         let shutdown = tasks.shutdown().clone();
         let serve = move |stream, path: CertificatePath, from: SocketAddr| async move {
-            let (name, from) = (path.name().clone(), from.to_string());
+            let name = path.name().clone();
+            let from = from.to_string();
             if name != expected {
                 tracing::warn!(
                     %from,
@@ -431,7 +433,9 @@ fn in_process_endpoint(hub: Arc<Hub>, tasks: Tasks) -> Endpoint {
         "O=Bridge, L=Inside, C=US".parse().expect("the constant is a valid X.500 name");
     Endpoint::InProcess(Arc::new(move || {
         let (inner, outer) = duplex(IN_PROCESS_BUFFER_BYTES);
-        let (hub, name, shutdown) = (hub.clone(), name.clone(), tasks.shutdown().clone());
+        let hub = hub.clone();
+        let name = name.clone();
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn("in-process tunnel", async move {
             hub.receive(Box::new(outer), &name, "this process", &shutdown).await;
         });

@@ -402,15 +402,19 @@ impl ReceiverLink<'_> {
         let received = unpack(message)?;
         let options = &self.context.options;
         if received.sender != self.peer.name {
-            let (sender, peer) = (received.sender, self.peer.name.clone());
+            let sender = received.sender;
+            let peer = self.peer.name.clone();
             return Err(InvalidMessage::Sender { sender, peer });
         }
         if !options.is_local_name(&received.recipient) {
-            let (recipient, own) = (received.recipient, options.own_name.clone());
+            let recipient = received.recipient;
+            let own = options.own_name.clone();
             return Err(InvalidMessage::Recipient { recipient, own });
         }
-        let (sequence, previous) = (received.sequence, self.sequence);
-        let (size, limit) = (received.body.len(), options.max_message_bytes);
+        let sequence = received.sequence;
+        let previous = self.sequence;
+        let size = received.body.len();
+        let limit = options.max_message_bytes;
         if size > limit {
             return Err(InvalidMessage::Size { sequence, size, limit });
         }
@@ -428,7 +432,8 @@ impl ReceiverLink<'_> {
         let Some(last) = batch.messages.last().map(|message| message.sequence) else {
             return Ok(());
         };
-        let (batch, context) = (std::mem::take(batch), self.context);
+        let batch = std::mem::take(batch);
+        let context = self.context;
         let name = self.peer.name.clone();
         let mut delivering = context.inbound.deliver(name, batch.epoch, batch.messages);
         let delivered = tokio::select! {
@@ -481,7 +486,8 @@ impl ReceiverLink<'_> {
         if deliveries.is_empty() {
             return Ok(());
         }
-        let (peer, receiver) = (self.peer, &mut self.link.receiver);
+        let peer = self.peer;
+        let receiver = &mut self.link.receiver;
         let count = deliveries.len() as u64;
         peer.received.fetch_add(count, Ordering::Relaxed);
         let unbatched = peer.unbatched_remaining.load(Ordering::Relaxed);
@@ -505,7 +511,8 @@ impl ReceiverLink<'_> {
         last: u64,
         rejection: DeliveryError,
     ) -> CloseReason {
-        let (peer, receiver) = (self.peer, &mut self.link.receiver);
+        let peer = self.peer;
+        let receiver = &mut self.link.receiver;
         let count = deliveries.len() as u64;
         tracing::warn!(peer = %peer.name, "messages up to {last} were rejected: {rejection}");
         if !rejection.retry && count > 1 {
@@ -529,7 +536,8 @@ impl ReceiverLink<'_> {
         };
         match error {
             RecvError::MessageSizeExceeded(exceeded) => {
-                let (size, limit) = (exceeded.size, exceeded.max_size);
+                let size = exceeded.size;
+                let limit = exceeded.max_size;
                 let text = format!("a message has {size} bytes, and the limit is {limit}");
                 violation(LinkError::MessageSizeExceeded.into(), text)
             }

@@ -61,9 +61,11 @@ async fn listen_on_broker(
     let config = context.security.server_config();
     let mut streams = broker.listen(context.options.own_name.clone());
     while let Some(Some((stream, from))) = tasks.shutdown().run(streams.recv()).await {
-        let (slot, limit) = (context.pending.acquire(), context.options.handshake_timeout);
+        let slot = context.pending.acquire();
+        let limit = context.options.handshake_timeout;
         let handshake = accept_tls(config.clone().into(), stream);
-        let (context, queries) = (context.clone(), queries.clone());
+        let context = context.clone();
+        let queries = queries.clone();
         let shutdown = tasks.shutdown().clone();
         tasks.spawn("stream through the broker", async move {
             let client = await_handshake(slot, handshake, limit, from, &shutdown).await;

@@ -94,7 +94,8 @@ mod tests {
         let started = Instant::now();
         let mut last = BTreeSet::new();
         for seed in 0..SEEDS {
-            let (entropy, mut backoff) = (Entropy::seeded(seed), ReconnectBackoff::default());
+            let entropy = Entropy::seeded(seed);
+            let mut backoff = ReconnectBackoff::default();
             let mut delay = Duration::ZERO;
             for &(second, nominal) in delays {
                 let now = started + Duration::from_secs(second);

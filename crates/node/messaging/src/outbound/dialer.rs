@@ -48,7 +48,8 @@ impl Dialer {
     /// host, does not block the others until its timeout. While one hangs, the failed addresses are
     /// tried again, because one of them may belong to the standby that is taking over.
     pub(super) async fn round(&mut self, update_state: bool) -> DialOutcome {
-        let (context, peer) = (Arc::clone(&self.context), Arc::clone(&self.peer));
+        let context = Arc::clone(&self.context);
+        let peer = Arc::clone(&self.peer);
         let addresses = peer.state().addresses.clone();
         if addresses.is_empty() {
             return DialOutcome::NoAddress;
@@ -56,7 +57,8 @@ impl Dialer {
         let indexes = 0..addresses.len();
         let indexes = indexes.map(|offset| (self.next_address + offset) % addresses.len());
         let mut order: VecDeque<_> = indexes.collect();
-        let (mut attempts, mut failed) = (FuturesUnordered::new(), Vec::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut failed = Vec::new();
         // Addresses that time out are not retried, so that the round ends.
         let retry_until = Instant::now() + context.options.connect_timeout;
         loop {
@@ -81,7 +83,8 @@ impl Dialer {
                             return DialOutcome::Connected(Box::new(link), address);
                         }
                         Err(error) => {
-                            let (address, error) = (&addresses[index], error_chain(&error));
+                            let address = &addresses[index];
+                            let error = error_chain(&error);
                             tracing::debug!(peer = %peer.name, %address, "{error}");
                             peer.state().last_error = Some(error);
                             failed.push(index);
@@ -127,7 +130,8 @@ impl Dialer {
             let reconnected_at = self.peer.state().reconnected_at;
             self.backoff.reset_if_reconnected(reconnected_at);
         }
-        let (options, entropy) = (&self.context.options, &self.context.entropy);
+        let options = &self.context.options;
+        let entropy = &self.context.entropy;
         self.backoff.next_delay(Instant::now(), options, entropy, failure)
     }
 

@@ -197,7 +197,8 @@ impl<'a> SenderLink<'a> {
         }
         self.queue_retry_at.take_if(|until| *until <= Instant::now());
         let peer = &self.owner.peer.name;
-        let (accepted, reported) = (self.owner.accepted_up_to, self.owner.reported_up_to);
+        let accepted = self.owner.accepted_up_to;
+        let reported = self.owner.reported_up_to;
         if self.settling.is_none() && accepted > reported && self.queue_retry_at.is_none() {
             self.settling = Some((accepted, self.queue.settled(peer, accepted)));
         }
@@ -236,9 +237,11 @@ impl<'a> SenderLink<'a> {
     /// Sends queued messages as far as the unacknowledged-message limit and AMQP link credit allow.
     async fn send(&mut self) -> Option<CloseReason> {
         let options = &self.owner.context.options;
-        let (window, window_bytes) = (options.window, options.window_bytes);
+        let window = options.window;
+        let window_bytes = options.window_bytes;
         while let Some(outgoing) = self.unsent.front().filter(|_| !self.stopping) {
-            let (sequence, bytes) = (outgoing.sequence, outgoing.body.len());
+            let sequence = outgoing.sequence;
+            let bytes = outgoing.body.len();
             let full =
                 self.in_flight.len() >= window || self.in_flight_bytes + bytes > window_bytes;
             if full && !self.in_flight.is_empty() {
@@ -299,7 +302,8 @@ impl<'a> SenderLink<'a> {
             return TransferResult::NoCredit;
         };
         let options = &self.owner.context.options;
-        let (size, limit) = (outgoing.body.len(), self.max_body_bytes());
+        let size = outgoing.body.len();
+        let limit = self.max_body_bytes();
         if size > limit {
             let whose =
                 if limit < options.max_message_bytes { "the peer's" } else { "this node's" };
@@ -336,7 +340,8 @@ impl<'a> SenderLink<'a> {
         let Self { owner, link, in_flight, fetching, settling, idle_check, .. } = self;
         let needs_credit = self.no_credit_since.is_some();
         let is_fetching = fetching.is_some();
-        let (stopping, retry_at) = (self.stopping, self.queue_retry_at);
+        let stopping = self.stopping;
+        let retry_at = self.queue_retry_at;
         let oldest = in_flight.front_mut().map(|first| &mut first.disposition);
         let retry = retry_at.map(|until| Box::pin(sleep_until(until)));
         tokio::select! {
@@ -420,7 +425,8 @@ impl<'a> SenderLink<'a> {
             return Some(CloseReason::Lost(text));
         }
         for outgoing in messages {
-            let (sequence, expected) = (outgoing.sequence, self.fetched_up_to + 1);
+            let sequence = outgoing.sequence;
+            let expected = self.fetched_up_to + 1;
             // The first message may have any sequence number. After that, a gap would mean a lost
             // message.
             if sequence < expected || (self.fetched_up_to != 0 && sequence != expected) {
@@ -530,7 +536,9 @@ impl RejectedMessage {
     }
 
     pub(super) fn describe(&self, peer: &Peer) -> String {
-        let (sequence, name, reason) = (self.sequence, &peer.name, self.reason());
+        let sequence = self.sequence;
+        let name = &peer.name;
+        let reason = self.reason();
         if self.retry {
             format!("{name} cannot accept message {sequence} at the moment: {reason}")
         } else {

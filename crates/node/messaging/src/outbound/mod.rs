@@ -135,10 +135,13 @@ impl PeerSender {
     ) -> Option<(Duration, bool)> {
         self.set_state(OutboundState::Connected(address.clone()));
         self.publish(Change::Connected(address));
-        let (started, accepted_before) = (Instant::now(), self.accepted_up_to);
+        let started = Instant::now();
+        let accepted_before = self.accepted_up_to;
         let queue = self.context.queue.clone();
-        let (peer, idle) = (self.peer.clone(), link.monitor.idle_clock());
-        let (mut dialer, doublings) = (self.dialer.clone(), self.silent_connections);
+        let peer = self.peer.clone();
+        let idle = link.monitor.idle_clock();
+        let mut dialer = self.dialer.clone();
+        let doublings = self.silent_connections;
         let replacing = silence::find_replacement(&mut dialer, &peer, idle, doublings);
         // Dropping the link aborts its connection. Unreported acceptances are reported below.
         let (reason, replacement) = tokio::select! {
@@ -147,7 +150,8 @@ impl PeerSender {
             replacement = replacing => (CloseReason::Silent, Some(replacement)),
         };
         if replacement.is_some() {
-            (self.dialer, self.replacement) = (dialer, replacement);
+            self.dialer = dialer;
+            self.replacement = replacement;
         }
         self.peer.state().unsettled = 0;
         self.publish(Change::Disconnected(reason.to_string()));
@@ -222,7 +226,8 @@ impl PeerSender {
     /// Requests the outbound queue to replace an oversized message with a smaller one, so that
     /// later messages can be sent. Returns whether the replacement succeeded.
     async fn replace_oversized(&self, rejected: &RejectedMessage) -> bool {
-        let (queue, peer) = (&self.context.queue, &self.peer.name);
+        let queue = &self.context.queue;
+        let peer = &self.peer.name;
         let replaced = queue.replace_oversized(peer, rejected.sequence, rejected.reason());
         let replaced = replaced.await.inspect_err(|error| self.queue_failed(error));
         replaced.is_ok()
@@ -242,7 +247,8 @@ impl PeerSender {
     }
 
     fn queue_failed(&self, error: &QueueError) {
-        let (peer, error) = (&self.peer.name, error_chain(error));
+        let peer = &self.peer.name;
+        let error = error_chain(error);
         let text = format!("the outbound queue to {peer} failed: {error}");
         tracing::warn!(peer = %self.peer.name, "{text}");
         self.set_last_error(text);

@@ -76,7 +76,8 @@ pub struct QueryClient {
 impl QueryClient {
     /// Creates a client, and spawns the task that owns its unused connections.
     pub(crate) fn start(context: &Arc<Context>, tasks: &Tasks) -> Self {
-        let (pool, shutdown) = (Arc::<Pool>::default(), tasks.shutdown().clone());
+        let pool = Arc::<Pool>::default();
+        let shutdown = tasks.shutdown().clone();
         let client = Self {
             context: Arc::downgrade(context),
             pool: Arc::downgrade(&pool),
@@ -168,7 +169,8 @@ async fn connect_any(
     peer: &X500Name,
     addresses: &[HostAndPort],
 ) -> Result<BoxStream, Failure> {
-    let (mut untried, mut attempts) = (addresses.iter(), FuturesUnordered::new());
+    let mut untried = addresses.iter();
+    let mut attempts = FuturesUnordered::new();
     let mut failure = Failure::NoAddress;
     loop {
         if let Some(address) = untried.next() {

@@ -41,11 +41,13 @@ impl TlsListener {
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (shutdown, limit) = (tasks.shutdown().clone(), self.handshake_timeout);
+        let shutdown = tasks.shutdown().clone();
+        let limit = self.handshake_timeout;
         let admit = move |tcp, from| {
             let slot = self.pending.acquire();
             let handshake = handshake(TlsAcceptor::from(self.config.clone()), tcp);
-            let (serve, shutdown) = (serve.clone(), shutdown.clone());
+            let serve = serve.clone();
+            let shutdown = shutdown.clone();
             Some(async move {
                 let client = await_handshake(slot, handshake, limit, from, &shutdown).await;
                 if let Some((stream, path)) = client {

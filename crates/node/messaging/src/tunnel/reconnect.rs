@@ -154,12 +154,14 @@ impl Reconnector {
     }
 
     async fn reconnect_forever(&self, to: &Endpoint, handler: &Arc<impl LinkHandler>) {
-        let (mut retries, mut last_logged) = (0_u32, None);
+        let mut retries = 0_u32;
+        let mut last_logged = None;
         loop {
             let session: SessionId = self.entropy.bytes();
             let retries_quickly = match to.open(Purpose::Control { session }).await {
                 Ok(stream) => {
-                    (retries, last_logged) = (0, None);
+                    retries = 0;
+                    last_logged = None;
                     let opened = Instant::now();
                     let reason = self.run_link(to, handler, stream, session).await;
                     tracing::warn!(%to, "the link is down: {reason}");
@@ -182,7 +184,8 @@ impl Reconnector {
             };
             let mut delay = self.backoff.delay(retries);
             if retries_quickly {
-                (retries, delay) = (0, delay.min(CLOSED_PORT_POLL_INTERVAL));
+                retries = 0;
+                delay = delay.min(CLOSED_PORT_POLL_INTERVAL);
             } else {
                 retries = retries.saturating_add(1);
             }
@@ -235,9 +238,11 @@ impl Reconnector {
             else {
                 return;
             };
-            let (endpoint, handler, link_closed) =
-                (to.clone(), handler.clone(), link_closed.clone());
-            let (shutdown, delay) = (self.tasks.shutdown().clone(), self.backoff.delay(0));
+            let endpoint = to.clone();
+            let handler = handler.clone();
+            let link_closed = link_closed.clone();
+            let shutdown = self.tasks.shutdown().clone();
+            let delay = self.backoff.delay(0);
             self.tasks.spawn("tunnel connection", async move {
                 let _stream_permit = stream_permit;
                 let received = async {

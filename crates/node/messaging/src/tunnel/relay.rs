@@ -38,7 +38,8 @@ pub(crate) async fn relay(
 ) -> RelaySummary {
     let (mut from_peer, mut to_peer) = split(peer);
     let (mut from_inside, mut to_inside) = split(inside);
-    let (mut received, mut sent) = (0, 0);
+    let mut received = 0;
+    let mut sent = 0;
     let reason = {
         let inward = copy(&mut from_peer, &mut to_inside, Some(guard), &mut received);
         let outward = copy(&mut from_inside, &mut to_peer, None, &mut sent);

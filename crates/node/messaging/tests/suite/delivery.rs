@@ -17,7 +17,8 @@ use tokio::time::{Instant, timeout};
 
 /// Starts two parties, of which the first has the address of the second.
 fn pair() -> (Party, Party) {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start("PartyA");
+    let b = Party::start("PartyB");
     a.add_peer(&b);
     (a, b)
 }
@@ -87,7 +88,8 @@ async fn large_and_empty_messages_keep_their_bytes_and_order() {
 async fn sender_reconnects_to_restarted_receiver() {
     pace_clock();
     let slow = |options: &mut Options| options.retry_min = Duration::from_secs(1);
-    let (a, mut b) = (Party::start_with("PartyA", slow), Party::start("PartyB"));
+    let a = Party::start_with("PartyA", slow);
+    let mut b = Party::start("PartyB");
     a.add_peer(&b);
     let mut events = a.handle.events();
     a.send_many(&b.name, 500);
@@ -181,7 +183,8 @@ async fn permanent_rejection_blocks_the_queue() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_message_is_isolated_from_its_batch() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start("PartyA");
+    let b = Party::start("PartyB");
     b.inbox.reject_message(Some(40));
     a.send_many(&b.name, 100);
     a.add_peer(&b);
@@ -195,7 +198,8 @@ async fn bad_message_is_isolated_from_its_batch() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sender_rejects_oversized_message() {
     let small = |options: &mut Options| options.max_message_bytes = 1000;
-    let (a, b) = (Party::start_with("PartyA", small), Party::start("PartyB"));
+    let a = Party::start_with("PartyA", small);
+    let b = Party::start("PartyB");
     a.add_peer(&b);
     for size in [10, 1000, 1001, 10] {
         a.send(&b.name, vec![0; size]);
@@ -221,7 +225,8 @@ async fn sender_rejects_oversized_message() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oversized_message_blocks_only_its_queue() {
     let small = |options: &mut Options| options.max_message_bytes = 1000;
-    let (a, c) = (Party::start("PartyA"), Party::start("PartyC"));
+    let a = Party::start("PartyA");
+    let c = Party::start("PartyC");
     let b = Party::start_with("PartyB", small);
     a.add_peer(&b);
     c.add_peer(&b);
@@ -387,7 +392,8 @@ async fn new_address_replaces_pending_dials() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_wait_for_peer_address() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start("PartyA");
+    let b = Party::start("PartyB");
     a.send_many(&b.name, 1);
     a.wait_for_state(&b.name, OutboundState::NoAddress).await;
     a.add_peer(&b);
@@ -451,7 +457,8 @@ async fn idle_bridge_disconnects_and_reconnects() {
         options.idle_timeout = Duration::from_secs(1);
         options.idle_close = Duration::from_millis(300);
     };
-    let (a, b) = (Party::start_with("PartyA", quick), Party::start("PartyB"));
+    let a = Party::start_with("PartyA", quick);
+    let b = Party::start("PartyB");
     a.add_peer(&b);
     for _ in 0..2 {
         a.deliver(&b.name, 1).await;

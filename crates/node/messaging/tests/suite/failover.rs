@@ -27,7 +27,8 @@ async fn assert_settles(sender: &Party, receiver: &Party) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stopped_sender_disconnects_and_resumes_at_first_queued_message() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start("PartyA");
+    let b = Party::start("PartyB");
     a.add_peer(&b);
     a.deliver(&b.name, 3).await;
     // The receiver does not acknowledge, and that must not hold the sender up.
@@ -107,7 +108,8 @@ async fn connection_of_frozen_sender_does_not_delay_its_successor() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn load_balancer_with_frozen_instance_does_not_block_dial() {
-    let (a, b) = (Party::start_with("PartyA", patient), Party::start("PartyB"));
+    let a = Party::start_with("PartyA", patient);
+    let b = Party::start("PartyB");
     let balancer = TcpListener::bind(localhost()).await.unwrap();
     a.add_peer_at(&b.name, &[balancer.local_addr().unwrap()]);
     let healthy = b.address;
@@ -152,7 +154,8 @@ fn congested_relay(to: SocketAddr, stall: Duration) -> (SocketAddr, AbortOnDropH
 async fn slow_link_and_slow_receiver_keep_their_connections() {
     const LONGER_THAN_SILENCE_LIMIT: Duration = Duration::from_secs(3);
     let a = Party::start("PartyA");
-    let (distant, busy) = (Party::start("Distant"), Party::start("Busy"));
+    let distant = Party::start("Distant");
+    let busy = Party::start("Busy");
     let (address, _relay) = congested_relay(distant.address, LONGER_THAN_SILENCE_LIMIT);
     a.add_peer_at(&distant.name, &[address]);
     let relay = Relay::start(busy.address).await;

@@ -226,7 +226,8 @@ impl Storm {
     async fn check(&self) {
         for (from, source) in self.members.iter().enumerate() {
             for (to, other) in self.members.iter().enumerate() {
-                let (sender, receiver) = (&source.party, &other.party);
+                let sender = &source.party;
+                let receiver = &other.party;
                 sender.wait_until_settled(&receiver.name).await;
                 let ours = |sent: &&(usize, usize, Vec<u8>)| (sent.0, sent.1) == (from, to);
                 let sent = self.sent.iter().filter(ours).map(|sent| &sent.2);

@@ -49,7 +49,8 @@ async fn pair() -> (Party, Party) {
 }
 
 async fn pair_with(change: impl FnOnce(&mut Options)) -> (Party, Party) {
-    let (good, node) = (Party::start("Good"), Party::start_with("Receiver", change));
+    let good = Party::start("Good");
+    let node = Party::start_with("Receiver", change);
     good.add_peer(&node);
     assert_served(&good, &node).await;
     (good, node)
@@ -480,7 +481,8 @@ async fn member_with_many_names_cannot_exhaust_connections() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn link_to_wrong_inbox_is_rejected() {
     let (good, node) = pair().await;
-    let (keys, inbox) = (keys(&name("Lost")), inbox_of(&good.name));
+    let keys = keys(&name("Lost"));
+    let inbox = inbox_of(&good.name);
     let wrong = raw_client_at(node.address, &node.name, &keys, &inbox).await;
     let error = wrong.err().unwrap().to_string();
     assert!(error.contains("this node is not the party"));
@@ -516,7 +518,9 @@ async fn newer_connection_replaces_older() {
         older.sender.send_batchable(message(properties(&own, &node.name, 2), b"x")).await.unwrap();
     until("the message is being delivered", async || node.inbox.waiting() > 0).await;
     let newer = tokio::spawn({
-        let (at, name, keys) = (node.address, node.name.clone(), keys.clone());
+        let at = node.address;
+        let name = node.name.clone();
+        let keys = keys.clone();
         async move { raw_client_at(at, &name, &keys, &inbox_of(&name)).await }
     });
     until("the newer connection is open", async || node.handle.status().inbound_connections == 3)
@@ -577,7 +581,8 @@ async fn repeated_inbound_connections_do_not_defeat_backoff() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_response_causes_redial_without_loss() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start("PartyA");
+    let b = Party::start("PartyB");
     let server = TcpListener::bind(localhost()).await.unwrap();
     a.add_peer_at(&b.name, &[server.local_addr().unwrap()]);
     a.send_many(&b.name, 10);

@@ -65,12 +65,14 @@ async fn line(lines: &mut Lines<BufReader<ChildStdout>>) -> String {
 #[ignore = "full tier: needs Qpid Proton"]
 async fn receives_from_proton() {
     let dir = TestDir::new().unwrap();
-    let (receiver, proton_name) = (Party::start("Receiver"), name("Proton"));
+    let receiver = Party::start("Receiver");
+    let proton_name = name("Proton");
     write_keys(dir.path(), &keys(&proton_name));
     let port = receiver.address.port().to_string();
     let sni = receiver.name.sni_hash();
     let address = format!("internal.peers.{sni}");
-    let (sender, recipient) = (proton_name.to_string(), receiver.name.to_string());
+    let sender = proton_name.to_string();
+    let recipient = receiver.name.to_string();
     let (_child, mut lines) = spawn_peer(
         dir.path(),
         &["send", "127.0.0.1", &port, &sni, &address, &sender, &recipient, "3000"],
@@ -84,7 +86,8 @@ async fn receives_from_proton() {
 #[ignore = "full tier: needs Qpid Proton"]
 async fn sends_to_proton_with_little_credit() {
     let dir = TestDir::new().unwrap();
-    let (sender, proton_name) = (Party::start("Sender"), name("Proton"));
+    let sender = Party::start("Sender");
+    let proton_name = name("Proton");
     write_keys(dir.path(), &keys(&proton_name));
     let address = free_address();
     let port = address.port().to_string();

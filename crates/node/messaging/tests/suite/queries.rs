@@ -26,7 +26,8 @@ pub(crate) async fn ask(
     size: usize,
 ) -> Result<usize, QueryError> {
     let addresses: Vec<_> = addresses.iter().copied().map(HostAndPort::from).collect();
-    let (client, request) = (from.handle.queries(), size.to_be_bytes());
+    let client = from.handle.queries();
+    let request = size.to_be_bytes();
     let response = timeout(TIMEOUT, client.ask(to, &addresses, &request, usize::MAX)).await;
     Ok(response.unwrap()?.len())
 }

@@ -23,14 +23,17 @@ fn add_crl(holder: &Party, revoked: &[&Party], days: i64) {
         serial: party.keys.node_ca().path().leaf().serial().clone(),
         time: NOW,
     }));
-    let (ca, number) = (CertificateAuthority::development(), days.unsigned_abs());
+    let ca = CertificateAuthority::development();
+    let number = days.unsigned_abs();
     let crl = Crl::issue(ca.doorman(), &revoked, number, NOW, NOW.plus_days(days));
     holder.keys.trust().add_crl(&crl.unwrap(), NOW).unwrap();
 }
 
 async fn restart_with(party: &mut Party, security: Security) {
     party.kill().await;
-    let (options, inbox, queue) = (party.options.clone(), &party.inbox, party.queue.clone());
+    let options = party.options.clone();
+    let inbox = &party.inbox;
+    let queue = party.queue.clone();
     let service = Messaging::bind(options, security, inbox.clone(), queue, Entropy::seeded(1));
     let service = service.unwrap().with_queries(inbox.clone());
     party.tasks = Tasks::new("");
@@ -131,7 +134,8 @@ async fn revoked_peer_is_cut_off_behind_a_broker() {
     let mut server = RabbitMq::new().unwrap();
     server.spawn().unwrap();
     server.wait_until_ready().unwrap();
-    let (user, password) = (rabbitmq::USER, rabbitmq::PASSWORD);
+    let user = rabbitmq::USER;
+    let password = rabbitmq::PASSWORD;
     let addresses = vec![SocketAddr::from(([127, 0, 0, 1], server.port)).into()];
     let config = BrokerConfig {
         addresses,
@@ -140,7 +144,9 @@ async fn revoked_peer_is_cut_off_behind_a_broker() {
         control_address: "/queues/quorate.bridge.control".to_owned(),
         trusted_certificates: None,
     };
-    let (dmz, tasks, mut node) = (Dmz::new(), Tasks::new(""), Party::start("Inside"));
+    let dmz = Dmz::new();
+    let tasks = Tasks::new("");
+    let mut node = Party::start("Inside");
     let connector = config.load(Arc::new(|| NOW)).unwrap();
     let broker = Broker::start(connector, Entropy::system(), &tasks);
     let security = security(&node.keys).behind_broker(Some(dmz.node_link()), broker);

@@ -379,7 +379,9 @@ impl Party {
         let mut options = Options::new(name.clone(), free_address());
         options.retry_min = Duration::from_millis(200);
         change(&mut options);
-        let (queue, inbox, keys) = (Arc::default(), Arc::default(), keys(&name));
+        let queue = Arc::default();
+        let inbox = Arc::default();
+        let keys = keys(&name);
         let (tasks, handle) = run(&options, &keys, &link, &inbox, &queue);
         Self { name, keys, queue, inbox, address: handle.address(), handle, tasks, options, link }
     }
@@ -514,7 +516,8 @@ impl Relay {
             while let Ok((client, _)) = listener.accept().await {
                 let to = target_rx.wait_for(|target| target.is_some()).await.map(|to| *to);
                 let Ok(Some(to)) = to else { return };
-                let (target_rx, counter) = (target_rx.clone(), counter.clone());
+                let target_rx = target_rx.clone();
+                let counter = counter.clone();
                 tokio::spawn(async move {
                     forward(client, to, target_rx).await;
                     counter.fetch_add(1, Ordering::SeqCst);

@@ -8,7 +8,8 @@ use crate::support::Party;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement, not a check"]
 async fn measure_throughput() {
-    let (a, b) = (Party::start("PartyA"), Party::start("PartyB"));
+    let a = Party::start("PartyA");
+    let b = Party::start("PartyB");
     a.add_peer(&b);
     a.send(&b.name, vec![0]);
     a.wait_until_settled(&b.name).await;
@@ -22,7 +23,8 @@ async fn measure_throughput() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let seconds = started.elapsed().as_secs_f64();
-        let (rate, volume) = (count as f64 / seconds, (count * size) as f64 / seconds / 1e6);
+        let rate = count as f64 / seconds;
+        let volume = (count * size) as f64 / seconds / 1e6;
         println!("{count} messages of {size} bytes: {rate:.0} messages/s, {volume:.0} MB/s");
     }
     let mut longest = Duration::ZERO;

@@ -298,7 +298,8 @@ pub(super) fn select_node_infos<'a>(
         }
         match best.get(name) {
             Some((other_file, other)) if other.info.serial == info.serial => {
-                let (hash, other_hash) = (candidate.signed.hash(), other.signed.hash());
+                let hash = candidate.signed.hash();
+                let other_hash = other.signed.hash();
                 if other_hash != hash {
                     notices.push(format!(
                         "{file} and {other_file} are different node infos of {name} with the \

@@ -122,7 +122,8 @@ async fn store(
 
 /// Returns the next step from the stored record towards `state`. No step undoes another instance's.
 fn next_unit(context: &MapContext, state: &MapState, stored: Option<&str>) -> Option<UnitOfWork> {
-    let (mut record, map) = (Record::decode(stored), &state.map);
+    let mut record = Record::decode(stored);
+    let map = &state.map;
     if record.map().is_some_and(|it| it.signed != map.signed && !context.supersedes(map, &it)) {
         return None;
     }
@@ -131,7 +132,8 @@ fn next_unit(context: &MapContext, state: &MapState, stored: Option<&str>) -> Op
     if record.parameters.is_none() || *in_effect == map.content.parameters {
         record.parameters = Some(in_effect.clone());
     }
-    let (listed, mut unit) = (&map.content.node_infos, UnitOfWork::new());
+    let listed = &map.content.node_infos;
+    let mut unit = UnitOfWork::new();
     for (name, _) in record.nodes.extract_if(.., |name, _| !listed.contains_key(name)) {
         unit.settings.push((node_setting(NODE_PREFIX, &name), None));
     }

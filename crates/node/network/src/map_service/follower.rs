@@ -230,7 +230,8 @@ impl MapFollower {
     /// Returns the map's parameters if the node already uses them or its operator has accepted them,
     /// and otherwise those that the node used last.
     fn parameters_in_effect(&self) -> Arc<VerifiedParameters> {
-        let (held, listed) = (&self.state.listing.parameters, &self.state.map.content.parameters);
+        let held = &self.state.listing.parameters;
+        let listed = &self.state.map.content.parameters;
         let stored = self.record.parameters.as_ref().unwrap_or(&held.signed);
         let agreed = [self.state.accepted, Some(stored.hash()), Some(held.signed.hash())];
         let is_agreed = agreed.contains(&Some(listed.hash()));

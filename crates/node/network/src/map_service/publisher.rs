@@ -102,7 +102,8 @@ impl Publisher {
                 (trust.root_of(identity.path()) == current_root, issued)
             }))
         };
-        let (ours, theirs) = (recency(&self.own), recency(listed));
+        let ours = recency(&self.own);
+        let theirs = recency(listed);
         let is_renewal = ours != theirs
             && listed.addresses == self.own.addresses
             && listed.platform_version == self.own.platform_version
@@ -139,7 +140,8 @@ impl Publisher {
         let millis = u64::try_from(self.context.clock.now_micros() / 1_000).unwrap_or(0);
         self.own.serial = millis.max(listed_serial.max(self.own.serial).saturating_add(1));
         self.signed = None;
-        let (keys, info) = (Arc::clone(&self.context.keys), self.own.clone());
+        let keys = Arc::clone(&self.context.keys);
+        let info = self.own.clone();
         let sign = move || {
             let identities = std::iter::once(keys.legal_identity()).chain(keys.notary_service());
             let keys = Vec::from_iter(identities.take(info.identities.len()).map(Identity::key));

@@ -52,7 +52,8 @@ impl InboxCursors {
             // messages that the previous owner has processed.
             self.advance(&head, *owned).await?;
             if !head.is_empty {
-                let (peer, mut start) = (&head.peer, 0);
+                let peer = &head.peer;
+                let mut start = 0;
                 count += self.read(peer, &mut start, head.last_number, adopted).await?;
             }
         }
@@ -113,7 +114,9 @@ impl InboxCursors {
         let mut messages = Vec::with_capacity(envelopes.len());
         for envelope in envelopes {
             *cursor += 1;
-            let (peer, sequence, partitions) = (peer.clone(), *cursor, envelope.partitions());
+            let peer = peer.clone();
+            let sequence = *cursor;
+            let partitions = envelope.partitions();
             messages.push((InboxId { peer, sequence }, envelope, partitions));
         }
         self.consumer.consume(messages).await;

@@ -98,8 +98,10 @@ impl Download {
     }
 
     fn add(&mut self, block: LogBlock, shared: &Shared) -> Result<(), NotServing> {
-        let (number, hash) = (block.position.block, block.position.hash);
-        let (mut records, mut last_key) = (Vec::new(), None);
+        let number = block.position.block;
+        let hash = block.position.hash;
+        let mut records = Vec::new();
+        let mut last_key = None;
         for sealed in &block.records {
             self.bytes += sealed.len();
             match Record::open(sealed, &shared.options.keys) {
@@ -213,11 +215,13 @@ impl<'a> Follower<'a> {
         // The writer calls `update` again if it retries, so the last result is the committed one.
         let result = Arc::new(Mutex::new(None));
         let update = {
-            let (before, blocks, result) =
-                (self.checkpoint.clone(), blocks.clone(), result.clone());
+            let before = self.checkpoint.clone();
+            let blocks = blocks.clone();
+            let result = result.clone();
             move |mut index: SpentIndex| {
                 let mut checkpoint = before.clone();
-                let (mut outcomes, mut pages) = (Vec::new(), Vec::new());
+                let mut outcomes = Vec::new();
+                let mut pages = Vec::new();
                 for block in blocks.iter() {
                     let (block_outcomes, page) = checkpoint.apply(block, &mut index);
                     outcomes.extend(block_outcomes);

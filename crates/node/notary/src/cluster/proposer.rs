@@ -173,7 +173,8 @@ impl<'a> Proposer<'a> {
     ) -> Result<Vec<NotaryResult>, NotServing> {
         let shared = self.shared;
         let id: RecordId = shared.context.entropy.bytes();
-        let (sent, outcome) = (shared.now(), None);
+        let sent = shared.now();
+        let outcome = None;
         shared.update(|view| view.pending = Some(Pending { id, sent, outcome }));
         let deadline = Instant::now() + APPEND_TIMEOUT;
         let mut failure: Option<LogError> = None;

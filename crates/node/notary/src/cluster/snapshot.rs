@@ -284,7 +284,9 @@ async fn scan(
 ) -> std::result::Result<(Snapshot, bool), FileError> {
     let (input, size) = open(path)?;
     let (mut decoder, id) = Decoder::new(input, keys)?;
-    let (mut head, mut transactions, mut states) = (HistoryHead::EMPTY, 0, 0);
+    let mut head = HistoryHead::EMPTY;
+    let mut transactions = 0;
+    let mut states = 0;
     let mut has_earlier = false;
     loop {
         tokio::task::yield_now().await;
@@ -391,14 +393,16 @@ impl Restore {
     /// Returns an error if the file or the stored replica has changed since
     /// [`prepare`](Self::prepare), or if the database fails.
     pub async fn apply(mut self, writer: &Writer, progress: OnProgress<'_>) -> Result<Snapshot> {
-        let (path, size) = (self.snapshot.path.as_path(), self.snapshot.size);
+        let path = self.snapshot.path.as_path();
+        let size = self.snapshot.size;
         let (input, _) = open(path).map_err(file_error(path))?;
         let (mut decoder, id) = Decoder::new(input, &self.keys).map_err(file_error(path))?;
         // Every later frame is bound to the first, so only verified pages can follow.
         if id != self.snapshot.id {
             return Err(file_error(path)(FileError::Changed));
         }
-        let (mut head, mut batch_start) = (HistoryHead::EMPTY, decoder.position());
+        let mut head = HistoryHead::EMPTY;
+        let mut batch_start = decoder.position();
         let mut update = ReplicaUpdate::default();
         while let Frame::Page(spends) = decoder.read_frame().map_err(file_error(path))? {
             tokio::task::yield_now().await;

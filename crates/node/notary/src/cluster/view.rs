@@ -392,11 +392,13 @@ mod tests {
                 is_digest_confirmed: true,
                 ..View::default()
             };
-            let (pages, height) = (1, 10);
+            let pages = 1;
+            let height = 10;
             view.status(height, RequiredHistory { pages, height }).not_serving
         };
         assert_eq!(reason(8), Some(NotServing::CatchingUp));
-        let (required, found) = (1, 0);
+        let required = 1;
+        let found = 0;
         assert_eq!(reason(9), Some(NotServing::LostSpends { required, found }));
     }
 }

@@ -36,7 +36,8 @@ impl Worker {
         let (proposals, proposal_queue) = mpsc::channel(1);
         let (barriers, barrier_queue) = mpsc::channel(MAX_BARRIERS);
         let worker = Self { shared: Arc::new(Shared::new(options, context)), proposals, barriers };
-        let (shared, shutdown) = (Arc::clone(&worker.shared), tasks.shutdown().clone());
+        let shared = Arc::clone(&worker.shared);
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn_essential("notary worker", async move {
             let proposer = Proposer::new(&shared).run(proposal_queue, barrier_queue);
             let both = futures::future::join(follower::run(&shared), proposer);
@@ -71,7 +72,8 @@ impl Worker {
     /// Decides entries in order, in as many records as their size requires.
     async fn decide(&self, entries: Vec<Entry>) -> Vec<NotaryResult> {
         let mut results = Vec::with_capacity(entries.len());
-        let (mut record, mut bytes) = (Vec::new(), 0);
+        let mut record = Vec::new();
+        let mut bytes = 0;
         for entry in entries {
             let size = borsh::object_length(&entry).expect("measuring does not fail");
             if bytes + size > MAX_ENTRY_BYTES {

@@ -225,7 +225,8 @@ fn independent_groups(history: &[Operation]) -> impl Iterator<Item = Vec<&Operat
         index
     }
     let mut parents: Vec<usize> = (0..history.len()).collect();
-    let (mut first_requests, mut first_users) = (HashMap::new(), HashMap::new());
+    let mut first_requests = HashMap::new();
+    let mut first_users = HashMap::new();
     for (index, Operation { request, .. }) in history.iter().enumerate() {
         parents[index] = *first_requests.entry(request.tx).or_insert(index);
         if parents[index] != index {

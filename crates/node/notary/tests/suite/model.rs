@@ -52,7 +52,9 @@ fn events() -> impl Strategy<Value = Vec<Event>> {
 
 /// Returns the error with which the model rejects the transaction, or `None` if it is notarised.
 fn expected_error(model: &mut Model, wire: &WireTransaction) -> Option<NotaryError> {
-    let (tx, window, now) = (wire.id(), wire.time_window(), at(NOON));
+    let tx = wire.id();
+    let window = wire.time_window();
+    let now = at(NOON);
     let is_within_window = window.is_none_or(|window| window.contains(now));
     match model.decide(&wire.into(), is_within_window) {
         Decision::Signed => None,
@@ -73,7 +75,8 @@ fn transaction(
         states.collect()
     };
     let mut draft = spend(&[]);
-    (draft.inputs, draft.references) = (states(inputs), states(references));
+    draft.inputs = states(inputs);
+    draft.references = states(references);
     draft.window = window.map(|(from, until)| {
         TimeWindow::between(at(NOON + from * 1_000_000), at(NOON + until * 1_000_000)).unwrap()
     });

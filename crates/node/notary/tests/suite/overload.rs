@@ -93,7 +93,8 @@ async fn stopped_notary_leaves_requests_in_inbox() {
     let db = database(Sqlite).await;
     let service = TestNotary::open(&db, Options::default()).await;
     let wire = spend(&["1"]).build();
-    let (from, message) = (party("PartyA").name, request(&wire, "PartyA"));
+    let from = party("PartyA").name;
+    let message = request(&wire, "PartyA");
     let stored = service.receive(&from, Some(message.encode())).await;
     let handle = service.handle.clone();
     service.close().await;

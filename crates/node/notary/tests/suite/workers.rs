@@ -36,7 +36,8 @@ async fn workers(
     engine: Engine,
     log: &TestDatabase,
 ) -> (Vec<SharedDatabaseProvider>, Vec<TestDatabase>) {
-    let (mut workers, mut kept) = (Vec::new(), Vec::new());
+    let mut workers = Vec::new();
+    let mut kept = Vec::new();
     for number in 0..WORKERS {
         let own = database(engine).await;
         let log = writer(log, &format!("worker {number}")).await;
@@ -156,7 +157,8 @@ async fn concurrent_workers_prevent_write_skew(#[values(Sqlite, Postgres)] engin
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn second_instance_fences_first(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (log, own) = (database(engine).await, database(engine).await);
+    let log = database(engine).await;
+    let own = database(engine).await;
     let own = writer(&own, "node").await;
     let first = SharedDatabaseProvider::new(writer(&log, "worker").await, own.clone());
     let entries = |name: &str| vec![entry(tx(0, 0, name), vec![state(name)], Vec::new())];

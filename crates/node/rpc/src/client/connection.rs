@@ -271,7 +271,8 @@ impl Rotation {
     }
 
     fn reset(&mut self) {
-        (self.failures, self.failing_since) = (0, None);
+        self.failures = 0;
+        self.failing_since = None;
     }
 }
 
@@ -299,7 +300,8 @@ impl Reconnector {
     /// An attempt that hangs does not delay the next one. Logins do not overlap, because each
     /// failed login counts against the user.
     async fn connect(&self, rotation: &mut Rotation) -> Session {
-        let (mut attempts, mut hanging) = (FuturesUnordered::new(), Vec::new());
+        let mut attempts = FuturesUnordered::new();
+        let mut hanging = Vec::new();
         let mut next_attempt = Instant::now();
         loop {
             let (index, opened) = tokio::select! {
@@ -323,7 +325,8 @@ impl Reconnector {
             if let Some(position) = hanging.iter().position(|other| *other == index) {
                 hanging.swap_remove(position);
             }
-            let (target, address) = (&self.targets[index], &self.targets[index].address);
+            let target = &self.targets[index];
+            let address = &self.targets[index].address;
             let logged_in = match opened {
                 Ok(transport) => start_session(transport, target).await,
                 Err(error) => Err(error),
@@ -366,7 +369,8 @@ impl Reconnector {
     /// Publishes a connection and drives it until it closes. Returns the connection that replaces
     /// it, if it went silent.
     async fn run_session(&self, session: Session, rotation: &mut Rotation) -> Option<Session> {
-        let (transport, address) = (session.transport, session.address);
+        let transport = session.transport;
+        let address = session.address;
         // A request to switch that is still pending was about the previous connection.
         pin!(self.switch_address.notified()).enable();
         // Sending an event fails if there are no subscribers, which is harmless.
@@ -401,8 +405,8 @@ impl Reconnector {
 
     /// Returns a new connection if one opens while the current one is silent.
     async fn find_replacement(&self, current: &Liveness, rotation: &mut Rotation) -> Session {
-        let (interval, timeout) =
-            (self.options.keep_alive_interval, self.options.keep_alive_timeout);
+        let interval = self.options.keep_alive_interval;
+        let timeout = self.options.keep_alive_timeout;
         loop {
             current.silence(interval.saturating_add(timeout / 3)).await;
             rotation.reset();

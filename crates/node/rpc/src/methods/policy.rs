@@ -152,12 +152,14 @@ impl Call for QueryFlows {
     }
 
     fn validate(&mut self) -> RpcResult<()> {
-        let (query, most) = (&self.query, api::MAX_FLOWS_PER_PAGE);
+        let query = &self.query;
+        let most = api::MAX_FLOWS_PER_PAGE;
         if query.limit.is_some_and(|limit| limit == 0 || limit > most) {
             return Err(RpcError::invalid(format!("limit must be from 1 to {most}")));
         }
         for (name, text) in [("class", &query.class), ("text", &query.text)] {
-            let (text, most) = (text.as_deref().unwrap_or_default(), MAX_FLOW_QUERY_TEXT_BYTES);
+            let text = text.as_deref().unwrap_or_default();
+            let most = MAX_FLOW_QUERY_TEXT_BYTES;
             if text.len() > most || text.contains(char::is_control) {
                 return Err(RpcError::invalid(format!(
                     "{name} must have at most {most} bytes and no control characters"

@@ -189,7 +189,8 @@ impl ActiveOperations {
     /// Shuts this instance down once the flows of all instances have finished, unless draining mode
     /// is turned off first.
     pub(crate) async fn stop_when_drained(self) {
-        let (mut draining, mut logged) = (self.node_flows.draining(), None);
+        let mut draining = self.node_flows.draining();
+        let mut logged = None;
         let mut is_cancelled = false;
         loop {
             // Count the flows before acting on a cancellation. Another instance that waits for the

@@ -27,14 +27,15 @@ pub fn list_packages(directory: &Path) -> Vec<PackageFile> {
         Ok(entries) => entries,
         Err(error) if error.kind() == ErrorKind::NotFound => return Vec::new(),
         Err(error) => {
-            let (path, stamp) = (directory.to_owned(), Err(error.kind()));
+            let path = directory.to_owned();
+            let stamp = Err(error.kind());
             return vec![PackageFile { path, stamp }];
         }
     };
     let mut files = Vec::new();
     for entry in entries.flatten() {
-        let (path, is_hidden) =
-            (entry.path(), entry.file_name().to_string_lossy().starts_with('.'));
+        let path = entry.path();
+        let is_hidden = entry.file_name().to_string_lossy().starts_with('.');
         if path.extension().is_some_and(|it| it == EXTENSION) && !is_hidden {
             let stamp = match fs::metadata(&path) {
                 Ok(it) => Ok((it.ino(), it.len(), it.ctime(), it.ctime_nsec())),

@@ -185,7 +185,8 @@ impl<'a> ActiveNode<'a> {
 
         let is_audited = prepared.configuration.events_to_record.includes_rpc();
         let audit = is_audited.then(|| {
-            let (clock, entropy) = (prepared.clock.clone(), prepared.entropy.clone());
+            let clock = prepared.clock.clone();
+            let entropy = prepared.entropy.clone();
             let audit = RpcAudit::new(writer.clone(), clock, entropy, &prepared.metrics);
             Arc::new(audit)
         });

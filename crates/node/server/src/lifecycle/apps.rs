@@ -111,7 +111,8 @@ impl AppWatcher {
     /// Installs the packages that are already in the directory. If there are any, fails with
     /// [`NodeError::AppsChanged`], so that no service starts without them.
     pub(super) async fn new(prepared: &PreparedNode, writer: &Writer) -> Result<Self, NodeError> {
-        let (configuration, running) = (&prepared.configuration, &prepared.applications);
+        let configuration = &prepared.configuration;
+        let running = &prepared.applications;
         let watcher = Self {
             loader: Arc::clone(&prepared.app_loader),
             running: Arc::clone(running),
@@ -138,7 +139,8 @@ impl AppWatcher {
     /// `wake` makes it poll at once.
     pub(super) fn spawn(mut self, wake: Arc<Notify>, tasks: &Tasks) -> Arc<Notify> {
         let changed = Arc::new(Notify::new());
-        let (signal, shutdown) = (Arc::clone(&changed), tasks.shutdown().clone());
+        let signal = Arc::clone(&changed);
+        let shutdown = tasks.shutdown().clone();
         let watch = async move {
             loop {
                 tokio::select! {

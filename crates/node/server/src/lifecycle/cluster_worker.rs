@@ -68,7 +68,9 @@ impl PreparedNode {
         };
         let missing = || NodeError::NotaryLog("this program has no ordering client".into());
         let connect = connector.ok_or_else(missing)?;
-        let (clock, entropy, owner) = (self.clock.clone(), self.entropy.clone(), tasks.clone());
+        let clock = self.clock.clone();
+        let entropy = self.entropy.clone();
+        let owner = tasks.clone();
         let load = move || {
             let keys = ordering.load_record_keys(&notary)?;
             let log = connect(&ordering, &clock, &entropy, &owner).map_err(NodeError::NotaryLog)?;

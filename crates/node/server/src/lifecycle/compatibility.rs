@@ -32,7 +32,8 @@ pub(crate) struct Compatibility {
 
 impl Compatibility {
     pub(crate) fn of(prepared: &PreparedNode) -> Self {
-        let (keys, applications) = (&prepared.keys, &prepared.applications);
+        let keys = &prepared.keys;
+        let applications = &prepared.applications;
         let notary = prepared.configuration.notary.as_ref().map(|notary| {
             let identity = keys.notary_service().unwrap_or(keys.legal_identity());
             let kind = match notary.service.validating {
@@ -41,7 +42,8 @@ impl Compatibility {
             };
             let ordering = notary.ordering.as_ref();
             let channel = ordering.map(|ordering| format!(" on the channel {}", ordering.channel));
-            let (identity, channel) = (describe_identity(identity), channel.unwrap_or_default());
+            let identity = describe_identity(identity);
+            let channel = channel.unwrap_or_default();
             format!("the {kind} notary {identity}{channel}")
         });
         let built_in = applications.built_in.iter();
@@ -88,7 +90,8 @@ impl Compatibility {
         }
         if !self.upgrades(other) && !other.upgrades(self) {
             let remedy = "install the same applications, or stop all instances to change them";
-            let (ours, theirs) = (self.apps_unlike(other), other.apps_unlike(self));
+            let ours = self.apps_unlike(other);
+            let theirs = other.apps_unlike(self);
             return mismatch(ours, theirs, remedy);
         }
         Ok(())
@@ -170,7 +173,8 @@ mod tests {
             ),
         ];
         for (change, parts) in cases {
-            let (changed, usual) = (instance(change), instance(|_| {}));
+            let changed = instance(change);
+            let usual = instance(|_| {});
             for checked in [changed.check(&usual, "two"), usual.check(&changed, "two")] {
                 let error = checked.unwrap_err();
                 assert!(error.reason().permanent);
@@ -190,7 +194,8 @@ mod tests {
             },
         ];
         for upgrade in upgrades {
-            let (new, old) = (instance(upgrade), instance(|_| {}));
+            let new = instance(upgrade);
+            let old = instance(|_| {});
             new.check(&old, "old").unwrap();
             old.check(&new, "new").unwrap();
         }

@@ -455,7 +455,8 @@ mod tests {
 
     #[test]
     fn health_checks_do_not_keep_the_control_alive() {
-        let (control, health) = (NodeControl::new(true), Health::new());
+        let control = NodeControl::new(true);
+        let health = Health::new();
         control.set_monitoring(&health, &Metrics::new());
         control.register_check(&health);
         control.register_quarantine_check(&health);

@@ -70,11 +70,13 @@ pub(super) fn monitor(prepared: &PreparedNode, tasks: &Tasks) {
         "quorate_crl_expiration_timestamp",
         "Unix time at which the first CRL of this node's CAs expires, or 0 if none is held.",
     );
-    let (keys, clock) = (prepared.p2p_keys(), prepared.clock.clone());
+    let keys = prepared.p2p_keys();
+    let clock = prepared.clock.clone();
     let interval = prepared.configuration.node_info_poll_interval;
     let shutdown = tasks.shutdown().clone();
     tasks.spawn("CRL monitor", async move {
-        let (mut version, mut logged) = (0, None);
+        let mut version = 0;
+        let mut logged = None;
         loop {
             if version != keys.trust().crl_version() {
                 version = keys.trust().crl_version();

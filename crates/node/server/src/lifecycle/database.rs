@@ -86,7 +86,8 @@ async fn try_connect(configuration: &NodeConfiguration) -> Result<(), NodeError>
 
 /// Spawns a task that follows promotions among the servers of `store`.
 pub(super) fn follow_promotions(store: &Store, tasks: &Tasks) {
-    let (store, shutdown) = (store.clone(), tasks.shutdown().clone());
+    let store = store.clone();
+    let shutdown = tasks.shutdown().clone();
     tasks.spawn("database server monitor", async move {
         shutdown.run(store.watch_servers()).await;
     });
@@ -208,7 +209,8 @@ mod tests {
         let check = check_of(&server).await;
         let _standby = server.start_replica(ReplicationMode::Asynchronous).unwrap();
         assert!(is_refused(check.run().await));
-        let (shutdown, started) = (Shutdown::new(), Instant::now());
+        let shutdown = Shutdown::new();
+        let started = Instant::now();
         check.watch(&shutdown).await;
         assert!(started.elapsed() >= ASYNCHRONOUS_GRACE);
         assert!(shutdown.failure::<NodeError>().is_some());

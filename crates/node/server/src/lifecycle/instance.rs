@@ -105,7 +105,8 @@ fn load_map(
     clock: Clock,
     listing: Option<MapListing>,
 ) -> Result<NetworkMap, NetworkMapError> {
-    let (base, parameters) = (&configuration.base_directory, &configuration.parameters_directory);
+    let base = &configuration.base_directory;
+    let parameters = &configuration.parameters_directory;
     NetworkMap::load_listed(base, parameters, &configuration.local_node_info(keys), clock, listing)
 }
 
@@ -121,7 +122,9 @@ impl Node {
 
     /// Like [`Node::prepare`], but fails instead of waiting unless `waits_for_map` is set.
     pub(super) async fn open(options: NodeOptions, waits_for_map: bool) -> Result<Self, NodeError> {
-        let (configuration, clock, tasks) = (options.configuration, options.clock, options.tasks);
+        let configuration = options.configuration;
+        let clock = options.clock;
+        let tasks = options.tasks;
         let started_at = Timestamp::from_micros(clock.now_micros());
         let app_loader = AppLoader::new(&configuration, &options.apps)?;
         configuration.check_app_settings(&options.apps)?;
@@ -186,7 +189,9 @@ impl Node {
         let map = if let Some(map) = map {
             map
         } else {
-            let (configuration, keys, clock) = (configuration.clone(), keys.clone(), clock.clone());
+            let configuration = configuration.clone();
+            let keys = keys.clone();
+            let clock = clock.clone();
             let listing = follower.as_ref().map(MapFollower::listing);
             let load = move || load_map(&configuration, &keys, clock, listing);
             blocking("read the network map", load).await??

@@ -48,7 +48,8 @@ impl KeyHealth {
 
     /// Returns the reason why the keys are unusable now, if there is one.
     pub(super) fn failure(&self) -> Option<NodeError> {
-        let (now, expires_at) = (UnixTime(self.clock.now_seconds()), self.keys.expires_at());
+        let now = UnixTime(self.clock.now_seconds());
+        let expires_at = self.keys.expires_at();
         if now > expires_at {
             return Some(NodeError::CertificateExpired(expires_at));
         }
@@ -77,7 +78,8 @@ mod tests {
     #[tokio::test]
     async fn certificate_that_expires_while_running_is_a_failure() {
         let name = |organisation| X500Name::new(organisation, "London", "GB").unwrap();
-        let (scheme, now) = (SignatureScheme::Ed25519, UnixTime(1_800_000_000));
+        let scheme = SignatureScheme::Ed25519;
+        let now = UnixTime(1_800_000_000);
         let ca = CertificateAuthority::generate(&name("Some Network"), scheme, now).unwrap();
         let keys = NodeKeys::generate(&ca, &name("PartyA"), scheme, now).unwrap();
         let (clock, time) = Clock::manual(keys.expires_at().0 * 1_000_000);

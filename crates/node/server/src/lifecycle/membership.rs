@@ -79,7 +79,8 @@ pub(super) struct Membership {
 
 impl Membership {
     pub(super) fn new(prepared: &PreparedNode, holder: Holder) -> Self {
-        let (store, settings) = (&prepared.store, &prepared.configuration.mutual_exclusion);
+        let store = &prepared.store;
+        let settings = &prepared.configuration.mutual_exclusion;
         let profile = Profile {
             compatibility: Compatibility::of(prepared),
             ready: settings.mode != Mode::HotHot,
@@ -122,7 +123,8 @@ impl Membership {
     /// Returns whether another instance has an active lease and an older list of packages. Revokes
     /// lapsed leases, so that a lost instance does not count for ever.
     pub(super) async fn has_member_with_older_apps(&mut self) -> Result<bool, StoreError> {
-        let (members, ours) = (self.observe().await?, self.profile.apps_revision);
+        let members = self.observe().await?;
+        let ours = self.profile.apps_revision;
         let active = members.iter().filter(|member| !member.lease.released);
         let has_older = active
             .filter_map(|member| Profile::of(&member.lease))

@@ -116,7 +116,8 @@ impl SharedNotaryDatabase {
         core: &Tasks,
         writers: &Tasks,
     ) -> Result<Writer, NodeError> {
-        let (store, holder) = (&self.store, self.holder.clone());
+        let store = &self.store;
+        let holder = self.holder.clone();
         let mut candidate = Candidate::new(store, self.resource.as_str(), holder, self.policy);
         let fence = candidate.acquire().await.map_err(NodeError::NotaryStore)?;
         // The database may have changed since the last check. The high-water mark must also cover
@@ -127,7 +128,8 @@ impl SharedNotaryDatabase {
         let (writer, service) = store.writer(fence, Relevance::default());
         writer.health().check_space(store).await;
         *lock(&self.writes) = writer.health().clone();
-        let (probe, shutdown) = (service.probe(), core.shutdown().clone());
+        let probe = service.probe();
+        let shutdown = core.shutdown().clone();
         core.spawn_essential("notary write probe", async move {
             shutdown.run(probe).await;
         });

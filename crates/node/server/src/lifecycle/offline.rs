@@ -50,7 +50,8 @@ impl OfflineNode {
     pub async fn open(options: NodeOptions) -> Result<Self, NodeError> {
         let messaging = options.tasks.child("offline");
         let node = Box::pin(Node::open(options, false)).await?;
-        let (mut prepared, holder) = (node.prepared, node.holder);
+        let mut prepared = node.prepared;
+        let holder = node.holder;
         prepared.open_marks(true).await?;
         // A restored database may predate a package whose contracts the recovery needs. The store
         // keeps its schemas, because the installation fills the new tables.
@@ -89,7 +90,8 @@ impl OfflineNode {
 fn bind(prepared: &PreparedNode) -> Result<Messaging, NodeError> {
     let mut options = prepared.messaging_options()?;
     let bind = |options| {
-        let (security, entropy) = (prepared.messaging_security(), prepared.entropy.clone());
+        let security = prepared.messaging_security();
+        let entropy = prepared.entropy.clone();
         let queues = Arc::new(NoQueues);
         Messaging::bind(options, security, queues.clone(), queues, entropy)
     };

@@ -139,7 +139,8 @@ impl Overview {
 
     /// Returns the stored instances together with this one, which may have no lease row.
     fn instances(&self, stored: &Stored) -> Vec<api::InstanceOverview> {
-        let (mut instances, role) = (stored.instances.clone(), self.control.role());
+        let mut instances = stored.instances.clone();
+        let role = self.control.role();
         let position = instances.iter().position(|it| it.instance == self.info.instance);
         let row = position.map(|position| instances.remove(position));
         // Without standbys, another row is left from a former directory or machine.
@@ -178,7 +179,8 @@ impl Overview {
 
     fn probed_notaries(&self) -> api::NotaryStatus {
         let network = Arc::clone(&self.network.borrow());
-        let (mut notaries, mut conflicts) = (Vec::new(), Vec::new());
+        let mut notaries = Vec::new();
+        let mut conflicts = Vec::new();
         for notary in network.notaries() {
             let name = &notary.identity.name;
             let mut workers = Vec::new();

@@ -93,7 +93,8 @@ impl<'a> Ownership<'a> {
         if set.is_empty() {
             return Ok(());
         }
-        let (prepared, flows) = (self.startup.prepared, &self.operations.flows);
+        let prepared = self.startup.prepared;
+        let flows = &self.operations.flows;
         let timer = self.metrics.adoption.start_timer();
         // Take over the flows, then deliver their messages, and only then let their timers fire.
         flows.begin_adoption(set).await;
@@ -111,7 +112,8 @@ impl<'a> Ownership<'a> {
         }
         if self.rpc_servers.is_none() {
             let tasks = self.rpc_servers.insert(self.api.child("servers"));
-            let (operations, traces) = (self.operations.clone(), self.startup.traces.clone());
+            let operations = self.operations.clone();
+            let traces = self.startup.traces.clone();
             let (rpc, web, dispatcher) =
                 start_rpc_servers(prepared, operations, traces, tasks).await?;
             self.dispatcher = Arc::downgrade(&dispatcher);

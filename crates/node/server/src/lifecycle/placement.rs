@@ -138,7 +138,8 @@ fn rebalance(instances: &[Instance], own: usize) -> Step {
     let Some(targets) = targets(instances) else {
         return Step::Stay;
     };
-    let (this, free) = (&instances[own], free_partitions(instances));
+    let this = &instances[own];
+    let free = free_partitions(instances);
     let claim = targets[own].intersection(free);
     let surplus = this.partitions.difference(targets[own]);
     if !claim.is_empty() {
@@ -234,7 +235,8 @@ mod tests {
         if instances[own].state != State::Active {
             return 0;
         }
-        let (step, free) = (next_step(Mode::HotHot, instances, own), free_partitions(instances));
+        let step = next_step(Mode::HotHot, instances, own);
+        let free = free_partitions(instances);
         let this = &mut instances[own];
         match step {
             Step::Stay => {}
@@ -262,7 +264,8 @@ mod tests {
             before in instances(),
             order in vec(any::<Index>(), 0..100),
         ) {
-            let (mut after, count) = (before.clone(), before.len());
+            let mut after = before.clone();
+            let count = before.len();
             let order = order.iter().map(|index| index.index(count));
             let order = order.chain((0..count).cycle().take(count * Partition::COUNT));
             let moved: usize = order.map(|own| perform(&mut after, own)).sum();
@@ -325,7 +328,8 @@ mod tests {
 
     #[test]
     fn delay_grows_until_a_switch_lasts() {
-        let (mut backoff, mut now) = (SwitchBackoff::default(), Instant::now());
+        let mut backoff = SwitchBackoff::default();
+        let mut now = Instant::now();
         let mut seconds_until_next_switch = |standby_for: Duration| {
             now += standby_for;
             let returned = now;
@@ -343,7 +347,8 @@ mod tests {
     #[test]
     fn preferred_standby_waits_for_failback_delay() {
         let mut instances = [Instance::default(); 2];
-        (instances[0].state, instances[1].state) = (State::Active, State::Standby);
+        instances[0].state = State::Active;
+        instances[1].state = State::Standby;
         instances[1].preferred = true;
         assert_eq!(next_step(Mode::HotWarm, &instances, 0), Step::Stay);
         instances[1].is_stable = true;

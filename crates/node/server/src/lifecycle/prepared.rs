@@ -163,7 +163,8 @@ impl PreparedNode {
 
     /// Returns the TLS settings for connections with peers, directly or through a firewall.
     pub(crate) fn messaging_security(&self) -> quorate_messaging::Security {
-        let (network, clock) = (self.network.clone(), certificate_clock(&self.clock));
+        let network = self.network.clone();
+        let clock = certificate_clock(&self.clock);
         let security = quorate_messaging::Security::from_node_keys(&self.p2p_keys(), clock)
             .with_serving_names(move |party| network.borrow().serving_nodes(party));
         let link = self.bridge_link.clone();

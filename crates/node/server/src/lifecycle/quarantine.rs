@@ -62,7 +62,8 @@ impl PreparedNode {
     pub(super) async fn protect_databases(&mut self, tasks: &Tasks) -> Result<(), NodeError> {
         self.open_marks(false).await?;
         for (_, store) in self.databases() {
-            let (store, shutdown) = (store.clone(), tasks.shutdown().clone());
+            let store = store.clone();
+            let shutdown = tasks.shutdown().clone();
             tasks.spawn("high-water mark", async move {
                 while shutdown.run(sleep(SYNC_INTERVAL)).await.is_some() {
                     // After a failure, the next commit or check retries and reports the error.

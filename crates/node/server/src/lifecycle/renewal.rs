@@ -32,7 +32,8 @@ struct Timing {
 
 impl Timing {
     fn new(settings: &MutualExclusion) -> Self {
-        let (update_interval, wait_interval) = (settings.update_interval, settings.wait_interval);
+        let update_interval = settings.update_interval;
+        let wait_interval = settings.wait_interval;
         let slack = wait_interval.saturating_sub(update_interval);
         let fails_fast = settings.mode != Mode::HotCold;
         let (update_interval, grace_period) = match settings.mode {
@@ -66,12 +67,14 @@ pub(super) async fn renew_until_lost(
     let retry_delay = RETRY_DELAY.min(timing.grace_period / ATTEMPTS);
     // A lower bound on the time of the last renewal.
     let mut renewed = Instant::now();
-    let (mut last_failure, mut disconnections) = (None, 0);
+    let mut last_failure = None;
+    let mut disconnections = 0;
     loop {
         if let Some(committed) = last_commit().map(Instant::from_std)
             && committed > renewed
         {
-            (renewed, disconnections) = (committed, 0);
+            renewed = committed;
+            disconnections = 0;
         }
         let due = renewed + timing.update_interval;
         let now = Instant::now();
@@ -94,7 +97,8 @@ pub(super) async fn renew_until_lost(
         let attempt = remaining.min(timing.attempt_timeout);
         let (reason, delay) = match timeout(attempt, lease::renew(store, fence)).await {
             Ok(Ok(_)) => {
-                (renewed, disconnections) = (now, 0);
+                renewed = now;
+                disconnections = 0;
                 if last_failure.take().is_some() {
                     tracing::info!("lease renewal works again");
                 }

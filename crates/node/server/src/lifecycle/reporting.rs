@@ -169,7 +169,8 @@ impl Reporter {
         services: Option<&ServiceTasks>,
         work: impl Future<Output = T>,
     ) -> T {
-        let (mut work, started) = (Box::pin(work), Instant::now());
+        let mut work = Box::pin(work);
+        let started = Instant::now();
         loop {
             if let Ok(result) = timeout(READINESS_INTERVAL, &mut work).await {
                 return result;
@@ -195,9 +196,11 @@ impl Reporter {
     pub(super) fn attach(&self, prepared: &PreparedNode, status: &ServiceStatus) {
         self.control.set_serving(Arc::clone(&status.node_flows), status.writes.clone());
         self.control.set_pinger(status.pinger.clone());
-        let (store, writes) = (prepared.store.clone(), status.writes.clone());
+        let store = prepared.store.clone();
+        let writes = status.writes.clone();
         self.health.register("database", move || {
-            let (store, writes) = (store.clone(), writes.clone());
+            let store = store.clone();
+            let writes = writes.clone();
             async move {
                 store.ping().await?;
                 // A database that responds may still reject writes, as when its disk is full.

@@ -335,7 +335,8 @@ async fn end_flows<E>(store: &Store, writer: &Writer) -> Result<u64, E>
 where
     E: From<quorate_storage::Error> + From<CommitError>,
 {
-    let (mut ended, mut after) = (0, None);
+    let mut ended = 0;
+    let mut after = None;
     loop {
         let page = store.unfinished_flows(PartitionSet::ALL, after, PAGE_SIZE).await?;
         ended += page.flows.len() as u64;

@@ -147,7 +147,8 @@ async fn run_roles(
     membership: &mut Membership,
     on_event: &mut impl FnMut(LifecycleEvent),
 ) -> Result<(), NodeError> {
-    let (mut held, mut standby) = (None, StandbyState::default());
+    let mut held = None;
+    let mut standby = StandbyState::default();
     loop {
         let roles = Roles { prepared, reporter, tasks };
         let exit = roles.alternate(membership, held, &mut standby, on_event);
@@ -239,7 +240,8 @@ impl Roles<'_> {
         standby: &mut StandbyState,
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<Exit, NodeError> {
-        let (configuration, shutdown) = (&self.prepared.configuration, self.tasks.shutdown());
+        let configuration = &self.prepared.configuration;
+        let shutdown = self.tasks.shutdown();
         if configuration.mode() == Mode::HotHot && configuration.pause_all_flows {
             return Err(NodeError::PauseInHotHot);
         }
@@ -361,7 +363,8 @@ impl Roles<'_> {
         membership: &mut Membership,
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<StopReason, NodeError> {
-        let (prepared, reporter) = (self.prepared, self.reporter);
+        let prepared = self.prepared;
+        let reporter = self.reporter;
         reporter.publish_role("starting");
         let start_time = Instant::now();
         let services = ServiceTasks::new();
@@ -455,9 +458,11 @@ impl Roles<'_> {
         mut lease_lost: Pin<&mut impl Future<Output = NodeError>>,
         mut on_serving: impl FnMut(ListenAddresses),
     ) -> Result<StopReason, NodeError> {
-        let (prepared, reporter, status) = (self.prepared, self.reporter, &active.status);
-        let (mut addresses, mut partitions) =
-            (active.ownership.addresses(), status.flows.partitions());
+        let prepared = self.prepared;
+        let reporter = self.reporter;
+        let status = &active.status;
+        let mut addresses = active.ownership.addresses();
+        let mut partitions = status.flows.partitions();
         let mut draining = status.draining.clone();
         let mut stop_when_drained = prepared.stop_when_drained.subscribe();
         let mut placing = pin!(follow_placement(

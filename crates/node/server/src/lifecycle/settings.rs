@@ -73,10 +73,11 @@ impl SharedSettings {
         });
         let mut foreign = writer.changes(Topic::Settings);
         let mut empty_files = settings.map.empty_files();
-        let (mut network, mut crl_version) =
-            (prepared.network.clone(), settings.trust.crl_version());
+        let mut network = prepared.network.clone();
+        let mut crl_version = settings.trust.crl_version();
         settings.reload().await?;
-        let (this, shutdown) = (Arc::clone(&settings), tasks.shutdown().clone());
+        let this = Arc::clone(&settings);
+        let shutdown = tasks.shutdown().clone();
         let follow = async move {
             loop {
                 tokio::select! {

@@ -260,7 +260,8 @@ impl<'a> Standby<'a> {
 
     /// Fails if the state of the databases or the broker forbids this instance to become active.
     async fn check_databases(&mut self) -> Result<(), NodeError> {
-        let (prepared, started) = (self.prepared, Instant::now());
+        let prepared = self.prepared;
+        let started = Instant::now();
         match prepared.verify_databases().await {
             Err(error) if error.is_quarantine() && self.may_reset().await? => {
                 // The reset takes a new lease term, which is no reason to exit.
@@ -370,7 +371,8 @@ impl<'a> Standby<'a> {
         Member { lease, expires_in }: &Member,
         on_event: &mut impl FnMut(LifecycleEvent),
     ) -> Result<(), NodeError> {
-        let (expires_in, waits_for_promotion) = (*expires_in, self.waits_for_promotion());
+        let expires_in = *expires_in;
+        let waits_for_promotion = self.waits_for_promotion();
         let holder = lease.holder.instance();
         let mut report = self
             .reporter

@@ -105,11 +105,13 @@ impl<'a> Startup<'a> {
         let (writer, service) = prepared.store.writer(fence, Relevance::from_keys(our_keys));
         let core_shutdown = core.shutdown().clone();
         let service = service.with_metrics(&prepared.metrics);
-        let (probe, shutdown) = (service.probe(), core.shutdown().clone());
+        let probe = service.probe();
+        let shutdown = core.shutdown().clone();
         core.spawn_essential("write probe", async move {
             shutdown.run(probe).await;
         });
-        let (changes, shutdown) = (service.follow_changes(), core.shutdown().clone());
+        let changes = service.follow_changes();
+        let shutdown = core.shutdown().clone();
         core.spawn("commits of other instances", async move {
             shutdown.run(changes).await;
         });
@@ -194,7 +196,9 @@ impl<'a> Startup<'a> {
         mut machine: Machine,
         flow_snapshot: watch::Receiver<Arc<NetworkSnapshot>>,
     ) -> Result<(DriverHandle, Arc<MessageRouter>, Arc<FlowHost>), NodeError> {
-        let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
+        let prepared = self.prepared;
+        let writer = &self.writer;
+        let core = self.core;
         machine.set_client_tag_key(prepared.store.client_tag_key().await?);
         let (flows, command_channel) = driver::command_channel(&prepared.clock, core);
         let (notary_service, notary) = self.build_notary().await?.unzip();
@@ -289,7 +293,8 @@ impl<'a> Startup<'a> {
         let (service, handle) =
             Service::new(identity, options, provider, directory, clock, metrics.clone());
         let service = service.with_validating_listing({
-            let (network, name) = (prepared.network.clone(), notary.clone());
+            let network = prepared.network.clone();
+            let name = notary.clone();
             move || {
                 let network = network.borrow();
                 let listed = network.parameters().notary(&name);
@@ -311,7 +316,9 @@ impl<'a> Startup<'a> {
         &self,
         notary: &X500Name,
     ) -> Result<(Arc<dyn UniquenessProvider>, Writer), NodeError> {
-        let (prepared, writer, core) = (self.prepared, &self.writer, self.core);
+        let prepared = self.prepared;
+        let writer = &self.writer;
+        let core = self.core;
         if let Some(check) = ReplicationCheck::new(prepared) {
             check.enforce(core);
         }
@@ -349,7 +356,8 @@ impl<'a> Startup<'a> {
     /// Returns the handlers for the queries of peers.
     fn query_router(&self) -> QueryRouter {
         let mut queries = QueryRouter::new();
-        let (store, network) = (&self.prepared.store, &self.prepared.network);
+        let store = &self.prepared.store;
+        let network = &self.prepared.network;
         ledger_queries::serve(&mut queries, store, network, &self.prepared.entropy);
         transfer::serve(&mut queries, &self.prepared.applications, store);
         notary_evidence::serve(&mut queries, store, network);
@@ -425,10 +433,13 @@ impl<'a> Startup<'a> {
         max_message_bytes: usize,
         snapshot_tx: watch::Sender<Arc<NetworkSnapshot>>,
     ) {
-        let (prepared, tasks, own_names) = (self.prepared, self.core, self.own_names());
+        let prepared = self.prepared;
+        let tasks = self.core;
+        let own_names = self.own_names();
         let mut network = prepared.network.clone();
         let build_view = network_view_builder(prepared);
-        let (flows, messaging) = (flows.clone(), messaging.clone());
+        let flows = flows.clone();
+        let messaging = messaging.clone();
         let set_addresses = move |snapshot: &NetworkSnapshot| {
             // Without an address, a peer's messages stay queued and it is not dialled.
             for name in snapshot.revoked() {

@@ -50,8 +50,11 @@ pub(super) async fn take_over_flows(
             break;
         }
     }
-    let (count, tasks) = (ids.len(), flows.tasks());
-    let (store, flows, shutdown) = (store.clone(), flows.clone(), tasks.shutdown().clone());
+    let count = ids.len();
+    let tasks = flows.tasks();
+    let store = store.clone();
+    let flows = flows.clone();
+    let shutdown = tasks.shutdown().clone();
     tasks.spawn("restore flows", async move {
         if let Some(Err(error)) = shutdown.run(restore_headers(&store, &flows, &ids)).await {
             shutdown.root().fail(Arc::new(NodeError::Store(error)));
@@ -111,7 +114,8 @@ async fn restore_headers(store: &Store, flows: &DriverHandle, ids: &[FlowId]) ->
         }
         flows.restore_headers(headers, missing).await;
     }
-    let (flows, millis) = (ids.len(), started.elapsed().as_millis() as u64);
+    let flows = ids.len();
+    let millis = started.elapsed().as_millis() as u64;
     tracing::info!(flows, millis, "restored the flows of adopted partitions");
     Ok(())
 }

@@ -41,14 +41,16 @@ async fn nap(client: &Client, millis: u64) -> FlowId {
 async fn flows_are_controlled_from_another_instance(spec: NodeSpec) {
     let world = TestNetwork::new(vec![spec]).await;
     let [one, two] = world.start_instances("PartyA").await;
-    let (owner, other) = (one.client().await, two.client().await);
+    let owner = one.client().await;
+    let other = two.client().await;
 
     // The wait ends with the flow, whose result has no client id to keep it in the database.
     let short = nap(&owner, 300).await;
     let finished = timeout(TIMEOUT / 2, status(&other, &short, TIMEOUT)).await;
     assert_eq!(finished.unwrap().result, Some(json!(300)));
 
-    let (remote, local) = (nap(&owner, 600_000).await, nap(&other, 600_000).await);
+    let remote = nap(&owner, 600_000).await;
+    let local = nap(&other, 600_000).await;
     until("both flows are listed with their timers", async || {
         let flows = other.flows().await.unwrap();
         flows.len() == 2 && flows.iter().all(|flow| flow.waiting_for.is_some())
@@ -200,7 +202,8 @@ async fn subscriptions_resume_on_another_instance_in_hot_warm() {
 async fn draining_covers_the_flows_of_all_instances() {
     let world = TestNetwork::new(vec![hot_hot()]).await;
     let [one, two] = world.start_instances("PartyA").await;
-    let (stopping, other) = (one.client().await, two.client().await);
+    let stopping = one.client().await;
+    let other = two.client().await;
     let start = async || other.start_flow("test.Nap", json!({ "millis": 1 })).await;
     let flow = nap(&other, 600_000).await;
     stopping.graceful_shutdown(true).await.unwrap();

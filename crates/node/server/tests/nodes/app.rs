@@ -288,7 +288,8 @@ impl Flow for Propose {
         let me = ctx.me().owning_key;
         let notary = ctx.notaries().await?.remove(0).identity;
         let code = ctx.contract(Note::CONTRACT).await?.code;
-        let (owners, expiry) = (vec![me.clone()], quorate_ledger::Timestamp::EPOCH);
+        let owners = vec![me.clone()];
+        let expiry = quorate_ledger::Timestamp::EPOCH;
         let builder = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&Note { owners }, code, notary))
             .add_command(Command::new("test.Make", [me]))

@@ -75,7 +75,8 @@ async fn network(mut specs: Vec<NodeSpec>, on_postgres: bool) -> TestNetwork {
 async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     let world = network(two_parties_and_notary(), on_postgres).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let issued = issue(&client_a, "100").await;
     pay(&client_a, "100", "PartyB").await.unwrap();
     issue(&client_a, "7").await;
@@ -115,7 +116,8 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
     assert_eq!(import(&world, "PartyA", &files).await.unwrap(), 2);
     assert_eq!(ledger(&world).await, before);
     let a = world.start("PartyA").await;
-    (options.dry_run, options.fetch_only) = (false, true);
+    options.dry_run = false;
+    options.fetch_only = true;
     let report = recover(&world, "PartyB", options.clone()).await;
     assert!(report.is_complete(), "{report:?}");
 
@@ -129,7 +131,8 @@ async fn archived_payment_is_recovered_and_received_again(on_postgres: bool) {
 
     // The archived history arrives by itself, and then as a backchain.
     let a = world.start("PartyA").await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     wait_until_delivered(&client_b).await;
     let replay = json!({ "tx": issued, "peer": name("PartyA") });
     run_ok(&client_b, "test.Report", replay).await;
@@ -288,7 +291,8 @@ async fn interrupted_pruning_keeps_backchains_on_postgres() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_pruned_into_a_damaged_file() {
     let (world, _) = node_with_chain(false, 2).await;
-    let (before, directory) = (ledger(&world).await, world.directory("PartyA"));
+    let before = ledger(&world).await;
+    let directory = world.directory("PartyA");
     let partial_files = || {
         let paths = std::fs::read_dir(&directory).unwrap();
         let paths = paths.map(|entry| entry.unwrap().path());
@@ -313,7 +317,8 @@ async fn import_needs_the_archives_with_the_backchain() {
     record_chain(&store, 2).await;
     let recorded = store.now().await.unwrap();
     while store.now().await.unwrap() <= recorded {}
-    let (cutoff, directory) = (store.now().await.unwrap(), world.directory("PartyA"));
+    let cutoff = store.now().await.unwrap();
+    let directory = world.directory("PartyA");
     record_chain(&store, 3).await;
     let run = async |node| archive::archive(node, cutoff, &directory, QUIET).await;
     let (_, child) = command(&world, "PartyA", run).await.unwrap();
@@ -340,9 +345,11 @@ async fn import_needs_the_archives_with_the_backchain() {
 async fn measure_archiving() {
     let length = std::env::var("LENGTH").map_or(200_000, |text| text.parse().unwrap());
     let (world, _) = node_with_chain(true, length).await;
-    let (memory, started) = (hostile::peak_resident_kib(), std::time::Instant::now());
+    let memory = hostile::peak_resident_kib();
+    let started = std::time::Instant::now();
     let (summary, file) = archive(&world, QUIET).await.unwrap();
-    let (time, peak) = (started.elapsed(), hostile::peak_resident_kib());
+    let time = started.elapsed();
+    let peak = hostile::peak_resident_kib();
     println!("{summary:?} {file:?}\n{time:?}, peak memory from {memory} to {peak} KiB");
     let sql = "SELECT MAX(LENGTH(evidence)) AS evidence_bytes FROM archived_transactions";
     println!("{:?}", rows(&world, "PartyA", sql).await);

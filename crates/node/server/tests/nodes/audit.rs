@@ -163,14 +163,16 @@ async fn finished_flows_expire_without_maintenance_mode() {
     let spec = node_spec("Expiring").on_postgres();
     let world = TestNetwork::new(vec![spec.with("finishedFlowRetentionPeriod = 7d")]).await;
     let notify = async |node: &ActiveNode, id: &str| {
-        let (client, id) = (node.client().await, ClientId::new(id).unwrap());
+        let client = node.client().await;
+        let id = ClientId::new(id).unwrap();
         let flow = client.start_flow_with_client_id(id, "test.Notify", json!({ "text": "x" }));
         let flow = flow.await.unwrap();
         flow.result(TIMEOUT).await.unwrap();
         flow.id().clone()
     };
     let a = world.start("Expiring").await;
-    let (old, recent) = (notify(&a, "old").await, notify(&a, "recent").await);
+    let old = notify(&a, "old").await;
+    let recent = notify(&a, "recent").await;
     a.stop().await;
     let age_rows = "UPDATE flows SET finished_at = finished_at
                         - 86400000000 * CASE client_id WHEN 'old' THEN 8 ELSE 6 END";

@@ -70,7 +70,8 @@ impl Flow for Extend {
         let state = ctx.states(vec![self.coin]).await?.remove(0).state;
         let me = ctx.me().owning_key;
         let keys = [&me, &state.notary.owning_key].map(|key| KEYS.lock().unwrap()[key].clone());
-        let (mut coin, mut chain) = (self.coin, Vec::new());
+        let mut coin = self.coin;
+        let mut chain = Vec::new();
         for _ in 0..self.count {
             let builder = TransactionBuilder::new(state.notary.clone())
                 .add_input(coin)
@@ -97,12 +98,14 @@ async fn start_payer(world: &TestNetwork, length: u32) -> ActiveNode {
 async fn start_with_coin(world: &TestNetwork, length: u32) -> (ActiveNode, StateRef) {
     for organisation in ["PartyA", "Notary"] {
         let directory = world.directory(organisation).join("certificates");
-        let (private, trusted) = (DEVELOPMENT_KEY_STORE_PASSWORD, DEVELOPMENT_TRUST_STORE_PASSWORD);
+        let private = DEVELOPMENT_KEY_STORE_PASSWORD;
+        let trusted = DEVELOPMENT_TRUST_STORE_PASSWORD;
         let keys = NodeKeys::load(&directory, private, trusted).unwrap();
         let key = keys.legal_identity().key().clone();
         KEYS.lock().unwrap().insert(key.public().clone(), key);
     }
-    let (mut apps, directory) = (world.apps("PartyA"), world.directory("PartyA"));
+    let mut apps = world.apps("PartyA");
+    let directory = world.directory("PartyA");
     apps.push(Arc::new(ChainApp));
     let started = world.launch("PartyA", &directory, apps).await.unwrap();
     let payer = started.wait_until_active().await.unwrap();
@@ -234,7 +237,8 @@ async fn very_long_backchain_resumes_after_restarts_of_both_sides() {
     let world = postgres_network().await;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
     let a = start_payer(&world, length).await;
-    let (client, id) = (a.client().await, ClientId::new("long").unwrap());
+    let client = a.client().await;
+    let id = ClientId::new("long").unwrap();
     let arguments = payment("100", "PartyB");
     let started = client.start_flow_with_client_id(id.clone(), "cash.Payment", arguments);
     started.await.unwrap();
@@ -295,7 +299,8 @@ async fn ledger_recovery_fetches_a_long_backchain_in_segments() {
         }
     };
     let node = world.node_options("PartyB");
-    let (tasks, quiet) = (node.tasks.clone(), |_: &str, _: u64, _: u64| {});
+    let tasks = node.tasks.clone();
+    let quiet = |_: &str, _: u64, _: u64| {};
     tokio::select! {
         result = Box::pin(recover_node(node, &options, &quiet)) => panic!("{result:?}"),
         () = first_commit => {}
@@ -359,11 +364,13 @@ async fn measure_backchain() {
     let client = a.client().await;
     let postgres_before = postgres_cpu_seconds(&world).await;
     peak_memory();
-    let (memory_before, cpu_before) = (peak_memory(), cpu_seconds("self"));
+    let memory_before = peak_memory();
+    let cpu_before = cpu_seconds("self");
     let started_at = Instant::now();
     let flow = start_flow(&client, "cash.Payment", payment("100", "PartyB")).await;
     flow.result(LONG_TIMEOUT).await.unwrap();
-    let (elapsed, nodes) = (started_at.elapsed(), cpu_seconds("self") - cpu_before);
+    let elapsed = started_at.elapsed();
+    let nodes = cpu_seconds("self") - cpu_before;
     let postgres = postgres_cpu_seconds(&world).await.into_iter();
     let postgres = postgres.map(|(pid, cpu)| cpu - postgres_before.get(&pid).unwrap_or(&0.0));
     println!(

@@ -21,7 +21,8 @@ pub(crate) const OVERWRITE: RestoreOptions =
 
 pub(crate) async fn backup_of(world: &TestNetwork, organisation: &str) -> PathBuf {
     let configuration = load_configuration(&world.directory(organisation));
-    let (to, clock) = (world.directory("backup"), Clock::system());
+    let to = world.directory("backup");
+    let clock = Clock::system();
     let backing_up = back_up(&configuration, &to, "1.2.3", &clock, &|_, _, _| {});
     backing_up.await.unwrap();
     to
@@ -107,8 +108,10 @@ async fn running_node_is_backed_up_and_restored_on_a_new_host() {
 #[ignore = "full tier: a variant of `running_node_is_backed_up_and_restored_on_a_new_host`"]
 async fn backup_made_during_a_recovery_is_reset_again() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
-    let (node, options) = (world.node_options("PartyA"), RecoveryOptions::default());
-    let (tasks, fetching) = (node.tasks.clone(), Notify::new());
+    let node = world.node_options("PartyA");
+    let options = RecoveryOptions::default();
+    let tasks = node.tasks.clone();
+    let fetching = Notify::new();
     let on_progress = |_: &str, _, _| fetching.notify_one();
     tokio::select! {
         result = recover_node(node, &options, &on_progress) => panic!("{result:?}"),
@@ -145,7 +148,8 @@ async fn damaged_or_forged_backup_writes_no_file() {
     let world = TestNetwork::new(vec![node_spec("Notary").notary()]).await;
     world.start("Notary").await.stop().await;
     let original = backup_of(&world, "Notary").await;
-    let (conf, outside) = ("configuration/node.conf", world.directory("outside"));
+    let conf = "configuration/node.conf";
+    let outside = world.directory("outside");
     let settings = fs::read_to_string(original.join(conf)).unwrap();
     let elsewhere = format!("{settings}\ncertificatesDirectory = {outside:?}");
     type Attack<'a> = &'a dyn Fn(&Path);

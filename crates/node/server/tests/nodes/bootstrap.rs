@@ -336,7 +336,8 @@ fn proposed_parameters_apply_only_where_accepted() {
     let (epoch, hash) = fixture.propose(100_000);
     assert_eq!(epoch, 2);
 
-    let (mut a, mut b) = (fixture.start("PartyA"), fixture.start("PartyB"));
+    let mut a = fixture.start("PartyA");
+    let mut b = fixture.start("PartyB");
     for map in [&mut a, &mut b] {
         assert!(map.poll());
         let proposal = Arc::clone(map.snapshot().proposed_parameters().unwrap());

@@ -135,7 +135,8 @@ async fn only_a_trusted_module_is_fetched() {
     world.set_policy("PartyC", &(trust("cash", DEEDS_VENDOR) + &trust("deeds", CASH_VENDOR)));
     world.set_policy("Notary", &format!("trusted.cash.codes = [\"{}\"]", code(&package)));
     let nodes = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
-    let (a, b) = (nodes[0].client().await, nodes[1].client().await);
+    let a = nodes[0].client().await;
+    let b = nodes[1].client().await;
     issue(&a, "10").await;
     assert_refused(&a, "PartyC", "no signer of its package is trusted").await;
     pay(&a, "3", "PartyB").await.unwrap();
@@ -195,7 +196,8 @@ async fn fetched_module_is_durable_served_onward_and_recovered() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: compiles the deeds application"]
 async fn two_packages_swap_atomically_and_an_issuer_approves_the_upgrade() {
-    let (cash, first) = (cash_package(), deeds().package());
+    let cash = cash_package();
+    let first = deeds().package();
     let second = deeds().version(2).upgrades(&first).package();
     let world =
         TestNetwork::new(vec![member("Seller"), member("Buyer"), validating_notary()]).await;
@@ -206,7 +208,8 @@ async fn two_packages_swap_atomically_and_an_issuer_approves_the_upgrade() {
     }
     world.copy_package(&second, &["Buyer"]);
     let [s, b, notary] = world.start_all(["Seller", "Buyer", "Notary"]).await;
-    let (seller, buyer) = (s.client().await, b.client().await);
+    let seller = s.client().await;
+    let buyer = b.client().await;
     issue(&buyer, "5").await;
     run_ok(&seller, "deeds.Sell", json!({ "buyer": name("Buyer"), "price": 500 })).await;
     assert_eq!(codes(&seller).await, [code(&cash)]);
@@ -242,7 +245,8 @@ impl Flow for Relabel {
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
         let input = ctx.states(vec![self.coin]).await?.remove(0).state;
-        let (me, owner) = (ctx.me().owning_key, ctx.party(&name("PartyA")).await?);
+        let me = ctx.me().owning_key;
+        let owner = ctx.party(&name("PartyA")).await?;
         let session = ctx.session_for(&owner.name, "cash.Payment").await?;
         let cash = Cash { owner, ..input.read().unwrap() };
         let mut output = TransactionState::new(&cash, self.code, input.notary.clone());
@@ -324,7 +328,8 @@ impl App for HostileApp {
 #[tokio::test(flavor = "multi_thread")]
 async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
-    let (mut apps, directory) = (world.apps("PartyA"), world.directory("PartyA"));
+    let mut apps = world.apps("PartyA");
+    let directory = world.directory("PartyA");
     apps.push(Arc::new(HostileApp));
     let node = world.launch("PartyA", &directory, apps).await.unwrap();
     let node = node.wait_until_active().await.unwrap();
@@ -341,7 +346,8 @@ async fn permissive_contracts_cannot_create_cash_in_a_final_transaction() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: compiles the deeds application"]
 async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
-    let (genuine, deeds) = (cash_package(), deeds().package());
+    let genuine = cash_package();
+    let deeds = deeds().package();
     let fake = imitation(&genuine);
     let specs = vec![member("PartyA"), member("Mallory"), node_spec("Notary").notary()];
     let world = TestNetwork::new(specs).await;
@@ -351,11 +357,13 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
     world.copy_package(&fake, &["Mallory"]);
     world.copy_package(&deeds, &["PartyA", "Mallory"]);
     let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
-    let (mut apps, directory) = (world.apps("Mallory"), world.directory("Mallory"));
+    let mut apps = world.apps("Mallory");
+    let directory = world.directory("Mallory");
     apps.push(Arc::new(HostileApp));
     let m = world.launch("Mallory", &directory, apps).await.unwrap();
     let m = m.wait_until_active().await.unwrap();
-    let (victim, mallory) = (a.client().await, m.client().await);
+    let victim = a.client().await;
+    let mallory = m.client().await;
 
     let untrusted = "no signer of its package is trusted for the application 'cash'";
     let fake_coin = StateRef::new(issue(&mallory, "5").await, 0);
@@ -367,11 +375,13 @@ async fn imitation_cannot_spend_create_or_pass_for_genuine_states() {
     let real_coin = StateRef::new(pay(&victim, "5", "Mallory").await.unwrap(), 0);
     wait_for_balance(&mallory, 1000).await;
     let relabel = async |coin, contract: &str, package, command: &str| {
-        let (contract, command) = (contract.to_owned(), command.to_owned());
+        let contract = contract.to_owned();
+        let command = command.to_owned();
         let flow = Relabel { coin, contract, code: code(package), command };
         run(&mallory, Relabel::NAME, json!(flow)).await
     };
-    let (name, upgrade) = (Cash::CONTRACT, Command::CONTRACT_UPGRADE);
+    let name = Cash::CONTRACT;
+    let upgrade = Command::CONTRACT_UPGRADE;
     for (coin, contract, package, reason) in [
         (real_coin, name, &fake, untrusted),
         (fake_coin, name, &genuine, untrusted),
@@ -418,10 +428,12 @@ async fn two_members() -> TestNetwork {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "full tier: starts a network, and restarts its members with the cash package"]
 async fn payment_upgrades_coins_only_if_no_single_code_suffices() {
-    let (old, new) = (CashContract.code(), code(&cash_package()));
+    let old = CashContract.code();
+    let new = code(&cash_package());
     let world = two_members().await;
     let nodes = start_with_old_coins(&world, &["4", "4", "4"]).await;
-    let (a, b) = (nodes[0].client().await, nodes[1].client().await);
+    let a = nodes[0].client().await;
+    let b = nodes[1].client().await;
     issue(&a, "7").await;
     pay(&a, "10", "PartyB").await.unwrap();
     wait_for_balance(&b, 1000).await;
@@ -445,7 +457,8 @@ async fn upgrade_stops_at_its_limit_and_continues() {
     };
     let first = upgrade(json!({ "contract": "cash.Cash" })).await;
     assert_eq!((first.upgraded.len(), first.failed.len()), (500, 0));
-    let (after, size) = (first.next.unwrap(), 100);
+    let after = first.next.unwrap();
+    let size = 100;
     let rest =
         upgrade(json!({ "contract": "cash.Cash", "after": after, "statesPerTransaction": size }))
             .await;
@@ -460,7 +473,8 @@ async fn upgrade_stops_at_its_limit_and_continues() {
 async fn retirement_takes_effect_on_flag_day_and_leaves_only_the_upgrade() {
     let world = two_members().await;
     let nodes = start_with_old_coins(&world, &["10"]).await;
-    let (a, b) = (nodes[0].client().await, nodes[1].client().await);
+    let a = nodes[0].client().await;
+    let b = nodes[1].client().await;
     pay(&a, "4", "PartyB").await.unwrap();
     let proposal = ProposalOptions {
         description: "Retire the built-in cash".to_owned(),

@@ -176,7 +176,9 @@ async fn startup_waits_for_server_but_not_for_unknown_database() {
     let proxy = Proxy::start(server.port()).unwrap();
     let world = TestNetwork::new(vec![node_on("PartyA", &[proxy.port()])]).await;
     let configuration = load_configuration(&world.directory("PartyA"));
-    let (control, health, readiness) = (NodeControl::new(false), Health::new(), Readiness::new());
+    let control = NodeControl::new(false);
+    let health = Health::new();
+    let readiness = Readiness::new();
     let wait = || wait_for_databases(&configuration, &control, &health, &readiness, drop);
 
     proxy.cut();

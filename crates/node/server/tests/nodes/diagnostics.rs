@@ -27,7 +27,8 @@ async fn bundle(configuration: &NodeConfiguration, file: &Path) -> BTreeMap<Stri
         tar::Archive::new(flate2::read::GzDecoder::new(fs::File::open(file).unwrap()));
     let mut files = BTreeMap::new();
     for entry in archive.entries().unwrap() {
-        let (mut entry, mut text) = (entry.unwrap(), String::new());
+        let mut entry = entry.unwrap();
+        let mut text = String::new();
         entry.read_to_string(&mut text).unwrap();
         let path = entry.path().unwrap();
         files.insert(path.file_name().unwrap().display().to_string(), text);
@@ -97,7 +98,8 @@ async fn waiting_flow_appears_in_gauges_and_bundle_until_the_instance_steps_down
         .with("flowMonitorPeriodMillis = 100, flowMonitorSuspensionLoggingThresholdMillis = 100")
         .with("enterpriseConfiguration.mutualExclusionConfiguration.on = true");
     let world = TestNetwork::new(specs).await;
-    let (a, base) = (world.start("PartyA").await, world.directory("PartyA"));
+    let a = world.start("PartyA").await;
+    let base = world.directory("PartyA");
     let tasks = Tasks::new("");
     a.control.listen(&base, &name("PartyA"), "1.2.3", &tasks).unwrap();
     let client = a.client().await;
@@ -161,7 +163,8 @@ async fn ping_reports_each_peer_and_notary() {
         };
         Vec::from_iter(results.map(|result| (result.node, result.failure.is_none())))
     };
-    let (up, down) = (|| (name("Notary"), true), || (name("PartyB"), false));
+    let up = || (name("Notary"), true);
+    let down = || (name("PartyB"), false);
     assert_eq!(ping(None, false).await, [up(), down()]);
     assert_eq!(ping(Some("partyb"), false).await, [down()]);
     assert_eq!(ping(Some(name("Notary").as_str()), false).await, [up()]);

@@ -25,7 +25,8 @@ async fn forged_transactions_are_rejected_and_not_stored() {
     let world = TestNetwork::new(plans).await;
     let [a, b, notary, validating_notary] =
         world.start_all(["PartyA", "PartyB", "Notary", "OtherNotary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let victim = client_b.party_from_name(name("PartyB")).await.unwrap();
     let victim = victim.unwrap();
     let notary_party = client_b.notary_identities().await.unwrap().remove(0);

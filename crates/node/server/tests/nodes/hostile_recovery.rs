@@ -80,7 +80,8 @@ async fn member_gets_only_what_it_exchanged() {
     specs.push(node_spec("Spy"));
     let world = TestNetwork::new(specs).await;
     let [a, b, spy, notary] = world.start_all(["PartyA", "PartyB", "Spy", "Notary"]).await;
-    let (client_a, client_spy) = (a.client().await, spy.client().await);
+    let client_a = a.client().await;
+    let client_spy = spy.client().await;
     let shared_issue = issue(&client_a, "5").await;
     let shared = pay(&client_a, "5", "Spy").await.unwrap();
     let secret_issue = issue(&client_a, "100").await;
@@ -100,7 +101,9 @@ async fn member_gets_only_what_it_exchanged() {
         let node = OfflineNode::open(world.node_options(organisation));
         node.await.unwrap()
     };
-    let (as_spy, as_b, victim) = (open("Spy").await, open("PartyB").await, name("PartyA"));
+    let as_spy = open("Spy").await;
+    let as_b = open("PartyB").await;
+    let victim = name("PartyA");
     let fetch = async |node: &OfflineNode, wanted: Vec<(TxId, Option<Ticket>)>| {
         let ancestors = u32::MAX;
         let query = FetchTransactions { wanted, ancestors };
@@ -237,7 +240,8 @@ async fn invalid_old_segment_ends_the_recovery_of_a_long_backchain() {
     // Only the issuance is valid. The moves have a copy of its signature.
     let me = &forger.party;
     let issuance = forger.sign(forger.issuance(me, me));
-    let (mut tip, signatures) = (issuance.id(), issuance.signatures().to_vec());
+    let mut tip = issuance.id();
+    let signatures = issuance.signatures().to_vec();
     let mut chain = BTreeMap::from([(tip, issuance)]);
     for _ in 0..21_000 {
         let builder = forger.output(me, me).add_input(StateRef::new(tip, 0));
@@ -256,7 +260,8 @@ async fn invalid_old_segment_ends_the_recovery_of_a_long_backchain() {
         }))
     });
     router.register(move |_, query: FetchTransactions| {
-        let (mut next, mut transactions) = (Some(query.wanted[0].0), Vec::new());
+        let mut next = Some(query.wanted[0].0);
+        let mut transactions = Vec::new();
         while let Some(id) = next.filter(|_| transactions.len() <= query.ancestors as usize) {
             let transaction = chain[&id].clone();
             next = transaction.wire().inputs().first().map(|input| input.tx);

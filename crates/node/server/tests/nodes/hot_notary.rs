@@ -17,7 +17,8 @@ async fn notary_answers_while_its_partitions_move() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB"), notary]).await;
     let [one, two] = world.start_instances("Notary").await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     join_all((0..PAYMENTS).map(|_| issue(&client_a, "100"))).await;
     let pay_all = async || {
         let payments = (0..PAYMENTS).map(|_| pay(&client_a, "1", "PartyB"));

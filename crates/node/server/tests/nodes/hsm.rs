@@ -17,7 +17,8 @@ const TOKEN: &str = "quorate nodes";
 
 /// Returns the spec of a node that keeps all its keys in the token, under unique labels.
 fn hsm_node(organisation: &'static str, conf: &Path) -> NodeSpec {
-    let (lower, conf) = (organisation.to_ascii_lowercase(), conf.display());
+    let lower = organisation.to_ascii_lowercase();
+    let conf = conf.display();
     let service = format!(r#"cryptoServiceName = PKCS11, cryptoServiceConf = "{conf}""#);
     node_spec(organisation).with(&format!(
         "{service}\nenterpriseConfiguration {{ tlsCryptoServiceConfig {{ {service} }}\n\
@@ -59,7 +60,8 @@ async fn pay_through_outage(tokens: Tokens) {
     }
 
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     issue(&client_a, "100").await;
     pay(&client_a, "30", "PartyB").await.unwrap();
     until("the money is there", async || balance(&client_b).await == 3000).await;

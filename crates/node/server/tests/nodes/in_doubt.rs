@@ -28,7 +28,8 @@ use crate::world::*;
 async fn killed_payment_is_resolved_when_the_notary_returns() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (payer, payee) = (a.client().await, b.client().await);
+    let payer = a.client().await;
+    let payee = b.client().await;
     issue(&payer, "50").await;
     let id = ClientId::new("rent").unwrap();
     let started =
@@ -93,7 +94,8 @@ impl Flow for BuyAndVanish {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let (me, seller) = (ctx.me(), ctx.party(&self.seller).await?);
+        let me = ctx.me();
+        let seller = ctx.party(&self.seller).await?;
         let session = ctx.session_for(&seller.name, "cash.Swap").await?;
         let opening = json!({ "buy": { "iou": self.iou, "price": "50.00 GBP" } });
         let reference: StateRef = session.send_and_receive(&opening).await?;
@@ -101,9 +103,11 @@ impl Flow for BuyAndVanish {
         let input = received.transaction.wire().output(reference.index).unwrap();
         ctx.record(vec![received.transaction], StatesToRecord::None, Finality::Final).await?;
         let coin = ctx.states(vec![self.coin]).await?.remove(0);
-        let (iou, notary) = (input.read::<Iou>().unwrap(), input.state.notary.clone());
+        let iou = input.read::<Iou>().unwrap();
+        let notary = input.state.notary.clone();
         let price = coin.read::<Cash>().unwrap().token().held_by(&seller, 5_000);
-        let (iou_code, cash_code) = (input.state.contract.code, coin.state.contract.code);
+        let iou_code = input.state.contract.code;
+        let cash_code = coin.state.contract.code;
         let mut movers = vec![me.owning_key.clone()];
         if let Some(cosigner) = &self.cosigner {
             movers.push(ctx.party(cosigner).await?.owning_key);
@@ -163,7 +167,9 @@ async fn seller_learns_of_swaps_that_the_buyer_notarises_alone() {
     let directory = world.directory("PartyA");
     let a = world.launch("PartyA", &directory, apps).await.unwrap();
     let a = a.wait_until_active().await.unwrap();
-    let (buyer, seller, borrower) = (a.client().await, b.client().await, c.client().await);
+    let buyer = a.client().await;
+    let seller = b.client().await;
+    let borrower = c.client().await;
 
     let mut swaps: Vec<TxId> = Vec::new();
     for cosigner in [None, Some(name("PartyC"))] {

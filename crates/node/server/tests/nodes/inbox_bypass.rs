@@ -31,7 +31,8 @@ async fn only_a_message_that_has_to_wait_gets_an_inbox_row() {
     let world =
         TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB").on_postgres()]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     world.sql("PartyB", COUNT_INBOX_ROWS).await;
     let request = |peer| json!({ "peer": name(peer), "millis": 0 });
     // A peer's first message uses the inbox, and so may any other on a loaded machine.

@@ -112,7 +112,8 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
     let backup = back_up(&world, "PartyA");
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     start(&client_a, &id).await.unwrap();
     let lost_id = ClientId::new("lost").unwrap();
     let lost = start(&client_a, &lost_id).await.unwrap();
@@ -135,8 +136,8 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
         }
         all
     };
-    let (before, mut dry_run) = (dump().await, RecoveryOptions::default());
-    dry_run.dry_run = true;
+    let before = dump().await;
+    let dry_run = RecoveryOptions { dry_run: true, ..RecoveryOptions::default() };
     let report = recover(&world, "PartyA", dry_run).await;
     let missing: u64 = report.members.iter().map(|member| member.missing).sum();
     assert_eq!((missing, report.notaries.spent_elsewhere.count), (3, 1));
@@ -169,7 +170,8 @@ async fn payer_recovers_payments_and_ends_the_flow_in_its_backup() {
 async fn payer_and_payee_recover_empty_databases_in_turn() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     issue(&client_a, "100").await;
     // These reach PartyB only as backchain.
     for _ in 0..5 {
@@ -186,8 +188,8 @@ async fn payer_and_payee_recover_empty_databases_in_turn() {
     for (node, organisation) in [(a, "PartyA"), (b, "PartyB")] {
         node.stop().await;
         delete_database(&world, organisation);
-        let (node, mut options) = (world.node_options(organisation), RecoveryOptions::default());
-        options.fetch_only = true;
+        let node = world.node_options(organisation);
+        let options = RecoveryOptions { fetch_only: true, ..RecoveryOptions::default() };
         let refused = recover_node(node, &options, &|_, _, _| {}).await;
         assert!(matches!(refused, Err(RecoveryError::NotReset)));
         let report = recover(&world, organisation, RecoveryOptions::default()).await;
@@ -195,7 +197,8 @@ async fn payer_and_payee_recover_empty_databases_in_turn() {
         assert_eq!(recovered(&report), 8);
         nodes.push(world.start(organisation).await);
     }
-    let (client_a, client_b) = (nodes[0].client().await, nodes[1].client().await);
+    let client_a = nodes[0].client().await;
+    let client_b = nodes[1].client().await;
     assert_eq!(unconsumed(&client_a).await, vaults[0]);
     assert_eq!(unconsumed(&client_b).await, vaults[1]);
     wait_until_delivered(&client_a).await;
@@ -214,15 +217,18 @@ async fn interrupted_recovery_resumes_and_a_later_run_asks_the_member_that_was_d
     a.stop().await;
     let backup = back_up(&world, "PartyA");
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     pay(&client_a, "10", "PartyB").await.unwrap();
     wait_until_idle([&client_a, &client_b]).await;
     stop_all([a, b]).await;
     put_back(&world, "PartyA", &backup);
 
     // The command is dropped without any cleanup once it has reset the database.
-    let (node, options) = (world.node_options("PartyA"), RecoveryOptions::default());
-    let (tasks, fetching) = (node.tasks.clone(), Notify::new());
+    let node = world.node_options("PartyA");
+    let options = RecoveryOptions::default();
+    let tasks = node.tasks.clone();
+    let fetching = Notify::new();
     let on_progress = |_: &str, _, _| fetching.notify_one();
     tokio::select! {
         result = recover_node(node, &options, &on_progress) => panic!("{result:?}"),
@@ -291,7 +297,8 @@ async fn transaction_is_recovered_while_its_initiator_waits_for_another_peer() {
     specs.push(node_spec("Slow"));
     let world = TestNetwork::new(specs).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let tx = issue(&client_a, "100").await;
     let arguments = json!({ "tx": tx, "peer": name("PartyB") });
     run_ok(&client_a, "test.Report", arguments).await;
@@ -327,7 +334,8 @@ async fn observer_recovers_other_states_only_from_a_named_member() {
     specs[0] = node_spec("PartyA").on_postgres();
     let world = TestNetwork::new(specs).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let tx = issue(&client_a, "100").await;
     let arguments = json!({ "tx": tx, "peer": name("PartyB") });
     run_ok(&client_a, "test.Report", arguments).await;

@@ -77,7 +77,8 @@ async fn payment_works_with_quoted_name_moved_parameters_and_no_rpc() {
     assert!(!directory.join("network-parameters").exists());
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     assert_eq!(notary.addresses.rpc, None);
-    let (payer, payee) = (a.client().await, b.client().await);
+    let payer = a.client().await;
+    let payee = b.client().await;
     issue(&payer, "5").await;
     pay(&payer, "5", PAYEE).await.unwrap();
     until("the payee has the cash", async || balance(&payee).await == 500).await;
@@ -194,7 +195,8 @@ async fn receive_request(store: &Store) {
         app_version: 1,
         first: Some(b"600000".to_vec()),
     };
-    let (peer, session) = (name("PartyA"), SessionId::from_bytes([9; 16]));
+    let peer = name("PartyA");
+    let session = SessionId::from_bytes([9; 16]);
     let ends = (session, true);
     let envelope = Envelope::new(peer.clone(), name("PartyB"), ends, 0, owner, request);
     let unit = UnitOfWork::receive(vec![Received {
@@ -225,7 +227,8 @@ async fn receive_request(store: &Store) {
 async fn restored_node_communicates_with_existing_peers() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     issue(&client_a, "100").await;
     pay(&client_a, "10", "PartyB").await.unwrap();
     until("the money has arrived", async || {
@@ -240,11 +243,13 @@ async fn restored_node_communicates_with_existing_peers() {
     start_flow(&client_b, "test.Ask", request).await;
     wait_until_queued(&client_b, "PartyA", 1).await;
     b.stop().await;
-    let (directory, backup) = (world.directory("PartyB"), tempfile::tempdir().unwrap());
+    let directory = world.directory("PartyB");
+    let backup = tempfile::tempdir().unwrap();
     directory::copy(&directory, backup.path()).unwrap();
 
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     for _ in 0..2 {
         pay(&client_a, "5", "PartyB").await.unwrap();
     }
@@ -315,7 +320,8 @@ fn alive_tasks() -> usize {
 async fn operator_accepts_proposed_parameters() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let before = client_a.network_parameters().await.unwrap();
     assert_eq!((before.parameters.epoch, &before.update), (1, &None));
     let nothing = client_a.accept_new_network_parameters(before.hash).await;
@@ -363,7 +369,8 @@ async fn new_party_is_discovered_at_runtime() {
     let aside = tempfile::tempdir_in(directory.parent().unwrap()).unwrap();
     let moved = take_node_info(&directory, "PartyB", aside.path());
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     issue(&client_a, "10").await;
     assert_eq!(client_a.party_from_name(name("PartyB")).await.unwrap(), None);
     assert_eq!(client_a.network_map_snapshot().await.unwrap().len(), 2);
@@ -409,7 +416,9 @@ async fn peer_introduces_unknown_party() {
     let aside = tempfile::tempdir_in(directory.parent().unwrap()).unwrap();
     take_node_info(&directory, "PartyC", aside.path());
     let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
-    let (client_a, client_b, client_c) = (a.client().await, b.client().await, c.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
+    let client_c = c.client().await;
     issue(&client_b, "10").await;
     let error = pay(&client_b, "4", "PartyC").await.unwrap_err();
     assert_contains(&error, "not known");
@@ -446,7 +455,8 @@ async fn peer_introduces_unknown_party() {
 async fn rpc_key_store_is_loaded_before_activation() {
     let tls = "rpcSettings { useSsl = true, ssl { keyStorePath = missing, keyStorePassword = x } }";
     let world = TestNetwork::new(vec![node_spec("PartyA").with(tls)]).await;
-    let (base, apps) = (world.directory("PartyA"), world.apps("PartyA"));
+    let base = world.directory("PartyA");
+    let apps = world.apps("PartyA");
     let launched = world.launch("PartyA", &base, apps).await;
     assert!(matches!(launched, Err(quorate_node::NodeError::RpcTls(_))));
 }

@@ -58,7 +58,8 @@ fn list(server: &MapServer, organisation: &str) -> String {
 }
 
 pub(crate) fn crl(issuer: &Identity, revoked: &Identity) -> Vec<u8> {
-    let (serial, time) = (revoked.path().leaf().serial().clone(), now());
+    let serial = revoked.path().leaf().serial().clone();
+    let time = now();
     let crl = Crl::issue(issuer, &[Revocation { serial, time }], 1, time, time.plus_days(1));
     canonical::encode(&crl.unwrap())
 }
@@ -110,7 +111,8 @@ async fn forged_expired_and_replayed_maps_are_refused() {
     wait_until_stored(&server, &world, "PartyA").await;
 
     later.serial += 1_000;
-    let (signer, mut expired) = (server.state().signer.clone(), later.clone());
+    let signer = server.state().signer.clone();
+    let mut expired = later.clone();
     expired.expires_at = Timestamp::from_seconds(now().0 - 1);
     let sign = |map, signer: &Identity| SignedNetworkMap::sign(map, signer).unwrap().encode();
     let mut tampered = sign(&later, &signer);
@@ -281,7 +283,8 @@ async fn revocation_takes_one_poll_and_outlives_the_cache() {
 #[tokio::test(flavor = "multi_thread")]
 async fn serial_of_a_revoked_signer_does_not_block_later_maps() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
-    let (ca, key) = (CertificateAuthority::development(), other_ca().network_map().key().clone());
+    let ca = CertificateAuthority::development();
+    let key = other_ca().network_map().key().clone();
     let path =
         ca.root_identity().certify(CertRole::NetworkMap, &name("Stolen"), key.public(), now());
     let stolen = Identity::new(key, path.unwrap()).unwrap();
@@ -356,11 +359,13 @@ async fn revocation_overtakes_downloads_and_reaches_other_instances() {
     let spec = node_spec("PartyA").in_mode(Mode::HotHot).on_postgres();
     let (server, world) = MapServer::start(vec![spec, node_spec("PartyB")]).await;
     let one = world.start_instance("PartyA", 0).await;
-    let (client, b) = (one.client().await, world.start("PartyB").await);
+    let client = one.client().await;
+    let b = world.start("PartyB").await;
     wait_until_known(&client, "PartyB", true).await;
     wait_until_stored(&server, &world, "PartyA").await;
     b.stop().await;
-    let (old, hash) = (server.state().signed(), SecureHash::sha256(b"slow"));
+    let old = server.state().signed();
+    let hash = SecureHash::sha256(b"slow");
     let path = format!("/node-info/{hash}");
     server.fail(&path, Fault::Hang);
     server.change(|it| it.map.node_infos.insert(name("Slow"), hash));
@@ -462,8 +467,10 @@ async fn parameters_switch_with_the_map_where_they_are_accepted() {
 #[ignore = "full tier: rewrites key stores and restarts a node"]
 async fn cache_outlives_the_root_of_its_signer() {
     let (server, world) = MapServer::start(vec![node_spec("PartyA")]).await;
-    let (old, directory) = (other_ca(), world.directory("PartyA"));
-    let (keys, configuration) = (keys_in(&directory), load_configuration(&directory));
+    let old = other_ca();
+    let directory = world.directory("PartyA");
+    let keys = keys_in(&directory);
+    let configuration = load_configuration(&directory);
     let save = |keys: &NodeKeys| {
         let passwords = [&configuration.key_store_password, &configuration.trust_store_password];
         keys.save(

@@ -107,7 +107,8 @@ async fn flows_and_messages_are_measured_on_both_sides() {
 async fn payments_take_few_steps() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client, payee) = (a.client().await, b.client().await);
+    let client = a.client().await;
+    let payee = b.client().await;
     let steps =
         async |node: &ActiveNode| metric_value(node, "quorate_flows_checkpoints_total").await;
     run_ok(&client, "cash.IssueAndPay", payment("2", "PartyB")).await;

@@ -275,7 +275,8 @@ async fn broken_database_connection_ends_serving_long_before_lease_expires() {
     let spec = node_spec("PartyA").on_postgres().in_mode(Mode::HotWarm);
     let world = TestNetwork::new(vec![spec]).await;
     let [one] = world.start_instances("PartyA").await;
-    let (database, cut_at) = (one.database.as_ref().unwrap(), Instant::now());
+    let database = one.database.as_ref().unwrap();
+    let cut_at = Instant::now();
     database.cut();
     one.wait_for_role("standby").await;
     assert!(cut_at.elapsed() < Duration::from_secs(tier::scale(30, 10)));
@@ -398,7 +399,8 @@ async fn hot_hot_refuses_what_needs_one_active_instance() {
 #[tokio::test(flavor = "multi_thread")]
 async fn prefer_waits_for_the_instance_to_start() {
     let world = TestNetwork::new(vec![node_spec("PartyA").in_mode(Mode::HotWarm)]).await;
-    let (directory, apps) = (world.instance_directory("PartyA", 0), world.apps("PartyA"));
+    let directory = world.instance_directory("PartyA", 0);
+    let apps = world.apps("PartyA");
     let started = world.launch_release("PartyA", &directory, apps, "1.2.3");
     let node = started.await.unwrap();
     node.socket.prefer(None).await.unwrap();

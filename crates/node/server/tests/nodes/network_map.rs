@@ -124,10 +124,12 @@ impl Fixture {
     /// Returns a node that `organisation`'s own node CA has certified as an organisational unit.
     fn unit(&self, organisation: &str, unit: &str) -> Node {
         let key = || rcgen::KeyPair::generate_for(&rcgen::PKCS_ED25519).unwrap();
-        let (member, own) = (key(), key());
+        let member = key();
+        let own = key();
         let [member_key, own_key] =
             [&member, &own].map(|key| KeyPair::from_pkcs8(key.serialized_der()).unwrap());
-        let (role, member_name) = (CertRole::NodeCa, name(organisation));
+        let role = CertRole::NodeCa;
+        let member_name = name(organisation);
         let issuer_path = self.ca.certify(role, &member_name, member_key.public(), NOW).unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();

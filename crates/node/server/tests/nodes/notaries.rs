@@ -14,7 +14,8 @@ use crate::world::*;
 /// Checks that the network's notary prevents a double spend.
 async fn assert_double_spend_is_rejected(world: &TestNetwork) {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let issued = issue(&client_a, "10").await;
     let paid = pay(&client_a, "4", "PartyB").await.unwrap();
     let again = json!({ "states": [StateRef::new(issued, 0)] });
@@ -66,7 +67,8 @@ async fn concurrent_payments_gather_cash_in_a_configured_currency() {
     ];
     let world = TestNetwork::new(plans).await;
     let nodes = world.start_all(["PartyA", "PartyB", "NotaryA", "NotaryB", "NotaryC"]).await;
-    let (client_a, client_b) = (nodes[0].client().await, nodes[1].client().await);
+    let client_a = nodes[0].client().await;
+    let client_b = nodes[1].client().await;
     for notary in ["NotaryA", "NotaryB", "NotaryC"] {
         let issue = json!({ "amount": 10, "currency": "XYZ", "notary": name(notary) });
         run_ok(&client_a, "cash.Issue", issue).await;
@@ -99,7 +101,8 @@ async fn states_change_their_notary() {
     ];
     let world = TestNetwork::new(plans).await;
     let [a, b, old, new] = world.start_all(["PartyA", "PartyB", "Notary", "OtherNotary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let notaries = client_a.notary_identities().await.unwrap();
     let names: BTreeSet<_> = notaries.iter().map(|notary| notary.name.clone()).collect();
     assert_eq!(names, [name("Notary"), name("OtherNotary")].into());
@@ -171,7 +174,8 @@ async fn clients_retry_overloaded_notary() {
     let plans = vec![node_spec("PartyA"), node_spec("PartyB"), node_spec("Notary").with(small)];
     let world = TestNetwork::new(plans).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     for _ in 0..PAYMENTS {
         issue(&client_a, "1").await;
     }
@@ -196,7 +200,8 @@ async fn existing_node_becomes_notary_service() {
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     world.start("PartyA").await.stop().await;
     let directory = world.directory("PartyA");
-    let (certificates, file) = (directory.join("certificates"), directory.join("node.conf"));
+    let certificates = directory.join("certificates");
+    let file = directory.join("node.conf");
     let before = tempfile::tempdir().unwrap();
     directory::copy(&certificates, before.path()).unwrap();
     let party = std::fs::read_to_string(&file).unwrap();

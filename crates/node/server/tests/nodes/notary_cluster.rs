@@ -100,7 +100,8 @@ impl Cluster {
 
     async fn launch_in(&self, worker: &'static str, base: &Path) -> StartedNode {
         let configuration = load_configuration(base);
-        let (apps, log) = (self.world.apps(worker), Some(self.connector.clone()));
+        let apps = self.world.apps(worker);
+        let log = Some(self.connector.clone());
         let launched = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
         launched.await.unwrap()
     }
@@ -229,7 +230,8 @@ async fn worker_explains_what_it_cannot_use() {
 #[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend`"]
 async fn stopped_worker_recovers_from_an_old_or_empty_database() {
     let cluster = Cluster::on_sqlite().await;
-    let (world, base) = (&cluster.world, cluster.world.directory("One"));
+    let world = &cluster.world;
+    let base = cluster.world.directory("One");
     let (mut one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
     let client = a.client().await;
@@ -384,7 +386,8 @@ async fn reset_does_not_promote_a_manual_standby() {
             )
         })
     };
-    let (first, second) = (instance("first", "WAIT"), instance("second", "MANUAL"));
+    let first = instance("first", "WAIT");
+    let second = instance("second", "MANUAL");
     let two = cluster.start("Two").await;
     let one = cluster.launch_in("One", &first).await;
     let one = one.wait_until_active().await.unwrap();
@@ -406,7 +409,8 @@ async fn reset_does_not_promote_a_manual_standby() {
 #[ignore = "full tier: a variant of `wiped_worker_rejoins_and_refuses_double_spend` with a vault"]
 async fn worker_with_a_vault_waits_for_the_operator() {
     let cluster = Cluster::on_sqlite().await;
-    let (world, base) = (&cluster.world, cluster.world.directory("One"));
+    let world = &cluster.world;
+    let base = cluster.world.directory("One");
     let (one, two) = tokio::join!(cluster.start("One"), cluster.start("Two"));
     let a = world.start("PartyA").await;
     let client = a.client().await;
@@ -443,7 +447,8 @@ async fn worker_with_a_vault_waits_for_the_operator() {
 #[ignore = "full tier: restores three workers"]
 async fn snapshot_of_a_running_worker_restores_an_old_wiped_or_new_one() {
     let cluster = Cluster::on_sqlite().await;
-    let (world, base) = (&cluster.world, cluster.world.directory("One"));
+    let world = &cluster.world;
+    let base = cluster.world.directory("One");
     let [old, empty] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
     let file = world.directory("Two").join("snapshot");
     let create = async |node| snapshot::create(node, &file, &|_, _, _| {}).await;
@@ -471,8 +476,8 @@ async fn snapshot_of_a_running_worker_restores_an_old_wiped_or_new_one() {
     assert_eq!((verified.transactions, verified.states), (1, 1));
 
     // This worker reaches no orderer, so it is not ahead of the snapshot.
-    let (configuration, apps) =
-        (load_configuration(&world.directory("Three")), world.apps("Three"));
+    let configuration = load_configuration(&world.directory("Three"));
+    let apps = world.apps("Three");
     let idle: LogConnector = Arc::new(|_, _, _, _| {
         let log: Arc<dyn Log> = Arc::new(SilentLog);
         Ok(log)

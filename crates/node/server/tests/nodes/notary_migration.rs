@@ -91,7 +91,8 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
     std::fs::write(&file, &generated).unwrap();
     try_bootstrap(world).await.unwrap();
     assert_eq!(parameters().unwrap(), old_parameters);
-    let (log, mut workers) = (memory_log(), Vec::new());
+    let log = memory_log();
+    let mut workers = Vec::new();
     for worker in WORKERS {
         let configuration = load_configuration(&world.directory(worker));
         command(world, "Notary", async |mut node| {
@@ -101,7 +102,8 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
             assert_eq!(restored.unwrap().states, 1);
         })
         .await;
-        let (apps, log) = (world.apps("Notary"), Some(log.clone()));
+        let apps = world.apps("Notary");
+        let log = Some(log.clone());
         let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
         workers.push(started.await.unwrap().wait_until_active().await.unwrap());
     }
@@ -151,7 +153,8 @@ async fn cluster_continues_workers_that_shared_a_database() {
     std::fs::create_dir(converted.join("ordering")).unwrap();
     let key = SealingKey::generate().to_text();
     std::fs::write(converted.join("ordering/record-keys"), key.as_str()).unwrap();
-    let (configuration, apps) = (load_configuration(&converted), world.apps("Worker"));
+    let configuration = load_configuration(&converted);
+    let apps = world.apps("Worker");
     let log = Some(memory_log());
     let started = TestNetwork::launch_with_log("Worker", configuration, apps, "1.2.3", log);
     let refused = started.await.unwrap().wait_until_active().await.err();

@@ -89,7 +89,8 @@ pub(crate) async fn launch_unhealthy(
 
 /// Pays PartyB with a new coin. Returns the coin and the payment once both parties have it.
 async fn spend_coin(a: &ActiveNode, b: &ActiveNode) -> (StateRef, TxId) {
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let issued = issue(&client_a, "10").await;
     let paid = pay(&client_a, "10", "PartyB").await.unwrap();
     until("the money has arrived", async || balance(&client_b).await == 1000).await;
@@ -145,7 +146,8 @@ async fn backup_made_during_a_recovery_does_not_skip_members() {
     recover(&world, "Notary", false).await;
     let backup = backup_of(&world, "Notary").await;
     resume_without_some_members(&world).await;
-    let (notary, client) = (world.start("Notary").await, a.client().await);
+    let notary = world.start("Notary").await;
+    let client = a.client().await;
     let coin = StateRef::new(issue(&client, "10").await, 0);
     pay(&client, "10", "PartyA").await.unwrap();
     notary.stop().await;
@@ -276,7 +278,8 @@ async fn members_return_evidence_only_to_the_notary() {
     let notary = a.client().await.notary_identities().await.unwrap().remove(0);
     command(&world, "PartyB", async |options| {
         let hostile = OfflineNode::open(options).await.unwrap();
-        let (victim, query) = (name("PartyA"), EvidenceQuery(notary, 0));
+        let victim = name("PartyA");
+        let query = EvidenceQuery(notary, 0);
         let refused = hostile.peers().ask(&victim, query, TIMEOUT).await;
         assert!(matches!(refused, Err(QueryError::Refused(_))), "{refused:?}");
     })
@@ -345,8 +348,10 @@ fn tear_off(wire: &WireTransaction) -> FilteredTransaction {
 #[tokio::test(flavor = "multi_thread")]
 async fn forged_evidence_spends_nothing() {
     let lost = LostPayment::new().await;
-    let (wire, (genuine, signature)) = (lost.payment.wire(), lost.proof());
-    let (forger, victim) = (KeyPair::ed25519_from_seed(&[1; 32]), StateRef::new(wire.id(), 0));
+    let wire = lost.payment.wire();
+    let (genuine, signature) = lost.proof();
+    let forger = KeyPair::ed25519_from_seed(&[1; 32]);
+    let victim = StateRef::new(wire.id(), 0);
     let theft = TransactionBuilder::new(wire.notary().unwrap().clone())
         .add_input(victim)
         .add_command(quorate_cash::cash::move_command([forger.public().clone()]));
@@ -385,7 +390,8 @@ async fn silent_member_does_not_hide_a_late_signature() {
 async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
     let lost = LostPayment::new().await;
     assert!(!lost.recover_with(Vec::new(), Some(0)).await);
-    let (rival, other_input) = (lost.coin.tx, StateRef::new(lost.coin.tx, 1));
+    let rival = lost.coin.tx;
+    let other_input = StateRef::new(lost.coin.tx, 1);
     let mut decision = UnitOfWork::new();
     decision.notary_repair = Some(NotaryRepair::Import(SignedSpends {
         member: name("PartyA"),
@@ -406,7 +412,8 @@ async fn copy_from_an_earlier_recovery_is_recovered_again() {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
     notary.stop().await;
     recover(&world, "Notary", false).await;
-    let (base, copy) = (world.directory("Notary"), tempfile::tempdir().unwrap());
+    let base = world.directory("Notary");
+    let copy = tempfile::tempdir().unwrap();
     directory::copy(&base, copy.path()).unwrap();
     resume(&world, "Notary").await.unwrap();
     let notary = world.start("Notary").await;

@@ -300,7 +300,8 @@ async fn diagnostics_report_oldest_queued_message() {
 async fn draining_node_rejects_starts_and_defers_responders() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("PartyB")]).await;
     let [a, b] = world.start_all(["PartyA", "PartyB"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     // Running flows continue.
     let ask = json!({ "peer": name("PartyA"), "millis": 200 });
     let running = start_flow(&client_b, "test.Ask", ask).await;
@@ -415,7 +416,8 @@ async fn permissions_are_enforced() {
 async fn effects_and_attachments() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     // The side effect runs once and carries an idempotency key.
     let output = run_ok(&client_a, "test.Notify", json!({ "text": "hello" })).await;
     let performed = world.performed("PartyA");

@@ -19,7 +19,8 @@ async fn next(tracker: &mut VaultTracker) -> VaultUpdate {
 
 async fn pay_and_check_vaults(world: TestNetwork) {
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     let mut track = client_b.vault_track(TrackFrom::Now).await.unwrap();
 
     let issued = issue(&client_a, "100").await;
@@ -95,7 +96,8 @@ async fn two_parties_pay_each_other_on_postgres() {
 async fn vault_tracking_survives_node_restart() {
     let world = TestNetwork::new(two_parties_and_notary()).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     // Issue one coin per payment, so that no payment waits for another's change.
     for _ in 0..4 {
         issue(&client_a, "2").await;

@@ -50,9 +50,11 @@ async fn offline_nodes_query_each_other_and_accept_no_messages() {
     let world = TestNetwork::new(specs.into()).await;
     let aside = tempfile::tempdir().unwrap();
     take_node_info(&world.directory("PartyB"), "PartyC", aside.path());
-    let (active, b) = (world.start("PartyA").await, open(&world, "PartyB").await);
+    let active = world.start("PartyA").await;
+    let b = open(&world, "PartyB").await;
     // The active instance has PartyA's port, so this process can only ask.
-    let (a, c) = (open(&world, "PartyA").await, open(&world, "PartyC").await);
+    let a = open(&world, "PartyA").await;
+    let c = open(&world, "PartyC").await;
     let [name_a, name_b] = ["PartyA", "PartyB"].map(name);
 
     b.peers().ask(&name_a, Ping, TIMEOUT).await.unwrap();
@@ -97,7 +99,8 @@ impl PeerQuery for NotaryReport {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_cannot_read_a_notarys_report() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
-    let (notary, member) = (world.start("Notary").await, open(&world, "PartyA").await);
+    let notary = world.start("Notary").await;
+    let member = open(&world, "PartyA").await;
     let refused = member.peers().ask(&name("Notary"), NotaryReport, TIMEOUT).await;
     assert_contains(&refused.unwrap_err(), "only this notary's workers");
     let client = notary.client().await;

@@ -93,7 +93,8 @@ async fn rolling_upgrade_with_migration_during_payments() {
     ])
     .await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (payer, owner) = (a.client().await, b.client().await);
+    let payer = a.client().await;
+    let owner = b.client().await;
     issue(&payer, "100.00").await;
     pay(&payer, "10.00", "PartyB").await.unwrap();
     // A flow that outlives its release: PartyC starts only after the handover.

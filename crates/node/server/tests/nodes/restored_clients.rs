@@ -86,7 +86,8 @@ async fn cursor_from_before_a_restore_is_rejected() {
 async fn retry_across_a_restore_does_not_run_the_flow_again() {
     let world = TestNetwork::new(vec![node_spec("PartyA")]).await;
     let start = async |client: &Client, id: &str| {
-        let (id, arguments) = (ClientId::new(id).unwrap(), json!({ "text": id }));
+        let arguments = json!({ "text": id });
+        let id = ClientId::new(id).unwrap();
         let flow = client.start_flow_with_client_id(id, "test.Notify", arguments);
         flow.await?.result(TIMEOUT).await
     };

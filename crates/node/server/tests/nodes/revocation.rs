@@ -25,7 +25,8 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     let (server, world) = MapServer::start(specs).await;
     let [a, b, c, notary] = world.start_all(["PartyA", "PartyB", "PartyC", "Notary"]).await;
     wait_for_response(&c, "/healthz", 503, "crlCheckSoftFail").await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     for organisation in ["PartyA", "PartyB", "PartyC", "Notary"] {
         wait_until_known(&client_a, organisation, true).await;
         wait_until_known(&client_b, organisation, true).await;

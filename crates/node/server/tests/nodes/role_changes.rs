@@ -89,7 +89,8 @@ async fn with_flow<T>(from: &Instance, to: &Instance, change: impl Future<Output
     let flow = start_flow(&from.client().await, "test.Ask", arguments).await;
     let result = change.await;
     // A new client does not wait for a reconnection delay.
-    let (client, key) = (to.client().await, FlowKey::Flow(flow.id().clone()));
+    let client = to.client().await;
+    let key = FlowKey::Flow(flow.id().clone());
     let status = client.flow_status(key, TIMEOUT).await.unwrap();
     assert_eq!(status.state, FlowState::Completed);
     result
@@ -133,13 +134,15 @@ async fn assert_no_leak(mode: Mode) {
     ];
     change_roles(&world, mode, &mut pair, WARM_UP).await;
     let before = Usage::measure(&world).await;
-    let (count, started) = (tier::scale(100, 1_000), Instant::now());
+    let count = tier::scale(100, 1_000);
+    let started = Instant::now();
     change_roles(&world, mode, &mut pair, count).await;
     let elapsed = started.elapsed();
     let settled = within(TIMEOUT, "the usage is as before", async || {
         Usage::measure(&world).await.is_near(&before)
     });
-    let (settled, after) = (settled.await, Usage::measure(&world).await);
+    let settled = settled.await;
+    let after = Usage::measure(&world).await;
     println!("{mode}, {count} role changes in {elapsed:.1?}: from {before:?} to {after:?}");
     assert!(settled.is_ok(), "{before:?} grew to {after:?}");
     stop_instances(pair).await;

@@ -152,7 +152,8 @@ async fn restarted_notary_refuses_an_old_or_empty_database() {
     issue(&a.client().await, "100").await;
     stop_all([a, notary]).await;
     let [old_a, old_notary, empty] = std::array::from_fn(|_| tempfile::tempdir().unwrap());
-    let (base_a, base_notary) = (world.directory("PartyA"), world.directory("Notary"));
+    let base_a = world.directory("PartyA");
+    let base_notary = world.directory("Notary");
     directory::copy(&base_a, old_a.path()).unwrap();
     directory::copy(&base_notary, old_notary.path()).unwrap();
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;

@@ -19,7 +19,8 @@ async fn pay_while_queues_move(payer: NodeSpec) {
     let instances: [Instance; 2] = world.start_instances("PartyA").await;
     let [one, two] = &instances;
     let [b, notary] = world.start_all(["PartyB", "Notary"]).await;
-    let (client_b, mut paid) = (b.client().await, 0);
+    let client_b = b.client().await;
+    let mut paid = 0;
     let client = one.client().await;
     join_all((0..PAYMENTS).map(|_| issue(&client, "1000"))).await;
     let mut pay_from = async |instance: &Instance| {

@@ -346,7 +346,8 @@ async fn invalid_requests_are_rejected_with_field_name() {
             incarnation: None,
         })
     };
-    let (long, deep) = ("x".repeat(129), "[".repeat(100_000));
+    let long = "x".repeat(129);
+    let deep = "[".repeat(100_000);
     for (flow, arguments, id, expected) in [
         ("test.Hold", "{\"a\":", None, "arguments_json: EOF"),
         ("test.Hold", "[1]", None, "not an array"),

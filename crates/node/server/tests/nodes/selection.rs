@@ -48,7 +48,8 @@ impl Flow for IssueDust {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let (me, notary) = (ctx.me(), ctx.notaries().await?.remove(0).identity);
+        let me = ctx.me();
+        let notary = ctx.notaries().await?.remove(0).identity;
         let token = Token {
             currency: "GBP".parse().unwrap(),
             issuer: me.clone(),
@@ -75,7 +76,8 @@ impl Flow for IssueCurrencies {
     type Output = ();
 
     async fn call(self, ctx: Context) -> Result<(), FlowError> {
-        let (me, notary) = (ctx.me(), ctx.notaries().await?.remove(0).identity);
+        let me = ctx.me();
+        let notary = ctx.notaries().await?.remove(0).identity;
         let mut builder = TransactionBuilder::new(notary.clone());
         for currency in self.currencies {
             let token =

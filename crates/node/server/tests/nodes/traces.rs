@@ -160,7 +160,8 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     ];
     let world = TestNetwork::new(plans).await;
     let [a, b, notary] = world.start_all(["PartyA", "PartyB", "Notary"]).await;
-    let (client_a, client_b) = (a.client().await, b.client().await);
+    let client_a = a.client().await;
+    let client_b = b.client().await;
     issue(&client_a, "10").await;
     let caller = ("4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7");
     let body = serde_json::json!({ "flow": "cash.Payment", "arguments": payment("4", "PartyB") });
@@ -169,7 +170,8 @@ async fn a_payment_is_one_trace_through_all_nodes() {
     assert!((200..300).contains(&started.0), "{started:?}");
     until("the money has arrived", async || balance(&client_b).await == 400).await;
 
-    let (party_a, party_b) = (name("PartyA").to_string(), name("PartyB").to_string());
+    let party_a = name("PartyA").to_string();
+    let party_b = name("PartyB").to_string();
     let trace_spans = |seen: &CollectedSpans| -> Vec<(String, Span)> {
         let spans = seen.lock().unwrap();
         let trace_id = hex::decode(caller.0).unwrap();

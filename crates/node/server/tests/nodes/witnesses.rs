@@ -24,7 +24,8 @@ fn restore(world: &TestNetwork, organisation: &str, backup: &Path) {
 
 /// Starts a node that is not expected to become active.
 async fn launch(world: &TestNetwork, organisation: &'static str) -> StartedNode {
-    let (directory, apps) = (world.directory(organisation), world.apps(organisation));
+    let directory = world.directory(organisation);
+    let apps = world.apps(organisation);
     world.launch(organisation, &directory, apps).await.unwrap()
 }
 
@@ -140,7 +141,8 @@ async fn restored_notary_does_not_serve_a_member_without_witness() {
     notary.stop().await;
     let backup = back_up(&world, "Notary");
     let notary = world.start("Notary").await;
-    let (client_a, client_c) = (a.client().await, c.client().await);
+    let client_a = a.client().await;
+    let client_c = c.client().await;
     issue(&client_a, "10").await;
     pay(&client_a, "10", "PartyB").await.unwrap();
     notary.stop().await;

@@ -116,7 +116,8 @@ impl TestNetwork {
         sql: &str,
     ) -> JoinHandle<Result<String, PostgresError>> {
         let server = self.postgres.clone().expect("the node is on PostgreSQL");
-        let (database, sql) = (database_name(self.number, organisation), sql.to_owned());
+        let database = database_name(self.number, organisation);
+        let sql = sql.to_owned();
         tokio::task::spawn_blocking(move || server.psql(&database, &sql))
     }
 
@@ -153,7 +154,8 @@ database {{ runMigration = true }}
             );
             if let Some(server) = postgres.as_ref().filter(|_| spec.postgres) {
                 let database = database_name(number, organisation);
-                let (server, created) = (Arc::clone(server), database.clone());
+                let server = Arc::clone(server);
+                let created = database.clone();
                 let created = tokio::task::spawn_blocking(move || server.create_database(&created));
                 created.await.unwrap().unwrap();
                 let port = postgres.as_ref().unwrap().port();
@@ -268,7 +270,8 @@ database {{ runMigration = true }}
         label: &str,
         change: impl Fn(String) -> String,
     ) -> PathBuf {
-        let (from, to) = (self.directory(organisation), self.dir.path().join(label));
+        let from = self.directory(organisation);
+        let to = self.dir.path().join(label);
         directory::copy(&from, &to).unwrap();
         let file = to.join("node.conf");
         let text = change(std::fs::read_to_string(&file).unwrap());
@@ -316,7 +319,9 @@ database {{ runMigration = true }}
         notary_log: Option<LogConnector>,
     ) -> Result<StartedNode, NodeError> {
         let tasks = Tasks::new("");
-        let (metrics, health, readiness) = (Metrics::new(), Health::new(), Readiness::new());
+        let metrics = Metrics::new();
+        let health = Health::new();
+        let readiness = Readiness::new();
         let endpoint = Operations {
             health: health.clone(),
             readiness: readiness.clone(),

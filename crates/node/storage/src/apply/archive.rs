@@ -53,7 +53,8 @@ pub(super) async fn prune(batch: &mut Batch<'_>, pruning: &Pruning) -> Result<u6
     let sql = "INSERT INTO archives (id, checksum, created_at, file)
                SELECT COALESCE(MAX(id), 0) + 1, $1, $2, $3 FROM archives WHERE true
                ON CONFLICT (checksum) DO UPDATE SET file = excluded.file RETURNING id";
-    let (checksum, file) = (pruning.checksum.as_bytes(), pruning.file.as_str());
+    let checksum = pruning.checksum.as_bytes();
+    let file = pruning.file.as_str();
     let parameters = values![checksum, batch.now(), file];
     let row = batch.connection.fetch_one(operation, sql, parameters);
     let missing = || Error::corrupt("list of archives", "the new row is missing");
@@ -104,7 +105,9 @@ pub(super) async fn import(batch: &mut Batch<'_>, import: &Import) -> Result<u64
     for row in found.await? {
         existing.insert(row.state_ref(0)?);
     }
-    let (mut transactions, mut states, mut times) = (Vec::new(), BTreeMap::new(), Vec::new());
+    let mut transactions = Vec::new();
+    let mut states = BTreeMap::new();
+    let mut times = Vec::new();
     for (prepared, archived) in &recordings {
         transactions.extend(values![
             &prepared.tx,

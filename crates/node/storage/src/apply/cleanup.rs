@@ -43,7 +43,8 @@ pub(super) async fn apply(
             }
             Some(Outdated::Epochs { superseded, before }) => {
                 let operation = "deleting superseded epochs of peers' queues";
-                let (before, rows) = ([before.as_micros().into()], epoch_rows(superseded));
+                let before = [before.as_micros().into()];
+                let rows = epoch_rows(superseded);
                 batch.write(operation, &DELETE_EPOCHS, &before, rows).await?
             }
             Some(Outdated::FlowChanges(up_to)) => {
@@ -53,7 +54,8 @@ pub(super) async fn apply(
                 deleted.await?
             }
             Some(Outdated::Flows(flows)) => {
-                let (operation, rows) = ("deleting expired flow results", id_rows(flows));
+                let operation = "deleting expired flow results";
+                let rows = id_rows(flows);
                 batch.write(operation, &DELETE_FLOWS, &[], rows).await?
             }
             Some(Outdated::Archived(pruning)) => super::archive::prune(batch, pruning).await?,

@@ -176,8 +176,10 @@ fn write_flows(
     batch: &mut Batch<'_>,
     changes: &BTreeMap<FlowId, FlowChange<'_>>,
 ) -> Result<PendingSteps, BatchError> {
-    let (mut inserted, mut updated, mut ended, mut finished) =
-        (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+    let mut inserted = Vec::new();
+    let mut updated = Vec::new();
+    let mut ended = Vec::new();
+    let mut finished = Vec::new();
     for (flow, change) in changes {
         let progress = change.progress.map(str::to_owned);
         let activity = || values![change.timeline.as_str(), change.parties.map(str::to_owned)];

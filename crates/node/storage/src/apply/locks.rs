@@ -381,7 +381,8 @@ impl<'a> CandidatesByAge<'a> {
             }
         };
         let mut chosen: Vec<LockableState> = Vec::new();
-        let (mut sum, mut available) = (0i64, 0i64);
+        let mut sum = 0i64;
+        let mut available = 0i64;
         let mut next = 0;
         while sum < requested {
             if next == self.candidates.len() {

@@ -389,7 +389,8 @@ async fn lift_quarantine(
 async fn pause_flows(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), BatchError> {
     if units.iter().any(|unit| unit.paused) {
         let sql = "UPDATE flows SET status = $1 WHERE finished_at IS NULL";
-        let (operation, status) = ("pausing all flows", values![FlowStatus::Paused.name()]);
+        let operation = "pausing all flows";
+        let status = values![FlowStatus::Paused.name()];
         batch.connection.execute(operation, sql, status).await?;
     }
     Ok(())
@@ -426,7 +427,8 @@ async fn check_settings(
 ) -> Result<(), BatchError> {
     for (name, expected) in &unit.expected_settings {
         let sql = "SELECT value FROM settings WHERE name = $1";
-        let (operation, parameters) = ("reading a setting", values![name.as_str()]);
+        let operation = "reading a setting";
+        let parameters = values![name.as_str()];
         let row = batch.connection.fetch_one(operation, sql, parameters).await?;
         if row.map(|row| row.text(0)).transpose()? != *expected {
             let rejection = RejectionError::SettingChanged(name.clone());
@@ -443,7 +445,8 @@ async fn write_packages(batch: &mut Batch<'_>, unit: &PreparedUnit) -> Result<()
                    ON CONFLICT (code) DO UPDATE SET package = excluded.package";
     for (sql, packages) in [(installed, &unit.app_packages), (fetched, &unit.contract_modules)] {
         for (hash, package) in packages {
-            let (operation, row) = ("storing a package", values![hash.as_bytes(), &package[..]]);
+            let operation = "storing a package";
+            let row = values![hash.as_bytes(), &package[..]];
             batch.connection.execute(operation, sql, row).await?;
         }
     }

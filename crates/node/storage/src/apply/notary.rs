@@ -77,7 +77,8 @@ pub(super) async fn apply(
         let Some(notary) = &unit.notary else { continue };
         let mut results = Vec::new();
         for entry in &notary.entries {
-            let (tx, inputs) = (entry.tx, &entry.inputs);
+            let tx = entry.tx;
+            let inputs = &entry.inputs;
             let result = spent.decide(tx, inputs, &entry.references, entry.within_time_window);
             if result == NotaryResult::Committed
                 && let Some(states) = spent.record(tx, inputs)
@@ -123,7 +124,8 @@ pub(super) async fn apply_replica(
         insert_spends(batch, &spends);
         let mut pages = Vec::new();
         for page in &update.pages {
-            let (number, digest) = (int(page.head.pages)?, page.head.digest.as_bytes());
+            let number = int(page.head.pages)?;
+            let digest = page.head.digest.as_bytes();
             pages.extend(values![number, digest, page.spends.encode()]);
         }
         batch.defer_write(&INSERT_PAGES, &[], pages);
@@ -224,7 +226,8 @@ fn insert_spends(batch: &mut Batch<'_>, spends: &[&Spends]) {
     let mut transactions: Vec<_> = spends.iter().flat_map(|it| &it.transactions).collect();
     transactions.sort_unstable_by_key(|row| row.tx);
     let rows = transactions.into_iter().flat_map(|row| {
-        let (requester, signature) = (row.requester.as_str(), row.request_signature.as_slice());
+        let requester = row.requester.as_str();
+        let signature = row.request_signature.as_slice();
         values![&row.tx, requester, signature, row.committed_at.as_micros()]
     });
     batch.defer_write(&INSERT_TRANSACTIONS, &[], rows.collect());

@@ -78,8 +78,10 @@ async fn import(batch: &mut Batch<'_>, page: &SignedSpends) -> Result<(), BatchE
     if page.is_proof {
         proven.extend(page.spends.keys());
     }
-    let (mut written, mut overridden) = (BTreeMap::new(), BTreeSet::new());
-    let (mut transactions, mut rivals) = (Vec::new(), Vec::new());
+    let mut written = BTreeMap::new();
+    let mut overridden = BTreeSet::new();
+    let mut transactions = Vec::new();
+    let mut rivals = Vec::new();
     for (tx, inputs) in &page.spends {
         let is_taken = |input: &StateRef| consumers.get(input).is_some_and(|other| other != tx);
         if !page.is_proof && inputs.iter().any(is_taken) {

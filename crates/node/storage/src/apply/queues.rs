@@ -118,7 +118,8 @@ pub(super) async fn receive(
     let keys = incoming_queues(units).into_iter();
     let mut queues: BTreeMap<_, _> = keys.map(|key| (key, InboundQueue::default())).collect();
     for row in batch.rows(read_sequences).await? {
-        let (peer, epoch) = (row.text(0)?, row.bytes(1)?);
+        let peer = row.text(0)?;
+        let epoch = row.bytes(1)?;
         let found = queues.iter_mut().find(|((p, e), _)| p.as_str() == peer && e[..] == epoch[..]);
         if let Some((_, queue)) = found {
             queue.last = row.count(2)?;
@@ -134,7 +135,8 @@ pub(super) async fn receive(
             };
             let number = queue.base.saturating_add(message.sequence);
             if predicted.is_some_and(|predicted| predicted != number) {
-                let (peer, sequence) = (message.peer.clone(), message.sequence);
+                let peer = message.peer.clone();
+                let sequence = message.sequence;
                 let rejection = RejectionError::Mispredicted { peer, sequence };
                 return Err(BatchError::Unit(index, rejection));
             }
@@ -150,7 +152,9 @@ pub(super) async fn receive(
             // received between a backup and its restore.
             let may_skip = queue.last == 0 || queue.allows_gap;
             if !may_skip && message.sequence != queue.last + 1 {
-                let (peer, last, found) = (message.peer.clone(), queue.last, message.sequence);
+                let peer = message.peer.clone();
+                let last = queue.last;
+                let found = message.sequence;
                 let gap = RejectionError::SequenceGap { peer, last, found };
                 return Err(BatchError::Unit(index, gap));
             }
@@ -166,10 +170,12 @@ pub(super) async fn receive(
             let stored = int(number)
                 .map_err(|error| BatchError::Unit(index, RejectionError::Database(error)))?;
             queue.last = message.sequence;
-            (queue.allows_gap, queue.changed) = (false, true);
+            queue.allows_gap = false;
+            queue.changed = true;
             let id = InboxId { peer: message.peer.clone(), sequence: number };
             if !consumed.remove(&id) {
-                let (envelope, partitions) = (&*message.envelope, mask(message.partitions));
+                let envelope = &*message.envelope;
+                let partitions = mask(message.partitions);
                 rows.extend(values![&message.peer, stored, envelope, partitions]);
             }
             if predicted.is_none() {
@@ -261,7 +267,8 @@ async fn consume_in_partitions(
     for (index, unit) in units.iter().enumerate() {
         for (id, partitions) in &unit.consumed_in {
             batch.flush_deferred().await?;
-            let (connection, sequence) = (&mut *batch.connection, int(id.sequence)?);
+            let connection = &mut *batch.connection;
+            let sequence = int(id.sequence)?;
             let parameters = values![&id.peer, sequence, mask(*partitions)];
             if connection.execute(operation, update, parameters).await? == 0 {
                 let rejection = RejectionError::AlreadyConsumed { count: 1 };

@@ -123,7 +123,9 @@ pub(super) fn queue_reads(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
 ) -> Result<RecordingReads, Error> {
-    let (mut ids, mut producers, mut inputs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let mut ids = BTreeSet::new();
+    let mut producers = BTreeSet::new();
+    let mut inputs = BTreeSet::new();
     let mut position_count = 0;
     for unit in units {
         ids.extend(unit.recordings.iter().map(|recording| recording.tx));
@@ -205,7 +207,8 @@ async fn store_transactions<'a>(
         let effect = merge(unit, recording, &mut stored);
         effects.extend(effect.map_err(|rejection| BatchError::Unit(unit, rejection))?);
     }
-    let (mut rows, mut voided) = (Vec::new(), Vec::new());
+    let mut rows = Vec::new();
+    let mut voided = Vec::new();
     for (tx, stored) in stored.into_iter().filter(|(_, stored)| stored.changed) {
         if stored.status == ABSENT {
             voided.extend(values![&tx]);
@@ -229,7 +232,8 @@ fn merge<'a>(
         if let Some(existing) = stored.get_mut(&recording.tx)
             && existing.status == IN_FLIGHT
         {
-            (existing.status, existing.changed) = (ABSENT, true);
+            existing.status = ABSENT;
+            existing.changed = true;
         }
         return Ok(None);
     }
@@ -356,7 +360,9 @@ async fn update_vault(
     for row in batch.rows(reads.unconsumed_inputs).await? {
         unconsumed.insert(row.state_ref(0)?, row);
     }
-    let (mut consumed, mut rows, mut named) = (Vec::new(), Vec::new(), Vec::new());
+    let mut consumed = Vec::new();
+    let mut rows = Vec::new();
+    let mut named = Vec::new();
     for (input, (consumer, position)) in stored_inputs {
         if let Some(row) = unconsumed.get(&input) {
             consumed.extend(values![&input.tx, input.index, &consumer, position]);
@@ -387,7 +393,8 @@ pub(super) fn insert_states(batch: &mut Batch<'_>, new: BTreeMap<StateRef, NewSt
     let mut rows = Vec::new();
     let mut mapped: BTreeMap<usize, Vec<Value>> = BTreeMap::new();
     for (reference, new_state) in new {
-        let (output, consumed) = (new_state.output, new_state.consumed);
+        let output = new_state.output;
+        let consumed = new_state.consumed;
         let state = &output.state.state;
         rows.extend(values![
             reference.tx.as_bytes(),

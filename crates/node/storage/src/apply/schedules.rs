@@ -21,7 +21,8 @@ pub(super) async fn apply(
     batch: &mut Batch<'_>,
     units: &[Arc<PreparedUnit>],
 ) -> Result<(), BatchError> {
-    let (mut starts, mut states) = (Vec::new(), BTreeSet::new());
+    let mut starts = Vec::new();
+    let mut states = BTreeSet::new();
     for (index, unit) in units.iter().enumerate() {
         states.extend(unit.unscheduled.iter().copied());
         for start in unit.steps.iter().flat_map(|step| &step.start) {

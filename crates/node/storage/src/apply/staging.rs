@@ -20,7 +20,8 @@ batch!(WRITE_STAGED, 0, [id: Bytes, name: Bytes, content: Bytes],
      ON CONFLICT (transfer_id, name) DO UPDATE SET content = excluded.content");
 
 pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
-    let (mut transfers, mut entries) = (Vec::new(), Vec::new());
+    let mut transfers = Vec::new();
+    let mut entries = Vec::new();
     for step in units.iter().flat_map(|unit| &unit.steps) {
         let Some(staged) = &step.staged else {
             continue;
@@ -31,7 +32,8 @@ pub(super) fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Resul
             TransferStatus::Receiving => 1,
             TransferStatus::Finished => 2,
         };
-        let (id, size) = (&staged.transfer.0, int(staged.size())?);
+        let id = &staged.transfer.0;
+        let size = int(staged.size())?;
         transfers.extend(values![id, &step.flow, &staged.peer, status, size]);
         for (key, value) in &staged.entries {
             entries.extend(values![id, key.as_slice(), value.as_slice()]);
@@ -49,7 +51,8 @@ pub(super) async fn delete(
     transfer: TransferId,
     end: Option<&[u8]>,
 ) -> Result<u64, Error> {
-    let (operation, id) = ("deleting a staged backchain", &transfer.0);
+    let operation = "deleting a staged backchain";
+    let id = &transfer.0;
     if let Some(end) = end {
         let sql = "DELETE FROM backchain_staging WHERE transfer_id = $1 AND name < $2";
         let parameters = values![id, end];

@@ -125,7 +125,8 @@ impl Store {
         peer: &X500Name,
         ids: &[TxId],
     ) -> Result<Vec<TxId>, Error> {
-        let (mut reader, scalars) = (self.database().reader().await?, values![peer]);
+        let mut reader = self.database().reader().await?;
+        let scalars = values![peer];
         let rows = reader.fetch_batch(OPERATION, &READ_UNAVAILABLE, &scalars, id_rows(ids));
         rows.await?.iter().map(|row| row.tx_id(0)).collect()
     }

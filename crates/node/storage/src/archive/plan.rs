@@ -183,7 +183,8 @@ impl ArchivePlan {
             attachments: Vec::new(),
             prunable: Vec::new(),
         };
-        let (sql, mut unneeded) = ("SELECT id, needed FROM files WHERE batch = $1", Vec::new());
+        let sql = "SELECT id, needed FROM files WHERE batch = $1";
+        let mut unneeded = Vec::new();
         for row in self.graph.fetch(PLANNING, sql, values![number]).await? {
             batch.attachments.push(row.attachment_id(0)?);
             if row.int(1)? == 0 {
@@ -212,9 +213,11 @@ impl ArchivePlan {
             after = last.id.as_bytes().to_vec();
             let mut rest = listed.as_slice();
             while !rest.is_empty() {
-                let (mut count, mut bytes) = (0, 0);
+                let mut count = 0;
+                let mut bytes = 0;
                 while count < rest.len() && bytes < MAX_BATCH_BYTES {
-                    (count, bytes) = (count + 1, bytes + rest[count].size);
+                    bytes += rest[count].size;
+                    count += 1;
                 }
                 self.add(&rest[..count]).await?;
                 rest = &rest[count..];
@@ -246,7 +249,8 @@ impl ArchivePlan {
         let cutoff = self.cutoff.as_micros();
         let parameters = values![after, MAX_BATCH_ITEMS, cutoff];
         let decode = |row: &Row| {
-            let (states, archivable_states) = (row.int(2)?, row.int(3)?);
+            let states = row.int(2)?;
+            let archivable_states = row.int(3)?;
             let exchanged_at = row.opt_int(6)?.map(|seq| seq / POSITIONS_PER_MICROSECOND);
             let is_recent = row.int(5)? >= cutoff || exchanged_at >= Some(cutoff);
             Ok(ListedTransaction {
@@ -270,11 +274,13 @@ impl ArchivePlan {
             let Some(stored) = stored.get(&listed.id) else {
                 continue;
             };
-            let (id, transaction) = (&listed.id, &stored.transaction);
+            let id = &listed.id;
+            let transaction = &stored.transaction;
             // An application can record an unsigned transaction, which would fail verification.
             let is_pinned = listed.is_pinned || !transaction.missing_signers().is_empty();
             let attachments = BTreeSet::from_iter(transaction.wire().attachments());
-            let (size, items) = (int(listed.size)?, 1 + attachments.len() as i64);
+            let size = int(listed.size)?;
+            let items = 1 + attachments.len() as i64;
             nodes.extend(values![id, is_pinned, size, items, listed.states]);
             for parent in dependencies_of(transaction) {
                 parents.extend(values![&parent]);
@@ -304,12 +310,15 @@ impl ArchivePlan {
                        SELECT e.parent, 0 FROM planned p CROSS JOIN edges e
                        WHERE p.position >= $1 AND e.child = p.id
                        ON CONFLICT (id) DO UPDATE SET blockers = blockers - 1";
-        let (summary, graph) = (&mut self.summary, &mut self.graph);
-        let (mut items, mut bytes) = (0, 0);
+        let summary = &mut self.summary;
+        let graph = &mut self.graph;
+        let mut items = 0;
+        let mut bytes = 0;
         loop {
             progress("Finding unneeded history", summary.transactions, 0);
             let ready = graph.fetch(PLANNING, take, values![MAX_BATCH_ITEMS]);
-            let (ready, first) = (ready.await?, int(summary.transactions)?);
+            let ready = ready.await?;
+            let first = int(summary.transactions)?;
             if ready.is_empty() {
                 summary.kept -= summary.transactions;
                 return Ok(());
@@ -318,11 +327,13 @@ impl ArchivePlan {
             for (row, position) in ready.into_iter().zip(first..) {
                 let is_full = items >= u64::from(MAX_BATCH_ITEMS) || bytes >= MAX_BATCH_BYTES;
                 if is_full || self.batches == 0 {
-                    (items, bytes) = (0, 0);
+                    items = 0;
+                    bytes = 0;
                     self.batches += 1;
                 }
                 planned.extend(values![position, self.batches - 1, row.bytes(0)?]);
-                (items, bytes) = (items + row.count(2)?, bytes + row.count(1)?);
+                items += row.count(2)?;
+                bytes += row.count(1)?;
                 summary.transactions += 1;
                 summary.transaction_bytes += row.count(1)?;
                 summary.states += row.count(3)?;

@@ -64,7 +64,8 @@ pub async fn step_down(store: &Store, fence: &Fence, reason: LossReason) -> Resu
     };
     if is_released {
         fail::fail_point!("lease::after_release");
-        let (resource, generation) = (fence.resource(), fence.generation);
+        let resource = fence.resource();
+        let generation = fence.generation;
         info!(resource, generation, "released the lease");
     }
     Ok(())

@@ -131,7 +131,8 @@ impl Candidate {
         let sql = "UPDATE leases SET wait_interval = 0
                    WHERE resource = $1 AND machine = $2 AND base_directory = $3 AND process_id = $4
                        AND process_started = $5 AND host = $6 AND released = 1";
-        let (store, operation) = (&self.store, "recording that the instance has left");
+        let store = &self.store;
+        let operation = "recording that the instance has left";
         let mut control = store.database().control().await?;
         let updated = locking::update(store, &mut control, operation, sql, self.identity());
         updated.await.map(drop)
@@ -260,11 +261,13 @@ impl Candidate {
         if let Some(held) = held(&conflicts) {
             return Ok(held);
         }
-        let (ending, force) = (leases(conflicts), self.policy == Policy::Always);
+        let ending = leases(conflicts);
+        let force = self.policy == Policy::Always;
         for lease in &ending {
             let ended = end_lease(connection, lease, force, self.reason_to_end(lease));
             if !evicting(&self.store, &ending, ended).await? && !force {
-                let (lease, expires_in) = (lease.clone(), RETRY_DELAY);
+                let lease = lease.clone();
+                let expires_in = RETRY_DELAY;
                 return Ok(AcquireOutcome::Held { lease, expires_in });
             }
         }
@@ -304,7 +307,8 @@ impl Candidate {
                    RETURNING number, term";
         let row = connection.fetch_one(ACQUIRING, sql, values![]).await?;
         let row = row.ok_or_else(|| Error::corrupt("write turn", "its row is missing"))?;
-        let (turn, term) = (row.count(0)?, row.array(1, "lease term id")?);
+        let turn = row.count(0)?;
+        let term = row.array(1, "lease term id")?;
         let generation = next_generation(connection, &self.resource).await?;
         // The term starts after the previous one and after the last recorded restore, even if this
         // server's clock is behind that of an earlier primary.

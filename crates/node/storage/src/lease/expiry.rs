@@ -88,9 +88,11 @@ impl Expiry {
 
     /// Records one read of all leases by the instance `observer`.
     pub(super) fn record(&mut self, leases: &[Lease], observer: &Holder) {
-        let (previous, now) = (std::mem::take(&mut self.heartbeats), Instant::now());
+        let previous = std::mem::take(&mut self.heartbeats);
+        let now = Instant::now();
         for lease in leases {
-            let (instance, heartbeat) = (lease.holder.instance(), lease.heartbeat());
+            let instance = lease.holder.instance();
+            let heartbeat = lease.heartbeat();
             let unchanged = previous.get(&instance).filter(|seen| seen.0 == heartbeat);
             let seen = unchanged.copied().unwrap_or((heartbeat, now));
             self.heartbeats.insert(instance, seen);
@@ -100,7 +102,8 @@ impl Expiry {
         let (Some(own), Policy::Shared { update_interval, .. }) = (own, self.policy) else {
             return;
         };
-        let (renewed, late) = (previous.unwrap_or(own.renewed_at), update_interval * 3 / 2);
+        let renewed = previous.unwrap_or(own.renewed_at);
+        let late = update_interval * 3 / 2;
         if elapsed(renewed, own.database_now) > late {
             let healthy_since = renewed.as_micros().saturating_sub(micros(late));
             self.interruption = Some(Interruption {

@@ -50,7 +50,8 @@ pub async fn clear_preferred(store: &Store, resource: &str, instance: &str) -> R
     let sql = "UPDATE leases SET preferred = 0
                WHERE resource = $1 AND machine || ':' || base_directory = $2";
     let mut control = store.database().control().await?;
-    let (operation, parameters) = ("clearing the preference", values![resource, instance]);
+    let operation = "clearing the preference";
+    let parameters = values![resource, instance];
     let updated = update(store, &mut control, operation, sql, parameters);
     updated.await.map(drop)
 }

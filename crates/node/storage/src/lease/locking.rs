@@ -35,7 +35,8 @@ pub(super) async fn update(
 /// Opens a connection and starts a transaction. On SQLite, it fails with a transient error if the
 /// write lock is not available within `timeout`.
 pub(crate) async fn begin(store: &Store, timeout: Duration) -> Result<Connection, Error> {
-    let (database, deadline) = (store.database(), Instant::now() + timeout);
+    let database = store.database();
+    let deadline = Instant::now() + timeout;
     let mut connection = database.connect(ConnectionPurpose::Candidate).await?;
     let attempts = async {
         loop {
@@ -59,7 +60,8 @@ pub(crate) async fn begin(store: &Store, timeout: Duration) -> Result<Connection
 pub(super) async fn begin_turn(store: &Store, ending: &[Lease]) -> Result<Connection, Error> {
     let locked = evicting(store, ending, async {
         let mut connection = begin(store, TAKEOVER_TIMEOUT).await?;
-        let (operation, sql) = ("waiting for the write turn", "UPDATE write_turn SET term = term");
+        let operation = "waiting for the write turn";
+        let sql = "UPDATE write_turn SET term = term";
         connection.execute(operation, sql, values![]).await?;
         Ok(connection)
     });

@@ -172,7 +172,8 @@ mod tests {
         let dumped = store.dump(&mut std::io::sink(), |_, _| {}).await;
         assert!(matches!(dumped, Err(crate::DumpError::NewerSchema(_))));
 
-        let (version, instance) = (CORE_VERSION + 2, "one:/node".to_owned());
+        let version = CORE_VERSION + 2;
+        let instance = "one:/node".to_owned();
         let refused = apply(&store, version, version).await.unwrap_err();
         let expected = SchemaError::InUse { version, instance };
         assert!(matches!(refused, Error::Schema(error) if error == expected));

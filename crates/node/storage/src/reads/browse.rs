@@ -94,7 +94,8 @@ impl Store {
                 SELECT seq FROM (SELECT DISTINCT consumed_seq AS seq FROM vault_states
                     WHERE consumed_seq IS NOT NULL ORDER BY consumed_seq DESC LIMIT $1) c) u
             ORDER BY u.seq DESC LIMIT $1";
-        let (operation, limit) = ("reading recent transactions", values![limit.min(MAX_ROWS)]);
+        let operation = "reading recent transactions";
+        let limit = values![limit.min(MAX_ROWS)];
         let mut ids = self.fetch_all(operation, sql, limit, |row| row.tx_id(0)).await?;
         let mut seen = std::collections::BTreeSet::new();
         ids.retain(|id| seen.insert(*id));
@@ -112,7 +113,8 @@ impl Store {
         let operation = "reading the sizes of transactions";
         let mut reader = self.database().reader().await?;
         let rows = reader.fetch_batch(operation, &WEIGH_TRANSACTIONS, &[], id_rows(ids));
-        let (mut entries, mut sizes) = (BTreeMap::new(), BTreeMap::new());
+        let mut entries = BTreeMap::new();
+        let mut sizes = BTreeMap::new();
         for row in rows.await? {
             let entry = TransactionEntry {
                 is_final: row.int(1)? != 0,

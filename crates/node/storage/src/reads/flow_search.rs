@@ -97,7 +97,8 @@ impl Store {
         limit: u32,
         max_counted: u32,
     ) -> Result<FlowPage, Error> {
-        let (filter, limit) = (filter.clone(), page_limit(limit));
+        let filter = filter.clone();
+        let limit = page_limit(limit);
         let sort = match order {
             FlowOrder::Newest => "started_at DESC, flow_id DESC".to_owned(),
             FlowOrder::LongestSuspended => format!("{UPDATED_AT}, flow_id"),
@@ -241,7 +242,8 @@ fn condition(
         terms.push(format!("started_at < {}", bind(time.as_micros().into())));
     }
     if let Some((time, flow)) = after {
-        let (time, flow) = (bind(time.as_micros().into()), bind((&flow).into()));
+        let time = bind(time.as_micros().into());
+        let flow = bind((&flow).into());
         let (key, beyond) = match order {
             FlowOrder::Newest => ("started_at", '<'),
             FlowOrder::LongestSuspended => (UPDATED_AT, '>'),

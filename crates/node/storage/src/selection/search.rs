@@ -35,7 +35,8 @@ impl Search {
         target: &LockTarget,
     ) -> Result<Self, Error> {
         let mut filter = Filter::new(schemas, criteria)?;
-        let (mut amount, mut ranges) = ("CAST(1 AS BIGINT)".to_owned(), None);
+        let mut amount = "CAST(1 AS BIGINT)".to_owned();
+        let mut ranges = None;
         if let LockTarget::Sum { schema, column, .. } = target {
             amount = filter.numeric_column(schemas, schema, column)?;
             ranges = schemas.index_ranges(schema, column, criteria);
@@ -109,7 +110,8 @@ impl Search {
         let mut rows = Vec::new();
         for key in &ranges.keys {
             let mut filter = filter.clone();
-            let (column, key) = (ranges.column, filter.bind(*key));
+            let column = ranges.column;
+            let key = filter.bind(*key);
             let mut sql = filter.scan(schemas, columns, "vault_states", "l.flow_id IS NULL");
             // Unlike `status = 0`, this condition lets the planner use only a selection index.
             sql += &format!(" AND v.status < 1 AND v.{column} = {key}");
@@ -143,7 +145,8 @@ impl Search {
             None => ("pool_key", keys.opt_int(1)?),
         };
         let mut filter = self.filter.clone();
-        let (key, limit) = (filter.bind(key), filter.bind(limit));
+        let key = filter.bind(key);
+        let limit = filter.bind(limit);
         let states = format!(
             "(SELECT * FROM vault_states WHERE status < 1 AND {column} = {key}
               ORDER BY quantity LIMIT {limit})"

@@ -128,7 +128,8 @@ impl Waiters {
     /// Makes the next round grant or refuse the selection.
     pub(super) fn time_out(&mut self, ticket: u64) {
         if let Some(waiter) = self.by_ticket.get_mut(&ticket) {
-            (waiter.may_wait, waiter.asked_in) = (false, self.round);
+            waiter.may_wait = false;
+            waiter.asked_in = self.round;
             self.undecided.insert(ticket);
         }
     }
@@ -161,8 +162,10 @@ impl Waiters {
                 }
             }
         }
-        let (mut grants, mut waiting_amounts) = (Vec::new(), Vec::new());
-        let (mut is_reserved, mut needs_totals) = (false, false);
+        let mut grants = Vec::new();
+        let mut waiting_amounts = Vec::new();
+        let mut is_reserved = false;
+        let mut needs_totals = false;
         for ticket in tickets {
             let waiter = self.by_ticket.get_mut(&ticket);
             let Some(waiter) = waiter.filter(|waiter| waiter.verdict.is_some()) else {

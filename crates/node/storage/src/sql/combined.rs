@@ -110,7 +110,8 @@ impl Combiner {
         if !can_combine(connection, &writes) {
             let mut changed = Vec::with_capacity(writes.len());
             for write in writes {
-                let (statement, scalars) = (&write.statement, &write.scalars);
+                let statement = &write.statement;
+                let scalars = &write.scalars;
                 let result = connection.execute_batch(operation, statement, scalars, write.rows);
                 changed.push(result.await?);
             }
@@ -134,7 +135,8 @@ impl Combiner {
         let mut results: Vec<Vec<Row>> = reads.iter().map(|_| Vec::new()).collect();
         if !can_combine(connection, &reads) {
             for (read, result) in reads.into_iter().zip(&mut results) {
-                let (statement, scalars) = (&read.statement, &read.scalars);
+                let statement = &read.statement;
+                let scalars = &read.scalars;
                 let rows = connection.fetch_batch(operation, statement, scalars, read.rows);
                 *result = rows.await?;
             }
@@ -209,7 +211,8 @@ fn can_combine(connection: &Connection, parts: &[BoundStatement]) -> bool {
 }
 
 fn combined_sql(parts: &[BoundStatement], returning: Returning) -> String {
-    let (mut definitions, mut offset) = (Vec::new(), 0);
+    let mut definitions = Vec::new();
+    let mut offset = 0;
     for (i, BoundStatement { statement, .. }) in parts.iter().enumerate() {
         let text = shift_parameters(&statement.postgres_sql(), offset);
         definitions.push(match returning {
@@ -218,7 +221,8 @@ fn combined_sql(parts: &[BoundStatement], returning: Returning) -> String {
         });
         offset += statement.scalars + statement.columns.len();
     }
-    let (numbers, last) = (0..parts.len(), parts.len() - 1);
+    let numbers = 0..parts.len();
+    let last = parts.len() - 1;
     let result = match returning {
         Returning::Count => {
             comma_separated(numbers.map(|i| format!("(SELECT COUNT(*) FROM p{i})")))

@@ -141,7 +141,8 @@ async fn needed_and_uploaded_attachments_stay(#[values(Sqlite, Postgres)] engine
     let mut ids = Vec::new();
     for uploader in ["flow unneeded", "flow needed", "user a"] {
         let id = AttachmentId::of(uploader.as_bytes());
-        let (bytes, uploader) = (uploader.as_bytes().into(), uploader.to_owned());
+        let bytes = uploader.as_bytes().into();
+        let uploader = uploader.to_owned();
         let attachment = NewAttachment { id, bytes, uploader };
         node.commit(UnitOfWork::attachment(attachment)).await;
         ids.push(id);
@@ -171,7 +172,8 @@ async fn pruned_transaction_changes_the_vault_only_once(
     let updates = async |cursor| store.vault_updates_since(cursor, 100).await.unwrap();
     let received = receive(&node, &[]).await;
     spend(&node, &received).await;
-    let (history, cursor) = (updates(Cursor::START).await, store.vault_cursor().await);
+    let history = updates(Cursor::START).await;
+    let cursor = store.vault_cursor().await;
     let cursor = cursor.unwrap();
     let archive = prune(&node, plan(store, Timestamp::MAX).await).await;
     assert_eq!(updates(Cursor::START).await, []);

@@ -138,7 +138,11 @@ async fn only_old_flows_with_a_known_outcome_expire(#[values(Sqlite, Postgres)] 
     let node = new_node(engine).await;
     let begin = |number: u64| start(flow(number), Some(&format!("id-{number}")));
     let finish = |number: u64, outcome| StepCommit { outcome: Some(outcome), ..step(flow(number)) };
-    let (running, unknown, recent, killed, failed) = (1, 2, 3, 4, 5);
+    let running = 1;
+    let unknown = 2;
+    let recent = 3;
+    let killed = 4;
+    let failed = 5;
     let completed = 6..6 + u64::from(MAX_CLEANUP_ROWS);
     let starts = steps((running..completed.end).map(begin).collect());
     node.commit(starts).await;

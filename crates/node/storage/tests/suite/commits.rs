@@ -62,7 +62,8 @@ async fn flow_is_stored_from_first_step_to_result(#[values(Sqlite, Postgres)] en
     assert_eq!((&*record.owner, record.generation), ("a:/opt/node", 1));
     assert!(record.finished_at.is_some());
     let user = |name: &str| Origin::Rpc { user: name.into() };
-    let (user1, user2) = (user("user1"), user("user2"));
+    let user1 = user("user1");
+    let user2 = user("user2");
     for (origin, expected) in
         [(None, Some(&record)), (Some(&user1), Some(&record)), (Some(&user2), None)]
     {
@@ -182,7 +183,9 @@ async fn corrupt_flow_does_not_break_pagination(#[values(Sqlite, Postgres)] engi
     };
     let sql = format!("UPDATE flows SET status = 'MOLTEN' WHERE flow_id = {id}");
     db.run_sql(&sql).await;
-    let (mut found, mut broken, mut after) = (Vec::new(), Vec::new(), None);
+    let mut found = Vec::new();
+    let mut broken = Vec::new();
+    let mut after = None;
     loop {
         let page = node.store.unfinished_flows(PartitionSet::ALL, after, 3).await.unwrap();
         for checkpoint in page.flows {
@@ -256,7 +259,8 @@ async fn attachments_and_settings_are_kept(#[values(Sqlite, Postgres)] engine: E
     let everything = AttachmentFilter::default();
     let all = node.store.attachments(&everything).await.unwrap();
     assert_eq!((all.len(), all[0].id, all[0].size), (1, id, 5));
-    let (uploader, stored_at) = (Some(all[0].uploader.clone()), Some(all[0].stored_at));
+    let uploader = Some(all[0].uploader.clone());
+    let stored_at = Some(all[0].stored_at);
     for (uploader, from, until, found) in [
         (uploader, stored_at, None, 1),
         (Some("user".into()), None, None, 0),
@@ -304,7 +308,8 @@ async fn attachments_commit_atomically_with_step(#[values(Sqlite, Postgres)] eng
         attachments: vec![attachment.clone()],
         ..step(flow(number))
     };
-    let (tx, file) = ([transaction.id()], [attachment.id()]);
+    let tx = [transaction.id()];
+    let file = [attachment.id()];
     // There is no such flow.
     rejection(node.commit_error(UnitOfWork::step(recorded_by(1))).await);
     assert!(node.store.transactions(&tx).await.unwrap().is_empty());
@@ -345,9 +350,11 @@ async fn server_crash_loses_and_duplicates_nothing() {
     let (count, mut attempts) = tokio::sync::watch::channel(0);
     let mut clients = Vec::new();
     for client in 0..8u64 {
-        let (writer, count) = (node.writer.clone(), count.clone());
+        let writer = node.writer.clone();
+        let count = count.clone();
         clients.push(tokio::spawn(async move {
-            let (mut confirmed, mut unknown) = (Vec::new(), Vec::new());
+            let mut confirmed = Vec::new();
+            let mut unknown = Vec::new();
             for number in (0..1_000u64).take_while(|_| !count.is_closed()) {
                 let number = client * 1_000 + number;
                 match writer.commit(start_and_send(number)).await {
@@ -374,7 +381,8 @@ async fn server_crash_loses_and_duplicates_nothing() {
     }
     wait_for_writes().await;
     drop(attempts);
-    let (mut confirmed, mut unknown) = (Vec::new(), Vec::new());
+    let mut confirmed = Vec::new();
+    let mut unknown = Vec::new();
     for client in clients {
         let (sure, unsure) = client.await.unwrap();
         confirmed.extend(sure);

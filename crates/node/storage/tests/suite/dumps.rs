@@ -61,7 +61,8 @@ async fn dump_is_one_snapshot_and_restores_every_table(
     node.set("step", "before").await;
 
     // Commit after the first row of the dump, long before the table of settings is read.
-    let (mut bytes, last) = (Vec::new(), Cell::new((0, 0)));
+    let mut bytes = Vec::new();
+    let last = Cell::new((0, 0));
     let progress = |done, total| {
         if last.replace((done, total)) == (0, 0) {
             let runtime = tokio::runtime::Handle::current();
@@ -101,8 +102,10 @@ async fn refused_or_failed_restore_changes_nothing(#[values(Sqlite, Postgres)] e
     let error = refusal(&bytes, OVERWRITE).await;
     assert!(matches!(error, Some(DumpError::InUse { .. })), "{error:?}");
     lease::release(store, node.writer.fence()).await.unwrap();
-    let (mut cautious, mut other_owner) = (OVERWRITE, OVERWRITE);
-    (cautious.overwrite, other_owner.owner) = (false, "them");
+    let mut cautious = OVERWRITE;
+    let mut other_owner = OVERWRITE;
+    cautious.overwrite = false;
+    other_owner.owner = "them";
     let error = refusal(&bytes, cautious).await;
     assert!(matches!(error, Some(DumpError::NotEmpty)), "{error:?}");
     let error = refusal(&bytes, other_owner).await;
@@ -131,7 +134,8 @@ async fn refused_or_failed_restore_changes_nothing(#[values(Sqlite, Postgres)] e
 async fn restore_needs_all_instances_stopped(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let (older, newer) = (join(&store, "a").await, join(&store, "b").await);
+    let older = join(&store, "a").await;
+    let newer = join(&store, "b").await;
     older.commit(claiming(PartitionSet::ALL)).await;
     let bytes = dump(&store).await;
     db.run_sql("UPDATE leases SET renewed_at = 0 WHERE machine = 'b'").await;
@@ -158,7 +162,8 @@ async fn backfill_after_a_restore_removes_rows_of_lost_states(
     let node = node(&db).await;
     // More than one page of the backfill.
     node.issue("GBP", &[1; 600]).await;
-    let (bytes, kept) = (dump(&node.store).await, rows(&node.store, coins().table).await);
+    let bytes = dump(&node.store).await;
+    let kept = rows(&node.store, coins().table).await;
     for amount in 2..12 {
         node.issue("GBP", &[amount]).await;
     }

@@ -32,7 +32,8 @@ async fn only_recent_epochs_of_a_peer_are_kept(#[values(Sqlite, Postgres)] engin
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn last_witness_of_a_peer_is_kept(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (node, peer) = (new_node(engine).await, them().name);
+    let node = new_node(engine).await;
+    let peer = them().name;
     let cases = [(None, None), (Some(1), Some(1)), (None, Some(1)), (Some(2), Some(2))];
     for (number, (sent, stored)) in (1..).zip(cases) {
         let mut unit = receiving(1, &[number]);

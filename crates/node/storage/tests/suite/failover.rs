@@ -70,7 +70,8 @@ async fn fail_over_under_load(rounds: usize) {
         drop(commits.wait_for(|count| *count >= target).await.unwrap());
     };
     for round in 0..rounds {
-        let (old, new) = (round % 2, 1 - round % 2);
+        let old = round % 2;
+        let new = 1 - round % 2;
         wait_for_commits(10).await;
         assert_eq!(reader_port(&node.store).await, servers[old].port());
         if round % 2 == 0 {
@@ -227,7 +228,8 @@ async fn pgbouncer_works_only_in_session_mode() {
                  CREATE TRIGGER stall BEFORE INSERT ON own.settings
                      FOR EACH ROW WHEN (NEW.name = 'stall') EXECUTE FUNCTION stall()";
     server.psql("node", stall).unwrap();
-    let (writer, unit) = (node.writer.clone(), UnitOfWork::setting("stall", Some("".into())));
+    let writer = node.writer.clone();
+    let unit = UnitOfWork::setting("stall", Some("".into()));
     let stalled = tokio::spawn(async move { writer.commit(unit).await });
     let sleeping = "SELECT COUNT(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'";
     until("the holder stalls", async || server.psql("node", sleeping).unwrap() == "1").await;

@@ -14,7 +14,9 @@ const BANK: &str = "O=Bank, L=Osaka, C=JP";
 
 /// Returns the numbers of the matching flows, which it reads in pages of one.
 async fn search(node: &Node, order: FlowOrder, set: impl FnOnce(&mut FlowFilter)) -> Vec<u8> {
-    let (mut filter, mut found, mut after) = (FlowFilter::default(), Vec::new(), None);
+    let mut filter = FlowFilter::default();
+    let mut found = Vec::new();
+    let mut after = None;
     set(&mut filter);
     let mut total = None;
     loop {
@@ -41,7 +43,8 @@ async fn flows_are_filtered_and_paged(#[values(Sqlite, Postgres)] engine: Engine
     steps[1].status = FlowStatus::Paused;
     let oldest = steps[3].start.as_mut().unwrap();
     oldest.started_at = Timestamp::from_seconds(5);
-    (oldest.class, oldest.origin) = ("coin.Melt".into(), Origin::Service);
+    oldest.class = "coin.Melt".into();
+    oldest.origin = Origin::Service;
     for step in steps.into_iter().chain([end(flow(3), "1")]) {
         node.commit(UnitOfWork::step(step)).await;
     }
@@ -63,7 +66,8 @@ async fn flows_are_filtered_and_paged(#[values(Sqlite, Postgres)] engine: Engine
     check(&|it| it.class = Some("coin.Melt".into()), &[4]).await;
     check(&|it| it.origin = Some(Origin::Service), &[4]).await;
     check(&|it| it.party = BANK.parse().ok(), &[1]).await;
-    let (early, latest) = (Timestamp::from_seconds(6), updated(1).await);
+    let early = Timestamp::from_seconds(6);
+    let latest = updated(1).await;
     check(&|it| it.started_before = Some(early), &[4]).await;
     check(&|it| it.suspended_before = Some(latest), &[2, 4]).await;
     for (text, expected) in [

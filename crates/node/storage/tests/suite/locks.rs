@@ -122,7 +122,8 @@ async fn no_coin_is_locked_twice(#[values(Sqlite, Postgres)] engine: Engine) {
             one
         }));
     }
-    let (mut taken, mut served) = (BTreeSet::<StateRef>::new(), 0);
+    let mut taken = BTreeSet::<StateRef>::new();
+    let mut served = 0;
     for result in waiting {
         match result.await.unwrap() {
             Ok(states) => {

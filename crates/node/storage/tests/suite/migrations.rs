@@ -197,7 +197,8 @@ fn next_release() -> Vec<MappedSchema> {
     let double = Column::nullable("double", ColumnKind::BigInt);
     grown.versions.push(SchemaChange::AddColumn(double));
     grown.map = Mapper::new(|state| {
-        let (amount, memo) = (amount(state), ColumnValue::Null);
+        let amount = amount(state);
+        let memo = ColumnValue::Null;
         Some(vec![amount.into(), "USD".into(), memo, (2 * amount).into()])
     });
     let late = MappedSchema { name: "late", table: "late", ..coins() };
@@ -210,7 +211,8 @@ async fn count_backfilled(store: &Store) -> [u64; 2] {
         let query = VaultQuery::new(Criteria::column(schema, column, Cmp::Greater, 0i64));
         store.vault_query(&query).await.unwrap().total.unwrap()
     };
-    let (column, table) = (count("coin", "double"), count("late", "quantity"));
+    let column = count("coin", "double");
+    let table = count("late", "quantity");
     [column.await, table.await]
 }
 
@@ -332,7 +334,8 @@ async fn conflicting_schemas_are_rejected() {
 #[tokio::test(flavor = "multi_thread")]
 async fn custom_schema_works_with_restricted_user() {
     let mut db = database(Postgres).await;
-    let (name, role) = (db.name.clone(), format!("restricted_{}", db.name));
+    let name = db.name.clone();
+    let role = format!("restricted_{}", db.name);
     let sql = format!("CREATE ROLE {role} LOGIN; GRANT CREATE ON DATABASE {name} TO {role}");
     db.run_sql(&sql).await;
     db.options.user = Some(role);

@@ -106,7 +106,8 @@ async fn states_are_spent_once_and_requests_are_idempotent(
 async fn only_one_concurrent_spend_succeeds(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let requests = (0..64u32).map(|number| {
-        let (shared, own) = (format!("shared {}", number % 8), format!("own {number}"));
+        let shared = format!("shared {}", number % 8);
+        let own = format!("own {number}");
         request(vec![entry(&format!("tx {number}"), &[&shared, &own], &[])])
     });
     let mut winners = 0;

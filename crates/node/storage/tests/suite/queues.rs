@@ -254,7 +254,8 @@ async fn queues_are_followed_by_turn_and_page(#[values(Sqlite, Postgres)] engine
     }
     node.commit(UnitOfWork::receive(messages)).await;
     node.commit(sending(2)).await;
-    let (store, peer) = (&node.store, them().name);
+    let store = &node.store;
+    let peer = them().name;
     let inbound = store.inbox_heads(0).await.unwrap().remove(0);
     let outbound = store.outbox_heads(0).await.unwrap().remove(0);
     assert_eq!((inbound.last_number, inbound.is_empty), (300, false));

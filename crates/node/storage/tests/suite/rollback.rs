@@ -138,7 +138,8 @@ async fn fork_that_overtook_is_a_rollback(#[values(Sqlite, Postgres)] engine: En
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn marks_outlive_restarts_until_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let restart = async |machine| protected(&db, marks.path(), machine).await;
     let node = start_writer(restart("active").await, "active").await;
     assert!(!node.store.had_mark());
@@ -178,7 +179,8 @@ async fn marks_outlive_restarts_until_recovery(#[values(Sqlite, Postgres)] engin
 /// The mark moves to its other slot only after a sync, so two synced updates change both slots.
 #[tokio::test(flavor = "multi_thread")]
 async fn mark_is_synced_after_each_notary_decision() {
-    let (db, marks) = (database(Sqlite).await, tempfile::tempdir().unwrap());
+    let db = database(Sqlite).await;
+    let marks = tempfile::tempdir().unwrap();
     let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
     let read_mark = || std::fs::read(marks.path().join("a")).unwrap();
     let before = read_mark();
@@ -190,7 +192,8 @@ async fn mark_is_synced_after_each_notary_decision() {
         });
         node.commit(unit).await;
     }
-    let (after, slot) = (read_mark(), before.len() / 2);
+    let after = read_mark();
+    let slot = before.len() / 2;
     assert!(before[..slot] != after[..slot] && before[slot..] != after[slot..]);
 }
 
@@ -215,7 +218,8 @@ async fn recovery_voids_evidence_from_the_future(#[values(Sqlite, Postgres)] eng
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn emptied_or_swapped_database_is_refused(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let node = start_writer(protected(&db, marks.path(), "a").await, "a").await;
     node.set("owner", "us").await;
 
@@ -246,7 +250,8 @@ async fn emptied_or_swapped_database_is_refused(#[values(Sqlite, Postgres)] engi
 async fn deleted_lease_row_neither_is_nor_hides_a_rollback(
     #[values(Sqlite, Postgres)] engine: Engine,
 ) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let store = protected(&db, marks.path(), "a").await;
     let old = start_writer(store.clone(), "a").await;
     old.set("name", "value").await;
@@ -286,7 +291,8 @@ async fn one_worker_stops_all_others() {
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn commit_of_older_term_raises_mark(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let restart = async |machine| protected(&db, marks.path(), machine).await;
     let older = join(restart("a").await, "a").await;
     let younger = join(restart("b").await, "b").await;
@@ -305,7 +311,8 @@ async fn commit_of_older_term_raises_mark(#[values(Sqlite, Postgres)] engine: En
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn fork_cannot_erase_evidence_of_other_instance(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let survivor = join(protected(&db, marks.path(), "a").await, "a").await;
     let dead = join(db.store().await, "b").await;
     let unaware = join(db.store().await, "c").await;
@@ -326,7 +333,8 @@ async fn fork_cannot_erase_evidence_of_other_instance(#[values(Sqlite, Postgres)
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn mark_follows_turn_back_after_recovery(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let restart = async || protected(&db, marks.path(), "a").await;
     let old = join(restart().await, "a").await;
     back_up(&db).await;
@@ -350,7 +358,8 @@ async fn mark_follows_turn_back_after_recovery(#[values(Sqlite, Postgres)] engin
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
 async fn relayed_commit_is_witnessed_and_synced(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (db, marks) = (database(engine).await, tempfile::tempdir().unwrap());
+    let db = database(engine).await;
+    let marks = tempfile::tempdir().unwrap();
     let relay = join(protected(&db, marks.path(), "a").await, "a").await;
     let origin = join(db.store().await, "b").await;
     let read_mark = || std::fs::read(marks.path().join("a")).unwrap();
@@ -362,7 +371,8 @@ async fn relayed_commit_is_witnessed_and_synced(#[values(Sqlite, Postgres)] engi
         assert_eq!(relay.queued_after(number - 1).await, 1);
         assert_eq!(position(&relay), position(&origin));
     }
-    let (after, slot) = (read_mark(), before.len() / 2);
+    let after = read_mark();
+    let slot = before.len() / 2;
     assert!(before[..slot] != after[..slot] && before[slot..] != after[slot..]);
 }
 

@@ -121,7 +121,8 @@ async fn standby_is_visible_but_takes_no_generation(#[values(Sqlite, Postgres)] 
 async fn shared_and_exclusive_leases_conflict(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let (a, b) = (join(&store, "a").await, join(&store, "b").await);
+    let a = join(&store, "a").await;
+    let b = join(&store, "b").await;
     assert!(a.writer.fence().is_shared());
     a.set("name", "a").await;
     b.set("name", "b").await;
@@ -141,7 +142,8 @@ async fn shared_and_exclusive_leases_conflict(#[values(Sqlite, Postgres)] engine
     assert_eq!(held_by(shared.try_acquire().await), "c");
 
     age(&db, "machine = 'c'", HOUR).await;
-    let (a, b) = (join(&store, "a").await, join(&store, "b").await);
+    let a = join(&store, "a").await;
+    let b = join(&store, "b").await;
     assert!(is_fenced(&c.commit_error(UnitOfWork::new()).await));
     assert_eq!(take_lease(&store, "d").await.generation(), 6);
     for node in [a, b] {
@@ -184,7 +186,8 @@ async fn racing_candidates_never_mix_policies(#[values(Sqlite, Postgres)] engine
 async fn only_free_partitions_are_granted(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let (a, b) = (join(&store, "a").await, join(&store, "b").await);
+    let a = join(&store, "a").await;
+    let b = join(&store, "b").await;
     let claim = async |node: &Node, set| node.commit(claiming(set)).await.claimed;
     assert_eq!(claim(&a, set([0, 1, 63])).await, set([0, 1, 63]));
     assert_eq!(claim(&a, set([1, 2])).await, set([1, 2]));
@@ -222,7 +225,8 @@ async fn no_partition_has_two_writers(#[values(Sqlite, Postgres)] engine: Engine
     let db = database(engine).await;
     let store = db.store().await;
     let instance = async |machine: &str, victim: &str| {
-        let (mut node, mut commits) = (join(&store, machine).await, 0);
+        let mut node = join(&store, machine).await;
+        let mut commits = 0;
         let mut observer = candidate(&store, machine, SHARED);
         for round in 0..tier::scale(8, 100) {
             let work = async {
@@ -234,7 +238,8 @@ async fn no_partition_has_two_writers(#[values(Sqlite, Postgres)] engine: Engine
                         let mut unit = UnitOfWork::setting(&name, next.clone());
                         unit.expected_settings = vec![(name.clone(), value)];
                         node.writer.commit(unit).await?;
-                        (value, commits) = (next, commits + 1);
+                        value = next;
+                        commits += 1;
                     }
                 }
                 node.writer.commit(releasing(set([(round % 3) as u8]))).await

@@ -99,7 +99,8 @@ async fn read_of_ancestors_skips_what_the_peer_has_and_what_is_large(
         client_tag: None,
     });
     node.commit(unit).await;
-    let (ids, limit) = ([small.id(), large.id()], small.encoded_len() as u32);
+    let ids = [small.id(), large.id()];
+    let limit = small.encoded_len() as u32;
     let found = node.store.small_transactions(&ids, 0, limit, None).await;
     let expected = [(small.id(), Some(small)), (large.id(), None)];
     assert_eq!(found.unwrap(), expected.into());

@@ -76,7 +76,8 @@ impl Db {
     /// Runs `sql` in a separate PostgreSQL session. The task returns whether the SQL succeeded.
     pub(crate) fn session(&self, sql: &str) -> tokio::task::JoinHandle<bool> {
         let server = self.server.clone().expect("SQLite has no sessions");
-        let (name, sql) = (self.name.clone(), sql.to_owned());
+        let name = self.name.clone();
+        let sql = sql.to_owned();
         tokio::task::spawn_blocking(move || server.psql(&name, &sql).is_ok())
     }
 
@@ -84,7 +85,9 @@ impl Db {
     pub(crate) async fn run_sql(&self, sql: &str) {
         match (&self.server, &self.options.url) {
             (Some(server), _) => {
-                let (server, name, sql) = (server.clone(), self.name.clone(), sql.to_owned());
+                let server = server.clone();
+                let name = self.name.clone();
+                let sql = sql.to_owned();
                 let run = move || server.psql(&name, &sql).unwrap();
                 tokio::task::spawn_blocking(run).await.unwrap();
             }

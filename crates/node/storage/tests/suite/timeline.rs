@@ -23,7 +23,9 @@ pub(crate) async fn transfers(store: &Store) -> Vec<String> {
     let name = |owner: Option<Owner>| owner.map_or(String::new(), |it| it.instance[..1].into());
     let transfers = timeline(store).await.transfers.into_iter();
     Vec::from_iter(transfers.map(|it| {
-        let (from, to, gap) = (name(it.from), name(it.to), it.gap.map_or("?", |_| ""));
+        let from = name(it.from);
+        let to = name(it.to);
+        let gap = it.gap.map_or("?", |_| "");
         format!("{from}>{to} {} {}{gap}", it.partitions, it.reason)
     }))
 }
@@ -68,7 +70,8 @@ async fn exclusive_leases_record_reasons_and_gaps(#[values(Sqlite, Postgres)] en
 async fn shared_leases_record_partition_moves(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
-    let (a, b) = (join(&store, "a").await, join(&store, "b").await);
+    let a = join(&store, "a").await;
+    let b = join(&store, "b").await;
     a.commit(claiming(PartitionSet::ALL)).await;
     for step in [set(56..60), set(60..64)] {
         a.commit(releasing(step)).await;

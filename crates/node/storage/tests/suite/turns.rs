@@ -124,7 +124,8 @@ async fn only_owner_writes_to_partition(#[values(Sqlite, Postgres)] engine: Engi
     b.commit(claiming(1)).await;
     b.commit(claiming(2)).await;
     assert_eq!(b.writer.partitions(), partition(2).into());
-    let (first, second) = (flow_in(1, 1), flow_in(2, 2));
+    let first = flow_in(1, 1);
+    let second = flow_in(2, 2);
     a.start_flow(first).await;
     b.start_flow(second).await;
     a.issue("USD", &[1]).await;
@@ -160,7 +161,8 @@ async fn only_owner_writes_to_partition(#[values(Sqlite, Postgres)] engine: Engi
 #[tokio::test(flavor = "multi_thread")]
 async fn topics_report_other_instances(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
-    let (store, other) = (db.store().await, join(db.store().await, "b").await);
+    let store = db.store().await;
+    let other = join(db.store().await, "b").await;
     let fence = shared_fence(&store, "a").await;
     let (writer, service) = store.writer(fence, Relevance::default());
     let mut following = Box::pin(service.follow_changes());
@@ -179,7 +181,8 @@ async fn topics_report_other_instances(#[values(Sqlite, Postgres)] engine: Engin
         (Topic::Settings, UnitOfWork::setting("name", None)),
     ];
     for (topic, unit) in cases {
-        let (mut changes, unaffected) = (writer.changes(topic), writer.changes(Topic::Requests));
+        let mut changes = writer.changes(topic);
+        let unaffected = writer.changes(Topic::Requests);
         other.commit(unit).await;
         // The follower is not polled meanwhile, so it sees this instance as the last writer.
         writer.commit(UnitOfWork::new()).await.unwrap();
@@ -238,7 +241,8 @@ async fn unit_joins_transaction_that_waits_for_turn() {
     let db = database(Postgres).await;
     let node = join(db.store().await, "a").await;
     let turn = || node.writer.position().borrow().as_ref().unwrap().batch;
-    let (before, holder) = (turn(), hold_turn(&db, "another program").await);
+    let before = turn();
+    let holder = hold_turn(&db, "another program").await;
     let late = async {
         until_writer_waits(&db).await;
         tokio::join!(node.set("late", "1"), holder.close()).1.unwrap();
@@ -260,7 +264,8 @@ async fn frozen_candidate_is_evicted() {
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_holder_is_evicted_and_wait_is_measured() {
     let db = database(Postgres).await;
-    let (store, metrics) = (db.store().await, Metrics::new());
+    let store = db.store().await;
+    let metrics = Metrics::new();
     let fence = shared_fence(&store, "a").await;
     let (writer, service) = store.writer(fence, Relevance::default());
     tokio::spawn(service.with_metrics(&metrics).run());
@@ -272,7 +277,8 @@ async fn frozen_holder_is_evicted_and_wait_is_measured() {
         let name = format!("quorate_database_turn_{kind}_seconds_total");
         metrics.seconds_counter(&name, "").get()
     };
-    let (waited, held) = (seconds("wait"), seconds("held"));
+    let waited = seconds("wait");
+    let held = seconds("held");
     assert!(waited > 0.25 && held > 0.0, "{waited} {held}");
     assert!(waited + held <= started.elapsed().as_secs_f64());
 }

@@ -108,7 +108,8 @@ async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine
         let signature = sign_transaction(&key(signer), &spend.id());
         spend.with_signatures([signature]).unwrap()
     });
-    let (id, payment) = (spend.id(), output(&spend, 0));
+    let id = spend.id();
+    let payment = output(&spend, 0);
     let stored = async || node.store.transactions(&[id]).await.unwrap().remove(&id);
     let resolved = async || node.store.states(&[payment]).await.unwrap();
 
@@ -267,7 +268,8 @@ async fn vault_is_independent_of_recording_order(#[values(Sqlite, Postgres)] eng
 
         // The update stream, read in small pages, matches the commit results and is causally
         // ordered.
-        let (mut stream, mut cursor) = (Vec::new(), Cursor::START);
+        let mut stream = Vec::new();
+        let mut cursor = Cursor::START;
         loop {
             let page = node.store.vault_updates_since(cursor, 7).await.unwrap();
             let Some(last) = page.last() else { break };
@@ -339,7 +341,8 @@ impl Model {
                 let Some(found) = Self::value(state, column) else {
                     return false;
                 };
-                let (null, wants_null) = (found == ColumnValue::Null, *value == ColumnValue::Null);
+                let null = found == ColumnValue::Null;
+                let wants_null = *value == ColumnValue::Null;
                 match op {
                     _ if null != wants_null && (null || *op == Cmp::Equal) => false,
                     Cmp::NotEqual if wants_null => !null,
@@ -688,7 +691,8 @@ fn mock_network_matches_reference_model() {
     let states = node.query(&VaultQuery::new(Criteria::All)).unwrap().states;
     assert_eq!((states.len(), node.unconsumed().len()), (36, 25));
     let strategy = (queries(states.clone()), aggregate_queries(states.clone()));
-    let (model, mut runner) = (Model { states }, TestRunner::default());
+    let model = Model { states };
+    let mut runner = TestRunner::default();
     for _ in 0..tier::scale(300, 3_000) {
         let (mut query, aggregate) = strategy.new_tree(&mut runner).unwrap().current();
         let expected = model.evaluate(&query);
@@ -697,7 +701,8 @@ fn mock_network_matches_reference_model() {
         assert_eq!(page.total, Some(expected.len() as u64), "{query:?}");
         let mut found = vault_references(&page.states);
         while page.next.is_some() && found.len() <= expected.len() {
-            (query.page.number, query.page.after) = (1, page.next);
+            query.page.number = 1;
+            query.page.after = page.next;
             page = node.query(&query).unwrap();
             found.extend(vault_references(&page.states));
         }

@@ -45,7 +45,8 @@ async fn consumed_states_need_an_explicit_status(#[values(Sqlite, Postgres)] eng
     spend(&node, output(&dollars, 0)).await;
     spend(&node, output(&euros, 0)).await;
     let currency = |code: &str| json!(Criteria::column("coin", "currency", Cmp::Equal, code));
-    let (usd, eur) = (currency("USD"), currency("EUR"));
+    let usd = currency("USD");
+    let eur = currency("EUR");
     let [unconsumed, consumed, any] =
         ["unconsumed", "consumed", "all"].map(|status| json!({ "status": status }));
     let spent_usd = json!({ "and": [consumed, usd] });
@@ -187,7 +188,8 @@ async fn measure_large_vault(#[values(Sqlite, Postgres)] engine: Engine) {
         // Autovacuum would do this within a minute.
         db.run_sql("VACUUM ANALYZE").await;
     }
-    let (sum, typed) = (json!([{ "sum": "coin.quantity" }]), Criteria::of_type("coin.Coin"));
+    let sum = json!([{ "sum": "coin.quantity" }]);
+    let typed = Criteria::of_type("coin.Coin");
     for query in [
         json!({}),
         json!({ "aggregates": sum, "groupBy": ["coin.currency"] }),
@@ -212,7 +214,8 @@ async fn measure_large_vault(#[values(Sqlite, Postgres)] engine: Engine) {
             query.page.after = node.store.vault_query(&query).await.unwrap().next;
             durations.push(started.elapsed());
         }
-        let (first, last) = (&durations[..3], &durations[497..]);
+        let first = &durations[..3];
+        let last = &durations[497..];
         println!("{engine:?} {:?}: pages {first:.1?} to {last:.1?}", query.criteria);
     }
 }

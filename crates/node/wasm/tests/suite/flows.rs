@@ -137,7 +137,8 @@ fn loops_outside_flows_are_stopped() {
     network(&script).edit_network_view("Alice", |it| view = Some(Arc::new(it.clone())));
     for on_query in ["", QUICK_LOOP] {
         script.on_query = on_query;
-        let (app, mut registry) = (script.load().unwrap(), FlowRegistry::new());
+        let app = script.load().unwrap();
+        let mut registry = FlowRegistry::new();
         registry.install(app.as_ref()).unwrap();
         let machine = Machine::new(
             Arc::new(registry),

@@ -127,7 +127,8 @@ fn imports_check_keys_and_signatures() {
     };
     for scheme in [SignatureScheme::Ed25519, SignatureScheme::EcdsaP256] {
         let pair = KeyPair::generate(scheme);
-        let (code, key) = (scheme.code().into(), pair.public().bytes());
+        let code = scheme.code().into();
+        let key = pair.public().bytes();
         let signature = *pair.sign(b"ok").as_bytes();
         assert_eq!(check(code, key, b"ok", &signature), [1, 1]);
         assert_eq!(check(code, key, b"no", &signature), [1, 0]);
@@ -232,7 +233,8 @@ fn stack_limits_are_fixed() {
 #[test]
 fn instance_keeps_its_memory_until_a_call_fails() {
     let body = call("output", &[0, 0]) + "(drop (memory.grow (local.get $length)))";
-    let (mut instance, limit) = (instance("", &body), 4 << 16);
+    let mut instance = instance("", &body);
+    let limit = 4 << 16;
     instance.set_memory_limit(limit);
     let error = instance.start(vec![0; MAX_INPUT_BYTES + 1], FUEL);
     assert!(matches!(error, Err(SandboxError::TooLarge { .. })));

@@ -104,7 +104,9 @@ fn genesis_block_must_be_block_0_of_the_channel() {
 
 #[test]
 fn only_marked_envelopes_of_workers_are_records() {
-    let (mut chain, worker, orderer) = (new_chain(), worker(), orderer());
+    let mut chain = new_chain();
+    let worker = worker();
+    let orderer = orderer();
     let unmarked = ChannelHeader { channel_id: CHANNEL.to_owned(), ..ChannelHeader::default() };
     let envelopes = [
         record("first", &worker),
@@ -120,7 +122,8 @@ fn only_marked_envelopes_of_workers_are_records() {
 
 #[test]
 fn invalid_copy_leaves_the_chain_unchanged() {
-    let (mut chain, worker) = (new_chain(), worker());
+    let mut chain = new_chain();
+    let worker = worker();
     let envelopes = [record("first", &worker), record("second", &worker)];
     let valid = next_block(&chain, &envelopes, &orderer());
 
@@ -168,7 +171,8 @@ fn unsigned_block_cannot_use_much_memory_or_time() {
 
 #[test]
 fn mutated_block_is_rejected_or_has_the_same_records() {
-    let (mut chain, worker) = (new_chain(), worker());
+    let mut chain = new_chain();
+    let worker = worker();
     let envelopes = [record("first", &worker), record("second", &worker)];
     let valid = next_block(&chain, &envelopes, &orderer());
     let genesis = chain.position.clone();
@@ -193,7 +197,8 @@ fn mutated_block_is_rejected_or_has_the_same_records() {
 /// Any writer of the channel chooses the bytes of its envelopes.
 #[test]
 fn mutated_envelope_in_a_signed_block_does_not_panic() {
-    let (mut chain, orderer) = (new_chain(), orderer());
+    let mut chain = new_chain();
+    let orderer = orderer();
     let ours = record("record", &worker());
     let samples = [ours.payload().to_vec()];
     fuzz("ordered payload", Protobuf, &samples, 2_000, |payload| {
@@ -207,7 +212,8 @@ fn mutated_envelope_in_a_signed_block_does_not_panic() {
 
 #[test]
 fn mutated_configuration_does_not_panic() {
-    let (genesis, first) = (new_chain().position, recorded(1));
+    let genesis = new_chain().position;
+    let first = recorded(1);
     let samples = [genesis.configuration.to_vec()];
     fuzz("stored configuration", Protobuf, &samples, 1_000, |bytes| {
         let position = LogPosition { configuration: bytes.into(), ..genesis.clone() };
@@ -237,7 +243,9 @@ fn signed_block_of_another_chain_is_a_fork() {
 
 #[test]
 fn configuration_block_changes_who_signs_later_blocks() {
-    let (mut chain, worker, orderer) = (new_chain(), worker(), orderer());
+    let mut chain = new_chain();
+    let worker = worker();
+    let orderer = orderer();
     let update = [reconfigured(&chain, |root| {
         let organisations = root.groups["Application"].groups.clone();
         root.groups.get_mut("Orderer").unwrap().groups = organisations;

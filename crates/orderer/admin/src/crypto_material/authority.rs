@@ -171,7 +171,8 @@ impl Ca {
         let parse = |pem: &str| {
             x509::Certificate::from_pem(pem.as_bytes()).map_err(certificate_error(&self.name))
         };
-        let (ca, revoked) = (parse(&self.certificate)?, parse(certificate)?);
+        let ca = parse(&self.certificate)?;
+        let revoked = parse(certificate)?;
         // Fabric applies a CRL only if it has the key identifier of the CA's certificate.
         let key_id = ca.subject_key_id().unwrap_or_default().to_vec();
         let params = CertificateRevocationListParams {

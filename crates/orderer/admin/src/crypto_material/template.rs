@@ -20,10 +20,12 @@ pub(super) fn expand(pattern: &str, known: &[(&str, &str)]) -> Result<String, Te
         let mut action;
         (action, rest) = after.split_once("}}").ok_or(Unclosed)?;
         if let Some(inner) = action.strip_prefix("- ") {
-            (before, action) = (before.trim_end(), inner);
+            before = before.trim_end();
+            action = inner;
         }
         if let Some(inner) = action.strip_suffix(" -") {
-            (action, rest) = (inner, rest.trim_start());
+            action = inner;
+            rest = rest.trim_start();
         }
         out.push_str(before);
         if !action.starts_with("/*") {

@@ -89,7 +89,8 @@ where
         self.grpc.ready().await.map_err(|error| {
             Status::unavailable(format!("the connection is not ready: {}", error.into()))
         })?;
-        let (request, path) = (Request::new(requests), PathAndQuery::from_static(path));
+        let request = Request::new(requests);
+        let path = PathAndQuery::from_static(path);
         let call = self.grpc.streaming(request, path, ClientCodec::default());
         Ok(call.await?.into_inner())
     }

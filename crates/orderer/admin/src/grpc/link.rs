@@ -102,7 +102,8 @@ impl tower::Service<http::Request<Body>> for Link {
             }
         }
         // The call keeps a sender, because the driver also ends when the last sender is dropped.
-        let (mut requests, driver_alive) = (self.requests.clone(), self.driver_alive.clone());
+        let mut requests = self.requests.clone();
+        let driver_alive = self.driver_alive.clone();
         Box::pin(async move { unless_closed(requests.send_request(request), driver_alive).await })
     }
 }

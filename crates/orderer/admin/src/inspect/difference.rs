@@ -102,7 +102,8 @@ impl DiffWriter {
     /// Writes the difference between two lists: the removed elements, then the added ones, or a
     /// note if only the order differs.
     fn list(&mut self, depth: usize, before: &[Value], after: &[Value]) {
-        let (mut removed, mut added) = (Vec::new(), after.to_vec());
+        let mut removed = Vec::new();
+        let mut added = after.to_vec();
         for element in before {
             match added.iter().position(|found| found == element) {
                 Some(index) => drop(added.remove(index)),
@@ -127,7 +128,8 @@ impl DiffWriter {
 
     fn write_change(&mut self, depth: usize, name: &str, before: &Value, after: &Value) {
         if before != after {
-            let (before, after) = (text::inline(before), text::inline(after));
+            let before = text::inline(before);
+            let after = text::inline(after);
             self.line(depth, &format!("{name}: {before} -> {after}"));
         }
     }

@@ -63,7 +63,8 @@ impl Renderer {
     fn message(&mut self, schema: Schema, encoded: &[u8]) -> Option<Value> {
         let mut out = Map::new();
         for (number, name, kind) in schema {
-            let (mut varint, mut parts) = (0, Vec::new());
+            let mut varint = 0;
+            let mut parts = Vec::new();
             let mut fields = FieldReader::new(encoded);
             while let Some(field) = fields.next().ok()? {
                 match field.value {

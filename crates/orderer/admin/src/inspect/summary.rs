@@ -205,7 +205,8 @@ impl Invocation {
     fn new(payload: &Value) -> Option<Self> {
         let call = payload["chaincode_proposal_payload"]["input"].get("chaincode_spec")?;
         let outcome = &payload["action"]["proposal_response_payload"]["extension"];
-        let (response, event) = (outcome.get("response")?, &outcome["events"]);
+        let response = outcome.get("response")?;
+        let event = &outcome["events"];
         let namespaces = elements(&outcome["results"]["ns_rwset"]);
         let sets = namespaces.iter().map(|namespace| &namespace["rwset"]);
         if sets.chain([&outcome["results"], event]).any(Value::is_string) {
@@ -227,7 +228,8 @@ impl Invocation {
             }
         }
         let status = response["status"].as_i64().unwrap_or_default();
-        let (message, result) = (name(&response["message"]), value(&response["payload"]));
+        let message = name(&response["message"]);
+        let result = value(&response["payload"]);
         let endorsements = elements(&payload["action"]["endorsements"]);
         Some(Self {
             arguments: Excerpt::new(elements(&call["input"]["args"]), value),
@@ -322,7 +324,8 @@ fn binary(base64: &Value) -> Vec<u8> {
 /// Returns whether decoding `message` and all messages in it could yield more than [`MAX_FIELDS`]
 /// fields. The count is an upper bound, because it treats every byte string as a message.
 fn exceeds_field_limit(message: &[u8]) -> bool {
-    let (mut pending, mut count) = (vec![message], 0);
+    let mut pending = vec![message];
+    let mut count = 0;
     while let Some(message) = pending.pop() {
         let mut fields = FieldReader::new(message);
         while let Ok(Some(field)) = fields.next() {

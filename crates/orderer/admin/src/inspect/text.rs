@@ -163,7 +163,9 @@ fn metadata(out: &mut TreeWriter, block: &common::Block) {
     }
     match block::consenter_metadata(block) {
         Ok(Some(raft)) => {
-            let (index, ids, next) = (raft.raft_index, raft.consenter_ids, raft.next_consenter_id);
+            let index = raft.raft_index;
+            let ids = raft.consenter_ids;
+            let next = raft.next_consenter_id;
             let summary = format!("raft: index {index}, consenters {ids:?}, next {next}");
             out.line(2, &summary);
         }

@@ -185,7 +185,8 @@ impl Reconfiguration<'_> {
     /// Returns the configuration change that adds `new` to the consenter set, but does not add its
     /// client address to the orderer endpoints.
     fn addition(&self, config: &ChannelConfig, new: &NewConsenter) -> Result<DesiredConfig> {
-        let (address, certificates) = (&new.address, &new.certificates);
+        let address = &new.address;
+        let certificates = &new.certificates;
         let client = self.read_unused_certificate(config, address, certificates.client())?;
         let server = self.read_unused_certificate(config, address, &certificates.server)?;
         // Adding the same certificates again is a no-op. Different certificates need a rotation.
@@ -261,7 +262,8 @@ impl Reconfiguration<'_> {
         // ordering stops and the change cannot be undone.
         let must_be_reachable =
             must_be_running || current.config.raft_metadata().consenters.len() == 1;
-        let (address, file) = (new.address.clone(), new.certificates.server.clone());
+        let address = new.address.clone();
+        let file = new.certificates.server.clone();
         let certificate = self.read_certificate(&file)?;
         match self.session.server_key(&address, PROBE_TIMEOUT).await {
             Ok(Some(key)) if !health::has_public_key(&certificate, &key) => {

@@ -352,7 +352,8 @@ mod tests {
             let found = match_endpoint(&known, &consenters, presents, &consenters[0]);
             assert_eq!(found.map(String::as_str), expected, "{endpoints:?} {ports:?}");
         };
-        let (first, second) = ("here:7050", "here:8050");
+        let first = "here:7050";
+        let second = "here:8050";
         check(&[("here:1", 0), ("here:2", 0)], &[1, 2], Some("here:1"));
         // The consenter has a separate cluster listener.
         check(&[(first, 0), ("there:1", 0)], &[1], Some(first));

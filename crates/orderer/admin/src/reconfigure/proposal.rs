@@ -70,7 +70,8 @@ impl CurrentConfig {
     /// A new address or server certificate is treated as a rotation. Raft sees no membership
     /// change, but the other orderers cannot reach the consenter until it uses the new values.
     fn membership_change(&self, next: &ChannelConfig, force: bool) -> Result<MembershipChange> {
-        let (old, new) = (self.config.raft_metadata(), next.raft_metadata());
+        let old = self.config.raft_metadata();
+        let new = next.raft_metadata();
         let mut change =
             raft_config::membership_change(&self.raft, &old.consenters, &new.consenters)?;
         let moved: Vec<(&Consenter, u64)> = old

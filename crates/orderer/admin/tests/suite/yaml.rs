@@ -27,7 +27,8 @@ fn unusual_configtx_matches_configtxgen() {
     let cases: Vec<Json> = serde_json::from_slice(&read("configtx-cases.json")).unwrap();
     let mut failures = Vec::new();
     for case in cases {
-        let (from, to) = (case["from"].as_str().unwrap(), case["to"].as_str().unwrap());
+        let from = case["from"].as_str().unwrap();
+        let to = case["to"].as_str().unwrap();
         let variable = |name: &str| case["env"][name].as_str().map(str::to_owned);
         let built = Profile::from_yaml_and_environment(&configtx.replace(from, to), "P", &variable)
             .and_then(|profile| profile.genesis_block(&"c".parse().unwrap(), &files, 0, b""));

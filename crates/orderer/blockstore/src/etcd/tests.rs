@@ -129,7 +129,8 @@ fn flipped_byte_never_changes_the_state() {
 #[test]
 fn set_aside_keeps_every_copy_and_leaves_other_files() {
     let written = Written::new();
-    let (root, files) = (written.0.path(), written.files());
+    let root = written.0.path();
+    let files = written.files();
     // The name of a SmartBFT segment.
     let other = "0000000000000001.wal";
     fs::write(root.join(CHANNEL).join(other), "other").unwrap();

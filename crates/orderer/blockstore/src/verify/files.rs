@@ -138,7 +138,8 @@ struct FileVerifier {
 impl FileVerifier {
     fn run(&mut self, progress: &mut dyn FnMut(u64, u64)) -> Result<(), StoreError> {
         self.load_retained_config();
-        let (mut end, total) = (None, self.reader.remaining_bytes());
+        let mut end = None;
+        let total = self.reader.remaining_bytes();
         while let Some(step) = self.reader.next_item()? {
             match step {
                 ScanItem::Record(record) => {

@@ -89,7 +89,8 @@ impl Group {
         snapshot: Snapshot,
         entry_reader: Arc<dyn EntryReader>,
     ) -> Result<Self, GroupError> {
-        let (index, term) = (snapshot.index.0, snapshot.term.0);
+        let index = snapshot.index.0;
+        let term = snapshot.term.0;
         let hard_state = HardState { term, commit: index, ..Default::default() };
         let mut members = snapshot.members.clone();
         members.sort_unstable();
@@ -184,7 +185,8 @@ impl Group {
                 membership_history.push_back((index, members.clone()));
             }
         }
-        let (id, recovery_state) = (recovered.group, recovered.recovery_state);
+        let id = recovered.group;
+        let recovery_state = recovered.recovery_state;
         let store = RaftStorage::from_recovered(recovered, members, entry_reader);
         let mut group = Self::start(id, options, store, recovery_state, start)?;
         group.membership_history = membership_history;

@@ -48,7 +48,8 @@ impl MemberState {
     /// Returns whether a member with this state cannot contradict a vote or an acknowledgement that
     /// it sent with the state `other`.
     pub fn supersedes(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.hard_state, &other.hard_state);
+        let ours = &self.hard_state;
+        let theirs = &other.hard_state;
         let same_vote = ours.term == theirs.term && [0, ours.vote].contains(&theirs.vote);
         (ours.term > theirs.term || same_vote) && self.end() >= other.end()
     }
@@ -99,7 +100,8 @@ impl Wal {
             snapshot: group.snapshot.clone(),
             entries: Vec::new(),
         };
-        let (LogIndex(start), last) = (state.start().1, group.last_index);
+        let LogIndex(start) = state.start().1;
+        let last = group.last_index;
         if start < last {
             state.entries = self.read_entries(group.group, start + 1..last + 1, u64::MAX)?;
         }

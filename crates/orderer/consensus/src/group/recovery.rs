@@ -102,7 +102,8 @@ impl Group {
         let Some(probe) = &mut self.term_probe else {
             return;
         };
-        let (raft, from) = (&mut self.node.raft, RaftId(message.from));
+        let raft = &mut self.node.raft;
+        let from = RaftId(message.from);
         let is_real_term = match message.msg_type {
             MessageType::MsgRequestPreVote => false,
             MessageType::MsgRequestPreVoteResponse => message.reject,

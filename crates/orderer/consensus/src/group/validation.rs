@@ -91,7 +91,8 @@ pub(super) fn validate_append(message: &Message) -> Result<(), MessageError> {
     if message.log_term > message.term {
         return Err(Invalid("the previous entry's term is higher than the message's term"));
     }
-    let (mut index, mut term) = (message.index, message.log_term);
+    let mut index = message.index;
+    let mut term = message.log_term;
     for entry in message.get_entries() {
         if entry.index != index + 1 {
             return Err(Invalid("the entry indexes are not consecutive"));
@@ -100,7 +101,8 @@ pub(super) fn validate_append(message: &Message) -> Result<(), MessageError> {
             return Err(Invalid("the entry terms are out of order"));
         }
         validate_entry(entry)?;
-        (index, term) = (entry.index, entry.term);
+        index = entry.index;
+        term = entry.term;
     }
     Ok(())
 }

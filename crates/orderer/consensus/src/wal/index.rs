@@ -168,7 +168,8 @@ impl WalIndex {
             IndexChange::Install { index: last, term } => {
                 released.extend(index.entries.drain(..).map(|slot| slot.location));
                 released.extend(index.snapshot_location.replace(location));
-                (index.first_index, index.prev_term) = (last + 1, term);
+                index.first_index = last + 1;
+                index.prev_term = term;
             }
             IndexChange::Compact { keep_from, prev_term } => {
                 while index.first_index < keep_from {

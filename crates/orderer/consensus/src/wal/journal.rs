@@ -304,7 +304,8 @@ impl WalWriter {
         fail::fail_point!("wal::after_sync_creation");
         let path = self.disk.display_path(&name);
         let segment = Segment::new(handle, path, salt, start.len() as u64);
-        (self.head_segment, self.head_length) = (number, segment.length);
+        self.head_segment = number;
+        self.head_length = segment.length;
         self.lock_index().segments.insert(number, segment);
         Ok(())
     }
@@ -393,8 +394,10 @@ impl WalWriter {
             let Some(location) = item.location_in(oldest, index) else {
                 continue;
             };
-            let (recovery_state, state) = (index.recovery_state, index.hard_state.clone());
-            let (keep_from, prev_term) = (index.first_index, index.prev_term);
+            let recovery_state = index.recovery_state;
+            let state = index.hard_state.clone();
+            let keep_from = index.first_index;
+            let prev_term = index.prev_term;
             let file = Arc::clone(&segment.file);
             drop(wal_index);
             let record = match item {

@@ -177,7 +177,8 @@ pub(super) fn put_start(out: &mut Vec<u8>, segment: u64, previous_length: u64, s
 /// checksum uses the snapshot's index in place of a segment number.
 pub(crate) fn encode_snapshot_file(snapshot: &Snapshot) -> Vec<u8> {
     let mut out = MAGIC.to_vec();
-    let (index, record) = (snapshot.index.0, Record::Install(snapshot.clone()));
+    let index = snapshot.index.0;
+    let record = Record::Install(snapshot.clone());
     put(&mut out, index, 0, GroupId([0; 16]), true, &record);
     out
 }
@@ -343,7 +344,8 @@ fn take_number(rest: &mut &[u8]) -> Result<u64, WalDefect> {
 }
 
 fn take_catch_up_target(rest: &mut &[u8]) -> Result<CatchUpTarget, WalDefect> {
-    let (term, index) = (take_number(rest)?, take_number(rest)?);
+    let term = take_number(rest)?;
+    let index = take_number(rest)?;
     Ok(CatchUpTarget { term, index })
 }
 
@@ -364,7 +366,9 @@ fn take_entry(rest: &mut &[u8]) -> Result<Entry, WalDefect> {
 }
 
 fn take_snapshot(rest: &mut &[u8]) -> Result<Snapshot, WalDefect> {
-    let (index, term, count) = (take_number(rest)?, take_number(rest)?, take_u64(rest)?);
+    let index = take_number(rest)?;
+    let term = take_number(rest)?;
+    let count = take_u64(rest)?;
     if count > (rest.len() / 8) as u64 {
         return Err(Malformed("the snapshot's member count exceeds the record length"));
     }

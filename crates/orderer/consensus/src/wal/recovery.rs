@@ -246,13 +246,15 @@ fn apply(
             index.hard_state_location = Some(location);
         }
         Record::Install(snapshot) => {
-            (index.first_index, index.prev_term) = (snapshot.index.0 + 1, snapshot.term.0);
+            index.first_index = snapshot.index.0 + 1;
+            index.prev_term = snapshot.term.0;
             index.snapshot_location = Some(location);
             builder.entries.clear();
             builder.snapshot = Some(snapshot);
         }
         Record::Compact(compaction) => {
-            (index.first_index, index.prev_term) = (compaction.keep_from, compaction.prev_term);
+            index.first_index = compaction.keep_from;
+            index.prev_term = compaction.prev_term;
             index.snapshot_location = Some(location);
             builder.entries = builder.entries.split_off(&compaction.keep_from);
             builder.snapshot = Some(compaction.snapshot);
@@ -302,7 +304,8 @@ impl GroupBuilder {
             reason: Missing(reason),
             segments: wal_index.segments.len(),
         };
-        let (mut index, snapshot) = (self.index, self.snapshot);
+        let mut index = self.index;
+        let snapshot = self.snapshot;
         if index.recovery_state_location.is_none() {
             return Err(inconsistent("the group's initial record is missing"));
         }

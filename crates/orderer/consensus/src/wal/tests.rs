@@ -63,7 +63,8 @@ impl Model {
                     members: vec![RaftId(1), RaftId(2), RaftId(3)],
                     data: Bytes::from(vec![7; rng.random_range(0..300)]),
                 };
-                (self.first, self.prev_term) = (index + 1, snapshot.term.0);
+                self.first = index + 1;
+                self.prev_term = snapshot.term.0;
                 self.entries.clear();
                 self.snapshot = Some(snapshot.clone());
                 self.state.commit = index;
@@ -84,8 +85,9 @@ impl Model {
                 };
                 let prev_term = term_of(keep_from - 1);
                 self.entries.drain(..(keep_from - self.first) as usize);
-                (self.first, self.prev_term, self.snapshot) =
-                    (keep_from, prev_term, Some(snapshot.clone()));
+                self.first = keep_from;
+                self.prev_term = prev_term;
+                self.snapshot = Some(snapshot.clone());
                 write.compact = Some(Compaction { snapshot, keep_from, prev_term });
             }
             3 => {
@@ -296,7 +298,8 @@ fn fill_wal(disk: &SimDisk, writes: u64) -> (String, u64) {
 #[test]
 fn bit_flip_in_durable_data_is_reported_with_location() {
     let mut rng = Xoshiro256PlusPlus::seed_from_u64(2);
-    let (mut rejected, mut truncated) = (0, 0);
+    let mut rejected = 0;
+    let mut truncated = 0;
     for round in 0..400 {
         let disk = SimDisk::new(3);
         let (newest, batch) = fill_wal(&disk, 30 + round % 20);
@@ -407,7 +410,8 @@ fn forged_batch_record_does_not_turn_a_torn_write_into_corruption() {
         install(&mut writer, &[]);
         // The data are the last bytes of a write, and the next write has the same overhead as this
         // one.
-        let (write_start, data_start) = (end(), 2 * end() - empty);
+        let write_start = end();
+        let data_start = 2 * end() - empty;
         let mut forged = Vec::new();
         record::put_batch(&mut forged, 1, data_start as u64, guess(salt));
         install(&mut writer, &forged);
@@ -471,7 +475,8 @@ fn idle_group_does_not_pin_segments() {
         writer.flush().unwrap();
         if busy.entries.len() > 20 {
             let compact = compaction(busy.last(), busy.term());
-            (busy.first, busy.prev_term) = (compact.keep_from, compact.prev_term);
+            busy.first = compact.keep_from;
+            busy.prev_term = compact.prev_term;
             busy.entries.clear();
             busy.snapshot = Some(compact.snapshot.clone());
             let write = WalWrite { compact: Some(compact), ..WalWrite::default() };

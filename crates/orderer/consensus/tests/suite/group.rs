@@ -85,7 +85,8 @@ impl Cluster {
 
     /// Starts a founding member that does not know whether the group is new.
     fn create_or_rejoin(&mut self, id: u64) {
-        let (ids, log) = ([1, 2, 3].map(RaftId), Wal::in_memory());
+        let ids = [1, 2, 3].map(RaftId);
+        let log = Wal::in_memory();
         let group = Group::create_or_rejoin(group_id(id), options(id), &ids, Arc::new(log.clone()));
         self.add(id, group.unwrap(), log);
         self.settle();
@@ -150,7 +151,8 @@ impl Cluster {
                 {
                     continue;
                 }
-                let (from, to) = (message.from, message.to);
+                let from = message.from;
+                let to = message.to;
                 let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
                 if let Some(node) = self.nodes.get_mut(&to) {
                     let _ = node.group.step(message);

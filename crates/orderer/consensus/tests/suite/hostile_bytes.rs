@@ -258,7 +258,8 @@ fn forged_segments() {
     for _ in 0..tier::scale(100, 1_000) {
         let mut shuffled = bodies.clone();
         for _ in 0..=forger.below(3) {
-            let (from, to) = (forger.below(shuffled.len()), forger.below(shuffled.len()));
+            let from = forger.below(shuffled.len());
+            let to = forger.below(shuffled.len());
             match forger.below(3) {
                 0 => shuffled.swap(from, to),
                 1 => shuffled.insert(from, shuffled[to].clone()),

@@ -189,7 +189,9 @@ impl Simulation {
 
     /// Starts a stopped node from the contents of its disk.
     fn start(&mut self, id: u64) {
-        let (seed, history, initial_members) = (self.seed, &self.history, &self.initial_members);
+        let seed = self.seed;
+        let history = &self.history;
+        let initial_members = &self.initial_members;
         let node = self.nodes.get_mut(&id).unwrap();
         let wal_options = WalOptions { segment_bytes: 4000, ..WalOptions::default() };
         let (log, recovered) = match Wal::open_inline(Arc::new(node.disk.clone()), wal_options) {
@@ -207,7 +209,8 @@ impl Simulation {
         for group in 0..GROUPS {
             let (mut store, mut synced) = std::mem::take(&mut node.stores[group]);
             let entries = Arc::new(log.clone());
-            let (gid, options) = (group_id(group), options(id));
+            let gid = group_id(group);
+            let options = options(id);
             let created = match recovered.remove(&gid) {
                 Some(found) => {
                     if let Some(snapshot) = found.snapshot() {
@@ -463,7 +466,8 @@ impl Simulation {
     fn work(&mut self, id: u64) {
         for group in 0..GROUPS {
             let roll = self.rng.random_range(0..100);
-            let (history, proposals) = (&mut self.history[group], &mut self.proposals);
+            let history = &mut self.history[group];
+            let proposals = &mut self.proposals;
             let node = self.nodes.get_mut(&id).unwrap();
             let Some(replica) = node.replicas[group].as_mut() else {
                 continue;
@@ -690,7 +694,8 @@ impl Simulation {
         }
         for node in self.nodes.values() {
             for replica in node.replicas.iter().flatten() {
-                let (status, applied) = (replica.group.status(), last(&replica.store));
+                let status = replica.group.status();
+                let applied = last(&replica.store);
                 println!("{} {status:?} {applied}", node.id);
             }
         }

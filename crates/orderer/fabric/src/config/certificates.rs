@@ -75,7 +75,8 @@ pub(super) struct TlsCaPools {
 
 impl TlsCaPools {
     pub(super) fn from_config(config: &ChannelConfig) -> Self {
-        let (mut roots, mut intermediates) = (Vec::new(), Vec::new());
+        let mut roots = Vec::new();
+        let mut intermediates = Vec::new();
         for org in config.orderer().organisations.values() {
             if let Some(msp) = config.membership().msp(&org.organisation.msp_id) {
                 roots.extend_from_slice(msp.tls_roots());

@@ -151,7 +151,8 @@ impl fmt::Display for GoDuration {
             n if n < MILLISECOND => ("\u{b5}s", MICROSECOND),
             n if n < SECOND => ("ms", MILLISECOND),
             _ => {
-                let (hours, rest) = (nanos / HOUR, nanos % HOUR);
+                let hours = nanos / HOUR;
+                let rest = nanos % HOUR;
                 if hours > 0 {
                     write!(f, "{hours}h")?;
                 }

@@ -27,9 +27,12 @@ impl ChannelConfig {
 }
 
 fn check_transition(current: &ChannelConfig, proposed: &ProposedUpdate) -> Result<(), ConfigError> {
-    let (old, new) = (current.orderer(), proposed.next.orderer());
-    let (old_type, new_type) = (&old.consensus_type, &new.consensus_type);
-    let (old_state, new_state) = (old.state.as_str(), new.state.as_str());
+    let old = current.orderer();
+    let new = proposed.next.orderer();
+    let old_type = &old.consensus_type;
+    let new_type = &new.consensus_type;
+    let old_state = old.state.as_str();
+    let new_state = new.state.as_str();
 
     if !old.capabilities.consensus_type_migration() {
         if new.state != ConsensusState::Normal {

@@ -140,7 +140,8 @@ pub fn options(metadata: &ConfigMetadata) -> Result<RaftOptions, ConfigError> {
     let Some(options) = &metadata.options else {
         return reject("nil Raft config metadata options");
     };
-    let (heartbeat, election) = (options.heartbeat_tick, options.election_tick);
+    let heartbeat = options.heartbeat_tick;
+    let election = options.election_tick;
     let inflight = options.max_inflight_blocks;
     if [heartbeat, election, inflight].contains(&0) {
         return reject(format!(

@@ -313,7 +313,8 @@ fn check_read_set(current: &Elements<'_>, read_set: &Elements<'_>) -> Result<(),
                 "existing config does not contain element for {key} but was in the read set"
             ));
         };
-        let (expected, actual) = (read.element.version(), existing.element.version());
+        let expected = read.element.version();
+        let actual = existing.element.version();
         if expected != actual {
             return reject(format!(
                 "proposed update requires that key {key} be at version {expected}, but it is \

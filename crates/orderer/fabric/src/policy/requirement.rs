@@ -47,7 +47,8 @@ impl Requirement {
             return f.write_str("\n");
         }
         let satisfied = self.parts.iter().filter(|part| part.satisfied).count();
-        let (required, parts) = (self.required, self.parts.len());
+        let required = self.required;
+        let parts = self.parts.len();
         writeln!(f, "{separator}{required} of {parts} required, {satisfied} satisfied")?;
         self.parts.iter().try_for_each(|part| part.write(f, depth + 1))
     }

@@ -104,7 +104,8 @@ impl Decoder<'_> {
             && let Some((name, value)) = get(&name).or_else(from_file)
         {
             self.warn(format!("overridden by the environment variable {name}"));
-            (self.variable, self.node.value) = (Some(name), value);
+            self.variable = Some(name);
+            self.node.value = value;
         }
     }
 

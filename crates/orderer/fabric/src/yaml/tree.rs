@@ -111,7 +111,8 @@ impl Builder<'_> {
     fn node(&mut self, depth: usize) -> Result<Option<Node>, YamlError> {
         while let Some(event) = self.events.next() {
             let (event, span) = event.map_err(|error| {
-                let (line, column) = (error.marker().line(), error.marker().col() + 1);
+                let line = error.marker().line();
+                let column = error.marker().col() + 1;
                 YamlError::new(format!("invalid YAML: {}", error.info()))
                     .at(format!("line {line}, column {column}"))
             })?;
@@ -148,7 +149,8 @@ impl Builder<'_> {
     }
 
     fn entries(&mut self, depth: usize) -> Result<Entries, YamlError> {
-        let (mut own, mut merged) = (Entries::new(), Entries::new());
+        let mut own = Entries::new();
+        let mut merged = Entries::new();
         while let Some(Node { line, value: key }) = self.node(depth)? {
             let value = self.node(depth)?.map_or(Value::Null, |node| node.value);
             match key {

@@ -270,7 +270,8 @@ fn unusable_cas_are_rejected() {
 #[test]
 fn node_ou_can_be_bound_to_a_ca() {
     let top = root("top");
-    let (left, right) = (intermediate(&top, "left"), intermediate(&top, "right"));
+    let left = intermediate(&top, "left");
+    let right = intermediate(&top, "right");
     let mut bound = definition(&[&top], &[&left, &right]);
     let units = bound.fabric_node_ous.as_mut().unwrap();
     units.client_ou_identifier = Some(unit("client", Some(&left)));
@@ -381,7 +382,8 @@ fn crl(issuer: &Ca, serials: &[u64]) -> Vec<u8> {
 #[test]
 fn crl_applies_only_to_its_issuer() {
     let top = root("top");
-    let (left, right) = (intermediate(&top, "left"), intermediate(&top, "right"));
+    let left = intermediate(&top, "left");
+    let right = intermediate(&top, "right");
     let numbered = |serial: u64| {
         let mut params = params("c", &["client"]);
         params.serial_number = Some(SerialNumber::from(serial));

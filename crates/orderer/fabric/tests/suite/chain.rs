@@ -231,7 +231,9 @@ fn header_uses_minimal_der_encoding() {
 #[test]
 fn invalid_blocks_are_rejected() {
     let chain = chain();
-    let (genesis, first, second) = (&chain[0].1, &chain[1].1, &chain[2].1);
+    let genesis = &chain[0].1;
+    let first = &chain[1].1;
+    let second = &chain[2].1;
     let header = |block: &Block| block.header.clone().unwrap();
 
     let skipped = block::check_link(&header(genesis), second);

@@ -396,7 +396,8 @@ fn v3_0_excludes_idemix() {
 
 #[test]
 fn ed25519_clients_require_v3_0() {
-    let (v2, v3) = (base(), build_config(&base(), enable_v3_0).unwrap());
+    let v2 = base();
+    let v3 = build_config(&base(), enable_v3_0).unwrap();
     let may_write = |config: &ChannelConfig, data| {
         let writers = config.policies().get("/Channel/Writers").unwrap();
         writers.evaluate(&[data]).is_ok()
@@ -435,7 +436,8 @@ fn identifier_header_requires_v3_0_and_a_mapped_consenter() {
     .unwrap();
     let v3 = build_config(&v2, enable_v3_0).unwrap();
     for (config, identifier, is_valid) in [(&v3, 7, true), (&v3, 8, false), (&v2, 7, false)] {
-        let (mut block, index) = (read_block("chain/05.block"), BlockMetadataIndex::Signatures);
+        let mut block = read_block("chain/05.block");
+        let index = BlockMetadataIndex::Signatures;
         let mut metadata = block::metadata(&block, index).unwrap();
         let nonce = vec![1];
         let identifier_header = IdentifierHeader { identifier, nonce }.encode_to_vec();
@@ -462,7 +464,8 @@ fn migration_to_smartbft_is_rejected_by_name() {
     })
     .unwrap();
     // SmartBFT's options are not valid etcdraft metadata.
-    (value.r#type, value.metadata) = ("BFT".to_owned(), vec![8, 100]);
+    value.r#type = "BFT".to_owned();
+    value.metadata = vec![8, 100];
     let proposed = propose(&v3, |config| set_consensus(config, &value)).unwrap();
     check_change(&v3, &proposed.next, &[1, 2, 3], &[1, 2, 3], NOW).unwrap();
     assert_contains(&v3.check_maintenance(&proposed).unwrap_err(), "SmartBFT");

@@ -400,7 +400,8 @@ fn nesting_depth_is_limited() {
     let _ = inspect::envelope(&data);
 
     // Nested policy rules.
-    let (open, close) = ("OR(".repeat(50_000), ")".repeat(50_000));
+    let open = "OR(".repeat(50_000);
+    let close = ")".repeat(50_000);
     let deep = format!("{open}'OrdererOrgMSP.member'{close}");
     let configtx = String::from_utf8(read("configtx.yaml")).unwrap();
     let configtx = configtx.replacen("OR('OrdererOrgMSP.member')", &deep, 1);

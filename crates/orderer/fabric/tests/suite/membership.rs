@@ -608,7 +608,8 @@ fn policies_evaluate_concurrently() {
     let good = writers().map(|signer| signed(&*signer, b"tx"));
     std::thread::scope(|scope| {
         for turn in 0..4 {
-            let (policy, good) = (&policy, &good);
+            let policy = &policy;
+            let good = &good;
             scope.spawn(move || {
                 for number in 0..100 {
                     let one = &good[(turn + number) % good.len()];

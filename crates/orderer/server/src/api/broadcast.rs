@@ -166,7 +166,8 @@ impl MessageValidator {
         channel: &ChannelHandle,
         envelope: RawEnvelope,
     ) -> Result<(), SubmitError> {
-        let (validator, view) = (self.clone(), channel.view().borrow().clone());
+        let validator = self.clone();
+        let view = channel.view().borrow().clone();
         let validated_at = Some(view.config.sequence());
         let validated =
             self.run(move || validator.validate(&view, RequestClass::ConfigUpdate, &envelope));
@@ -248,7 +249,8 @@ impl MessageValidator {
         let validated = received
             .ready_chunks(MAX_VALIDATION_BATCH)
             .map(move |batch| {
-                let (validator, validate) = (validator.clone(), validate.clone());
+                let validator = validator.clone();
+                let validate = validate.clone();
                 async move { validator.validate_batch(batch, validate).await }
             })
             .buffered(self.count)
@@ -485,12 +487,17 @@ impl Broadcast {
     {
         let peer: Arc<str> = peer.into();
         let budget = Arc::new(Semaphore::new(MAX_BYTES_IN_FLIGHT as usize));
-        let (this, reader) = (self.clone(), peer.clone());
+        let this = self.clone();
+        let reader = peer.clone();
         let received = requests.then(move |request| {
-            let (this, budget, peer) = (this.clone(), budget.clone(), reader.clone());
+            let this = this.clone();
+            let budget = budget.clone();
+            let peer = reader.clone();
             async move { this.receive(&peer, request?, budget).await }
         });
-        let (validating, queuing, responder) = (self.clone(), self.clone(), self.clone());
+        let validating = self.clone();
+        let queuing = self.clone();
+        let responder = self.clone();
         let responses = self.validator.pipeline(
             received,
             move |received| validating.validate_received(received),
@@ -500,7 +507,8 @@ impl Broadcast {
                 async move { this.queue(validated).await }
             },
             move |queued| {
-                let (this, peer) = (responder.clone(), peer.clone());
+                let this = responder.clone();
+                let peer = peer.clone();
                 async move { this.respond(&peer, queued).await }
             },
         );
@@ -535,7 +543,8 @@ impl Broadcast {
                 (labels(&header, !is_unserved), route)
             }
             Err(rejection) => {
-                let (channel, kind) = (UNKNOWN.to_owned(), UNKNOWN.to_owned());
+                let channel = UNKNOWN.to_owned();
+                let kind = UNKNOWN.to_owned();
                 let is_served = false;
                 let labels = Labels { channel, is_served, kind };
                 (labels, Err(rejection))

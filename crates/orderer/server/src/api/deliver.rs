@@ -276,7 +276,8 @@ impl Inner {
                  seekInfo payload: {error}");
             Status::BadRequest
         })?;
-        let (outage, best_effort) = (channel.outage(), seek::is_best_effort(&seek));
+        let outage = channel.outage();
+        let best_effort = seek::is_best_effort(&seek);
         if !best_effort && is_unavailable(&outage) {
             tracing::warn!(target: LOG_TARGET,
                 "[channel: {id}] Rejecting deliver request for {from} because of consenter error");
@@ -294,7 +295,8 @@ impl Inner {
                 "[channel: {id}] Received seekInfo message from {from} with missing start or stop");
             return Err(Status::BadRequest);
         };
-        let (oldest, height) = (channel.store().first_block(), channel.store().height());
+        let oldest = channel.store().first_block();
+        let height = channel.store().height();
         let (first, last) = seek::resolve(start, stop, oldest, height).map_err(|error| {
             if error.status != Status::NotFound {
                 tracing::warn!(target: LOG_TARGET,
@@ -365,7 +367,8 @@ impl ActiveRequest {
         };
         self.wait_for_block(number, caller).await?;
         let block = self.read_block(number, caller).await?;
-        let (id, from) = (&self.id, caller.address);
+        let id = &self.id;
+        let from = caller.address;
         // Check after reading the block: if this orderer's role in the channel has changed, the
         // block may have been written under a configuration that this stream cannot see.
         if self.outage.has_changed().is_err() {

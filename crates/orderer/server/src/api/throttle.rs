@@ -65,7 +65,8 @@ impl Broadcast for Throttled {
         let issuer = Certificate::from_der(&certificate.der).ok();
         let issuer = issuer.as_ref().and_then(Certificate::authority_key_id);
         let organisation: Arc<[u8]> = issuer.unwrap_or_default().into();
-        let (clients, organisations) = (self.clients.clone(), self.organisations.clone());
+        let clients = self.clients.clone();
+        let organisations = self.organisations.clone();
         let clock = self.clock.clone();
         let throttled = requests.then(move |request| {
             let now = clock.monotonic();
@@ -160,7 +161,8 @@ mod tests {
         from: Duration,
         to: Duration,
     ) -> u32 {
-        let (mut now, mut count) = (from, 0);
+        let mut now = from;
+        let mut count = 0;
         loop {
             now = now.max(limiter.reserve(client_key, now));
             if now >= to {
@@ -179,9 +181,11 @@ mod tests {
         let limiter = limiter(500);
         assert_eq!(count_allowed(&limiter, &client_key(1), SECOND, 11 * SECOND), 5000);
         // A second client starts, and each gets half of the rate.
-        let (mut first, mut second) = (0, 0);
+        let mut first = 0;
+        let mut second = 0;
         for step in 110..210 {
-            let (from, to) = (SECOND * step / 10, SECOND * (step + 1) / 10);
+            let from = SECOND * step / 10;
+            let to = SECOND * (step + 1) / 10;
             second += count_allowed(&limiter, &client_key(2), from, to);
             first += count_allowed(&limiter, &client_key(1), from, to);
         }

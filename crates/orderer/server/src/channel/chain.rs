@@ -233,7 +233,8 @@ impl Chain {
     ) -> Result<Option<AppendedBlock>, ApplyError> {
         let block = Block::decode(data).map_err(|error| ApplyError::InvalidEntry(index, error))?;
         let header = block.header.as_ref().ok_or(ApplyError::NoHeader(index))?;
-        let (number, tip) = (BlockNumber(header.number), self.tip.number);
+        let number = BlockNumber(header.number);
+        let tip = self.tip.number;
         if number <= tip {
             log!(
                 debug,
@@ -267,7 +268,8 @@ impl Chain {
         }
         let consenters = change.map_or(&self.consenters, |change| &change.consenters);
         let metadata = consenters.metadata(self.raft_index);
-        let (signer, nonce) = (self.signer.as_ref(), self.entropy.bytes());
+        let signer = self.signer.as_ref();
+        let nonce = self.entropy.bytes();
         let stored = assembly::finalise_block(block, last_config, &metadata, signer, nonce)?;
         log!(info, self.label, "Writing block [{number}] (Raft index: {index}) to ledger");
         self.last_committed_block = number;
@@ -282,7 +284,8 @@ impl Chain {
         active: &[RaftId],
         outbox: &mut Outbox,
     ) -> Result<AppendedBlock, ApplyError> {
-        let (number, tip) = (stored.number(), self.tip.number);
+        let number = stored.number();
+        let tip = self.tip.number;
         if number != tip + 1 || stored.header().previous_hash.as_ref() != self.tip.hash {
             return Err(ApplyError::FetchedGap { number, tip });
         }
@@ -315,7 +318,8 @@ impl Chain {
         let block = Block::decode(snapshot.data.clone()).ok();
         let header = block.and_then(|block| block.header);
         let header = header.ok_or(ApplyError::InvalidSnapshot(snapshot.index))?;
-        let (number, tip) = (BlockNumber(header.number), self.tip.number);
+        let number = BlockNumber(header.number);
+        let tip = self.tip.number;
         if number <= tip {
             log!(
                 debug,

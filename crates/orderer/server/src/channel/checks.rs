@@ -244,7 +244,8 @@ pub fn validate_update(
     rules: &ValidationRules,
     now: UnixTime,
 ) -> Result<RawEnvelope, Rejection> {
-    let (config, channel) = (context.config, context.config.channel_id());
+    let config = context.config;
+    let channel = context.config.channel_id();
     let failed = |stage: &str, rejection: Rejection| {
         let context = format!("config update for existing channel did not pass {stage} checks");
         rejection.with_context(&context)
@@ -254,7 +255,8 @@ pub fn validate_update(
         .propose_update(envelope)
         .map_err(|error| Rejection::invalid_update(channel, error))?;
     let numbers = |ids: &[RaftId]| ids.iter().map(|id| id.0).collect::<Vec<_>>();
-    let (consenters, active) = (numbers(context.consenters), numbers(context.active));
+    let consenters = numbers(context.consenters);
+    let active = numbers(context.active);
     raft_config::check_change(config, &proposed.next, &consenters, &active, now)
         .map_err(|error| Rejection::invalid_update(channel, error))?;
     let data = proposed.envelope.encode_to_vec();
@@ -286,7 +288,8 @@ pub fn validate_creation(
     let channel = proposed.next.channel_id();
     let data = proposed.envelope.encode_to_vec();
     let config = signed_envelope(context, now, HeaderType::Config, channel, data)?;
-    let (channel, data) = (system.channel_id(), config.encoded().to_vec());
+    let channel = system.channel_id();
+    let data = config.encoded().to_vec();
     let message = signed_envelope(context, now, HeaderType::OrdererTransaction, channel, data)?;
     validate_envelope(system, &message, rules, now)?;
     system.check_creation(&proposed, channels, now).map_err(|error| {

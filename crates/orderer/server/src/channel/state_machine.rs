@@ -405,7 +405,8 @@ impl Channel {
 
     /// Takes a snapshot before `SnapshotIntervalSize` is reached, to shrink the shared WAL.
     fn force_snapshot(&mut self, newest: &StoredBlock) {
-        let (number, index) = (newest.number(), self.committed.applied());
+        let number = newest.number();
+        let index = self.committed.applied();
         if number == self.tip().number && self.wal_usage_exceeds(0) {
             log!(
                 info,
@@ -564,7 +565,8 @@ impl Channel {
     }
 
     fn apply_block(&mut self, index: LogIndex, data: Bytes) {
-        let (active, outbox) = (self.activity.active(), &mut self.outbox);
+        let active = self.activity.active();
+        let outbox = &mut self.outbox;
         let block = data.clone();
         match self.chain.append_committed(index, block, active, outbox) {
             Ok(Some(block)) => {
@@ -733,7 +735,9 @@ impl Channel {
 
     /// Takes a Raft snapshot at log index `index`, whose `data` is the newest block.
     fn take_snapshot(&mut self, index: LogIndex, data: Bytes) {
-        let (number, group, outbox) = (self.tip().number, &mut self.group, &mut self.outbox);
+        let number = self.tip().number;
+        let group = &mut self.group;
+        let outbox = &mut self.outbox;
         self.snapshotter.take(index, number, data, group, outbox);
     }
 

@@ -168,7 +168,8 @@ impl Connection {
     }
 
     fn start(&self) {
-        let (shared, tasks) = (self.shared.clone(), &self.shared.dialler.tasks);
+        let shared = self.shared.clone();
+        let tasks = &self.shared.dialler.tasks;
         let name = format!("connection to {}", shared.destination);
         let shutdown = tasks.shutdown().clone();
         tasks.spawn(name, async move {
@@ -186,7 +187,8 @@ impl Connection {
 impl Shared {
     /// Dials another orderer, drives the connection until it closes, and returns the reason.
     async fn run(&self) -> Arc<str> {
-        let (destination, dialler) = (&self.destination, &self.dialler);
+        let destination = &self.destination;
+        let dialler = &self.dialler;
         let dialling = dial(destination, dialler.tls.as_ref(), &dialler.tasks);
         let (link, mut driver) = match timeout(dialler.dial_timeout, dialling).await {
             Ok(Ok(connected)) => connected,

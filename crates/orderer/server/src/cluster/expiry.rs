@@ -29,7 +29,8 @@ pub(crate) fn track_expiry(role: &'static str, not_after: UnixTime, clock: &Cloc
         tracing::warn!(target: LOG, "{warning}");
         return;
     }
-    let (clock, shutdown) = (clock.clone(), tasks.shutdown().clone());
+    let clock = clock.clone();
+    let shutdown = tasks.shutdown().clone();
     tasks.spawn(format!("track expiry of the {role} certificate"), async move {
         loop {
             let remaining = not_after.0.saturating_sub(clock.now_seconds());
@@ -54,11 +55,13 @@ fn expiry_messages(role: &str, not_after: i64, remaining: i64) -> (Option<String
     }
     let end = OffsetDateTime::from_unix_timestamp(not_after).ok();
     let info = end.map(|end| {
-        let (date, (hour, minute, second)) = (end.date(), end.to_hms());
+        let date = end.date();
+        let (hour, minute, second) = end.to_hms();
         let time = format!("{hour:02}:{minute:02}:{second:02}");
         format!("The {role} certificate will expire on {date} {time} +0000 UTC")
     });
-    let (days, hours) = (remaining / DAY, remaining % DAY / HOUR);
+    let days = remaining / DAY;
+    let hours = remaining % DAY / HOUR;
     let warning = (remaining < WEEK)
         .then(|| format!("The {role} certificate expires within {days} days and {hours} hours"));
     (info, warning)

@@ -90,7 +90,8 @@ impl StreamingService<Bytes> for StepService {
         let negotiated = [super::TRANSACTIONS, super::HEARTBEATS]
             .into_iter()
             .find(|known| requested.is_some_and(|requested| requested == known));
-        let (core, dispatch) = (self.core.clone(), self.dispatch.clone());
+        let core = self.core.clone();
+        let dispatch = self.dispatch.clone();
         let caller = Caller::new(request.extensions().get());
         let call = StepCall {
             caller: caller.clone(),
@@ -164,7 +165,8 @@ struct StepCall {
 
 impl StepCall {
     fn serve(self, reader: StepReader) -> BoxStream<'static, Result<Bytes, Status>> {
-        let (caller, dispatch) = (&self.caller, reader.dispatch.clone());
+        let caller = &self.caller;
+        let dispatch = reader.dispatch.clone();
         tracing::debug!(target: LOG, "Connection from {}({})", caller.name(), caller.address);
         let forwarded = stream::unfold(Some(reader), |reader| async move {
             let mut reader = reader?;
@@ -205,7 +207,8 @@ impl StepCall {
         let elapsed = GoDuration::from(self.started.elapsed());
         let code = outcome.as_ref().map_or_else(Status::code, |()| Code::Ok);
         self.metrics.finish(code);
-        let (name, address) = (self.caller.name(), &self.caller.address);
+        let name = self.caller.name();
+        let address = &self.caller.address;
         match &outcome {
             Ok(()) => tracing::debug!(target: LOG, "{name}({address}) disconnected"),
             Err(status) => tracing::info!(
@@ -245,7 +248,8 @@ impl StepReader {
     async fn next(&mut self) -> Result<Option<Forwarded>, Status> {
         loop {
             let message = self.requests.message().await.map_err(|status| {
-                let (address, reason) = (&self.caller.address, status.message());
+                let address = &self.caller.address;
+                let reason = status.message();
                 if status.code() == Code::OutOfRange {
                     return oversized_message(&status, address);
                 }
@@ -268,7 +272,9 @@ impl StepReader {
     }
 
     fn on_consensus(&mut self, request: ConsensusRequest) -> Result<(), StepError> {
-        let (channel, payload, metadata) = (request.channel, request.payload, request.metadata);
+        let channel = request.channel;
+        let payload = request.payload;
+        let metadata = request.metadata;
         self.warn_if_expiring(&channel);
         let from = self.core.authenticate(&channel, self.caller.public_key());
         match from.and_then(|from| self.dispatch.consensus(&channel, from, payload, metadata)) {

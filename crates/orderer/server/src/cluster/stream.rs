@@ -289,7 +289,8 @@ impl SendQueue {
             }
             Err(TrySendError::Full(_)) => {
                 slot.current = None;
-                let (endpoint, channel) = (&*self.label.endpoint, &*self.label.channel);
+                let endpoint = &*self.label.endpoint;
+                let channel = &*self.label.channel;
                 let dropped = &self.context.metrics.msg_dropped_count;
                 dropped.with([endpoint, channel]).inc();
                 tracing::debug!(target: LOG, %channel,
@@ -385,8 +386,11 @@ impl SendQueue {
     }
 
     fn start(&self) -> OpenStream {
-        let (label, kind, metrics) = (&self.label, self.label.kind.name(), &self.context.metrics);
-        let (endpoint, channel) = (&*label.endpoint, &*label.channel);
+        let label = &self.label;
+        let kind = self.label.kind.name();
+        let metrics = &self.context.metrics;
+        let endpoint = &*label.endpoint;
+        let channel = &*label.channel;
         let capacity = match label.kind {
             StreamKind::Heartbeats => HEARTBEAT_QUEUE_CAPACITY,
             _ => self.context.options.send_buffer_size.max(1),
@@ -434,7 +438,8 @@ struct Worker {
 impl Worker {
     async fn run(self, receiver: mpsc::Receiver<QueuedRequest>) {
         let StreamState { context, label, .. } = &*self.stream;
-        let (metrics, channel) = (&context.metrics, &*label.channel);
+        let metrics = &context.metrics;
+        let channel = &*label.channel;
         let gauges = [&metrics.egress_queue_workers, &metrics.egress_stream_count]
             .map(|family| GaugeGuard::new(family.with([channel])));
         let started = Instant::now();
@@ -466,7 +471,8 @@ impl Worker {
         }
         slot.reason = Some(reason.clone());
         drop(slot);
-        let (kind, destination) = (label.kind.name(), label.destination());
+        let kind = label.kind.name();
+        let destination = label.destination();
         let message = format!("The {kind} stream to {destination} ended: {reason}");
         if already_logged {
             tracing::debug!(target: LOG, %channel, "{message}");
@@ -482,7 +488,8 @@ impl Worker {
             Ok(link) => link,
             Err(ConnectError(reason)) => return (reason, false),
         };
-        let (options, label) = (&self.stream.context.options, &self.stream.label);
+        let options = &self.stream.context.options;
+        let label = &self.stream.label;
         let tracker = &self.stream.responses;
         let outgoing = Outgoing {
             stream: self.stream.clone(),
@@ -568,7 +575,8 @@ impl Worker {
 
 /// Formats the gRPC status that ended a stream, including the peer's message.
 fn status_text(status: &tonic::Status) -> Arc<str> {
-    let (code, message) = (status.code(), status.message());
+    let code = status.code();
+    let message = status.message();
     format!("rpc error: code = {code:?} desc = {message}").into()
 }
 

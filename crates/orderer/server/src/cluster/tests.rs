@@ -140,7 +140,8 @@ impl Dispatch for Recorder {
     }
 
     fn submit(&self, forwarded: ForwardedStream, is_acknowledged: bool) -> OutcomeStream {
-        let (sender, stuck) = (self.received.clone(), self.stuck);
+        let sender = self.received.clone();
+        let stuck = self.stuck;
         let outcomes = forwarded.then(move |forwarded| {
             let sender = sender.clone();
             async move {
@@ -225,7 +226,8 @@ impl NodeSetup {
     }
 
     async fn start(self) -> Node {
-        let (tasks, metrics) = (Tasks::new("node"), Metrics::new());
+        let tasks = Tasks::new("node");
+        let metrics = Metrics::new();
         let orderer_metrics = OrdererMetrics::new(&metrics, false);
         let transport = Transport::new(
             self.options,
@@ -347,7 +349,8 @@ fn unreachable_address() -> SocketAddr {
 }
 
 async fn pair(left: NodeSetup, right: NodeSetup) -> (Node, Node) {
-    let (left, right) = (left.start().await, right.start().await);
+    let left = left.start().await;
+    let right = right.start().await;
     let members = members([left.address, right.address, unreachable_address()]);
     left.transport.configure("fixture", &members);
     right.transport.configure("fixture", &members);
@@ -366,7 +369,9 @@ async fn captured_requests_arrive_unchanged_and_in_order() {
     for request in captured_requests() {
         match wire::Step::decode(request.into()).unwrap() {
             wire::Step::Consensus(request) => {
-                let (channel, payload, metadata) = ("fixture", request.payload, request.metadata);
+                let channel = "fixture";
+                let payload = request.payload;
+                let metadata = request.metadata;
                 let payloads = std::slice::from_ref(&payload);
                 let sent = left.transport.send(channel, RaftId(2), payloads, &metadata);
                 assert_eq!(sent, SendOutcome::Queued);
@@ -516,7 +521,8 @@ async fn shared_heartbeat_stream_survives_rejections() {
 
 #[tokio::test]
 async fn idle_channels_spawn_no_tasks() {
-    let (left, right) = (start(0).await, start(1).await);
+    let left = start(0).await;
+    let right = start(1).await;
     let before = left.tasks.running();
     let members = members([left.address, right.address, unreachable_address()]);
     for index in 0..1000 {
@@ -632,7 +638,8 @@ async fn invalid_callers_and_requests_get_fabric_errors() {
         if let Some(expected) = result.strip_prefix("closed with gRPC status ") {
             let call = step(node.address, caller, request.into());
             let status = timeout(TIMEOUT, call).await.unwrap().unwrap_err();
-            let (code, message) = (status.code(), status.message());
+            let code = status.code();
+            let message = status.message();
             let received = format!("{} {code:?}: {message}", code as i32);
             assert_eq!(received, expected, "{name}");
         } else {
@@ -679,7 +686,8 @@ async fn transport_reconnects_to_restarted_orderer() {
 async fn consenter_is_unreachable_only_when_reconnecting_fails() {
     pace_clock();
     let unreachable_after = Duration::from_millis(1500);
-    let (left, right) = (start(0).await, start(1).await);
+    let left = start(0).await;
+    let right = start(1).await;
     let relay = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let relay_address = relay.local_addr().unwrap();
     left.configure_with(relay_address);
@@ -771,7 +779,8 @@ async fn forwarding_to_bad_destinations_fails_with_specific_errors() {
 #[tokio::test(start_paused = true)]
 async fn stalled_transaction_stream_times_out_without_blocking_consensus() {
     pace_clock();
-    let (mut left, mut right) = (NodeSetup::new(0), NodeSetup::new(1));
+    let mut left = NodeSetup::new(0);
+    let mut right = NodeSetup::new(1);
     left.options.rpc_timeout = Duration::from_millis(200);
     left.options.send_buffer_size = 2;
     right.stuck = true;
@@ -807,11 +816,13 @@ async fn expired_certificate_is_accepted_within_grace_period() {
     let certificate = certificate("special/orderer4-tls-expired");
     for (grace, connects) in [(0, false), (51 * 60 + 30, true)] {
         let grace = Duration::from_secs(grace);
-        let (mut left, mut right) = (NodeSetup::new(0), NodeSetup::new(4));
+        let mut left = NodeSetup::new(0);
+        let mut right = NodeSetup::new(4);
         left.client.grace = grace;
         right.server.grace = grace;
         right.server.credentials = expired.clone();
-        let (left, mut right) = (left.start().await, right.start().await);
+        let left = left.start().await;
+        let mut right = right.start().await;
         let mut members = members([left.address, unreachable_address(), unreachable_address()]);
         members.push(Member {
             client_cert: certificate.clone(),
@@ -835,7 +846,8 @@ async fn expired_certificate_is_accepted_within_grace_period() {
 #[tokio::test]
 async fn connection_succeeds_once_certificate_becomes_valid() {
     let time = Arc::new(AtomicI64::new(NOW - 24 * 3600));
-    let (mut left, right) = (NodeSetup::new(0), NodeSetup::new(1));
+    let mut left = NodeSetup::new(0);
+    let right = NodeSetup::new(1);
     let source = time.clone();
     left.client.clock = Arc::new(move || UnixTime(source.load(Ordering::Relaxed)));
     let (left, mut right) = pair(left, right).await;
@@ -849,7 +861,8 @@ async fn connection_succeeds_once_certificate_becomes_valid() {
 
 #[tokio::test]
 async fn new_root_ca_is_trusted_without_restart() {
-    let (left, right) = (NodeSetup::new(0), NodeSetup::new(1));
+    let left = NodeSetup::new(0);
+    let right = NodeSetup::new(1);
     let known = right.server.roots.clone();
     let org1 =
         read_fixture("crypto/peerOrganizations/org1.test/msp/tlscacerts/tlsca.org1.test-cert.pem");
@@ -869,7 +882,8 @@ async fn new_root_ca_is_trusted_without_restart() {
 
 #[tokio::test]
 async fn server_with_wrong_key_is_rejected() {
-    let (left, right) = (start(0).await, start(2).await);
+    let left = start(0).await;
+    let right = start(2).await;
     left.configure_with(right.address);
     let text = left.submit_error("fixture", 2).await;
     assert!(text.contains("doesn't match"), "{text}");
@@ -888,7 +902,8 @@ fn rotation_members(left: SocketAddr, right: SocketAddr, rotated: bool) -> Vec<M
 
 #[tokio::test]
 async fn both_keys_are_accepted_until_the_new_key_is_presented() {
-    let (mut left, mut right) = (start(0).await, start(2).await);
+    let mut left = start(0).await;
+    let mut right = start(2).await;
     let original = rotation_members(left.address, right.address, false);
     right.transport.configure("fixture", &original);
     left.transport.configure("fixture", &original);
@@ -921,7 +936,8 @@ async fn both_keys_are_accepted_until_the_new_key_is_presented() {
 /// restarted.
 #[tokio::test]
 async fn server_only_rotation_is_pending_until_the_new_key_is_presented() {
-    let (left, mut right) = (start(0).await, start(2).await);
+    let left = start(0).await;
+    let mut right = start(2).await;
     let original = rotation_members(left.address, right.address, false);
     right.transport.configure("fixture", &original);
     left.transport.configure("fixture", &original);
@@ -964,7 +980,8 @@ fn isolated_transport() -> Transport {
 #[tokio::test]
 async fn previous_key_is_dropped_when_another_consenter_uses_it() {
     let node = isolated_transport();
-    let (left, right) = (unreachable_address(), unreachable_address());
+    let left = unreachable_address();
+    let right = unreachable_address();
     node.configure("fixture", &rotation_members(left, right, false));
     let mut members = rotation_members(left, right, true);
     node.configure("fixture", &members);

@@ -142,7 +142,8 @@ fn decode_string(bytes: &[u8]) -> Result<String, StepDecodeError> {
 pub(super) fn encode_consensus(channel: &str, payload: &[Bytes], metadata: &Bytes) -> Vec<Bytes> {
     let length = payload.iter().map(Bytes::len).sum();
     let other_fields_length = field_length(channel.len()) + field_length(metadata.len());
-    let (mut prefix, mut suffix) = (Vec::with_capacity(channel.len() + 16), Vec::new());
+    let mut prefix = Vec::with_capacity(channel.len() + 16);
+    let mut suffix = Vec::new();
     wire::put_header(&mut prefix, 1, other_fields_length + field_length(length));
     put_bytes_field(&mut prefix, 1, channel.as_bytes());
     if length > 0 {
@@ -155,7 +156,8 @@ pub(super) fn encode_consensus(channel: &str, payload: &[Bytes], metadata: &Byte
 /// Encodes a `StepRequest` that forwards a transaction to another orderer.
 pub(super) fn encode_submit(channel: &str, transaction: &Transaction) -> Bytes {
     let envelope = &transaction.envelope;
-    let (mut before, mut after) = (Vec::new(), Vec::new());
+    let mut before = Vec::new();
+    let mut after = Vec::new();
     put_bytes_field(&mut before, 1, channel.as_bytes());
     if let Some(sequence @ 1..) = transaction.validated_at {
         wire::put_varint(&mut before, 2, sequence);
@@ -290,7 +292,8 @@ mod tests {
                 payload: payload.clone().into(),
                 metadata: metadata.clone().into(),
             }));
-            let (payload, metadata) = (Bytes::from(payload), Bytes::from(metadata));
+            let payload = Bytes::from(payload);
+            let metadata = Bytes::from(metadata);
             let chunks = encode_consensus(&channel, std::slice::from_ref(&payload), &metadata);
             prop_assert_eq!(chunks.concat(), protobuf);
             let envelope = common::Envelope { payload, signature: metadata };

@@ -250,7 +250,8 @@ fn empty_config_yields_defaults_and_fabric_notices() {
             "General.LocalMSPID unset, setting to SampleOrg",
             "General.Authentication.TimeWindow unset, setting to 15m0s",
         ] {
-            let (notice, notices) = (ConfigNotice::Info(notice.to_owned()), &loaded.notices);
+            let notice = ConfigNotice::Info(notice.to_owned());
+            let notices = &loaded.notices;
             assert!(notices.contains(&notice), "{notice:?}: {notices:?}");
         }
     }
@@ -381,7 +382,8 @@ fn fabric_v3_keys_are_accepted() {
     ReplicationPolicy: consensus
 ";
     let loaded = parse_with(text, &[]).unwrap();
-    let (general, defaults) = (loaded.options.general, Options::default().general);
+    let general = loaded.options.general;
+    let defaults = Options::default().general;
     assert_eq!(general.throttling, defaults.throttling);
     assert_eq!(general.cluster, defaults.cluster);
     assert_eq!(warnings(&loaded.notices), Vec::<&str>::new());

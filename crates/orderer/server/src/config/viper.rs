@@ -115,7 +115,8 @@ pub(super) fn decode<T>(
         let problems = problems.map(|problem| format!("'{}' {}", problem.key, problem.reason));
         OptionsError::Invalid { problems: problems.collect() }
     })?;
-    let (notes, warnings) = (summary.notes.into_iter(), summary.warnings.into_iter());
+    let notes = summary.notes.into_iter();
+    let warnings = summary.warnings.into_iter();
     let notices = notes
         .map(|note| ConfigNotice::Info(note.reason))
         .chain(warnings.map(|warning| ConfigNotice::Warning(warning.reason)));
@@ -327,13 +328,15 @@ impl<'a> Section<'a> {
         if !self.check_loggable(key, name) {
             return self.resolve(REDACTED);
         }
-        let (path, full_key) = (self.resolve(name), self.walker.full_key(key));
+        let path = self.resolve(name);
+        let full_key = self.walker.full_key(key);
         // Choosing the wrong one of two Raft directories would look like the loss of the WAL.
         if full_key.starts_with("Consensus.")
             && let (Ok(ours), Ok(fabrics)) = (path.canonicalize(), Path::new(name).canonicalize())
             && ours != fabrics
         {
-            let (ours, fabrics) = (ours.display(), fabrics.display());
+            let ours = ours.display();
+            let fabrics = fabrics.display();
             let reason = format!("could mean {ours} or {fabrics}; specify an absolute path");
             self.reject(key, &reason);
         }
@@ -437,7 +440,8 @@ impl<'a> Section<'a> {
         }
         if !text.is_empty() {
             let known: Vec<&str> = choices.iter().map(|(label, _)| *label).collect();
-            let (text, known) = (excerpt(&text), known.join(", "));
+            let text = excerpt(&text);
+            let known = known.join(", ");
             self.reject(key, &format!("is `{text}`, but must be one of {known}"));
         }
         choices[0].1
@@ -501,7 +505,8 @@ impl<'a> Section<'a> {
 
 impl Drop for Section<'_> {
     fn drop(&mut self) {
-        let (mut names, mut hints) = (Vec::new(), String::new());
+        let mut names = Vec::new();
+        let mut hints = String::new();
         for (name, _) in self.walker.unknown_members() {
             let similar = self.walker.similar_key(name);
             let is_duplicate =

@@ -217,7 +217,8 @@ pub(super) struct ProcessCollector {
 impl ProcessCollector {
     pub(super) fn new() -> Self {
         let describe = |family: &MetricFamily| {
-            let (name, help) = (family.name().to_owned(), family.help().to_owned());
+            let name = family.name().to_owned();
+            let help = family.help().to_owned();
             Desc::new(name, help, Vec::new(), std::collections::HashMap::new())
                 .expect("the hard-coded metric names are valid")
         };

@@ -35,7 +35,9 @@ pub(crate) fn spawn_wal_metrics(
     clock: &Clock,
     tasks: &Tasks,
 ) {
-    let (log, metrics, clock) = (log.clone(), metrics.clone(), clock.clone());
+    let log = log.clone();
+    let metrics = metrics.clone();
+    let clock = clock.clone();
     let shutdown = tasks.shutdown().clone();
     let to_gauge = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     tasks.spawn("WAL size metrics", async move {

@@ -41,7 +41,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(100);
 /// Starts a task that periodically sends `metrics` to the StatsD server configured in `options`.
 /// The task sends a final update when `tasks` shut down.
 pub(crate) fn start(tasks: &Tasks, options: &Statsd, metrics: OrdererMetrics) {
-    let (options, shutdown) = (options.clone(), tasks.shutdown().clone());
+    let options = options.clone();
+    let shutdown = tasks.shutdown().clone();
     tasks.spawn("statsd", async move {
         let mut lines = LineEncoder::new(&options.prefix, metrics);
         let mut sender = StatsdSender::new(options.network, options.address.clone());
@@ -200,7 +201,8 @@ fn encode_durations(
     if added_up_to(counts.len() - 1) == 1 {
         return write(sum - previous_sum, 1.0);
     }
-    let (mut lower, mut below) = (0.0, 0);
+    let mut lower = 0.0;
+    let mut below = 0;
     for index in 0..counts.len() {
         // The overflow bucket has no upper bound, so use its lower bound.
         let upper = histogram
@@ -213,7 +215,8 @@ fn encode_durations(
         if bucket_count > 0 {
             write((lower + upper) / 2.0, 1.0 / bucket_count as f64);
         }
-        (lower, below) = (upper, added_up_to(index));
+        lower = upper;
+        below = added_up_to(index);
     }
 }
 

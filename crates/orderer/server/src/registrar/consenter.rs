@@ -255,7 +255,8 @@ impl StoredChain {
             store: self.store.clone(),
             context: context.clone(),
         });
-        let (spawner, mark) = (tasks.clone(), (context.clone(), name));
+        let spawner = tasks.clone();
+        let mark = (context.clone(), name);
         let on_first_write = move || {
             if !incarnation.has_started() {
                 let (context, channel) = mark;

@@ -157,7 +157,8 @@ pub(crate) fn start(start: FollowerStart, tasks: &Tasks) -> Follower {
     let (outage_tx, outage) = watch::channel(true);
     let store = start.store.clone();
     let shutdown = tasks.shutdown().clone();
-    let (metrics, name) = (start.metrics.clone(), start.name.clone());
+    let metrics = start.metrics.clone();
+    let name = start.name.clone();
     tasks.spawn(format!("follower of channel {}", start.name), async move {
         let state_tx = state.clone();
         let task = FollowerTask { start, state, config, _outage: outage_tx };
@@ -195,7 +196,8 @@ impl FollowerTask {
         puller.set_target(target_block.unwrap_or_default());
         info!(target: LOG, channel = %name, height = self.start.store.height().0,
             "Starting to follow the channel");
-        let (mut unsynced, mut syncing) = (0, None);
+        let mut unsynced = 0;
+        let mut syncing = None;
         let mut estimator = RateEstimator::default();
         // The ledger height of the most recent source.
         let mut source_height = None;
@@ -344,7 +346,8 @@ impl FollowerTask {
         if let FollowTarget::Block(block) = &start.target {
             verifier = verifier.expect(block.number(), *block.header_hash());
         }
-        let (context, sources) = (start.puller.clone(), start.config.orderer_endpoints());
+        let context = start.puller.clone();
+        let sources = start.config.orderer_endpoints();
         Ok(Puller::new(context, &start.name, sources, Some(verifier)))
     }
 
@@ -389,7 +392,8 @@ impl FollowerTask {
             info!(target: LOG, channel = %self.start.name,
                 "Pulled all blocks up to eviction block.");
         }
-        let (ledgers, name) = (self.start.ledgers.clone(), self.start.name.clone());
+        let ledgers = self.start.ledgers.clone();
+        let name = self.start.name.clone();
         try_blocking("remove join block", move || ledgers.remove_join_block(&name)).await?;
         self.state.send_modify(|state| state.onboarding = false);
         Ok(())

@@ -90,7 +90,8 @@ pub(super) async fn onboard(
     context: &RegistrarContext,
     join: JoinBlock,
 ) -> Result<(), OnboardingError> {
-    let (name, number) = (join.channel.clone(), join.number());
+    let name = join.channel.clone();
+    let number = join.number();
     info!(target: LOG, "Will now replicate chains");
     let sources = join.config.orderer_endpoints();
     let store = open_ledger(context, &name).await?;
@@ -230,7 +231,8 @@ async fn open_ledger(
     context: &RegistrarContext,
     channel: &str,
 ) -> Result<BlockStore, OnboardingError> {
-    let (ledgers, name) = (context.ledgers.clone(), channel.to_owned());
+    let ledgers = context.ledgers.clone();
+    let name = channel.to_owned();
     let opened = blocking("open ledger", move || ledgers.get_or_create(&name)).await?;
     opened.map_err(store_error(channel))
 }
@@ -258,7 +260,9 @@ async fn created(
     store: &BlockStore,
     last: BlockNumber,
 ) -> Result<Vec<String>, OnboardingError> {
-    let (ledgers, store, system) = (context.ledgers.clone(), store.clone(), system.to_owned());
+    let ledgers = context.ledgers.clone();
+    let store = store.clone();
+    let system = system.to_owned();
     blocking("read system channel", move || {
         let mut channels = BTreeMap::new();
         for number in BlockNumber::ZERO.through(last) {

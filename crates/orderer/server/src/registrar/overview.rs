@@ -173,7 +173,9 @@ fn raft_overview(
 /// one counts towards the quorum.
 pub(crate) fn readiness_report(registrar: &Registrar) -> ReadinessReport {
     let mut channels = serde_json::Map::new();
-    let (mut all_have_leader, mut unavailable, mut failed) = (true, false, false);
+    let mut all_have_leader = true;
+    let mut unavailable = false;
+    let mut failed = false;
     let mut recovering = Vec::new();
     for name in registrar.channels() {
         let Some(info) = registrar.info(&name) else {

@@ -441,7 +441,8 @@ impl Puller {
             Some(session) => session,
             None => self.connect(number).await?,
         };
-        let (endpoint, last) = (session.endpoint.clone(), session.last);
+        let endpoint = session.endpoint.clone();
+        let last = session.last;
         let is_lagging = last < number && number <= self.target.max(self.newest_reported);
         let filling = self.fill_buffer(&mut session, number);
         let keep_session = if is_lagging {
@@ -514,7 +515,8 @@ impl Puller {
         let max_bytes = MAX_VERIFY_BATCH_BYTES.min(self.context.options.buffer_bytes);
         let clock = self.context.clock.clone();
         let started = clock.monotonic();
-        let (mut received, mut bytes) = (Vec::new(), 0usize);
+        let mut received = Vec::new();
+        let mut bytes = 0usize;
         let mut next = number;
         let keep_session = loop {
             let block = match self.receive(session, next).await {

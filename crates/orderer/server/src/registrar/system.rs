@@ -134,7 +134,8 @@ impl RegistrarTask {
             "Join-block was found for the system channel: {name}, number: {}", join.number());
         let ledgers = self.context.ledgers.clone();
         if join.number() == BlockNumber::ZERO {
-            let (ledgers, channel) = (ledgers.clone(), name.clone());
+            let ledgers = ledgers.clone();
+            let channel = name.clone();
             blocking("write genesis block", move || {
                 let store = ledgers.get_or_create(&channel)?;
                 if store.height() == BlockNumber::ZERO {
@@ -159,8 +160,11 @@ impl RegistrarTask {
         let name = join.channel.clone();
         info!(target: LOG,
             "Joining system channel '{name}', with config block number: {}", join.number());
-        let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
-        let (number, block, config) = (join.number(), join.block, join.config);
+        let ledgers = self.context.ledgers.clone();
+        let channel = name.clone();
+        let number = join.number();
+        let block = join.block;
+        let config = join.config;
         let opened = try_blocking("write genesis block", move || {
             let store = ledgers.get_or_create(&channel)?;
             if number == BlockNumber::ZERO {
@@ -217,7 +221,8 @@ impl RegistrarTask {
             self.context.transport.remove(&channel);
             self.context.trust.remove_channel(&channel);
             entry.tasks.stop(STOP_TIMEOUT).await;
-            let (context, erased) = (self.context.clone(), channel.clone());
+            let context = self.context.clone();
+            let erased = channel.clone();
             let erased =
                 try_blocking("erase channel", move || erase_channel(&context, &erased)).await;
             if let Err(error) = erased {

@@ -225,7 +225,8 @@ impl RegistrarTask {
     ) -> Result<Option<BTreeSet<GroupId>>, RegistrarError> {
         let context = self.context.clone();
         let live_groups = blocking("remove orphaned incarnation files", move || {
-            let (mut live_groups, mut all_readable) = (BTreeSet::new(), true);
+            let mut live_groups = BTreeSet::new();
+            let mut all_readable = true;
             for channel in context.incarnations.channels()? {
                 if !known.contains(&channel) {
                     warn!(target: LOG, %channel,
@@ -261,7 +262,8 @@ impl RegistrarTask {
             return Err(ChannelError::ForeignJoinBlock(join.channel.clone()));
         }
         let ledgers = self.context.ledgers.clone();
-        let (channel, has_join_block) = (name.to_owned(), join.is_some());
+        let channel = name.to_owned();
+        let has_join_block = join.is_some();
         let opened = try_blocking("open ledger", move || {
             if has_join_block {
                 ledgers.get_or_create(&channel).map(Some)
@@ -276,7 +278,8 @@ impl RegistrarTask {
             if store.height() <= join.number() {
                 return self.join_ledger(join, store, epoch, tasks).await.map(Some);
             }
-            let (ledgers, channel) = (self.context.ledgers.clone(), name.to_owned());
+            let ledgers = self.context.ledgers.clone();
+            let channel = name.to_owned();
             let removed =
                 try_blocking("remove join block", move || ledgers.remove_join_block(&channel));
             removed.await?;
@@ -295,8 +298,9 @@ impl RegistrarTask {
         epoch: RoleEpoch,
         tasks: &Tasks,
     ) -> Result<Option<ChannelRole>, ChannelError> {
-        let (context, owner, creator) =
-            (self.context.clone(), tasks.clone(), self.channel_creator());
+        let context = self.context.clone();
+        let owner = tasks.clone();
+        let creator = self.channel_creator();
         let may_serve = matches!(target, FollowTarget::CurrentHeight);
         let started = try_blocking("start channel", move || {
             let Some(chain) = StoredChain::read(store)? else {
@@ -375,8 +379,11 @@ impl RegistrarTask {
         tasks: &Tasks,
     ) -> ChannelRole {
         let (outage_tx, outage) = watch::channel(true);
-        let (mut leader, mut view, mut halted) = (handle.leader(), handle.view(), handle.halted());
-        let (requests, channel) = (self.requests.clone(), name.to_owned());
+        let mut leader = handle.leader();
+        let mut view = handle.view();
+        let mut halted = handle.halted();
+        let requests = self.requests.clone();
+        let channel = name.to_owned();
         let context = self.context.clone();
         // Trust the channel's CAs before any peer connects for this channel.
         let mut trusted_config = handle.config();
@@ -431,9 +438,11 @@ impl RegistrarTask {
     ) -> Follower {
         // The channel's orderers may pull blocks from this follower.
         self.context.trust.update_channel(name, &config);
-        let (context, channel) = (self.context.clone(), name.to_owned());
+        let context = self.context.clone();
+        let channel = name.to_owned();
         let notify = {
-            let (tasks, requests) = (tasks.clone(), self.requests.clone());
+            let tasks = tasks.clone();
+            let requests = self.requests.clone();
             move |request: RegistrarRequest| {
                 let requests = requests.clone();
                 tasks.spawn("notify registrar", async move {
@@ -442,7 +451,8 @@ impl RegistrarTask {
                 });
             }
         };
-        let (notify_removal, removed) = (notify.clone(), name.to_owned());
+        let notify_removal = notify.clone();
+        let removed = name.to_owned();
         let is_system = config.consortiums().is_some();
         let start = FollowerStart {
             name: name.to_owned(),
@@ -466,7 +476,8 @@ impl RegistrarTask {
         let follower = follower::start(start, tasks);
         // Ignore the progress, which changes constantly and has its own metrics.
         let summary = |state: &FollowerState| (state.onboarding, state.is_member, state.failed);
-        let (mut state, follower_changed) = (follower.watch(), self.follower_changed.clone());
+        let mut state = follower.watch();
+        let follower_changed = self.follower_changed.clone();
         let mut known = summary(&state.borrow_and_update());
         tasks.spawn(format!("watch channel {name}"), async move {
             while state.changed().await.is_ok() {
@@ -561,7 +572,8 @@ impl RegistrarTask {
         }
         let epoch = self.next_epoch();
         let tasks = self.tasks.child(&format!("channel {name}"));
-        let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
+        let ledgers = self.context.ledgers.clone();
+        let channel = name.clone();
         let saved = try_blocking("save join block", move || {
             ledgers.save_join_block(&channel, &block)?;
             ledgers.get_or_create(&channel)
@@ -586,7 +598,8 @@ impl RegistrarTask {
             Err(reason) => {
                 tasks.stop(STOP_TIMEOUT).await;
                 // Remove any partial state, which would block the next attempt to join.
-                let (context, channel) = (self.context.clone(), name);
+                let context = self.context.clone();
+                let channel = name;
                 let cleanup = try_blocking("undo join", move || erase_channel(&context, &channel));
                 if let Err(cleanup_error) = cleanup.await {
                     let reason = error_chain(&cleanup_error);
@@ -607,7 +620,8 @@ impl RegistrarTask {
     ) -> Result<ChannelRole, ChannelError> {
         let name = join.channel.clone();
         if join.number() == BlockNumber::ZERO && join.is_member {
-            let (ledgers, channel) = (self.context.ledgers.clone(), name.clone());
+            let ledgers = self.context.ledgers.clone();
+            let channel = name.clone();
             let appended = try_blocking("write genesis block", move || {
                 store.append(&join.block)?;
                 store.sync()?;
@@ -652,7 +666,8 @@ impl RegistrarTask {
         });
         entry.epoch = epoch;
         let tasks = entry.tasks.clone();
-        let (context, requests) = (self.context.clone(), self.requests.clone());
+        let context = self.context.clone();
+        let requests = self.requests.clone();
         let name = name.to_owned();
         let (completion, waiter) = oneshot::channel();
         info!(target: LOG, channel = %name, "Removing channel {name}");
@@ -661,7 +676,8 @@ impl RegistrarTask {
             context.trust.remove_channel(&name);
             // Write the removal marker first. The caller may get its response before the
             // channel's tasks have stopped, and the channel must not reappear after a crash.
-            let (ledgers, channel) = (context.ledgers.clone(), name.clone());
+            let ledgers = context.ledgers.clone();
+            let channel = name.clone();
             let marked =
                 try_blocking("write removal marker", move || ledgers.mark_for_removal(&channel));
             let marked = marked.await;
@@ -766,7 +782,8 @@ impl RegistrarTask {
             "Channel {name} is stopped until the signing key is available: {reason}");
         entry.role = mark_failed(name, &entry.role, false, reason);
         let recovered = RegistrarRequest::SignerRecovered(name.to_owned(), entry.epoch);
-        let (context, requests) = (self.context.clone(), self.requests.clone());
+        let context = self.context.clone();
+        let requests = self.requests.clone();
         let probing = async move {
             loop {
                 context.clock.sleep(SIGNER_PROBE_INTERVAL).await;
@@ -788,7 +805,8 @@ impl RegistrarTask {
     /// Discards the channel's Raft group after this orderer was removed from the consenters. If it
     /// is added again, it starts with fresh Raft state.
     async fn retire_group(&self, name: &str) {
-        let (context, channel) = (self.context.clone(), name.to_owned());
+        let context = self.context.clone();
+        let channel = name.to_owned();
         let discarded = try_blocking("discard Raft group", move || {
             // First make the block that removes this orderer durable. Otherwise, after a power
             // failure, it would restart as a consenter with empty Raft state and could elect a
@@ -946,7 +964,8 @@ impl ChannelCreator for RegistrarChannelCreator {
         &self,
         channel: CreatedChannel,
     ) -> BoxFuture<'static, Result<(), CreateChannelError>> {
-        let (ledgers, requests) = (self.ledgers.clone(), self.requests.clone());
+        let ledgers = self.ledgers.clone();
+        let requests = self.requests.clone();
         Box::pin(async move {
             let name = channel.channel_id.clone();
             let written =

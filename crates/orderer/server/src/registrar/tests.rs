@@ -27,7 +27,8 @@ fn registrar_context(dir: &Path, tasks: &Tasks) -> RegistrarContext {
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let puller = context(tasks);
     let signer = puller.signer.clone();
-    let (clock, entropy) = (puller.clock.clone(), puller.entropy.clone());
+    let clock = puller.clock.clone();
+    let entropy = puller.entropy.clone();
     let rules = ValidationRules::default();
     RegistrarContext {
         ledgers: Ledgers::open(dir).unwrap(),
@@ -70,7 +71,8 @@ async fn follower_is_published_before_stop_is_logged() {
     let genesis = read_fixture("genesis/fixture1.block").into();
     registrar.join(genesis).await.unwrap();
 
-    let (observer, (found, mut observations)) = (registrar.clone(), mpsc::unbounded_channel());
+    let observer = registrar.clone();
+    let (found, mut observations) = mpsc::unbounded_channel();
     let _capture = LogCapture::with_callback(
         |metadata| metadata.target().starts_with("orderer."),
         move |line| {
@@ -132,7 +134,8 @@ async fn readiness_distinguishes_wal_loss_from_new_channel() {
         let resources = registrar_context(dir.path(), &tasks);
         write_chain(&resources, height);
         if wal_lost {
-            let (incarnations, entropy) = (&resources.incarnations, &resources.entropy);
+            let incarnations = &resources.incarnations;
+            let entropy = &resources.entropy;
             assert!(incarnations.mark_lost("fixture", entropy).unwrap());
         }
         let (status, reason) = initial_readiness(resources, tasks).await;

@@ -90,7 +90,8 @@ mod tests {
 
     #[test]
     fn poll_interval_grows_while_nothing_changes() {
-        let (second, minute) = (Duration::from_secs(1), Duration::from_secs(60));
+        let second = Duration::from_secs(1);
+        let minute = Duration::from_secs(60);
         let max_interval = 5 * minute;
         assert_eq!(poll_interval(Duration::ZERO, max_interval), 10 * second);
         assert_eq!(poll_interval(minute, max_interval), 10 * second);

@@ -52,7 +52,8 @@ impl Peers for ChannelPeers {
     }
 
     fn wait_unreachable(&self, id: RaftId, timeout: Duration) -> BoxFuture<'static, ()> {
-        let (transport, channel) = (self.transport.clone(), self.channel.clone());
+        let transport = self.transport.clone();
+        let channel = self.channel.clone();
         Box::pin(async move { transport.wait_unreachable(&channel, id, timeout).await })
     }
 
@@ -65,7 +66,8 @@ impl Peers for ChannelPeers {
         to: RaftId,
         transaction: Transaction,
     ) -> BoxFuture<'static, Result<(), ForwardError>> {
-        let (transport, channel) = (self.transport.clone(), self.channel.clone());
+        let transport = self.transport.clone();
+        let channel = self.channel.clone();
         Box::pin(async move { transport.submit(&channel, to, &transaction).await })
     }
 }
@@ -86,7 +88,8 @@ impl ChannelReplication {
         let config = Arc::new(ChannelConfig::from_block(&config.block()).ok()?);
         let header = newest.header().clone();
         let verifier = ChainVerifier::new(&self.channel, Some(config.clone()), Some(header));
-        let (context, sources) = (self.context.puller.clone(), config.orderer_endpoints());
+        let context = self.context.puller.clone();
+        let sources = config.orderer_endpoints();
         let puller = Puller::new(context, &self.channel, sources, Some(verifier));
         Some((puller, config))
     }

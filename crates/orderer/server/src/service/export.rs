@@ -99,9 +99,12 @@ pub fn export(
     // This recovers from a crash, completes removals, and rolls back an interrupted export.
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let storage = open_storage(options, &metrics, clock.clone(), entropy).map_err(Box::new)?;
-    let (ledgers, incarnations) = (&storage.ledgers, &storage.incarnations);
-    let (channels, joins) = (ledgers.channels()?, ledgers.join_blocks()?);
-    let (mut done, total) = (0, 2 * channels.len() as u64);
+    let ledgers = &storage.ledgers;
+    let incarnations = &storage.incarnations;
+    let channels = ledgers.channels()?;
+    let joins = ledgers.join_blocks()?;
+    let mut done = 0;
+    let total = 2 * channels.len() as u64;
     // Each state is read twice, so that only one is in memory and a refusal changes nothing.
     let mut read = |channel: &str| {
         progress(done, total);
@@ -145,7 +148,8 @@ fn exportable_state(
     options: &Options,
     clock: &Clock,
 ) -> Result<MemberState, ExportError> {
-    let (channel, first) = (store.channel().to_owned(), store.first_block());
+    let channel = store.channel().to_owned();
+    let first = store.first_block();
     if first > BlockNumber::ZERO {
         return Err(ExportError::Pruned { channel, first });
     }

@@ -62,7 +62,8 @@ pub(super) struct LocalIdentity {
 impl LocalIdentity {
     /// Loads the identity and checks that its key is usable. Blocks the calling thread.
     pub(super) fn load(general: &General) -> Result<Self, OrdererError> {
-        let (dir, msp_id) = (&general.local_msp_dir, &general.local_msp_id);
+        let dir = &general.local_msp_dir;
+        let msp_id = &general.local_msp_id;
         for warning in msp_dir_warnings(dir) {
             warn!(target: LOG_TARGET, "{warning}");
         }
@@ -89,7 +90,8 @@ impl LocalIdentity {
         };
         let checked = signer.clone();
         health.register("HSM", move || std::future::ready(checked.check().map_err(Into::into)));
-        let (clock, shutdown) = (clock.clone(), tasks.shutdown().clone());
+        let clock = clock.clone();
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn("monitor the HSM", async move {
             while shutdown.run(clock.sleep(SIGNER_PROBE_INTERVAL)).await.is_some() {
                 let signer = signer.clone();

@@ -119,10 +119,12 @@ impl Checker<'_> {
         }
         let mut findings = chain.findings.iter();
         if let Some(damage) = findings.find(|finding| finding.severity == Severity::Damage) {
-            let (number, message) = (damage.block, &damage.message);
+            let number = damage.block;
+            let message = &damage.message;
             self.problem(&format!("block {number}: {message}; see `quorate orderer verify`"));
         }
-        let (config, newest) = (config?, chain.newest?);
+        let config = config?;
+        let newest = chain.newest?;
         let metadata = self.check(block::consenter_metadata(&newest))?;
         let consenters = self.check(Consenters::new(metadata.as_ref(), config.raft_metadata()))?;
         let is_consenter = self.tls.as_ref().map(|tls| tls.is_consenter(&config));

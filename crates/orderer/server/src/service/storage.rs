@@ -35,8 +35,10 @@ impl Storage {
     /// Opens the storage, waiting briefly for a previous process to release its locks.
     pub(super) async fn open(context: &OrdererContext) -> Result<Self, OrdererError> {
         in_use::retry(is_locked, || async {
-            let (options, metrics) = (context.options.clone(), context.metrics.clone());
-            let (clock, entropy) = (context.clock.clone(), context.entropy.clone());
+            let options = context.options.clone();
+            let metrics = context.metrics.clone();
+            let clock = context.clock.clone();
+            let entropy = context.entropy.clone();
             blocking("opening the ledgers and the WAL", move || {
                 let storage = open_storage(&options, &metrics, clock, &entropy)?;
                 bootstrap(&options.general, &storage.ledgers)?;

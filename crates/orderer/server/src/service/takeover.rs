@@ -54,7 +54,8 @@ pub(super) fn check_directories(
     if !ledgers.ownership().fabric_has_run() {
         return Ok(());
     }
-    let (files, joins) = (options.consensus.fabric_files(), ledgers.join_blocks()?);
+    let files = options.consensus.fabric_files();
+    let joins = ledgers.join_blocks()?;
     let tls = TlsConfigs::load(options, clock)?;
     for channel in ledgers.channels()? {
         let dirs = [files.wal_dir.join(&channel), files.snap_dir.join(&channel)];
@@ -99,7 +100,8 @@ pub(super) struct Takeover<'a> {
 
 impl Takeover<'_> {
     pub(super) fn run(&self) -> Result<(), TakeoverError> {
-        let (channels, ownership) = (self.ledgers.channels()?, self.ledgers.ownership());
+        let channels = self.ledgers.channels()?;
+        let ownership = self.ledgers.ownership();
         for channel in &channels {
             if self.files.wal_dir.join(channel).is_dir() {
                 self.import(channel)?;
@@ -154,7 +156,8 @@ impl Takeover<'_> {
             }
             return self.mark_lost(channel, OUTDATED);
         }
-        let (term, last) = (state.hard_state.term, state.end().1);
+        let term = state.hard_state.term;
+        let last = state.end().1;
         let group = GroupId(self.entropy.bytes());
         self.log.import(group, state)?;
         self.incarnations.adopt(channel, group)?;

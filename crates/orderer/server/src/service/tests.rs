@@ -110,7 +110,8 @@ Consensus: {WALDir: wal, SnapDir: snap}";
 #[test]
 fn takeover_imports_the_state_and_keeps_every_file() {
     let site = Installation::of_orderer(0);
-    let (before, state) = (contents(site.dir.path()), site.fabric_state().unwrap());
+    let before = contents(site.dir.path());
+    let state = site.fabric_state().unwrap();
     assert_eq!((state.hard_state.term, state.hard_state.vote), (2, 1));
     assert!(state.snapshot.is_some() && !state.entries.is_empty());
     for _ in 0..2 {
@@ -146,7 +147,8 @@ fn empty_directory_confirms_that_the_state_is_lost() {
 #[test]
 fn export_writes_what_fabric_continued_from() {
     let site = Installation::of_orderer(0);
-    let (snapshots, state) = (contents(&site.path("snap/fixture1")), site.own_state());
+    let snapshots = contents(&site.path("snap/fixture1"));
+    let state = site.own_state();
     assert_eq!(site.export().unwrap().unwrap().len(), 1);
     assert_eq!(site.fabric_state(), state);
     let continued = fs::read(fixture(SECOND).join(SEGMENT)).unwrap();
@@ -204,7 +206,8 @@ fn old_wal_of_a_removed_consenter_is_not_lost_state() {
 #[test]
 fn restore_keeps_the_state_in_fabrics_wal() {
     let site = Installation::of_orderer(0);
-    let (state, backup) = (site.fabric_state(), fixture(FIRST).join("ledger"));
+    let state = site.fabric_state();
+    let backup = fixture(FIRST).join("ledger");
     restore::restore(&backup, &site.options, CHANNEL, &Entropy::system(), &mut |_, _| {}).unwrap();
     assert_eq!(site.own_state(), state);
 }

@@ -89,7 +89,8 @@ impl TlsConfigs {
         let cluster = match cluster_listener {
             None => None,
             Some(listener) => {
-                let (certificate, key) = (&listener.certificate, &listener.private_key);
+                let certificate = &listener.certificate;
+                let key = &listener.private_key;
                 let tls = ServerTls {
                     credentials: credentials("General.Cluster", certificate, key)?,
                     roots: trust.cluster(),
@@ -251,7 +252,8 @@ fn tls_error(section: &'static str) -> impl Fn(MutualTlsError) -> OrdererError {
 fn read_cas(key: &'static str, files: &[PathBuf]) -> Result<Vec<Vec<u8>>, OrdererError> {
     let mut pems = Vec::new();
     for file in files {
-        let (text, earlier) = (read_file(key, file)?, pems.len());
+        let text = read_file(key, file)?;
+        let earlier = pems.len();
         let file = file.display();
         for block in pem::all(&text).filter(|block| block.label == "CERTIFICATE") {
             match Certificate::from_der(&block.bytes) {

@@ -70,9 +70,12 @@ pub(crate) fn serve_tls(
     router: impl Fn(&[CertificateDer<'_>]) -> Router + Send + Sync + 'static,
 ) {
     let router = Arc::new(router);
-    let (address, limiter) = (listener.address(), Arc::new(LogLimiter::new()));
+    let address = listener.address();
+    let limiter = Arc::new(LogLimiter::new());
     http::serve_with(listener, tasks, move |tcp| {
-        let (tls, router, limiter) = (tls.clone(), router.clone(), limiter.clone());
+        let tls = tls.clone();
+        let router = router.clone();
+        let limiter = limiter.clone();
         async move {
             let peer = tcp.peer_addr().ok()?;
             let log_failure = |reason: &str| {

@@ -217,7 +217,9 @@ async fn accept(socket: listener::Listener, acceptor: Arc<Acceptor>, tasks: Task
     let pending = Slots::new(acceptor.options.max_pending_handshakes);
     let shutdown = tasks.shutdown().clone();
     let admit = move |tcp, from| {
-        let (acceptor, shutdown, slot) = (acceptor.clone(), shutdown.clone(), pending.acquire());
+        let acceptor = acceptor.clone();
+        let shutdown = shutdown.clone();
+        let slot = pending.acquire();
         Some(async move {
             let handshake = slot.run(Box::pin(acceptor.establish(tcp, from)));
             if let Some(Err(_)) = shutdown.run(handshake).await {

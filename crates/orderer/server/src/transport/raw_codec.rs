@@ -73,7 +73,8 @@ fn chunks(
     // The unsent pieces of the current message.
     let mut pieces = VecDeque::<Bytes>::new();
     stream::poll_fn(move |context| {
-        let (mut short, mut length) = (Vec::new(), 0);
+        let mut short = Vec::new();
+        let mut length = 0;
         while length < CHUNK_BYTES {
             if let Some(piece) = pieces.pop_front_if(|piece| piece.len() < CHUNK_BYTES) {
                 length += piece.len();

@@ -421,7 +421,8 @@ impl FaultRun {
                 return;
             };
             self.number += 1;
-            let (data, ack) = (self.number.to_be_bytes(), enqueued_every(3, self.number));
+            let data = self.number.to_be_bytes();
+            let ack = enqueued_every(3, self.number);
             self.sent.push(self.world.send(node, &data, ack));
         }
     }
@@ -526,7 +527,8 @@ fn run_schedule(seed: u64) -> BTreeSet<Fault> {
             break;
         }
     }
-    let (mut world, mut faults) = (run.world, run.faults);
+    let mut world = run.world;
+    let mut faults = run.faults;
     world.run_until("recovery", 1, converged);
     let leader = world.leader().unwrap();
     world.commit(leader, "last", 20);
@@ -770,7 +772,8 @@ fn resigning_leader_transfers_promptly() {
         // the new leader.
         world.basic_leader_percent = 0;
         let leader = elect_with_active_consenters(&mut world);
-        let (follower, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+        let follower = leader % 3 + 1;
+        let other = (leader + 1) % 3 + 1;
         let mut sent = Vec::new();
         for number in 0_u64..100 {
             let (node, ack) = match number % 2 {

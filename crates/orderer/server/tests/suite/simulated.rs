@@ -450,7 +450,8 @@ impl Simulation {
 
     /// Signs `data` and passes it to a node as a Fabric follower would, which has acknowledged it.
     pub(crate) fn forward_from_fabric(&mut self, node: u64, data: &[u8]) -> Sent {
-        let (envelope, ack) = (self.envelope(data), Ack::Enqueued);
+        let envelope = self.envelope(data);
+        let ack = Ack::Enqueued;
         let submission = Submission {
             envelope: envelope.clone(),
             kind: MessageKind::Normal,
@@ -714,7 +715,8 @@ impl Simulation {
             block::consenter_metadata(&block).unwrap(),
             block::last_config(&block).unwrap(),
         );
-        let (number, seed) = (stored.number(), self.seed);
+        let number = stored.number();
+        let seed = self.seed;
         // The genesis block is not decided by consensus, so it is not recorded.
         let index = number.0 as usize - 1;
         if let Some(earlier) = self.decided_blocks.get(index) {

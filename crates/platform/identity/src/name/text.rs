@@ -30,7 +30,8 @@ pub(super) fn write_value(text: &mut String, value: &str) {
 
 /// Splits a name at each comma and semicolon that is neither quoted nor escaped.
 pub(super) fn split_attributes(text: &str) -> impl Iterator<Item = &str> {
-    let (mut is_quoted, mut is_escaped) = (false, false);
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     text.split(move |character: char| {
         match character {
             _ if is_escaped => is_escaped = false,
@@ -52,7 +53,8 @@ pub(super) fn read_value(text: &str) -> Option<Cow<'_, str>> {
     if !text.contains(ESCAPED) {
         return Some(Cow::Borrowed(text));
     }
-    let (mut bytes, mut value) = (text.bytes(), Vec::new());
+    let mut bytes = text.bytes();
+    let mut value = Vec::new();
     while let Some(byte) = bytes.next() {
         match byte {
             b'"' => return None,

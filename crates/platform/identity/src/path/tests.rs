@@ -348,7 +348,8 @@ fn ca_without_role_is_allowed_only_above_the_doorman() {
         let mut certs = Vec::from(chain());
         certs.truncate(depth);
         for ca in &mut certs {
-            (ca.path_length, ca.permitted) = (Some(9), None);
+            ca.path_length = Some(9);
+            ca.permitted = None;
         }
         let issuer_role = certs[depth - 1].role;
         certs.push(TestCert::new(party_a().as_str(), None, Some(9)));

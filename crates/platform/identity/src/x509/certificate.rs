@@ -361,7 +361,8 @@ impl Eq for Certificate {}
 
 impl fmt::Debug for Certificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (subject, serial) = (self.subject(), self.serial_decimal());
+        let subject = self.subject();
+        let serial = self.serial_decimal();
         write!(f, "Certificate({subject}, {serial})")
     }
 }

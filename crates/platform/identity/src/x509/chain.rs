@@ -411,7 +411,8 @@ mod tests {
             let violation = constraint_violation(&name, &[permitted], &[]);
             assert_eq!(violation.is_none(), is_allowed, "{name:?}");
         }
-        let (permitted, excluded) = ([dns("org1.test")], [dns("peer0.org1.test")]);
+        let permitted = [dns("org1.test")];
+        let excluded = [dns("peer0.org1.test")];
         assert!(constraint_violation(&dns("peer0.org1.test"), &permitted, &excluded).is_some());
     }
 

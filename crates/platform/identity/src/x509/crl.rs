@@ -89,7 +89,9 @@ impl RevocationList {
             let time = read_time(&mut entry)?;
             serials.extend(unsigned(serial).map(|serial| (serial.to_vec(), time)));
         }
-        let (mut authority_key_id, mut number, mut has_critical_extension) = (None, None, false);
+        let mut authority_key_id = None;
+        let mut number = None;
+        let mut has_critical_extension = false;
         if let Some(content) = fields.optional(explicit(0))? {
             let mut list = Reader::new(Reader::new(content).expect(SEQUENCE)?);
             while !list.is_empty() {

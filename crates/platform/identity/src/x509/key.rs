@@ -125,7 +125,8 @@ impl Curve {
             Self::P384 => const { &halved(P384_ORDER) },
             Self::P521 => const { &halved(P521_ORDER) },
         };
-        let (s, half) = (strip_leading_zeros(s), strip_leading_zeros(half));
+        let s = strip_leading_zeros(s);
+        let half = strip_leading_zeros(half);
         (s.len(), s) > (half.len(), half)
     }
 

@@ -176,8 +176,10 @@ fn a_private_key_cannot_be_moved_to_another_entry() {
     assert!(!text.contains("secret"));
     let mut swapped: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let entries = swapped["entries"].as_array_mut().expect("entries");
-    let (one, two) = (entries[0]["privateKey"].clone(), entries[1]["privateKey"].clone());
-    (entries[0]["privateKey"], entries[1]["privateKey"]) = (two, one);
+    let one = entries[0]["privateKey"].clone();
+    let two = entries[1]["privateKey"].clone();
+    entries[0]["privateKey"] = two;
+    entries[1]["privateKey"] = one;
     fs::write(&path, swapped.to_string()).expect("written");
     let error = KeyStore::read(&path, "password").expect_err("the key store is rejected");
     assert!(matches!(error, KeyStoreError::Corrupt { .. }), "{error}");

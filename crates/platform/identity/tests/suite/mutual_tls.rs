@@ -118,7 +118,8 @@ pub(crate) fn deliver<A, B>(
 
 /// Exchanges TLS records until both sides are idle, and returns the first error of each side.
 fn exchange(left: &mut ClientConnection, right: &mut ServerConnection) -> (SideResult, SideResult) {
-    let (mut left_end, mut right_end) = (Ok(()), Ok(()));
+    let mut left_end = Ok(());
+    let mut right_end = Ok(());
     for _ in 0..8 {
         right_end = right_end.and(deliver(left, right));
         left_end = left_end.and(deliver(right, left));
@@ -168,7 +169,8 @@ fn orderers_with_same_ca_connect() {
         [ClientAuth::None, ClientAuth::Requested, ClientAuth::Optional, ClientAuth::Required]
     {
         for name in ["127.0.0.1", "localhost", "orderer1.orderer.test"] {
-            let (left, right) = (client(Some(orderer(0))), server(orderer(1), auth));
+            let left = client(Some(orderer(0)));
+            let right = server(orderer(1), auth);
             let outcome = handshake(&left, &right, name, None);
             assert!(outcome.succeeded(), "{auth:?} {name} {outcome:?}");
         }

@@ -78,7 +78,8 @@ fn each_rule_has_its_own_error() {
     for value in [r#""Ab"#, r#"A"b"c"#, r#""Ab"c"#, r#""Ab\""#, r"Ab\", r"Ab\z", r"Ab\ff"] {
         check(&format!("L=Osaka,C=JP,O={value}"), Quoting(Organisation));
     }
-    let (attribute, character) = (CommonName, '=');
+    let attribute = CommonName;
+    let character = '=';
     check(r#"CN="x, O=PartyB",O=PartyA,L=Osaka,C=JP"#, ForbiddenCharacter { attribute, character });
     for code in ["XX", "jp"] {
         let text = format!("O=PartyA,L=Osaka,C={code}");
@@ -113,7 +114,8 @@ fn each_rule_has_its_own_error() {
     let error = parse_error(&long(MAX_NAME_BYTES + 1));
     assert!(matches!(error, TextTooLong { .. }));
     // Each value is within its limit, but the whole name would be too long to parse again.
-    let (half, whole) = ("ế".repeat(64), "ế".repeat(128));
+    let half = "ế".repeat(64);
+    let whole = "ế".repeat(128);
     let full = X500Name::new(&whole, &half, "VN")
         .and_then(|n| n.with_state(&half))
         .and_then(|n| n.with_organisation_unit(&half))

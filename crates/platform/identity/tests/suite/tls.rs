@@ -122,7 +122,8 @@ fn handshake_authenticates_both_names() {
         generate_ca("O=Network, L=London, C=GB", SignatureScheme::EcdsaP256),
     ];
     for ca in cas {
-        let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
+        let a = keys(&ca, &party_a());
+        let b = keys(&ca, &party_b());
         for _ in 0..2 {
             let Outcome::Connected(ends) = connect(&a, &b, NOW) else {
                 panic!("the handshake was rejected");
@@ -208,7 +209,8 @@ fn a_notary_is_reached_under_its_service_name() {
 fn foreign_root_is_rejected_by_both_sides() {
     let ours = CertificateAuthority::development();
     let theirs = generate_ca("O=Other Network, L=London, C=GB", SignatureScheme::Ed25519);
-    let (a, b) = (keys(&ours, &party_a()), keys(&theirs, &party_b()));
+    let a = keys(&ours, &party_a());
+    let b = keys(&theirs, &party_b());
     let outcome = connect(&a, &b, NOW);
     let error = outcome.client_rejection();
     assert!(matches!(error, PeerError::Path(UntrustedRoot { .. })));

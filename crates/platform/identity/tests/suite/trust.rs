@@ -12,7 +12,8 @@ use crate::tls::{NOW, generate_ca, keys, party_a, party_b};
 /// Returns a new CA and two of its members. All such CAs have the same names.
 fn network() -> (CertificateAuthority, NodeKeys, NodeKeys) {
     let ca = generate_ca("O=Network, L=London, C=GB", SignatureScheme::EcdsaP256);
-    let (a, b) = (keys(&ca, &party_a()), keys(&ca, &party_b()));
+    let a = keys(&ca, &party_a());
+    let b = keys(&ca, &party_b());
     (ca, a, b)
 }
 
@@ -26,7 +27,8 @@ pub(crate) fn crl(issuer: &Identity, revoked: &[&Identity], days: i64) -> Crl {
 
 /// Validates a member after `days`. A path without its root and a re-check must give the same result.
 fn status(trust: &TrustStore, member: &NodeKeys, days: i64) -> Result<(), PathError> {
-    let (path, now) = (member.tls().path(), NOW.plus_days(days));
+    let path = member.tls().path();
+    let now = NOW.plus_days(days);
     let short = CertificatePath::new(path.certificates()[..3].to_vec()).unwrap();
     let result = validate_path(path, trust, now, CertRole::Tls).map(drop);
     assert_eq!(validate_path(&short, trust, now, CertRole::Tls).map(drop), result);
@@ -62,7 +64,8 @@ fn revocation_is_permanent_and_is_forwarded() {
 
 #[test]
 fn cas_with_the_same_name_revoke_only_their_own_certificates() {
-    let ((old, a, _), (new, b, _)) = (network(), network());
+    let (old, a, _) = network();
+    let (new, b, _) = network();
     for (own, member, other, bystander) in [(&old, &a, &new, &b), (&new, &b, &old, &a)] {
         let trust = TrustStore::new(vec![old.root().clone(), new.root().clone()]).unwrap();
         let add = |issuer, revoked| trust.add_crl(&crl(issuer, &[revoked], 1), NOW);
@@ -79,7 +82,8 @@ fn cas_with_the_same_name_revoke_only_their_own_certificates() {
 
 #[test]
 fn forged_crl_is_rejected() {
-    let ((ca, a, _), (impostor, ..)) = (network(), network());
+    let (ca, a, _) = network();
+    let (impostor, ..) = network();
     let forged = crl(impostor.doorman(), &[a.node_ca()], 1);
     let result = a.trust().add_crl(&forged, NOW);
     assert!(matches!(result, Err(CrlError::Issuer(UntrustedRoot { .. }))));
@@ -137,7 +141,8 @@ fn crl_round_trips_and_detects_tampering() {
 
 #[test]
 fn trust_store_file_holds_one_or_more_roots() {
-    let ((old, ..), (new, ..)) = (network(), network());
+    let (old, ..) = network();
+    let (new, ..) = network();
     let roots = [old.root().clone(), new.root().clone()];
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("truststore.json");

@@ -255,7 +255,8 @@ impl<'a> Section<'a> {
     /// Returns the value of `key` as an integer within `range`, or `None` if the key is absent or
     /// invalid.
     pub fn integer(&self, key: &str, range: RangeInclusive<u64>) -> Option<u64> {
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         let decoded = match self.raw_text(key)?.parse::<u64>() {
             Ok(value) if range.contains(&value) => Ok(value),
             _ => Err(format!("must be a whole number from {min} to {max}")),
@@ -272,7 +273,8 @@ impl<'a> Section<'a> {
         default: Duration,
         range: RangeInclusive<Duration>,
     ) -> Duration {
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         match self.raw_text(key).map(|text| parse_duration(text, unit)) {
             Some(Ok(duration)) if range.contains(&duration) => {
                 self.record_setting(key, format!("{duration:?}"));
@@ -288,7 +290,8 @@ impl<'a> Section<'a> {
 
     /// Returns the value of `key` as a size in bytes within `range`, or `default`.
     pub fn bytes_or(&self, key: &str, default: u64, range: RangeInclusive<u64>) -> u64 {
-        let (min, max) = (range.start(), range.end());
+        let min = range.start();
+        let max = range.end();
         let decoded = self.raw_text(key).map(|text| match parse_bytes(text) {
             Ok(bytes) if range.contains(&bytes) => Ok(bytes),
             Ok(_) => Err(format!("must be from {min} to {max} bytes")),

@@ -181,7 +181,8 @@ impl<'a> Parser<'a> {
                 return Err(Error::new(&origin, reason));
             }
             Some(found) => {
-                let (key, found) = (key(), describe_char(found));
+                let key = key();
+                let found = describe_char(found);
                 let reason =
                     format!("the key `{key}` is followed by {found} instead of `=` and a value");
                 return Err(Error::new(&origin, reason));

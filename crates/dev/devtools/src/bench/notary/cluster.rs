@@ -62,7 +62,9 @@ pub(super) async fn measure(
         nodes: Vec::new(),
     })?;
     cluster.start_orderers().await?;
-    let (mut servers, mut workers, mut handles) = (Vec::new(), Vec::new(), Vec::new());
+    let mut servers = Vec::new();
+    let mut workers = Vec::new();
+    let mut handles = Vec::new();
     for machine in 0..WORKERS.len() {
         let (server, worker) = start_worker(&cluster.worker(machine).directory, load).await?;
         handles.push(server.serve(load, worker.clone()));
@@ -71,7 +73,8 @@ pub(super) async fn measure(
     }
     settle(&workers).await?;
     let empty = load.measure(&handles, 0..requests).await?;
-    let (mut filled, mut total) = (None, requests);
+    let mut filled = None;
+    let mut total = requests;
     if spent_states > 0 {
         let end = total.max(spent_states.div_ceil(load.inputs.into()));
         fill(&workers[0], load, total..end).await?;
@@ -102,7 +105,8 @@ async fn start_worker(directory: &Path, load: &Load) -> Result<(Server, Worker)>
     let ordering = ordering.context("the generated node.conf lacks notary.ordering")?;
     let path = directory.join("persistence.db");
     let server = Server::open(DatabaseUrl::Sqlite { path }).await?;
-    let (clock, entropy) = (Clock::system(), Entropy::system());
+    let clock = Clock::system();
+    let entropy = Entropy::system();
     let log = quorate_notary_cluster::connect(&ordering, &clock, &entropy, &server.tasks);
     let options = WorkerOptions {
         name: configuration.my_legal_name,
@@ -180,7 +184,8 @@ async fn fill(worker: &Worker, load: &Load, numbers: Range<u64>) -> Result<()> {
     };
     let states = |transactions: u64| transactions * u64::from(load.inputs);
     let describe = || {
-        let (done, total) = (states(done.load(Ordering::Relaxed)), states(numbers.end));
+        let done = states(done.load(Ordering::Relaxed));
+        let total = states(numbers.end);
         format!("{done} of {total} states spent")
     };
     progress::during(describe, work).await

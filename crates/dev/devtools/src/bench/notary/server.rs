@@ -34,7 +34,8 @@ impl Server {
         let AcquireOutcome::Acquired(fence) = candidate.try_acquire().await? else {
             bail!("the lease of the new database is unexpectedly held by another instance");
         };
-        let (metrics, tasks) = (Metrics::new(), Tasks::new("bench"));
+        let metrics = Metrics::new();
+        let tasks = Tasks::new("bench");
         let (writer, writer_task) = store.writer(fence, Relevance::from_keys([]));
         let writer_task = writer_task.with_metrics(&metrics);
         tasks.spawn("writer", async move {

@@ -82,7 +82,8 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
     cluster.orderers[spare].spawn()?;
     cluster.orderers[spare].wait_until_serving().await?;
     let monitored = ProcessMonitor::from_cluster(&cluster);
-    let (before, started_at) = (monitored.cpu()?, Instant::now());
+    let before = monitored.cpu()?;
+    let started_at = Instant::now();
     let admin = cluster.orderers[spare].admin_client()?;
     admin.join(&cluster.genesis).await?;
     while cluster.orderers[spare].height(CHANNEL).await? < blocks {

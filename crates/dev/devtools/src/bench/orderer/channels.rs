@@ -80,7 +80,8 @@ pub(super) async fn run(arguments: &Arguments, count: u32) -> Result<ExitCode> {
 
     progress::wait("warming up", Duration::from_secs(arguments.warmup)).await;
     let monitored = ProcessMonitor::from_cluster(&cluster);
-    let (before, started_at) = (monitored.cpu()?, Instant::now());
+    let before = monitored.cpu()?;
+    let started_at = Instant::now();
     progress::wait("measuring", Duration::from_secs(arguments.seconds)).await;
     let mut cores = monitored.cpu_since(&before)?;
     let idle_seconds = started_at.elapsed().as_secs_f64();
@@ -190,7 +191,9 @@ impl fmt::Display for Report {
         )?;
         f.write_str(&format_memory("Idle", &self.idle))?;
         for page in &self.pages {
-            let (path, bytes, millis) = (page.path, page.bytes, page.millis);
+            let path = page.path;
+            let bytes = page.bytes;
+            let millis = page.millis;
             write!(f, "\nPage        {path}: {bytes} bytes in {millis:.1} ms")?;
         }
         for timing in &self.restarts {

@@ -153,7 +153,8 @@ fn conditions(arguments: &Arguments, settings: &Settings, fabric_version: &str) 
         ..
     } = arguments;
     let Settings { machine, limits, release, .. } = settings;
-    let (warning, rounds) = (build_warning(settings.optimised), arguments.comparison.rounds);
+    let warning = build_warning(settings.optimised);
+    let rounds = arguments.comparison.rounds;
     let logging = env::var("FABRIC_LOGGING_SPEC").unwrap_or_else(|_| "info".to_owned());
     let rate = arguments.rate.map(|rate| format!(", at most {rate}/s"));
     let rate = rate.unwrap_or_default();

@@ -13,7 +13,8 @@ impl FailoverDemo {
         self.check_lease_history().await?;
         let payments = self.completed.iter().map(|payment| payment.tx).collect();
         let clients = [&self.client_a, &self.client_b];
-        let (timeline, vault) = (&mut self.timeline, &self.vault_tracker);
+        let timeline = &mut self.timeline;
+        let vault = &self.vault_tracker;
         check_ledgers(timeline, clients, payments, self.issued.as_slice(), vault).await?;
         let expected = [ISSUED - self.expected_b, self.expected_b];
         check_vaults(timeline, clients, self.currency, expected).await

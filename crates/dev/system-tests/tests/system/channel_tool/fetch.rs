@@ -123,7 +123,8 @@ impl Orderer {
         };
         let channels = Arc::new(OnlyChannel(channel.clone()));
         let deliver = DeliverService::new(channels, options, Clock::system(), &metrics.deliver);
-        let (broadcast, deliver) = (broadcast(channel.store.clone()), Arc::new(deliver));
+        let broadcast = broadcast(channel.store.clone());
+        let deliver = Arc::new(deliver);
         let service = AtomicBroadcastServer::new(broadcast, deliver, 1 << 20, &metrics.grpc);
         let pem = |file: &str| fs::read(node("orderer0", file)).unwrap();
         let tls = ServerTls {

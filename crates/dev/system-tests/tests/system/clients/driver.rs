@@ -32,7 +32,8 @@ pub(super) async fn python_tools() -> Result<PathBuf> {
     fs::create_dir_all(&home)?;
     let install_lock = File::create(home.join("lock"))?;
     install_lock.lock()?;
-    let (bin, installed) = (home.join("venv/bin"), home.join("installed.txt"));
+    let bin = home.join("venv/bin");
+    let installed = home.join("installed.txt");
     let suite = npm::scripts("clients");
     let requirements = fs::read(suite.join("requirements.txt"))?;
     if !fs::read(&installed).is_ok_and(|present| present == requirements) {
@@ -79,7 +80,8 @@ impl Project {
 
     /// Returns a directory with the driver and the README's example, and the package's copy in it.
     fn copy_sources(language: &str, extension: &str) -> Result<(TempDir, PathBuf)> {
-        let (dir, suite) = (TempDir::new()?, npm::scripts("clients"));
+        let dir = TempDir::new()?;
+        let suite = npm::scripts("clients");
         let source = dir.path().join("source");
         directory::copy(&suite.join("../../clients").join(language), &source)?;
         // A developer may have built the package in place.

@@ -47,7 +47,8 @@ async fn schemathesis() -> Result<()> {
     payer.pay(1, 1).await?;
     let file = "schemathesis.toml";
     fs::copy(npm::scripts("clients").join(file), network.path().join(file))?;
-    let (url, seed) = (url(network.node("PartyB").ports.web), tier::seed());
+    let url = url(network.node("PartyB").ports.web);
+    let seed = tier::seed();
     let arguments = format!("run {url}/openapi.json --auth {RPC_USER}:{RPC_USER} --seed {seed}");
     println!("{}", run(network.path(), program, &arguments).await);
     payer.pay(2, 1).await?;
@@ -95,7 +96,8 @@ fn payment(id: Option<&str>) -> Value {
 /// length of its earlier output.
 fn arm(node: &mut LocalNode, failpoint: &str, freeze: bool) -> Result<usize> {
     node.kill()?;
-    let (offset, mut command) = (node.console().len(), node.command(&[]));
+    let offset = node.console().len();
+    let mut command = node.command(&[]);
     command.env("TEST_FAILPOINT", failpoint);
     node.spawn_command(command.envs(freeze.then_some(("TEST_FREEZE", "1"))))?;
     Ok(offset)
@@ -282,7 +284,8 @@ async fn proxy_error_counts_as_a_lost_response(project: &Project) -> Result<()> 
     let options = json!({ "addresses": [address], "password": null, "token": "abc" });
     let mut client = project.connect(&options).await?;
     let hello = json!({ "incarnation": u64::MAX });
-    let (valid, error_page) = ((200, &*hello.to_string()), (502, "Bad Gateway"));
+    let valid = (200, &*hello.to_string());
+    let error_page = (502, "Bad Gateway");
     client.send("hello", json!({})).await?;
     client.send("terminate", json!({ "drain": false })).await?;
     for (status, body) in [valid, error_page, valid, valid, valid, error_page] {

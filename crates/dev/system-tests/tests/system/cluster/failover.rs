@@ -37,7 +37,8 @@ async fn stopping_leader_transfers_leadership() {
 async fn small_cluster_delivers_only_after_its_first_leader() {
     let mut network = Network::create(2, 2, &SETTINGS, |_| ()).await;
     network.run_and_join(0).await;
-    let (client, reader) = (network.orderers[0].client(), network.admin.clone());
+    let client = network.orderers[0].client();
+    let reader = network.admin.clone();
     let request = || SeekRequest::new(CHANNEL, SeekTarget::Oldest, SeekTarget::Oldest);
     let error = client.deliver(request(), &reader).await.unwrap_err();
     assert!(error.contains("ServiceUnavailable"), "{error}");

@@ -151,10 +151,8 @@ async fn removed_leader_follows_and_can_be_re_added() {
     remove(&network, rest[0], &rest, &gone).await;
     network.orderers[removed].wait_until_follower().await;
     // Scripts expect these lines in this order.
-    let (stopped, follows) = (
-        format!("Raft node stopped channel={CHANNEL}"),
-        "Created and started a follower.Chain for channel",
-    );
+    let stopped = format!("Raft node stopped channel={CHANNEL}");
+    let follows = "Created and started a follower.Chain for channel";
     until("the removed leader logs that it is a follower", async || {
         let log = network.orderers[removed].log();
         count_pairs(&log, &stopped, follows) == 1

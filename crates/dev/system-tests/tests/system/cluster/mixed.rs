@@ -88,7 +88,9 @@ async fn leave(network: &mut Network, load: &Load, members: &[usize], number: us
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: builds a consenter in Go"]
 async fn each_implementation_leads_and_catches_up_the_other() {
-    let (all, ours, other) = ([0, 1, 2], [0, 1], 2);
+    let all = [0, 1, 2];
+    let ours = [0, 1];
+    let other = 2;
     for (snapshot_bytes, by_snapshot) in [(10_000_000, false), (20_000, true)] {
         let settings = ChannelSpec { snapshot_bytes, ..SETTINGS };
         let mut network = mixed(3, 3, &[other], &settings).await;
@@ -145,7 +147,8 @@ async fn membership_changes_work_across_implementations() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "full tier: builds a consenter in Go"]
 async fn fabric_orderers_are_replaced_in_place() {
-    let (all, mut others) = ([0, 1, 2], vec![1, 2]);
+    let all = [0, 1, 2];
+    let mut others = vec![1, 2];
     let mut network = mixed(3, 3, &others, &SETTINGS).await;
     network.leader(&all).await;
     let load = Load::start(&network, &[0], 4, 17);

@@ -84,7 +84,8 @@ impl Worker {
 
     /// Appends `text` until it appears in a block.
     async fn commit(&mut self, text: &str) {
-        let (record, mut is_retry) = (text.as_bytes().to_vec(), false);
+        let record = text.as_bytes().to_vec();
+        let mut is_retry = false;
         until("the record is in a block", async || {
             let sent = self.log.append(record.clone(), is_retry);
             is_retry = true;

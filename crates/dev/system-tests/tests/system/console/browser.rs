@@ -196,7 +196,8 @@ async fn start_orderers() -> Result<cluster::Network> {
     let leader = cluster.leader(&ALL).await;
     let current = ChannelConfig::from_block(&cluster.latest_config(leader).await)?;
     let mut desired = current.proto().clone();
-    let (values, timeout) = (&mut orderer_group(&mut desired).values, "75ms".to_owned());
+    let values = &mut orderer_group(&mut desired).values;
+    let timeout = "75ms".to_owned();
     values.get_mut("BatchTimeout").unwrap().value = BatchTimeout { timeout }.encode_to_vec();
     let update = update(CHANNEL, &current, &desired, &cluster.admin);
     let client = cluster.orderers[leader].client();
@@ -212,7 +213,8 @@ async fn order_transfer(cluster: &cluster::Network, asset: &str) {
     let call = [nested(&[2, 2], b"assets"), nested(&[3], &arguments.concat())];
     let action =
         [nested(&[1, 1, 1], &call.concat()), nested(&[2, 1, 2, 1, 2], &namespace.concat())];
-    let (kind, data) = (HeaderType::EndorserTransaction, nested(&[1, 2], &action.concat()));
+    let kind = HeaderType::EndorserTransaction;
+    let data = nested(&[1, 2], &action.concat());
     let transaction = envelope(CHANNEL, kind, data, &cluster.admin);
     let client = cluster.orderers[cluster.leader(&ALL).await].client();
     client.submit(transaction).await.unwrap();

@@ -118,7 +118,8 @@ async fn archived_transaction_is_distinguished_from_an_unknown_one() -> Result<(
     let nodes = ["Notary", "PartyA"].map(NodeSpec::single);
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     let node = network.node("PartyA");
-    let (client, cash) = (node.client().await?, json!({ "amount": 1, "currency": "USD" }));
+    let client = node.client().await?;
+    let cash = json!({ "amount": 1, "currency": "USD" });
     let issue = run(&client, "cash.Issue", &cash).await?;
     run(&client, "cash.Exit", &cash).await?;
     client.graceful_shutdown(true).await?;

@@ -22,7 +22,8 @@ async fn session_is_valid_on_all_instances_until_it_ends() -> Result<()> {
     let mut network = Network::launch(Engine::Postgres, &nodes).await?;
     let active = network.node("PartyB-1").ports.web;
     let standby = network.node("PartyB-2").ports.operations;
-    let (first, second) = (log_in(standby).await?, log_in(active).await?);
+    let first = log_in(standby).await?;
+    let second = log_in(active).await?;
     let viewer = ConsoleClient::log_in(active, "viewer", "viewer").await?;
     assert!(has_session(&first, active).await?);
     assert_eq!(first.get("vault").await?.status, 404);
@@ -77,7 +78,8 @@ async fn forged_requests_and_password_guessing_are_rejected() -> Result<()> {
     }
     let cookie = client.headers["cookie"].to_str()?;
     for (index, character) in cookie.char_indices() {
-        let (mut forged, mut cookie) = (client.clone(), cookie.to_owned());
+        let mut forged = client.clone();
+        let mut cookie = cookie.to_owned();
         cookie.replace_range(index..=index, if character == 'A' { "B" } else { "A" });
         forged.headers.insert("cookie", cookie.parse()?);
         assert!(!has_session(&forged, port).await?, "{cookie}");

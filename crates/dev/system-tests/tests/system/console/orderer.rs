@@ -154,7 +154,8 @@ async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
         network.run_and_join(number).await;
     }
     let leader = network.leader(&ALL).await;
-    let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let orderer = &network.orderers[follower];
     wait_for_text(orderer, "", "3 of 3 active").await;
     assert_page(orderer, "channel?name=books", 200, &["Only the leader knows"]).await;
@@ -164,7 +165,8 @@ async fn pages_show_a_configuration_change_a_failover_and_onboarding() {
 
     let current = ChannelConfig::from_block(&network.latest_config(leader).await).unwrap();
     let mut desired = current.proto().clone();
-    let (values, timeout) = (&mut orderer_group(&mut desired).values, "75ms".to_owned());
+    let values = &mut orderer_group(&mut desired).values;
+    let timeout = "75ms".to_owned();
     values.get_mut("BatchTimeout").unwrap().value = BatchTimeout { timeout }.encode_to_vec();
     let update = update(CHANNEL, &current, &desired, &network.admin);
     orderer.client().submit(update).await.unwrap();
@@ -230,7 +232,8 @@ async fn hostile_huge_pruned_and_corrupt_blocks_give_small_escaped_pages() {
         Bytes::from_static(SCRIPT),
         vec![0; 5 << 20].into(),
     ];
-    let (many, huge) = (vec![Bytes::new(); 10_000], vec![vec![0; 33 << 20].into()]);
+    let many = vec![Bytes::new(); 10_000];
+    let huge = vec![vec![0; 33 << 20].into()];
 
     // Broadcast would reject most of this, so the blocks are written directly, one to each file. The
     // orderer is not a consenter of the channel.

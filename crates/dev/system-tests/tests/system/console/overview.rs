@@ -149,10 +149,12 @@ async fn lost_database_is_reported_promptly_and_without_its_password() -> Result
 #[ignore = "full tier: starts four nodes, and waits until a lost worker is reported"]
 async fn payment_conflict_and_lost_worker_are_shown() -> Result<()> {
     let mut nodes = ["One", "Two", "PartyA", "PartyB"].map(NodeSpec::single);
-    (nodes[0].role, nodes[1].role) = (Role::NotaryWorker, Role::NotaryWorker);
+    nodes[0].role = Role::NotaryWorker;
+    nodes[1].role = Role::NotaryWorker;
     let mut network = Network::launch(Engine::Sqlite, &nodes).await?;
     let payer = Payer::new(&network, "PartyA", "PartyB", 1).await?;
-    let (paid, client) = (payer.pay(0, 100).await?, &payer.client);
+    let paid = payer.pay(0, 100).await?;
+    let client = &payer.client;
     let theft = client.start_flow("thief.SpendAgain", json!({ "tx": paid.tx }));
     ensure!(theft.await?.result(TIMEOUT).await.is_err());
 
@@ -196,7 +198,8 @@ async fn cluster_worker_shows_the_lag_of_all_workers() -> Result<()> {
         durable: false,
         nodes: Vec::new(),
     })?;
-    let (worker, web) = (cluster.worker(0), free_port());
+    let worker = cluster.worker(0);
+    let web = free_port();
     let user = "rpcUsers = [ { user = demo, password = demo, permissions = [ ALL ] } ]";
     let generated = &worker.configuration;
     worker.configure(&format!("{generated}\n{user}\nwebAddress = \"127.0.0.1:{web}\""))?;

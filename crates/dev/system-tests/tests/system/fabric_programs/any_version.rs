@@ -125,7 +125,8 @@ async fn neither_program_starts_on_live_directories_of_the_other() {
         network.orderers[0].program = first;
         start(&mut network).await;
         let mut submissions = order_past_snapshot(&network, 1).await;
-        let (root, owner) = (network.path(), &network.orderers[0]);
+        let root = network.path();
+        let owner = &network.orderers[0];
         let index = || {
             let files = fs::read_dir(owner.data("ledger/index")).unwrap();
             Vec::from_iter(files.map(|file| file.unwrap().path()))

@@ -70,7 +70,8 @@ async fn osnadmin_updates_a_channel_and_fetches_blocks() {
         let mut network = v3_network(&fabric, 1).await;
         network.orderers[0].program = program;
         network.run(0).await;
-        let (root, orderer) = (network.path(), &network.orderers[0]);
+        let root = network.path();
+        let orderer = &network.orderers[0];
         let osnadmin = async |arguments: &str, status: u16| {
             let mut command =
                 fabric.command(root, &format!("osnadmin channel {arguments} -c {CHANNEL}"));

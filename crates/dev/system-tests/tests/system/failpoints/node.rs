@@ -150,7 +150,8 @@ impl Scenario {
     async fn launch(engine: Engine, victim: &'static str) -> Result<Self> {
         let mut nodes = ["Notary", "PartyA", "PartyB"].map(NodeSpec::single);
         if victim == "Worker" {
-            (nodes[0].organisation, nodes[0].role) = (victim, Role::NotaryWorker);
+            nodes[0].organisation = victim;
+            nodes[0].role = Role::NotaryWorker;
         }
         Self::start(Network::new(engine, &nodes)?, victim).await
     }

@@ -225,7 +225,8 @@ impl Sweep {
         self.network.spawn(0);
         let victim = &mut self.network.orderers[0];
         victim.environment.remove("TEST_FAILPOINT");
-        let (description, mut succeeded) = (format!("the orderer reaches {point}"), false);
+        let description = format!("the orderer reaches {point}");
+        let mut succeeded = false;
         let exited = until(&description, async || {
             succeeded = succeeded || request(victim).await;
             victim.try_wait().unwrap()
@@ -350,7 +351,8 @@ async fn cluster_member_survives_snapshot_and_block_crashes() {
 #[ignore = "full tier: crashes an orderer twice for each failpoint"]
 async fn interrupted_recovery_is_repeated() {
     let mut sweep = Sweep::start(1).await;
-    let (wal, chain) = (sweep.victim().data("wal").join("_log"), sweep.chain_dir(CHANNEL));
+    let wal = sweep.victim().data("wal").join("_log");
+    let chain = sweep.chain_dir(CHANNEL);
     for (first, second) in RECOVERY {
         sweep.crash(first).await;
         let (segment, complete) = tear_tail(&wal, ".segment");

@@ -60,13 +60,15 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     let mut brokers = [RabbitMq::new()?, RabbitMq::new()?];
     brokers.iter_mut().try_for_each(RabbitMq::spawn)?;
     let keys = tempfile::tempdir()?;
-    let (password, trusted) = (keys.path().join("password"), keys.path().join("broker.pem"));
+    let password = keys.path().join("password");
+    let trusted = keys.path().join("broker.pem");
     fs::write(&password, PASSWORD)?;
     fs::write(&trusted, brokers[0].certificate()? + &brokers[1].certificate()?)?;
     let link = keys.path().join("artemis");
     generate_keys("generate-internal-artemis-ssl-keystores", &link, &password)?;
     let link = key_store_config(&link, "artemis");
-    let (user, secret) = (rabbitmq::USER, rabbitmq::PASSWORD);
+    let user = rabbitmq::USER;
+    let secret = rabbitmq::PASSWORD;
     let login = format!("userName = {user}, password = \"{secret}\"");
 
     let floats = [free_port(), free_port()];
@@ -152,7 +154,8 @@ async fn payments_survive_killed_and_wiped_brokers() -> Result<()> {
     wait_for_progress(&loads, "resuming on the wiped broker").await?;
 
     let [load_a, load_b] = loads;
-    let (settled_a, settled_b) = (load_a.stop().await?, load_b.stop().await?);
+    let settled_a = load_a.stop().await?;
+    let settled_b = load_b.stop().await?;
     println!("{} payments", settled_a.len() + settled_b.len());
     audit(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
     let logs = network.node("PartyA").log() + &read_logs(&bridges[0].directory);

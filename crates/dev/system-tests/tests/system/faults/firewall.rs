@@ -135,7 +135,8 @@ async fn start_network(engine: Engine) -> Result<(TempDir, Network, Vec<Firewall
     let keys = tempfile::tempdir()?;
     let password = keys.path().join("password");
     fs::write(&password, format!("{PASSWORD}\n"))?;
-    let (artemis, tunnel) = (keys.path().join("artemis"), keys.path().join("tunnel"));
+    let artemis = keys.path().join("artemis");
+    let tunnel = keys.path().join("tunnel");
     let float_ports_a = [free_port()];
     let float_ports_b = [free_port(), free_port()];
     let link_keys = format!(
@@ -263,7 +264,8 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
         kills += 1;
     }
     let [load_a, load_b] = loads;
-    let (settled_a, settled_b) = (load_a.stop().await?, load_b.stop().await?);
+    let settled_a = load_a.stop().await?;
+    let settled_b = load_b.stop().await?;
     println!(
         "{} payments through firewalls on {engine:?} in {}, under {kills} kills",
         settled_a.len() + settled_b.len(),
@@ -278,7 +280,8 @@ async fn kills(engine: Engine, payments: u64) -> Result<()> {
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect::<Result<_>>()?;
         names.sort();
-        let (label, logs) = (float.label, read_logs(&float.directory));
+        let label = float.label;
+        let logs = read_logs(&float.directory);
         let expected = ["console.log", "firewall.conf", "logs"];
         ensure!(names == expected, "{label} has {names:?}");
         for expected in ["\"event\":\"connected\"", "O=PartyA, L=London, C=GB"] {
@@ -333,7 +336,8 @@ async fn ping_witness_survey_and_recovery_pass_through_firewalls() -> Result<()>
     let mut a = Payer::new(&network, "PartyA", "PartyB", 1).await?;
     let mut b = Payer::new(&network, "PartyB", "PartyA", 1).await?;
     // PartyB pays more than it has received, so that it spends, and thereby shares, its own issue.
-    let (mut settled_a, mut settled_b) = (vec![a.pay(0, 100).await?], vec![b.pay(0, 200).await?]);
+    let mut settled_a = vec![a.pay(0, 100).await?];
+    let mut settled_b = vec![b.pay(0, 200).await?];
     for label in ["Notary", "PartyA", "PartyB"] {
         let node = network.node(label);
         ensure_contains(&node.run(&["ping"])?, &["2 of 2 succeeded"])?;

@@ -36,7 +36,8 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
     let b = Payer::with_client(client, &network, "PartyB", "PartyA", 2).await?;
 
     let mut number = 0;
-    let (mut hot, mut cold) = ("PartyB-1", "PartyB-2");
+    let mut hot = "PartyB-1";
+    let mut cold = "PartyB-2";
     for signal in [Signal::KILL, Signal::TERM, Signal::KILL] {
         number += 1;
         check_frontends(&mut network, &front, &b.client, hot).await?;
@@ -48,7 +49,8 @@ async fn haproxy_routes_to_active_instance() -> Result<()> {
         let signalled_at = Instant::now();
         number += 1;
         let (to_b, from_b) = tokio::join!(a.pay(number, 100), b.pay(number, 100));
-        let (to_b, from_b) = (to_b?, from_b?);
+        let to_b = to_b?;
+        let from_b = from_b?;
         println!(
             "{signal:?} to {hot}: a payment to PartyB was settled after {}, one by PartyB after {}",
             millis(to_b.elapsed),

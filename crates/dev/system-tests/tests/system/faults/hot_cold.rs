@@ -215,7 +215,8 @@ async fn inject(mut schedule: Schedule, mut rng: Xoshiro256PlusPlus) -> Result<T
     }
     recover(&mut network, &loads).await?;
     let [from_b, from_a] = loads;
-    let (from_b, from_a) = (from_b.stop().await?, from_a.stop().await?);
+    let from_b = from_b.stop().await?;
+    let from_a = from_a.stop().await?;
     print_summary(&times, started.elapsed(), &from_a, &from_b);
 
     audit(&network, &[(&a, &from_a), (&b, &from_b)]).await?;
@@ -301,7 +302,8 @@ async fn apply_fault(
 
 /// Returns the labels of the active instance and the standby.
 async fn roles(network: &mut Network, node: &str) -> Result<(String, String)> {
-    let (first, second) = (format!("{node}-1"), format!("{node}-2"));
+    let first = format!("{node}-1");
+    let second = format!("{node}-2");
     // Poll, because a stall of the test host can expire a lease at any time.
     let found = within(TIMEOUT, "one instance is active", async || {
         for label in [&first, &second] {

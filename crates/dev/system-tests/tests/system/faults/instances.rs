@@ -215,7 +215,8 @@ async fn unaffected_flows_resume_promptly_in_hot_hot() -> Result<()> {
 
 /// Issues cash again and again for `duration`, and returns the time that the slowest flow took.
 async fn slowest_issue(client: &Client, duration: Duration) -> Result<Duration> {
-    let (end, mut slowest) = (Instant::now() + duration, Duration::ZERO);
+    let end = Instant::now() + duration;
+    let mut slowest = Duration::ZERO;
     while Instant::now() < end {
         let started_at = Instant::now();
         let id = ClientId::new(format!("{started_at:?}"))?;
@@ -278,7 +279,8 @@ async fn instance_without_database_steps_down() -> Result<()> {
                 node.readiness().await.unwrap().0 == 503
             })
             .await?;
-            let (mode, slowest) = (mode.name(), millis(traffic.settle().await?));
+            let mode = mode.name();
+            let slowest = millis(traffic.settle().await?);
             println!("{mode}, slowest payment after losing the database: {slowest}");
             ensure!(node.is_running()?, "{victim} has exited: {}", node.tail());
             network.database_proxy(&victim).resume();

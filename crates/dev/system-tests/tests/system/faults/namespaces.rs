@@ -228,7 +228,8 @@ impl Chaos {
         let label = labels.find(|label| !self.impaired.contains_key(*label));
         let label = label.context("an instance is healthy")?.clone();
         let peers = ["Notary", "PartyA"].map(|peer| self.network.node(peer).ports.p2p);
-        let (host, node) = (&self.hosts[&label], self.network.node(&label));
+        let host = &self.hosts[&label];
+        let node = self.network.node(&label);
         ensure!(node.is_running()?, "{label} has exited: {}", node.tail());
         let (primary, replica) = node.servers()?;
         match fault {

@@ -153,7 +153,8 @@ async fn firewall_waits_for_ports() -> Result<()> {
     let _machine = machine::shared();
     let directory = TestDir::new()?;
     let root = directory.path();
-    let (password, keys) = (root.join("password"), root.join("tunnel"));
+    let password = root.join("password");
+    let keys = root.join("tunnel");
     fs::write(&password, PASSWORD)?;
     generate_keys("generate-internal-tunnel-ssl-keystores", &keys, &password)?;
     let [operations, tunnel, peers] = [(); 3].map(|()| free_port());

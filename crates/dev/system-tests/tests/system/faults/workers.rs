@@ -118,7 +118,9 @@ async fn payments_survive_worker_kills_on_postgres() -> Result<()> {
 #[ignore = "full tier: a variant of `payments_fail_over_from_silent_worker` with six processes"]
 async fn payments_fail_over_from_frozen_workers() -> Result<()> {
     let _machine = machine::shared();
-    let (mut plan, port, timeout) = (plan(), free_port(), "flowTimeout.timeout = 1h");
+    let mut plan = plan();
+    let port = free_port();
+    let timeout = "flowTimeout.timeout = 1h";
     plan[2] = NodeSpec::in_mode("PartyA", Mode::HotHot, 2).with_config(timeout);
     let party_b = NodeSpec::single("PartyB").behind(&[port]);
     plan[3] = party_b.with_config(EXTERNAL_BRIDGE).with_config(timeout);
@@ -152,7 +154,8 @@ async fn payments_fail_over_from_frozen_workers() -> Result<()> {
         network.node(worker).signal(Signal::CONT)?;
     }
     let [load_a, load_b] = loads;
-    let (settled_a, settled_b) = (load_a.stop().await?, load_b.stop().await?);
+    let settled_a = load_a.stop().await?;
+    let settled_b = load_b.stop().await?;
     audit(&network, &[(&a, &settled_a), (&b, &settled_b)]).await?;
     drop(firewall);
     network.finish().await

@@ -68,7 +68,8 @@ async fn single_orderer_responses_match_recording() {
     }
 
     for case in cases(&recorded, "deliver", "single") {
-        let (name, channel) = (text(case, "name"), text(case, "channel"));
+        let name = text(case, "name");
+        let channel = text(case, "channel");
         if let Some(height) = case["height_before"].as_u64() {
             orderer.wait_for_height(channel, height).await;
             assert_eq!(orderer.height_in(channel).await, height, "before {name}");

@@ -90,7 +90,8 @@ async fn system_channel_responses_match_recording() {
 fn assert_matches_fabric_blocks(transaction: &Block, genesis: &Block) {
     let read = |path: &str| Block::decode(bytes(path)).unwrap();
     let theirs = read("statuses/system-channel/syschannel-orderer-transaction.block");
-    let (ours, created) = (creation(transaction), creation(&theirs));
+    let ours = creation(transaction);
+    let created = creation(&theirs);
     assert_eq!(ours.config, created.config);
     assert_eq!(block::last_config(transaction).unwrap(), block::last_config(&theirs).unwrap());
     assert_eq!(

@@ -215,7 +215,8 @@ impl Network {
                 continue;
             };
             for (one, other) in first.iter().zip(&chain) {
-                let (one, other) = (one.block(), other.block());
+                let one = one.block();
+                let other = other.block();
                 assert_eq!(one.header, other.header, "{channel} on orderer{number}");
                 assert_eq!(one.data, other.data, "{channel} on orderer{number}");
                 assert_eq!(
@@ -347,7 +348,8 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
     let creations = tier::scale(3, 6);
     for (round, delay) in random_delays(creations, 40).enumerate() {
         let name = format!("round{round}");
-        let (dies, asks) = (round % 3, (round + 1) % 3);
+        let dies = round % 3;
+        let asks = (round + 1) % 3;
         let request = creation(&name, None);
         let line = network.line(asks).await;
         let mut call = line.broadcast().await;
@@ -407,7 +409,8 @@ async fn channels_are_created_by_all_orderers_while_some_are_killed() {
 #[ignore = "full tier: runs many orderers with several channels"]
 async fn late_orderer_replicates_its_channels() {
     let mut network = Network::start(4, 3).await;
-    let (three, all) = ([0, 1, 2], [0, 1, 2, 3]);
+    let three = [0, 1, 2];
+    let all = [0, 1, 2, 3];
     for channel in ["alpha", "beta"] {
         network.submit(0, &creation(channel, None)).await;
         for number in three {
@@ -510,7 +513,9 @@ async fn listed(orderer: &Node) -> (Option<String>, Vec<String>) {
 #[ignore = "full tier: runs many orderers with several channels"]
 async fn catch_up_and_system_channel_removal() {
     let mut network = Network::start(4, 3).await;
-    let (two, three, all) = ([0, 1], [0, 1, 2], [0, 1, 2, 3]);
+    let two = [0, 1];
+    let three = [0, 1, 2];
+    let all = [0, 1, 2, 3];
     network.orderers[2].kill();
     network.wait_until_serving(0, SYSTEM).await;
     let channels = ["alpha", "beta", "gamma"];

@@ -197,7 +197,8 @@ pub(crate) fn signed_update(update: &ConfigUpdate, signers: &[&LocalMsp]) -> Raw
         .map(|signer| sign_update(&config_update, &nonce(), *signer).unwrap())
         .collect();
     let signed = ConfigUpdateEnvelope { config_update, signatures };
-    let (channel, data) = (&update.channel_id, signed.encode_to_vec());
+    let channel = &update.channel_id;
+    let data = signed.encode_to_vec();
     envelope(channel, HeaderType::ConfigUpdate, data, signers[0])
 }
 

@@ -145,7 +145,8 @@ impl Orderer {
             command.arg("-c").arg(script);
             command
         };
-        let (binary, directory) = (crate::binary(), self.directory());
+        let binary = crate::binary();
+        let directory = self.directory();
         let mut command = match &self.program {
             Program::Subcommand => crate::command::quorate_command(directory, &["orderer"]),
             Program::ByName => {
@@ -207,7 +208,8 @@ impl Orderer {
     /// Stops an orderer that runs as [`Program::ByName`], and checks that it exits cleanly.
     /// Standard output must be empty, because scripts read the log from standard error.
     pub(crate) async fn stop_cleanly(&mut self) {
-        let (status, log) = (self.stop().await, self.log());
+        let status = self.stop().await;
+        let log = self.log();
         assert!(status.success(), "{status}: {log}");
         assert!(!log.contains("Some tasks had not finished"), "{log}");
         let output = fs::read_to_string(self.directory().join(OUTPUT)).unwrap();

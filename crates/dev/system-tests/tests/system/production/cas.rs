@@ -68,7 +68,8 @@ fn signers_in_an_hsm_are_replaced_revoked_and_retired() {
     softhsm::with_token("network", |_| {
         let dir = TestDir::new().unwrap();
         let write = |file, text: &str| fs::write(dir.path().join(file), text).unwrap();
-        let (library, pin) = (softhsm::library().unwrap(), softhsm::PIN);
+        let library = softhsm::library().unwrap();
+        let pin = softhsm::PIN;
         write(
             "hsm.conf",
             &format!("library = \"{}\"\ntokenLabel = network\npin = {pin:?}", library.display()),

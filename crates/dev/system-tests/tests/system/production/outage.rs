@@ -26,7 +26,8 @@ fn balancer_command(network: &Network, port: u16, instances: [&Operator; 2]) -> 
          default-server check inter 200ms rise 1 fall 1 on-marked-down shutdown-sessions\n"
     );
     for instance in instances {
-        let (port, check) = (instance.port, instance.operations_port);
+        let port = instance.port;
+        let check = instance.operations_port;
         text += &format!("server s{port} 127.0.0.1:{port} port {check}\n");
     }
     let file = network.path().join("haproxy.cfg");
@@ -69,7 +70,8 @@ async fn network_survives_the_loss_of_one_and_all_instances() -> Result<()> {
     let port = free_port();
     let nodes = ["Notary", "PartyA", "PartyB", "Late", "Revoked"].map(NodeSpec::single);
     let mut network = unregistered(Engine::Sqlite, &nodes, &format!("http://127.0.0.1:{port}"))?;
-    let (revoked, late) = (network.nodes.remove(4), network.nodes.remove(3));
+    let revoked = network.nodes.remove(4);
+    let late = network.nodes.remove(3);
 
     let server = Postgres::shared()?;
     server.create_database("network_services")?;

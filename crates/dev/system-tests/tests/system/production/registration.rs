@@ -155,9 +155,11 @@ fn only_the_requested_certificate_is_installed() -> Result<()> {
     use CertRole::{NodeCa, ServiceIdentity};
     let dir = TestDir::new()?;
     let member = Member::new(dir.path().join("node"), "emailAddress = \"a@example.com\"")?;
-    let (other_name, now) = ("O=Other, L=Oslo, C=NO".parse()?, SystemTime::now().into());
+    let other_name = "O=Other, L=Oslo, C=NO".parse()?;
+    let now = SystemTime::now().into();
     let generate = || CertificateAuthority::generate(&other_name, SignatureScheme::Ed25519, now);
-    let (ca, other_ca) = (generate()?, generate()?);
+    let ca = generate()?;
+    let other_ca = generate()?;
     let set_root =
         |ca: &CertificateAuthority| fs::write(member.0.join("root.pem"), ca.root().to_pem());
     set_root(&CertificateAuthority::development())?;
@@ -170,7 +172,9 @@ fn only_the_requested_certificate_is_installed() -> Result<()> {
 
     let csr = Csr::parse(&fs::read(member.0.join("node.csr"))?)?;
     assert_eq!(csr.email(), Some("a@example.com"));
-    let (name, key, other_key) = (csr.name(), csr.public_key(), ca.network_map().key().public());
+    let name = csr.name();
+    let key = csr.public_key();
+    let other_key = ca.network_map().key().public();
     for (ca, role, name, key, code, text) in [
         (&other_ca, NodeCa, name, key, 1, "same network"),
         (&ca, ServiceIdentity, name, key, 1, "has the role service identity"),
@@ -320,7 +324,8 @@ async fn register_with_hsm() -> Result<()> {
     let _machine = machine::shared();
     let dir = TestDir::new()?;
     let operator = started_operator(&dir, "").await?;
-    let (library, pin) = (softhsm::library().unwrap(), softhsm::PIN);
+    let library = softhsm::library().unwrap();
+    let pin = softhsm::PIN;
     let token = format!("library = {library:?}, tokenLabel = member, pin = {pin:?}");
     fs::write(dir.path().join("hsm.conf"), token)?;
     let hsm = r#"cryptoServiceName = PKCS11, cryptoServiceConf = "../hsm.conf""#;

@@ -48,7 +48,8 @@ impl Operator {
     }
 
     fn configure(directory: &Path, settings: &str, root: u32) -> Result<Self> {
-        let (port, operations_port) = (free_port(), free_port());
+        let port = free_port();
+        let operations_port = free_port();
         let text = format!(
             "{settings}\naddress = \"127.0.0.1:{port}\"\n\
              operations.address = \"127.0.0.1:{operations_port}\"\n"
@@ -249,7 +250,8 @@ impl Traffic {
     pub(crate) async fn finish(self, network: Network) -> Result<()> {
         self.wait_for_progress().await?;
         let [(a, from_a), (b, from_b)] = self.0;
-        let (from_a, from_b) = (from_a.stop().await?, from_b.stop().await?);
+        let from_a = from_a.stop().await?;
+        let from_b = from_b.stop().await?;
         audit(&network, &[(&a, &from_a), (&b, &from_b)]).await?;
         network.finish().await
     }

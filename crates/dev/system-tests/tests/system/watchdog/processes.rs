@@ -127,7 +127,8 @@ impl BaseDirectory {
     /// Creates `database` on `server`, and bootstraps a node that uses it.
     pub(crate) fn on_postgres(server: &Postgres, database: &str) -> Self {
         server.create_database(database).unwrap();
-        let (port, user) = (server.port(), postgres::USER);
+        let port = server.port();
+        let user = postgres::USER;
         Self::new(&format!(
             "dataSourceProperties.dataSource {{ \
              url = \"jdbc:postgresql://127.0.0.1:{port}/{database}\", user = {user} }}"

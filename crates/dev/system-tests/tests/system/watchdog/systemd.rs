@@ -93,7 +93,8 @@ fn node_notifies_readiness_heartbeats_and_shutdown() {
 fn standby_notifies_readiness() {
     let hot = BaseDirectory::new(&exclusion("hot", "WAIT"));
     let cold = hot.second_instance(&exclusion("cold", "WAIT"));
-    let (first, second) = (FakeSystemd::new(), FakeSystemd::new());
+    let first = FakeSystemd::new();
+    let second = FakeSystemd::new();
     let mut active = hot.spawn(&["node"], &first.environment());
     first.wait_for("READY=1");
     let mut standby = cold.spawn(&["node"], &second.environment());

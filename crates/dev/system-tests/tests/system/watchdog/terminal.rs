@@ -38,7 +38,8 @@ fn shell_saves_history_and_exits_with_terminal() {
     let mut keys = terminal.stdin.take().expect("its keyboard");
     let mut screen = terminal.stdout.take().expect("its screen");
     let reader = thread::spawn(move || {
-        let (mut seen, mut byte) = (Vec::new(), [0]);
+        let mut seen = Vec::new();
+        let mut byte = [0];
         let mut line = Some("run currentNodeTime\r");
         while screen.read(&mut byte).is_ok_and(|count| count == 1) {
             seen.extend(byte);

@@ -81,7 +81,8 @@ fn file(records: &[Vec<u8>]) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<Vec<Record>, FileError> {
-    let (mut decoder, mut records) = (Decoder::new(bytes)?.0, Vec::new());
+    let mut decoder = Decoder::new(bytes)?.0;
+    let mut records = Vec::new();
     loop {
         match decoder.next_record()? {
             Record::End => return Ok(records),

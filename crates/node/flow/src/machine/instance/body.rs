@@ -103,7 +103,8 @@ impl FlowBody {
         replay: VecDeque<Entry>,
         env: &Environment,
     ) -> Result<(), BodyError> {
-        let (package, accepted) = (header.package, header.accepted());
+        let package = header.package;
+        let accepted = header.accepted();
         let sessions = SessionTable::new(Arc::clone(&env.sender), header, Mailboxes::default());
         let network = Arc::clone(&env.network);
         let state = SharedState::new(flow, env.now, seed, network, sessions, replay);

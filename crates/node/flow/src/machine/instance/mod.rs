@@ -113,7 +113,8 @@ impl FlowInstance {
         previous: Option<Self>,
         env: &mut Environment,
     ) -> Self {
-        let (id, entries) = (checkpoint.flow, &checkpoint.entries);
+        let id = checkpoint.flow;
+        let entries = &checkpoint.entries;
         let (header, replay) = match FlowHeader::decode(&checkpoint.header) {
             Ok(header) => {
                 let replay = header.check_api_version().and_then(|()| decode_journal(entries));
@@ -155,8 +156,10 @@ impl FlowInstance {
 
     /// Resumes a stored flow as if it had been evicted, and loads it unless it waits or is paused.
     pub(super) fn from_header(stored: StoredHeader, seed: [u8; 32], env: &mut Environment) -> Self {
-        let (checkpoint, header) = (stored.checkpoint, stored.header);
-        let (wait, record) = (header.describe_wait(), header.hospital_record.clone());
+        let checkpoint = stored.checkpoint;
+        let header = stored.header;
+        let wait = header.describe_wait();
+        let record = header.hospital_record.clone();
         let deadline = header.deadline.map(|(_, at)| at);
         let header = DurableHeader::Decoded(header);
         let commits = Commits::restored(&checkpoint, header, stored.journal_bytes);
@@ -259,7 +262,8 @@ impl FlowInstance {
             return self.wait_for_memory(env);
         }
         self.awaits_memory = false;
-        let (id, seed) = (self.id, self.seed);
+        let id = self.id;
+        let seed = self.seed;
         match self.body.load(id, &self.start, header, seed, replay, env) {
             Ok(()) => self.resume(env),
             Err(error) => self.hospitalise(&error.to_string(), env),
@@ -591,7 +595,8 @@ impl FlowInstance {
     /// Queues a message for the flow, and resumes the flow if it was waiting for the message.
     pub(super) fn deliver(&mut self, delivery: Delivery, env: &mut Environment) {
         let limit = env.limits.messages_per_session;
-        let (id, inbox) = (delivery.session, delivery.message.inbox.clone());
+        let id = delivery.session;
+        let inbox = delivery.message.inbox.clone();
         let is_confirmation = matches!(delivery.message.body(), Some(SessionMessage::Confirm));
         let result = match self.with_header(|header| header.sessions.get(&id).cloned()) {
             None => held::enqueue(&mut self.unrouted, delivery, limit),
@@ -790,7 +795,8 @@ impl FlowInstance {
         let mut messages = Vec::new();
         for (id, session) in self.sessions_to_reset(peer) {
             let envelope = |from: &X500Name, to: &X500Name, from_initiator, body| {
-                let (endpoint, owner) = ((*id, from_initiator), env.sender.owner.clone());
+                let endpoint = (*id, from_initiator);
+                let owner = env.sender.owner.clone();
                 Envelope::new(from.clone(), to.clone(), endpoint, 0, owner, body)
             };
             let message = format!("the session was ended because {peer} restored its database");

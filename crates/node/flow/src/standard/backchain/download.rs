@@ -54,7 +54,8 @@ impl Page {
         if transactions.len() > MAX_PAGE_TRANSACTIONS {
             return Err(malformed("it contains too many transactions"));
         }
-        let (mut named, mut delivered) = (requested.clone(), BTreeSet::new());
+        let mut named = requested.clone();
+        let mut delivered = BTreeSet::new();
         for transaction in &transactions {
             if !named.contains(&transaction.id()) || !delivered.insert(transaction.id()) {
                 return Err(malformed("it contains a transaction that was not requested"));
@@ -220,7 +221,8 @@ impl Download {
         self.state.bytes += sizes.sum::<usize>() as u64;
         self.state.transactions += transactions.len() as u64;
         let limits = self.ctx.backchain_limits();
-        let (max_transactions, max_bytes) = (limits.max_transactions, limits.max_bytes);
+        let max_transactions = limits.max_transactions;
+        let max_bytes = limits.max_bytes;
         if self.state.transactions <= max_transactions && self.state.bytes <= max_bytes {
             return Ok(());
         }
@@ -239,7 +241,8 @@ impl Download {
         wanted: &[TxId],
     ) -> Result<(), FlowError> {
         for transaction in transactions {
-            let (id, bytes) = (transaction.id(), transaction.encoded_len() as u64);
+            let id = transaction.id();
+            let bytes = transaction.encoded_len() as u64;
             let is_verified = false;
             self.staging.put(Key::Transaction(id), transaction);
             self.staging.put(Key::Summary(id), &Summary { bytes, is_verified });
@@ -298,7 +301,8 @@ impl Subgraph {
     fn next_to_load(&self, stack: &[TxId]) -> BTreeSet<TxId> {
         let max_bytes = MAX_PAGE_BYTES as u64;
         let room = (2 * MAX_PAGE_TRANSACTIONS).saturating_sub(self.loaded.len());
-        let (mut ids, mut bytes) = (BTreeSet::new(), 0);
+        let mut ids = BTreeSet::new();
+        let mut bytes = 0;
         for id in stack.iter().rev().filter(|id| self.is_unverified(id)) {
             let is_full = ids.len() >= room.min(MAX_PAGE_TRANSACTIONS)
                 || bytes >= max_bytes
@@ -336,7 +340,8 @@ impl Download {
         self.staging.push(Key::Unverified, &mut self.state.unverified, &stack);
         let ids: Vec<TxId> = ready.iter().map(SignedTransaction::id).collect();
         for transaction in &ready {
-            let (bytes, is_verified) = (transaction.encoded_len() as u64, true);
+            let bytes = transaction.encoded_len() as u64;
+            let is_verified = true;
             let key = Key::Summary(transaction.id());
             self.staging.put(key, &Summary { bytes, is_verified });
         }
@@ -356,7 +361,8 @@ impl Download {
             Subgraph { summaries: self.summaries(stack.clone()).await?, ..Subgraph::default() };
         let mut ready = Vec::new();
         // The transactions in `ready` and their parents, and the size of the parents alone.
-        let (mut needed, mut parent_bytes) = (BTreeSet::new(), 0);
+        let mut needed = BTreeSet::new();
+        let mut parent_bytes = 0;
         while let Some(id) = stack.last().copied() {
             if !graph.is_unverified(&id) {
                 stack.pop();
@@ -520,7 +526,8 @@ mod tests {
         };
         let fields = ([1_u32, 2, 3, 4], [5_u64, 6], [7_u32, 0], 1_u8);
         assert_eq!(encode(&state), encode(&fields));
-        let (bytes, is_verified) = (8, true);
+        let bytes = 8;
+        let is_verified = true;
         let summary = Summary { bytes, is_verified };
         assert_eq!(encode(&summary), encode(&(8_u64, 1_u8)));
         let id = TxId::new(quorate_identity::SecureHash::ZERO);

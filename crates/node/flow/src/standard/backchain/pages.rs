@@ -172,7 +172,8 @@ impl PageServer {
         let limits = self.ctx.backchain_limits();
         let max_transactions = limits.max_transactions.min(request.max_transactions);
         let max_bytes = limits.max_bytes.min(request.max_bytes);
-        let (state, bytes) = (&mut self.state, transaction.encoded_len() as u64);
+        let state = &mut self.state;
+        let bytes = transaction.encoded_len() as u64;
         state.transactions += 1;
         state.bytes += bytes;
         // A small transaction still uses its part of the limit on the number of transactions.

@@ -99,7 +99,8 @@ impl ResolvedOffer {
     ) -> Result<(), FlowError> {
         match &mut self.backchain {
             Backchain::Held(held) => {
-                let (sender, held) = (Some(session), held.clone());
+                let sender = Some(session);
+                let held = held.clone();
                 ctx.verify_with_staged(sender, Vec::new(), &self.transaction, held, policy).await
             }
             Backchain::Staged(download) => Box::pin(download.verify(policy)).await,

@@ -205,7 +205,8 @@ impl Staging {
     }
 
     pub(super) fn put(&mut self, key: Key, value: &impl BorshSerialize) {
-        let (key, value) = (canonical::encode(&key), canonical::encode(value));
+        let key = canonical::encode(&key);
+        let value = canonical::encode(value);
         self.writes.insert(key, value);
     }
 
@@ -216,7 +217,8 @@ impl Staging {
         key: fn(I) -> Key,
         ids: Vec<I>,
     ) -> Result<BTreeMap<I, T>, FlowError> {
-        let (mut found, mut unknown) = (BTreeMap::new(), BTreeMap::new());
+        let mut found = BTreeMap::new();
+        let mut unknown = BTreeMap::new();
         for id in ids {
             let key = canonical::encode(&key(id));
             if let Some(value) = self.writes.get(&key).or_else(|| self.held.get(&key)) {

@@ -70,7 +70,8 @@ impl Dmz {
     }
 
     pub(crate) async fn float(&self, extra_config: &str) -> FirewallProcess {
-        let (peers, bridges) = (free_address(), free_address());
+        let peers = free_address();
+        let bridges = free_address();
         let text = format!(
             "firewallMode = FloatOuter\ninboundConfig {{ listeningAddress = \"{peers}\" }}\n\
              floatOuterConfig {{ floatAddress = \"{bridges}\", \

@@ -43,7 +43,8 @@ impl Fixture {
     }
 
     async fn assert_serving(&self) {
-        let (inside, outside) = (&self.inside, &self.outside);
+        let inside = &self.inside;
+        let outside = &self.outside;
         outside.send(&inside.name, b"still there?".to_vec());
         inside.send(&outside.name, b"still there?".to_vec());
         outside.wait_until_settled(&inside.name).await;

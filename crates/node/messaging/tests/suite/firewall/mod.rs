@@ -118,7 +118,8 @@ async fn delivery_survives_float_and_bridge_crashes() {
     let float_addresses = [floats[0].listening().await, floats[1].listening().await];
     inside.add_peer(&outside);
     outside.add_peer_at(&inside.name, &float_addresses);
-    let (mut sent, mut crashes) = (0, 0);
+    let mut sent = 0;
+    let mut crashes = 0;
     while sent < count {
         for _ in 0..100 {
             outside.send(&inside.name, format!("in {sent}").into_bytes());
@@ -280,7 +281,8 @@ async fn bridge_spreads_peers_over_instances_and_skips_silent_one() {
     for number in 0..4 {
         deliver(format!("Early {number}")).await;
     }
-    let (by_first, by_second) = (first.inbox.count(), second.inbox.count());
+    let by_first = first.inbox.count();
+    let by_second = second.inbox.count();
     assert!(by_first > 0 && by_second > 0, "{by_first}, {by_second}");
 
     relay.black_hole();

@@ -10,7 +10,9 @@ async fn queries_pass_float_and_bridge_both_ways() {
     let outside = Party::start("Outside");
     let inside = Party::start_behind("Inside", Some(dmz.node_link()));
     let float = dmz.float("").await;
-    let (inside_only, floats, direct) = ([&inside], [&float], [outside.address]);
+    let inside_only = [&inside];
+    let floats = [&float];
+    let direct = [outside.address];
     // The first query waits for the bridge.
     let (first, _bridge) = tokio::join!(
         ask(&inside, &outside.name, &direct, 1),

@@ -70,7 +70,8 @@ impl Database {
     async fn store(&self, sequence: u64, partitions: PartitionSet) -> Message {
         let peer = X500Name::new("PartyB", "London", "GB").unwrap();
         let owner = Owner { instance: "test:/".to_owned(), generation: 1 };
-        let (session, body) = ((SessionId::from_bytes([3; 16]), true), SessionMessage::End);
+        let session = (SessionId::from_bytes([3; 16]), true);
+        let body = SessionMessage::End;
         let envelope = Envelope::new(peer.clone(), peer.clone(), session, 0, owner, body);
         let unit = UnitOfWork::receive(vec![Received {
             peer: peer.clone(),

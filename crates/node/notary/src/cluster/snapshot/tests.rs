@@ -33,7 +33,9 @@ fn decode_file(bytes: &[u8], keys: &RecordKeys) -> std::result::Result<(), FileE
 
 #[tokio::test]
 async fn authentic_pages_must_match_the_digest() {
-    let (file, keys, mut frames) = (NamedTempFile::new().unwrap(), keys(), frames());
+    let file = NamedTempFile::new().unwrap();
+    let keys = keys();
+    let mut frames = frames();
     let check = async |frames: &[Frame<'_>]| {
         fs::write(file.path(), encode_file(frames, &keys)).unwrap();
         let scanned = scan(file.path(), &keys, HistoryHead::EMPTY, &|_, _, _| {}).await;
@@ -69,7 +71,8 @@ fn mutated_frame_is_rejected_or_canonical() {
 #[test]
 fn false_lengths_allocate_nothing() {
     own_process::run(|| {
-        let (keys, frames) = (keys(), frames());
+        let keys = keys();
+        let frames = frames();
         check_false_lengths(&[encode_file(&[], &keys)], |it| drop(decode_file(it, &keys)));
         let samples = Vec::from_iter(frames.iter().map(encode));
         check_false_lengths(&samples, |it| drop(borsh::from_slice::<Frame<'static>>(it)));

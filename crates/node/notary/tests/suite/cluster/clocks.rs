@@ -168,7 +168,8 @@ async fn two_workers_with_different_clocks_do_not_flood_the_log() {
     let wire = within(&cluster, -5, 5);
     let decisions = tokio::join!(cluster.send(0, &wire), cluster.send(1, &wire));
     assert_eq!(decisions, (None, None));
-    let (started, height) = (Instant::now(), cluster.log.height());
+    let started = Instant::now();
+    let height = cluster.log.height();
     assert_eq!(cluster.send(0, &wire).await, None);
     tokio::time::sleep(Duration::from_secs(1)).await;
     let blocks = cluster.log.height() - height;

@@ -214,7 +214,8 @@ impl<L: TestLog> Cluster<L> {
     }
 
     pub(super) async fn start(&mut self, number: usize) {
-        let (member, thread) = (&self.members[number], Thread::new());
+        let member = &self.members[number];
+        let thread = Thread::new();
         let database = Arc::clone(&member.database);
         let opened = thread.spawn(async move { OpenDatabase::open(&database).await });
         let database = opened.await.unwrap();
@@ -224,9 +225,11 @@ impl<L: TestLog> Cluster<L> {
             initial_digest: member.initial_digest,
             skip_unreadable_blocks: member.skip_unreadable_blocks.clone(),
         };
-        let (clock, metrics) = (self.clocks.workers[number].0.clone(), Metrics::new());
+        let clock = self.clocks.workers[number].0.clone();
+        let metrics = Metrics::new();
         let log = self.log.clone();
-        let (store, writer) = (database.store.clone(), database.writer.clone());
+        let store = database.store.clone();
+        let writer = database.writer.clone();
         let started = thread.spawn(async move {
             let tasks = Tasks::new("worker");
             let context = WorkerContext {
@@ -289,7 +292,9 @@ impl<L: TestLog> Cluster<L> {
     pub(super) async fn restore(&self, worker: usize, snapshot: &Path) {
         let member = &self.members[worker];
         let database = OpenDatabase::open(&member.database).await;
-        let (store, keys, digest) = (&database.store, member.record_keys(), member.initial_digest);
+        let store = &database.store;
+        let keys = member.record_keys();
+        let digest = member.initial_digest;
         let restore = Restore::prepare(store, &keys, digest, snapshot, &ignore_progress).await;
         let restored = restore.unwrap().apply(&database.writer, &ignore_progress);
         restored.await.unwrap();

@@ -33,7 +33,8 @@ async fn records_contain_no_plaintext() {
 #[tokio::test]
 async fn key_is_rotated_by_restarting_one_worker_at_a_time() {
     let mut cluster = Cluster::serving(2).await;
-    let (old, new) = (cluster.members[0].keys[0].clone(), SealingKey::generate());
+    let old = cluster.members[0].keys[0].clone();
+    let new = SealingKey::generate();
     let steps = [[old.clone(), new.clone()], [new.clone(), old]];
     for (step, keys) in steps.iter().enumerate() {
         for worker in [0, 1] {

@@ -197,7 +197,8 @@ struct Connection {
 
 impl Log for Connection {
     fn append(&self, record: Vec<u8>, _is_retry: bool) -> BoxFuture<'static, Result<(), LogError>> {
-        let (log, worker) = (self.log.clone(), self.worker);
+        let log = self.log.clone();
+        let worker = self.worker;
         async move { log.change(|chain| chain.append(worker, record)) }.boxed()
     }
 

@@ -36,7 +36,8 @@ async fn request_in_flight_is_not_signed_after_a_divergence() {
     cluster.kill(1).await;
     cluster.assert_signs(0, &spend(&["a"]).build()).await;
     cluster.log.set(|faults| faults.holding.insert(0));
-    let (client, wire) = (cluster.client.clone(), spend(&["b"]).build());
+    let client = cluster.client.clone();
+    let wire = spend(&["b"]).build();
     let message = request(&wire, "PartyA");
     let response = tokio::spawn(async move { client.send(0, message).await });
     let is_held = async || cluster.log.is_holding_a_record();

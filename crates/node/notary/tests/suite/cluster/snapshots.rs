@@ -114,7 +114,8 @@ impl Target {
 
 #[tokio::test]
 async fn golden_file_is_restored() {
-    let (directory, database) = (tempdir().unwrap(), database(Sqlite).await);
+    let directory = tempdir().unwrap();
+    let database = database(Sqlite).await;
     let expected = write(&directory.path().join("new"), 0..2).await;
     // Nonces are random, so a new file has other bytes than the golden one.
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/snapshot-v1.bin");
@@ -158,7 +159,8 @@ async fn moved_dropped_and_spliced_frames_fail_authentication() {
     let directory = tempdir().unwrap();
     let path = write(&directory.path().join("file"), 0..2).await.path;
     let twin = write(&directory.path().join("twin"), 0..2).await.path;
-    let (bytes, twin) = (fs::read(&path).unwrap(), fs::read(twin).unwrap());
+    let bytes = fs::read(&path).unwrap();
+    let twin = fs::read(twin).unwrap();
     let [magic, start, first, second, end] = split(&bytes)[..] else {
         panic!("a file with two pages has four frames");
     };
@@ -226,9 +228,12 @@ async fn failed_snapshot_leaves_no_file_and_replaces_none() {
 #[rstest]
 #[tokio::test]
 async fn interrupted_restore_continues(#[values(Sqlite, Postgres)] engine: Engine) {
-    let (directory, database) = (tempdir().unwrap(), database(engine).await);
-    let (target, copy) = (Target::open(&database).await, directory.path().join("copy"));
-    let (keys, name) = (keys(), worker_name(0));
+    let directory = tempdir().unwrap();
+    let database = database(engine).await;
+    let target = Target::open(&database).await;
+    let copy = directory.path().join("copy");
+    let keys = keys();
+    let name = worker_name(0);
     let create =
         async || snapshot::create(&target.store, &name, &keys, &copy, &ignore_progress).await;
     assert!(matches!(create().await, Err(SnapshotError::Empty)));
@@ -262,10 +267,12 @@ async fn interrupted_restore_continues(#[values(Sqlite, Postgres)] engine: Engin
 
 #[tokio::test]
 async fn refused_restore_writes_nothing() {
-    let (directory, database) = (tempdir().unwrap(), database(Sqlite).await);
+    let directory = tempdir().unwrap();
+    let database = database(Sqlite).await;
     let target = Target::open(&database).await;
     let file = write(&directory.path().join("file"), 0..2).await;
-    let (store, keys) = (&target.store, keys());
+    let store = &target.store;
+    let keys = keys();
     for digest in [None, Some(SecureHash::ALL_ONES)] {
         let refused = Restore::prepare(store, &keys, digest, &file.path, &ignore_progress).await;
         assert!(matches!(refused, Err(SnapshotError::InitialDigest { .. })));
@@ -294,7 +301,8 @@ async fn refused_restore_writes_nothing() {
 
 #[tokio::test]
 async fn database_of_another_provider_is_refused() {
-    let (directory, database) = (tempdir().unwrap(), database(Sqlite).await);
+    let directory = tempdir().unwrap();
+    let database = database(Sqlite).await;
     let notary = TestNotary::open(&database, Options::default()).await;
     let wire = spend(&["a"]).build();
     assert_signs(notary.notarise(&wire).await, &wire);
@@ -310,20 +318,24 @@ fn worker_name(worker: usize) -> X500Name {
 
 /// Takes a snapshot of a running worker.
 pub(super) async fn take(cluster: &Cluster, worker: usize, path: PathBuf) -> Result<Snapshot> {
-    let (name, keys) = (worker_name(worker), cluster.members[worker].record_keys());
+    let name = worker_name(worker);
+    let keys = cluster.members[worker].record_keys();
     snapshot::create(cluster.store(worker), &name, &keys, &path, &ignore_progress).await
 }
 
 #[tokio::test]
 async fn worker_that_is_behind_gets_the_missing_pages() {
-    let (directory, mut cluster) = (tempdir().unwrap(), Cluster::serving(2).await);
+    let directory = tempdir().unwrap();
+    let mut cluster = Cluster::serving(2).await;
     cluster.assert_signs(0, &spend(&["a"]).build()).await;
     let old = take(&cluster, 0, directory.path().join("old")).await;
     // This adds blocks, but no page.
     cluster.assert_conflicts(1, &spend(&["a"]).build()).await;
     cluster.assert_conflicts(1, &spend(&["a"]).build()).await;
     cluster.converge().await;
-    let (store, keys, old) = (cluster.store(1), cluster.members[1].record_keys(), old.unwrap());
+    let store = cluster.store(1);
+    let keys = cluster.members[1].record_keys();
+    let old = old.unwrap();
     let refused = Restore::prepare(store, &keys, None, &old.path, &ignore_progress).await;
     assert!(matches!(refused, Err(SnapshotError::Ahead)));
 

@@ -182,7 +182,8 @@ pub(super) struct Workload {
 
 impl Workload {
     pub(super) fn start(cluster: &Cluster<impl TestLog>, seed: u64, size: Size) -> Self {
-        let (random, clocks) = (Entropy::seeded(seed), cluster.clocks.clone());
+        let random = Entropy::seeded(seed);
+        let clocks = cluster.clocks.clone();
         let clients = Arc::new(Clients {
             size,
             client: cluster.client.clone(),

@@ -16,7 +16,8 @@ const MAX_SCHEDULED: u32 = 100;
 pub(super) async fn scheduled(
     store: &Store,
 ) -> Result<Vec<api::ScheduledFlow>, quorate_storage::Error> {
-    let (mut flows, mut after) = (Vec::new(), String::new());
+    let mut flows = Vec::new();
+    let mut after = String::new();
     for _ in 0..MAX_SCHEDULED {
         let Some((class, _)) = store.next_scheduled_flow(&after).await? else {
             break;

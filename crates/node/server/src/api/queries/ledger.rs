@@ -103,7 +103,9 @@ pub(super) async fn details(
 
 pub(super) async fn backchain(node: &Queries, id: TxId) -> RpcResult<Vec<TransactionSummary>> {
     let mut loader = Loader::new(node);
-    let (mut found, mut seen, mut generation) = (Vec::new(), BTreeSet::from([id]), vec![id]);
+    let mut found = Vec::new();
+    let mut seen = BTreeSet::from([id]);
+    let mut generation = vec![id];
     for _ in 0..MAX_BACKCHAIN_GENERATIONS {
         let summaries = loader.summarise(&generation).await?;
         let outlines = summaries.iter().flat_map(|summary| &summary.outline);

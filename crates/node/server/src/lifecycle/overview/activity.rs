@@ -29,11 +29,14 @@ pub(super) struct Activity(Mutex<VecDeque<ActivitySample>>);
 impl Activity {
     pub(super) fn start(prepared: &PreparedNode, control: NodeControl, tasks: &Tasks) -> Arc<Self> {
         let activity = Arc::new(Self::default());
-        let (history, shutdown) = (Arc::clone(&activity), tasks.shutdown().clone());
-        let (metrics, clock) = (prepared.metrics.clone(), prepared.clock.clone());
+        let history = Arc::clone(&activity);
+        let shutdown = tasks.shutdown().clone();
+        let metrics = prepared.metrics.clone();
+        let clock = prepared.clock.clone();
         let is_notary = prepared.configuration.notary.is_some();
         tasks.spawn("activity sampler", async move {
-            let (mut previous, mut sampled_at) = (Reading::default(), Instant::now());
+            let mut previous = Reading::default();
+            let mut sampled_at = Instant::now();
             while shutdown.run(sleep(SAMPLE_INTERVAL)).await.is_some() {
                 let at = Timestamp::from_micros(clock.now_micros());
                 let interval = std::mem::replace(&mut sampled_at, Instant::now()).elapsed();
@@ -152,14 +155,17 @@ impl Durations {
 
     /// Interpolates within a bucket, as Prometheus's `histogram_quantile` does.
     fn quantile(&self, quantile: f64) -> Option<f64> {
-        let (mean, rank) = (self.mean()?, quantile * self.count);
-        let (mut lower, mut below) = (0.0_f64, 0.0);
+        let mean = self.mean()?;
+        let rank = quantile * self.count;
+        let mut lower = 0.0_f64;
+        let mut below = 0.0;
         for (&upper, &count) in DURATION_BUCKETS.iter().zip(&self.cumulative) {
             if count >= rank {
                 let estimate = lower + (upper - lower) * (rank - below) / (count - below);
                 return Some(estimate.min(self.sum));
             }
-            (lower, below) = (upper, count);
+            lower = upper;
+            below = count;
         }
         Some(lower.max(mean))
     }

@@ -40,7 +40,8 @@ pub(super) struct Assessor {
 
 impl Assessor {
     pub(super) fn new(prepared: &PreparedNode) -> Self {
-        let (keys, link) = (&prepared.keys, prepared.bridge_link.as_ref());
+        let keys = &prepared.keys;
+        let link = prepared.bridge_link.as_ref();
         let expiry = |identity: &Identity| identity.path().expires_at();
         let ca = expiry(keys.node_ca()).min(keys.root().validity().not_after);
         // A renewal does not help a certificate that expires with its CA.

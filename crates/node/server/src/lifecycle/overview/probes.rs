@@ -134,7 +134,8 @@ impl Prober {
             is_busy: watch::Sender::new(false),
             round_finished: Notify::new(),
         });
-        let (this, shutdown) = (Arc::clone(&prober), tasks.shutdown().clone());
+        let this = Arc::clone(&prober);
+        let shutdown = tasks.shutdown().clone();
         tasks.spawn("overview probes", async move {
             shutdown.run(this.run()).await;
         });

@@ -121,7 +121,8 @@ async fn describe(
 }
 
 fn instance(member: &Member) -> Option<api::InstanceOverview> {
-    let (lease, state) = (&member.lease, state_of(member));
+    let lease = &member.lease;
+    let state = state_of(member);
     let release = Profile::of(lease).map(|profile| profile.compatibility.release);
     let role = match state {
         State::Gone if release.is_none() || lease.age() > DOWN_RETENTION => return None,

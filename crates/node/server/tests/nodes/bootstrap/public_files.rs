@@ -30,7 +30,8 @@ fn member_joins_after_the_others_have_taken_their_keys() {
 
 #[test]
 fn node_infos_alone_form_a_network() {
-    let (member, mut operator) = (NetworkDir::new(), NetworkDir::new());
+    let member = NetworkDir::new();
+    let mut operator = NetworkDir::new();
     member.add_node("Notary", 10000, DEVELOPMENT);
     member.run().unwrap();
     let file = node_info_file(&name("Notary"));

@@ -31,7 +31,8 @@ async fn expect_disconnect(events: &mut Events) {
 #[tokio::test]
 async fn flow_result_survives_failover() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     second.node.serving.store(false, Ordering::SeqCst);
     let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
@@ -126,7 +127,8 @@ async fn start_watched(client: &Client, watcher: &mut FlowWatcher) -> FlowId {
 #[tokio::test]
 async fn watcher_reports_flows_finished_during_failover() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
     let mut watcher = client.watch_flows().await.unwrap();
@@ -155,7 +157,8 @@ async fn watcher_reports_flows_finished_during_failover() {
 async fn watcher_queries_finished_flows_concurrently() {
     const FLOWS: usize = 70;
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     second.node.serving.store(false, Ordering::SeqCst);
     let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
@@ -182,7 +185,8 @@ async fn watcher_queries_finished_flows_concurrently() {
 #[tokio::test]
 async fn watcher_survives_oversized_results() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     second.node.serving.store(false, Ordering::SeqCst);
     let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut events = client.events();
@@ -244,7 +248,8 @@ async fn watcher_misses_nothing_after_reconnect() {
 #[tokio::test]
 async fn network_map_watcher_reports_diff_after_failover() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     shared.set_other_nodes(vec![entry("PartyB", 1), entry("PartyC", 1)]);
     let client = connect(&[first.rpc, second.rpc], "ops").await;
     let mut watcher = client.watch_network_map().await.unwrap();
@@ -300,7 +305,8 @@ async fn blackhole_proxy(target: SocketAddr) -> (SocketAddr, watch::Sender<bool>
 #[tokio::test]
 async fn client_fails_over_from_unresponsive_server() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     let (front, silence) = blackhole_proxy(first.rpc).await;
     let client = client_with_short_keep_alive(&[front, second.rpc]).await;
     let mut events = client.events();
@@ -324,7 +330,8 @@ async fn client_fails_over_from_unresponsive_server() {
 #[tokio::test]
 async fn client_leaves_silent_instance_behind_load_balancer() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     let (frozen, silence) = blackhole_proxy(first.rpc).await;
     let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut options = options(&[balancer.local_addr().unwrap()], "ops");
@@ -392,7 +399,8 @@ async fn non_idempotent_call_is_not_retried() {
 #[tokio::test]
 async fn client_leaves_inactive_instance() {
     let shared = FakeDatabase::new();
-    let (first, second) = (Instance::start(&shared), Instance::start(&shared));
+    let first = Instance::start(&shared);
+    let second = Instance::start(&shared);
     let client = connect(&[first.rpc, second.rpc], "ops").await;
     first.node.serving.store(false, Ordering::SeqCst);
     client.node_info().await.unwrap();

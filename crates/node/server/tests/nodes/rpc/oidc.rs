@@ -72,7 +72,8 @@ impl Fixture {
             keys: vec![public],
             key_requests: 0,
         }));
-        let (first, second) = (published.clone(), published.clone());
+        let first = published.clone();
+        let second = published.clone();
         let discovery = move || std::future::ready(Json(first.lock().unwrap().discovery.clone()));
         let keys = move || {
             let mut published = second.lock().unwrap();
@@ -167,7 +168,8 @@ async fn forged_signatures_are_refused() {
     let public = serde_json::to_vec(&fixture.published.lock().unwrap().keys[0]).unwrap();
     let hmac = EncodingKey::from_secret(&public).unwrap();
     let sign = |key, header| fixture.sign(key, header, json!({}));
-    let (algorithm, signature) = ("asymmetric algorithm", "no valid signature");
+    let algorithm = "asymmetric algorithm";
+    let signature = "no valid signature";
     for (token, expected) in [
         (valid.clone(), ACCEPTED),
         (sign(&fixture.key, json!({ "kid": null })), ACCEPTED),
@@ -244,7 +246,8 @@ async fn nested_roles_and_verified_email_addresses_are_mapped() {
 #[tokio::test]
 async fn oidc_user_does_not_own_the_flows_of_a_configured_user_with_its_name() {
     let fixture = Fixture::start(|_| ()).await;
-    let (instance, start) = (&fixture.instance, r#"{"flow":"test.Hold","clientId":"a"}"#);
+    let instance = &fixture.instance;
+    let start = r#"{"flow":"test.Hold","clientId":"a"}"#;
     request_json(instance, "POST /api/v1/flows", &format!("{OPS}{JSON}"), start).await;
     for (user, expected) in [(OPS, 200), (&bearer(&fixture.token(json!({}))), 404)] {
         let (status, body) = request_json(instance, "GET /api/v1/client-ids/a", user, "").await;

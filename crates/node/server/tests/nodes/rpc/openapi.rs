@@ -74,7 +74,8 @@ fn full_vault_query() -> VaultQuery {
         column(ColumnValue::Bytes(vec![1, 2])),
         column(ColumnValue::Null),
     ]));
-    let (schema, column) = ("cash".into(), "amount".into());
+    let schema = "cash".into();
+    let column = "amount".into();
     for by in [SortKey::Recorded, SortKey::Column { schema, column }] {
         query.sort.push(Sort { by, descending: true });
     }

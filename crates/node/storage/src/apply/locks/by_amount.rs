@@ -104,12 +104,14 @@ impl<'a> CandidatesByAmount<'a> {
         limit: usize,
     ) -> Result<usize, BatchError> {
         let mut filter = self.template.filter.clone();
-        let (minimum, limit) = (filter.bind(minimum), filter.bind(int(limit as u64)?));
+        let minimum = filter.bind(minimum);
+        let limit = filter.bind(int(limit as u64)?);
         // As a literal, this limit could make PostgreSQL sort a pool that it expects to be small.
         let visited = filter.bind(MAX_VISITED);
         let mut parts = Vec::new();
         for key in &self.ranges.keys {
-            let (column, key) = (self.ranges.column, filter.bind(*key));
+            let column = self.ranges.column;
+            let key = filter.bind(*key);
             let states = format!(
                 "(SELECT * FROM vault_states
                   WHERE status < 1 AND {column} = {key} AND quantity >= {minimum}
@@ -119,7 +121,8 @@ impl<'a> CandidatesByAmount<'a> {
             let scan = filter.scan(batch.schemas, columns, &states, "l.flow_id IS NULL");
             parts.push(format!("SELECT * FROM ({scan} LIMIT {limit}) part"));
         }
-        let (operation, sql) = ("scanning for states to lock", parts.join(" UNION ALL "));
+        let operation = "scanning for states to lock";
+        let sql = parts.join(" UNION ALL ");
         let rows = batch.connection.fetch_dynamic(operation, sql, filter.into_values());
         let rows = rows.await?;
         for row in &rows {

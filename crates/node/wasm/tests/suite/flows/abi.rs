@@ -20,9 +20,13 @@ use super::{FIRST, FLOW, SLEEP, finish, issue, open, script};
 
 /// Returns one call of each kind.
 pub(super) fn calls() -> Vec<Call> {
-    let (transaction, alice) = (issue("Alice"), || party("Alice"));
-    let (tx, id, keys) = (|| transaction.clone(), transaction.id(), || vec![alice().owning_key]);
-    let (refs, states) = (|| vec![StateRef::new(id, 0)], StatesToRecord::OnlyRelevant);
+    let transaction = issue("Alice");
+    let alice = || party("Alice");
+    let tx = || transaction.clone();
+    let id = transaction.id();
+    let keys = || vec![alice().owning_key];
+    let refs = || vec![StateRef::new(id, 0)];
+    let states = StatesToRecord::OnlyRelevant;
     let attachment = Attachment::new(vec![1]).unwrap().id();
     let selection = SelectionRequest {
         alternatives: vec![Criteria::All],
@@ -87,7 +91,8 @@ fn line(value: &(impl BorshSerialize + Debug)) -> String {
 
 #[test]
 fn encodings_are_stable() {
-    let (tx, error) = (issue("Alice"), FlowError::unknown("it"));
+    let tx = issue("Alice");
+    let error = FlowError::unknown("it");
     let state = || tx.wire().outputs()[0].clone();
     let start = Start {
         flow: FLOW.into(),

@@ -74,7 +74,8 @@ fn package_describes_itself_as_the_native_app_does() {
 
 #[test]
 fn native_flows_finish_after_a_package_replaces_their_app() {
-    let (app, nodes) = (packaged(), ["Alice", "Bob"]);
+    let app = packaged();
+    let nodes = ["Alice", "Bob"];
     let mut network = MockNetwork::new(Arc::new(CashApp), &nodes);
     network.stop("Notary");
     let flow = network.start_by_name("Alice", "cash.IssueAndPay", payment("Bob"));

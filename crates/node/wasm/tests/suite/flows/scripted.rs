@@ -39,9 +39,13 @@ impl Script {
         let mut data = borsh::to_vec(&borsh::to_vec(&self.description).unwrap()).unwrap();
         let first = data.len();
         data.extend(self.outputs.iter().flat_map(|it| borsh::to_vec(it).unwrap()));
-        let (end, input, pages) = (data.len(), data.len() + 4, data.len() / 65_536 + 2);
+        let end = data.len();
+        let input = data.len() + 4;
+        let pages = data.len() / 65_536 + 2;
         let data = String::from_iter(data.iter().map(|byte| format!("\\{byte:02x}")));
-        let (at_end, on_step, on_query) = (self.at_end, self.on_step, self.on_query);
+        let at_end = self.at_end;
+        let on_step = self.on_step;
+        let on_query = self.on_query;
         let text = format!(
             r#"(module
             (import "quorate_v1" "input" (func $input (param i32)))
@@ -73,7 +77,8 @@ impl Script {
                     (i32.add (i32.load (global.get $next)) (i32.const 4))))))
               (call $emit (global.get $last))))"#
         );
-        let (module, version) = (wat::parse_str(text).unwrap(), self.description.version);
+        let module = wat::parse_str(text).unwrap();
+        let version = self.description.version;
         let package = Package::new("evil", version, None, module, &key("Vendor")).unwrap();
         WasmApp::load(Arc::new(package)).map(Arc::new)
     }

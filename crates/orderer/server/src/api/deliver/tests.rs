@@ -490,7 +490,8 @@ async fn orderers_only_channel_is_hidden_from_other_clients() {
     let channel = node.channel("fixture");
     channel.orderers_only.store(true, Ordering::Relaxed);
     channel.set_outage(true);
-    let (strict, lenient) = (follow_request(false), follow_request(true));
+    let strict = follow_request(false);
+    let lenient = follow_request(true);
     let dir = "crypto/ordererOrganizations/orderer.test/orderers/orderer3.orderer.test/msp";
     let orderer = identity("OrdererOrgMSP", dir, "orderer3.orderer.test");
     let forged = RawEnvelope::new(signed(&lenient, &orderer).payload(), b"forged");
@@ -617,7 +618,8 @@ fn timestamp_outside_window_is_rejected() {
     let request = |seconds, nanos| {
         let mut channel_header = quorate_fabric::proto::common::ChannelHeader::default();
         let timestamp = channel_header.timestamp.get_or_insert_default();
-        (timestamp.seconds, timestamp.nanos) = (seconds, nanos);
+        timestamp.seconds = seconds;
+        timestamp.nanos = nanos;
         let payload = Payload {
             header: Some(Header {
                 channel_header: channel_header.encode_to_vec(),

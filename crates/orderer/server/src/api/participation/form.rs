@@ -127,7 +127,8 @@ fn boundary(content_type: &str) -> Result<String, FormError> {
         let value;
         if let Some(quoted) = after.strip_prefix('"') {
             let (inner, remainder) = quoted.split_once('"').ok_or_else(invalid)?;
-            (value, rest) = (inner, remainder);
+            value = inner;
+            rest = remainder;
         } else {
             let end = after.find([';', ' ', '\t']).unwrap_or(after.len());
             (value, rest) = after.split_at(end);

@@ -97,8 +97,8 @@ fn scripted_registrar(case: &Value) -> ScriptedRegistrar {
         height: BlockNumber(body["height"].as_u64().unwrap()),
     };
     let error = body["error"].as_str().unwrap_or_default();
-    let (join_reason, remove_reason) =
-        (error.strip_prefix("cannot join: "), error.strip_prefix("cannot remove: "));
+    let join_reason = error.strip_prefix("cannot join: ");
+    let remove_reason = error.strip_prefix("cannot remove: ");
     match case["method"].as_str().unwrap() {
         "GET" if status == 200 && body.get("name").is_some() => registrar.info = Some(info()),
         "GET" if status == 200 => {

@@ -78,7 +78,8 @@ impl InboxSender {
         if self.try_defer(&message) {
             return;
         }
-        let (bytes, queued_bytes) = (message.payload.len(), &self.shared.queued_bytes);
+        let bytes = message.payload.len();
+        let queued_bytes = &self.shared.queued_bytes;
         let queued = queued_bytes.load(Ordering::Relaxed);
         if queued > 0 && queued + bytes > MAX_QUEUED_MESSAGE_BYTES {
             return;
@@ -157,7 +158,8 @@ mod tests {
             })
         };
         let heartbeat = Bytes::from_static(&[0x08, 8, 0x10, 2]);
-        let (vote, empty) = (Bytes::from_static(&[0x08, 5, 0x10, 2]), Bytes::new());
+        let vote = Bytes::from_static(&[0x08, 5, 0x10, 2]);
+        let empty = Bytes::new();
         assert!(!try_defer(1, &heartbeat, &empty));
         inbox.set_defer_heartbeats(true);
         assert!(!try_defer(1, &vote, &empty));

@@ -101,7 +101,8 @@ pub fn start(start: ChannelStart, tasks: &Tasks) -> Result<ChannelHandle, SetupE
     let core = Channel::new(start.setup, now(&clock))?;
     let (submission_sender, submissions) = submissions();
     let (inbox_sender, inbox) = inbox(clock.clone());
-    let (store, peers) = (start.store.clone(), start.peers.clone());
+    let store = start.store.clone();
+    let peers = start.peers.clone();
     let (handle, publisher, control) =
         ChannelHandle::new(label.clone(), config, store, peers, submission_sender, inbox_sender);
     publisher.set_recovering(core.is_recovering());
@@ -296,7 +297,8 @@ impl Driver {
     }
 
     fn update_progress(&mut self) {
-        let (now, height) = (self.clock.monotonic(), self.core.tip().number + 1);
+        let now = self.clock.monotonic();
+        let height = self.core.tip().number + 1;
         self.fetcher.update_progress(now, height, &self.label, &self.metrics);
     }
 

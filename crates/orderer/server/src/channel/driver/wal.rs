@@ -58,7 +58,8 @@ impl RaftStateWriter {
         label: &Label,
         metrics: &ChannelMetrics,
     ) {
-        let (complete, clock) = (self.complete.clone(), self.clock.clone());
+        let complete = self.complete.clone();
+        let clock = self.clock.clone();
         let started = clock.monotonic();
         let observe = metrics.persist_observer(label.channel());
         let on_durable = move |result: Result<(), WalError>| {
@@ -87,7 +88,8 @@ impl RaftStateWriter {
         label: &Label,
         metrics: &ChannelMetrics,
     ) {
-        let (files, started) = (self.snapshots.clone(), self.clock.monotonic());
+        let files = self.snapshots.clone();
+        let started = self.clock.monotonic();
         let saved = blocking("save snapshot file", move || files.save(&snapshot)).await;
         metrics.observe_snapshot_save(self.clock.monotonic().saturating_sub(started));
         // Not fatal, because the WAL holds the snapshot and the file is only for operators.

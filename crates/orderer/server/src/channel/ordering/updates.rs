@@ -222,7 +222,8 @@ impl ConfigUpdates {
         transferee: RaftId,
         cx: &mut Context<'_>,
     ) {
-        let (now, election_timeout) = (cx.now.monotonic, cx.chain.timing().election_timeout());
+        let now = cx.now.monotonic;
+        let election_timeout = cx.chain.timing().election_timeout();
         self.set_stage(id, Stage::AwaitingTransfer);
         self.transfer = Some(LeadershipTransfer {
             update: id,
@@ -302,7 +303,8 @@ impl PendingUpdate {
             ),
             None => {}
         }
-        let (active, now) = (cx.activity.active(), cx.now.wall);
+        let active = cx.activity.active();
+        let now = cx.now.wall;
         self.envelope = cx.chain.revalidate_config(&self.envelope, active, now)?;
         self.validated_at = Some(sequence);
         Ok(())

@@ -80,7 +80,8 @@ impl Puller {
         };
         // The local ledger votes for the chosen orderer if it conflicts with every orderer that
         // disagrees.
-        let (mut votes, mut own_ledger_agrees) = (Vec::new(), true);
+        let mut votes = Vec::new();
+        let mut own_ledger_agrees = true;
         for (other, comparison) in checks {
             let comparison = match comparison {
                 // This block may precede the fork point. The orderer may have received the disputed

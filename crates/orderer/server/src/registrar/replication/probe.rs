@@ -135,9 +135,11 @@ impl Puller {
             let previous = Vec::from_iter(previous.filter(|previous| !is_source(previous)));
             results.extend(self.probe_all(previous, requested).await);
         }
-        let (mut found, mut failures) = (Vec::<ProbedOrderer>::new(), Vec::new());
+        let mut found = Vec::<ProbedOrderer>::new();
+        let mut failures = Vec::new();
         for (source, response) in results {
-            let (channel, endpoint) = (&self.channel, &source.address);
+            let channel = &self.channel;
+            let endpoint = &source.address;
             match response {
                 Ok(probed) if found.iter().any(|known| known.endpoint == probed.endpoint) => {
                     tracing::warn!(target: LOG, %channel,
@@ -224,12 +226,15 @@ impl Puller {
         probed: ProbedOrderer,
         number: BlockNumber,
     ) -> Result<PullSession, PullError> {
-        let (endpoint, link, last) = (probed.endpoint, probed.link, probed.last);
+        let endpoint = probed.endpoint;
+        let link = probed.link;
+        let last = probed.last;
         tracing::info!(target: LOG, channel = %self.channel,
             "Sending request for block [{number}] to {endpoint}");
         let range = (specified(number), BlockNumber::MAX);
         let session = self.seek(&endpoint, link, range, number).await?;
-        let (options, tasks) = (&self.context.options, &self.context.tasks);
+        let options = &self.context.options;
+        let tasks = &self.context.tasks;
         let responses = read_ahead(session.responses, options.buffer_bytes, tasks);
         Ok(PullSession { last, responses, ..session })
     }
@@ -245,7 +250,8 @@ impl Puller {
             return Ok(probed.newest.clone());
         }
         let range = (specified(number), number);
-        let (endpoint, link) = (&probed.endpoint, probed.link.clone());
+        let endpoint = &probed.endpoint;
+        let link = probed.link.clone();
         let mut session = self.seek(endpoint, link, range, number).await?;
         let received = self.next_block(&mut session).await?;
         received.expect_number(number, endpoint)?.into_stored()
@@ -267,7 +273,8 @@ impl Puller {
             failure => failure,
         });
         let received = received.inspect_err(|failure| {
-            let (channel, endpoint) = (&self.channel, &session.endpoint);
+            let channel = &self.channel;
+            let endpoint = &session.endpoint;
             if number > session.last {
                 // The orderer has sent all its blocks. A follower that is up to date waits like
                 // this before every new block.
@@ -282,7 +289,8 @@ impl Puller {
     }
 
     async fn dial(&self, source: &OrdererEndpoint) -> Result<Link, PullError> {
-        let (context, address) = (&self.context, &source.address);
+        let context = &self.context;
+        let address = &source.address;
         let Some(destination) = Destination::parse(address) else {
             let reason = format!("the address {address} does not have the form host:port");
             return Err(PullError::Connection(reason));
@@ -429,6 +437,7 @@ fn specified(number: BlockNumber) -> seek_position::Type {
 }
 
 fn status_error(status: &tonic::Status) -> PullError {
-    let (code, message) = (status.code(), status.message());
+    let code = status.code();
+    let message = status.message();
     PullError::Connection(format!("rpc error: code = {code:?} desc = {message}"))
 }

@@ -345,7 +345,8 @@ async fn puller_leaves_orderer_that_is_known_to_be_behind() {
 /// A follower probes repeatedly for its whole lifetime, so a leak would accumulate.
 #[tokio::test]
 async fn completed_probe_leaks_no_tasks() {
-    let (servers, tasks) = (Tasks::new("servers"), Tasks::new("probes"));
+    let servers = Tasks::new("servers");
+    let tasks = Tasks::new("probes");
     let (address, _) = serve(1, honest(), &servers).await;
     let puller = puller(&tasks, &[&address]);
     for _ in 0..3 {
@@ -578,7 +579,8 @@ fn signed_by(msps: [&str; 2]) -> Vec<Bytes> {
         let signer = LocalMsp::load(Path::new(&dir), msp).unwrap();
         let mut tip = Tip::from_block(&newest);
         let block = tip.propose(envelopes.clone());
-        let (consenters, nonce) = (Default::default(), [7; NONCE_BYTES]);
+        let consenters = Default::default();
+        let nonce = [7; NONCE_BYTES];
         newest = finalise_block(block, tip.number, &consenters, &signer, nonce).unwrap();
         blocks.push(newest.encoded().clone());
     }
@@ -624,7 +626,8 @@ fn forked(first: u64) -> Behaviour {
         let previous = block::header_hash(blocks.last().unwrap().header.as_ref().unwrap());
         let data = vec![Bytes::from_static(b"another")];
         let mut forged = block::new_block(BlockNumber(number), &previous, data);
-        let (last_config, consenters) = (BlockNumber(LAST_CONFIG), Default::default());
+        let last_config = BlockNumber(LAST_CONFIG);
+        let consenters = Default::default();
         block::sign(&mut forged, last_config, &consenters, &[7; 24], &msp(1)).unwrap();
         blocks.push(forged);
     }
@@ -825,12 +828,14 @@ fn follower_of(source: &str, dir: &Path, tasks: &Tasks) -> FollowerStart {
 
 #[tokio::test]
 async fn follower_reaches_its_source_before_it_becomes_a_consenter() {
-    let (tasks, dir) = (Tasks::new("test"), tempfile::tempdir().unwrap());
+    let tasks = Tasks::new("test");
+    let dir = tempfile::tempdir().unwrap();
     let (address, _) = serve(1, lagging(4), &tasks).await;
     let mut start = follower_of(&address, dir.path(), &tasks);
     start.puller.options.buffer_bytes = 1;
     start.is_member = Arc::new(|_| true);
-    let (store, (done, finished)) = (start.store.clone(), tokio::sync::oneshot::channel());
+    let store = start.store.clone();
+    let (done, finished) = tokio::sync::oneshot::channel();
     start.on_finished = Box::new(move || done.send(()).unwrap());
     let _follower = follower::start(start, &tasks);
     timeout(TIMEOUT, finished).await.unwrap().unwrap();
@@ -839,7 +844,8 @@ async fn follower_reaches_its_source_before_it_becomes_a_consenter() {
 
 #[tokio::test]
 async fn stalled_follower_reports_progress() {
-    let (tasks, dir) = (Tasks::new("test"), tempfile::tempdir().unwrap());
+    let tasks = Tasks::new("test");
+    let dir = tempfile::tempdir().unwrap();
     let metrics = OrdererMetrics::new(&Metrics::new(), false);
     let (clock, time) = Clock::manual(0);
     let mut start = follower_of("127.0.0.1:1", dir.path(), &tasks);

@@ -71,8 +71,8 @@ impl CallTracker {
     /// Returns a closure that records one received request. Call it for every request whose
     /// completion will be [recorded](Self::record_request_completed).
     pub(crate) fn request_recorder(&self) -> impl Fn() + Send + 'static + use<> {
-        let (received, pending_requests) =
-            (self.metrics.received.clone(), self.pending_requests.clone());
+        let received = self.metrics.received.clone();
+        let pending_requests = self.pending_requests.clone();
         move || {
             received.inc();
             pending_requests.fetch_add(1, Ordering::Relaxed);
@@ -95,7 +95,8 @@ impl CallTracker {
         if std::mem::replace(&mut self.finished, true) {
             return;
         }
-        let (stream, code) = (&self.metrics, go_code_name(code));
+        let stream = &self.metrics;
+        let code = go_code_name(code);
         let metrics = &stream.metrics;
         let labels = [stream.service, stream.method, code.as_str()];
         metrics.stream_requests_completed.with(labels).inc();

@@ -184,7 +184,8 @@ impl<R: WireResponse> StreamingService<RawEnvelope> for MethodCall<R> {
         };
         let caller = request.extensions().get::<Peer>().cloned();
         let caller = caller.unwrap_or_else(unknown_caller);
-        let (address, limit) = (caller.address, self.max_response_bytes);
+        let address = caller.address;
+        let limit = self.max_response_bytes;
         let record_request = call.request_recorder();
         let requests = request.into_inner().map(move |request| {
             request.inspect(|_| record_request()).map_err(|status| match status.code() {

@@ -290,7 +290,8 @@ fn disconnect_before_last_response_counts_as_cancelled() {
 }
 
 fn encode_response(response: DeliverResponse) -> Bytes {
-    let (length, mut target) = (response.wire_len(), BytesMut::new());
+    let length = response.wire_len();
+    let mut target = BytesMut::new();
     response.write(&mut target);
     assert_eq!(target.len(), length);
     target.freeze()

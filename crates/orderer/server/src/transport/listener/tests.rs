@@ -14,7 +14,8 @@ use super::*;
 use crate::cluster::tests::{TIMEOUT, client_tls, load_credentials, orderer, server_tls};
 
 async fn start(options: ListenerOptions) -> (SocketAddr, Tasks, Metrics) {
-    let (tasks, metrics) = (Tasks::new("listener"), Metrics::new());
+    let tasks = Tasks::new("listener");
+    let metrics = Metrics::new();
     let address = format!("127.0.0.1:{}", free_port());
     let listener = Listener::bind(&address, options).await.unwrap();
     let address = listener.address();

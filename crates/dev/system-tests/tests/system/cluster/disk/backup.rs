@@ -26,8 +26,10 @@ async fn restored_orderer_needs_no_join() {
     run_ok(&network.orderers[lost], &["backup", "--to", to]);
     command(&network.orderers[lost], &["verify", "--ledger", to]).assert_success(&["intact"]);
     // An unreadable ledger does not prevent the backup or verification of other channels.
-    let (several, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (from, copy) = (text(several.path()), text(copy.path()));
+    let several = tempfile::tempdir().unwrap();
+    let copy = tempfile::tempdir().unwrap();
+    let from = text(several.path());
+    let copy = text(copy.path());
     run_ok(&network.orderers[lost], &["backup", "--to", from]);
     let broken = several.path().join("chains/a-broken-one");
     fs::create_dir(&broken).unwrap();
@@ -92,7 +94,8 @@ async fn channel_restarts_from_longest_ledger_after_losing_all_wals() {
     let wrong = ["restore", "--from", at, "--begin-at", &wrong];
     command(&network.orderers[0], &wrong).assert_failure(&[]);
     // Two orderers restart the channel. The third finds it running and catches up.
-    let (last, first): (usize, Vec<usize>) = (ALL[2], ALL[..2].to_vec());
+    let last: usize = ALL[2];
+    let first: Vec<usize> = ALL[..2].to_vec();
     let start = ["restore", "--from", at, "--begin-at", hash];
     let offline = [&start[..], &["--offline"]].concat();
     for number in &first {
@@ -151,8 +154,10 @@ async fn forked_backup_is_rejected() {
     load.wait_for_progress(50).await;
     load.stop().await;
     let backup_height = network.wait_for_sync(&ALL).await;
-    let (backup, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (from, other) = (text(backup.path()), text(other.path()));
+    let backup = tempfile::tempdir().unwrap();
+    let other = tempfile::tempdir().unwrap();
+    let from = text(backup.path());
+    let other = text(other.path());
     run_ok(&network.orderers[0], &["backup", "--to", from]);
 
     // Wipe all orderers and restart the channel from its genesis block.
@@ -203,7 +208,9 @@ async fn forked_backup_is_rejected() {
 #[ignore = "full tier: a slower variant of `forked_backup_is_rejected`"]
 async fn forked_orderer_reports_fork_and_rejoins() {
     let mut network = Network::start(3, 3, &SETTINGS).await;
-    let (all, others, forked) = ([0, 1, 2], [0, 1], 2);
+    let all = [0, 1, 2];
+    let others = [0, 1];
+    let forked = 2;
     let load = Load::start(&network, &all, 4, 58);
     load.wait_for_acks(tier::scale(20, 60)).await;
     load.stop().await;

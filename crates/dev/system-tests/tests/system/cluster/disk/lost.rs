@@ -69,7 +69,8 @@ async fn wiped_orderer_recovers_by_rejoining() {
 #[ignore = "full tier: a slower variant of `wiped_orderer_recovers_by_rejoining`"]
 async fn wiped_orderer_joined_with_genesis_block_does_not_vote() {
     let (mut network, load, leader) = start_loaded(&SETTINGS, 25, 50).await;
-    let (wiped, lagging) = ((leader + 1) % 3, (leader + 2) % 3);
+    let wiped = (leader + 1) % 3;
+    let lagging = (leader + 2) % 3;
     network.orderers[lagging].kill();
     load.wait_for_progress(50).await;
     network.orderers[leader].kill();
@@ -94,7 +95,8 @@ async fn leader_repairs_rolled_back_disk() {
     // The leader is alone for a moment. If it stepped down, it would forget what the old disk had
     // acknowledged.
     let (mut network, load, leader) = start_loaded(&STABLE_LEADER, 22, 100).await;
-    let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let old = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let image = take_disk_image(&mut network, old).await;
     load.wait_for_progress(100).await;
     // With the third orderer down, new entries exist only on the leader and on the disk that will
@@ -120,7 +122,8 @@ async fn leader_repairs_rolled_back_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolled_back_orderer_without_wal_does_not_vote() {
     let (mut network, load, leader) = start_loaded(&SETTINGS, 24, 100).await;
-    let (old, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let old = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let image = take_disk_image(&mut network, old).await;
     network.orderers[other].kill();
     load.wait_for_progress(100).await;

@@ -93,7 +93,8 @@ async fn running_orderer_moves_old_blocks_to_the_archive() {
 async fn channel_keeps_ordering_after_pruning() {
     let (mut network, mut submissions) = filled_network(3).await;
     let leader = network.leader(&ALL).await;
-    let (pruned, whole) = ((leader + 1) % 3, (leader + 2) % 3);
+    let pruned = (leader + 1) % 3;
+    let whole = (leader + 2) % 3;
     let archive = tempfile::tempdir().unwrap();
     let to = text(archive.path());
     let load = Load::start(&network, &ALL, 2, 61);

@@ -50,7 +50,8 @@ async fn wal_size_limit_overrides_channel_settings() {
         }
     }
     let log = network.orderers[0].data("wal").join("_log");
-    let (mut books, mut longest) = (Vec::new(), 0);
+    let mut books = Vec::new();
+    let mut longest = 0;
     // With the other channel's messages, more than the limit. In the full tier, twice the limit.
     for number in 0..tier::scale(70, 140) {
         let words = format!("{number} {}", "b".repeat(MESSAGE));

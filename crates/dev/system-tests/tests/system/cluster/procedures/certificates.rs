@@ -13,14 +13,17 @@ use crate::cluster::support::{ALL, Load, Network, SETTINGS, check_load, failover
 /// Runs `work` and measures the longest interval without an acknowledgement.
 async fn longest_ack_gap<T>(load: &Load, work: impl Future<Output = T>) -> (T, Duration) {
     let mut work = std::pin::pin!(work);
-    let (mut last, mut since, mut longest) = (load.acknowledged(), Instant::now(), Duration::ZERO);
+    let mut last = load.acknowledged();
+    let mut since = Instant::now();
+    let mut longest = Duration::ZERO;
     loop {
         tokio::select! {
             ended = &mut work => return (ended, longest.max(since.elapsed())),
             () = tokio::time::sleep(Duration::from_millis(10)) => {
                 let now = load.acknowledged();
                 if now != last {
-                    (last, since) = (now, Instant::now());
+                    last = now;
+                    since = Instant::now();
                 }
                 longest = longest.max(since.elapsed());
             }
@@ -204,7 +207,8 @@ async fn rotation_covers_all_channels_and_is_reversible() {
     let load = Load::start(&network, &ALL, 4, 34);
     load.wait_for_progress(20).await;
 
-    let (next, kept) = (network.next_tls(2), operator.file("kept"));
+    let next = network.next_tls(2);
+    let kept = operator.file("kept");
     fs::create_dir(&kept).unwrap();
     for file in ["server.crt", "server.key"] {
         fs::copy(network.orderers[2].tls(file), kept.join(file)).unwrap();

@@ -469,7 +469,8 @@ async fn evicted_orderer_learns_of_removal_from_former_consenter() {
     let load = Load::start(&network, &[0, 1, 2], 4, 26);
     load.wait_for_progress(50).await;
     let submissions = load.stop().await;
-    let (away, joiner) = ((leader + 1) % 3, 3);
+    let away = (leader + 1) % 3;
+    let joiner = 3;
     let previous = [leader, (leader + 2) % 3];
     network.orderers[away].kill();
     let operator = Operator::new(&network, leader);

@@ -220,7 +220,8 @@ async fn separate_listeners_recover_from_expired_certificates() {
     }
     network.leader(&[0, 1]).await;
     load.wait_for_progress(50).await;
-    let (with, without) = (&network.orderers[0], &network.orderers[2]);
+    let with = &network.orderers[0];
+    let without = &network.orderers[2];
     until("both sides give the reason in the log", async || {
         let refuses = without.log();
         let refuses = refuses.contains("certificate has expired or is not yet valid");
@@ -343,7 +344,8 @@ async fn single_orderer_recovers_from_expired_certificates() {
         renew_identity(crypto, "orderers/orderer0.orderer.test", VALIDITY_DAYS);
         let admin = crypto.join(ORDERERS).join("users/Admin@orderer.test/tls");
         let ca = crypto.join(ORDERERS).join("tlsca");
-        let (certificate, key) = (admin.join("client.crt"), admin.join("client.key"));
+        let certificate = admin.join("client.crt");
+        let key = admin.join("client.key");
         renew(&certificate, &key, &ca, VALIDITY_DAYS);
     })
     .await;

@@ -192,7 +192,8 @@ impl Operator {
         tls: &Path,
         options: &[&str],
     ) -> CommandOutput {
-        let (address, certificate) = (self.address(number), tls.join("server.crt"));
+        let address = self.address(number);
+        let certificate = tls.join("server.crt");
         let certificate = certificate.to_str().unwrap();
         let rotate = ["consenter", "rotate", address, "--tls-cert", certificate];
         self.channel(&[&rotate, options].concat()).await

@@ -73,7 +73,8 @@ fn verify(chain: &[StoredBlock]) {
 fn assert_same_chain(left: &[StoredBlock], other: &[StoredBlock], number: usize) {
     assert_eq!(left.len(), other.len(), "orderer{number} has another chain");
     for (left, other) in left.iter().zip(other) {
-        let (left, other) = (left.block(), other.block());
+        let left = left.block();
+        let other = other.block();
         let at = left.header.as_ref().unwrap().number;
         assert_eq!(left.header, other.header, "block {at} of orderer{number}");
         assert_eq!(left.data, other.data, "block {at} of orderer{number}");

@@ -56,9 +56,11 @@ impl Load {
         let connections: Vec<OrdererClient> =
             among.iter().map(|number| network.orderers[*number].client()).collect();
         let start = |client: usize| {
-            let (mut rate, acknowledged) = (rate.subscribe(), acknowledged.clone());
+            let mut rate = rate.subscribe();
+            let acknowledged = acknowledged.clone();
             let errors = errors.clone();
-            let (connections, signer) = (connections.clone(), network.admin.clone());
+            let connections = connections.clone();
+            let signer = network.admin.clone();
             let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed ^ (client as u64) << 32);
             tokio::spawn(async move {
                 let mut submissions = Submissions::new();

@@ -146,7 +146,8 @@ impl Link {
         let partition = self.partition.borrow_and_update().clone();
         partition.kind?;
         let from = self.from.get_or_init(|| async {
-            let (caller, port) = (self.caller, self.port);
+            let caller = self.caller;
+            let port = self.port;
             let processes = self.processes.lock().unwrap().clone();
             let lookup = tokio::task::spawn_blocking(move || owner(caller, port, &processes));
             lookup.await.ok().flatten()

@@ -130,7 +130,8 @@ impl NodeDatabase {
                    WHERE resource = 'node' ORDER BY generation";
         let mut terms = Vec::new();
         for row in self.rows(sql).await? {
-            let (machine, directory): (String, String) = (row.try_get(1)?, row.try_get(2)?);
+            let machine: String = row.try_get(1)?;
+            let directory: String = row.try_get(2)?;
             terms.push(Term {
                 generation: row.try_get(0)?,
                 instance: format!("{machine}:{directory}"),
@@ -342,7 +343,8 @@ pub(crate) async fn reconcile(network: &Network, payments: &Payments<'_>) -> Res
 /// Returns true if a party has merged its own small coins. Parties that pay each other spend the
 /// coins that they receive, and the timing decides whether that leaves enough dust to merge.
 fn is_merge(transaction: &SignedTransaction) -> bool {
-    let (inputs, outputs) = (transaction.wire().inputs(), transaction.wire().outputs());
+    let inputs = transaction.wire().inputs();
+    let outputs = transaction.wire().outputs();
     let mut owners = outputs.iter().flat_map(|output| &output.participants);
     outputs.len() < inputs.len() && owners.all(|key| transaction.is_signed_by(key))
 }
@@ -353,8 +355,8 @@ pub(crate) async fn audit_after_losses(network: &Network, payments: &Payments<'_
     let consistent = within(IDLE_TIMEOUT, "the ledgers agree", async || {
         for node in &network.nodes {
             let mut database = NodeDatabase::open(&node.database).await?;
-            let (work, flows) =
-                (database.pending_work().await?, database.unfinished_flows().await?);
+            let work = database.pending_work().await?;
+            let flows = database.unfinished_flows().await?;
             let is_idle = work.split_terminator(", ").all(|item| item.ends_with("in flight"));
             ensure!(is_idle, "{} has {work} {flows:?}", node.organisation);
         }

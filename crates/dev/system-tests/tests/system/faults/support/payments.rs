@@ -238,7 +238,8 @@ impl Load {
     fn new(payer: Payer, in_flight: usize, delay: Duration, total: u64, may_fail: bool) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let progress = Arc::new(Mutex::new(Progress::default()));
-        let (stopped, reported) = (Arc::clone(&stop), Arc::clone(&progress));
+        let stopped = Arc::clone(&stop);
+        let reported = Arc::clone(&progress);
         let task = tokio::spawn(async move {
             let mut payments: JoinSet<(u64, Result<Option<Settled>>)> = JoinSet::new();
             let mut settled = Vec::new();

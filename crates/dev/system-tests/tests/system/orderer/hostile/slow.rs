@@ -134,7 +134,8 @@ async fn stalled_handshakes_do_not_block_clients() {
 #[ignore = "full tier: a variant of `stalled_handshakes_do_not_block_clients`"]
 async fn idle_connections_do_not_block_clients() {
     let (count, limit_mib) = tier::scale((MAX_PENDING_HANDSHAKES + 50, 200), (10_000, 900));
-    let (limit, needed) = (raise_open_file_limit(), count as u64 + 400);
+    let limit = raise_open_file_limit();
+    let needed = count as u64 + 400;
     assert!(
         limit >= needed,
         "this test needs {needed} file descriptors, but the hard limit is {limit}"

@@ -120,7 +120,8 @@ impl HttpClient {
         let headers: Vec<_> = headers
             .map(|(name, value)| (name.clone(), value.as_str().unwrap().to_owned()))
             .collect();
-        let (method, path) = (text(case, "method"), text(case, "path"));
+        let method = text(case, "method");
+        let path = text(case, "path");
         self.request(method, path, &headers, body).await
     }
 

@@ -21,7 +21,8 @@ use quorate_testkit::tier;
 
 /// `count` delays below `limit_millis`, derived from the seed of this run.
 pub(crate) fn random_delays(count: usize, limit_millis: u64) -> impl Iterator<Item = Duration> {
-    let (seed, hasher) = (tier::seed(), BuildHasherDefault::<DefaultHasher>::new());
+    let seed = tier::seed();
+    let hasher = BuildHasherDefault::<DefaultHasher>::new();
     (0..count)
         .map(move |index| Duration::from_millis(hasher.hash_one((seed, index)) % limit_millis))
 }
