@@ -528,23 +528,52 @@ const POSTGRES_IDENTIFIER_BYTES: usize = 63;
 /// The columns that the storage layer adds to every application table.
 const NODE_COLUMNS: [&str; 2] = ["tx_id", "idx"];
 
-/// The node's own tables whose names an application schema could otherwise claim.
-const NODE_TABLES: [&str; 15] = [
+/// The node's own tables, whose names an application schema cannot use. A test in the storage crate
+/// compares them with its migrations.
+pub const NODE_TABLES: &[&str] = &[
+    "app_packages",
+    "archived_transactions",
+    "archives",
     "attachments",
+    "backchain_staging",
+    "backchain_transfers",
+    "client_tag_key",
+    "contract_modules",
+    "counters",
+    "database_state",
+    "distributions",
+    "flow_changes",
     "flows",
     "inbound_epochs",
+    "inbound_peers",
     "inbox",
+    "instance_requests",
     "journal",
+    "lease_history",
     "leases",
+    "login_key",
+    "notary_history",
+    "notary_log_configuration",
+    "notary_replica",
+    "notary_rivals",
     "notary_states",
     "notary_transactions",
     "outbox",
     "outbox_peers",
+    "ownership_events",
+    "partitions",
     "quorate_migrations",
+    "recovered_client_tags",
+    "revoked_logins",
     "rpc_audit",
     "settings",
     "transactions",
+    "vault_consumptions",
+    "vault_due",
+    "vault_locks",
     "vault_states",
+    "vault_unconsumed",
+    "write_turn",
 ];
 
 /// Keywords that PostgreSQL or SQLite reserve and that an application might choose as a name.

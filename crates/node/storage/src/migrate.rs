@@ -774,3 +774,18 @@ pub async fn release_lock(store: &Store) -> Result<u64, Error> {
     }
     Ok(holders.len() as u64)
 }
+
+#[cfg(test)]
+mod tests {
+    use quorate_ledger::schema::NODE_TABLES;
+
+    use super::core_tables;
+
+    #[test]
+    fn applications_cannot_claim_a_table_of_the_node() {
+        let mut tables = core_tables();
+        tables.push("quorate_migrations");
+        tables.sort_unstable();
+        assert_eq!(tables, NODE_TABLES);
+    }
+}

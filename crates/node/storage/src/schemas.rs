@@ -12,53 +12,6 @@ use crate::options::Engine;
 use crate::selection_index::{IndexEntry, IndexRanges};
 use crate::sql::{BatchStatement, Connection, Kind, Value, values};
 
-/// Table names that are reserved for the node and that applications cannot use.
-const CORE_TABLES: &[&str] = &[
-    "app_packages",
-    "archived_transactions",
-    "archives",
-    "attachments",
-    "backchain_staging",
-    "backchain_transfers",
-    "client_tag_key",
-    "contract_modules",
-    "counters",
-    "database_state",
-    "distributions",
-    "flow_changes",
-    "flows",
-    "inbound_epochs",
-    "inbound_peers",
-    "inbox",
-    "instance_requests",
-    "journal",
-    "lease_history",
-    "leases",
-    "login_key",
-    "notary_history",
-    "notary_log_configuration",
-    "notary_replica",
-    "notary_rivals",
-    "notary_states",
-    "notary_transactions",
-    "outbox",
-    "outbox_peers",
-    "ownership_events",
-    "partitions",
-    "quorate_migrations",
-    "recovered_client_tags",
-    "revoked_logins",
-    "rpc_audit",
-    "settings",
-    "transactions",
-    "vault_consumptions",
-    "vault_due",
-    "vault_locks",
-    "vault_states",
-    "vault_unconsumed",
-    "write_turn",
-];
-
 /// Maximum total size in bytes of the columns of one index entry in an application table.
 /// PostgreSQL's limit is 2,704 bytes including its own overhead.
 const MAX_INDEXED_BYTES: usize = 2_560;
@@ -101,10 +54,6 @@ impl Schemas {
             let invalid =
                 |reason: String| SchemaError::Invalid { schema: schema.name.to_owned(), reason };
             let table = schema.describe().map_err(|error| invalid(error.to_string()))?;
-            if CORE_TABLES.contains(&schema.table) {
-                let reason = format!("the table name {} is reserved for the node", schema.table);
-                return Err(invalid(reason).into());
-            }
             let mut others = tables.iter().map(|other| &other.schema);
             if others.any(|other| other.name == schema.name || other.table == schema.table) {
                 let reason = "another application has a schema or table with the same name";
