@@ -40,6 +40,7 @@ fn list_project_files() -> io::Result<()> {
     add("crates/cli/template", "")?;
     add("examples/starter/src", "src")?;
     add("Cargo.lock", "Cargo.lock")?;
+    add("rustfmt.toml", "rustfmt.toml")?;
     add("Cargo.toml", "sdk/Cargo.toml")?;
     add("LICENSE", "sdk/LICENSE")?;
     for dir in SDK_CRATES {
