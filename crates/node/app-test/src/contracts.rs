@@ -20,7 +20,7 @@ impl Contracts {
     pub(crate) fn install(&mut self, app: &dyn App) {
         let contracts = app.contracts();
         self.latest.extend(contracts.iter().map(|it| (it.name().to_owned(), it.code())));
-        self.installed.add_app(app.name(), contracts, app.package().is_some());
+        self.installed.add_app(contracts, app.package().is_some());
     }
 
     /// Returns the rules of a node with these contracts, whose operator has retired none.

@@ -56,7 +56,7 @@
 //! Transactions are verified by the node's own [verifier](quorate_ledger::verifier).
 //!
 //! - A native application runs without the sandbox of a package: its fuel, memory and names are not
-//!   checked, and it may use state types without its own prefix, as an embedded application may.
+//!   checked.
 //! - A node runs only its installed contracts. It fetches none from peers.
 //! - A state that a schema cannot map fails the test. A real node stores it without a row.
 //! - Notaries are non-validating.

@@ -204,7 +204,7 @@ impl Applications {
         let packaged = self.loaded.iter().map(|(_, it)| it.app.as_ref() as &dyn App);
         let mut installed = InstalledContracts::default();
         for app in self.built_in.iter().map(Arc::as_ref).chain(packaged) {
-            installed.add_app(app.name(), app.contracts(), app.package().is_some());
+            installed.add_app(app.contracts(), app.package().is_some());
         }
         installed
     }

@@ -294,7 +294,7 @@ impl Cases {
         let child = self.spend(output(&foreign), Token::New);
         self.add("foreign type in a backchain", Role::New, &child, FOREIGN).after(&[&foreign]);
         self.add("type of the platform", Role::New, &platform, FOREIGN).also_in_dsl();
-        self.add("unowned type of a built-in contract", Role::New, &unowned, VALID).also_in_dsl();
+        self.add("unowned type of a built-in contract", Role::New, &unowned, FOREIGN).also_in_dsl();
         let not_installed = signed(issuance(not_installed));
         self.add("unowned type of other code", Role::New, &not_installed, FOREIGN).also_in_dsl();
         let probe = signed(issuance(probe));

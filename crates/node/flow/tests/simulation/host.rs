@@ -48,7 +48,7 @@ pub(crate) fn participants() -> &'static Participants {
         let parameters = NetworkParameters::initial(vec![listed], Timestamp::EPOCH);
         let mut contracts = InstalledContracts::default();
         for app in [&SimulatedApp as &dyn App, &StandardApp] {
-            contracts.add_app(app.name(), app.contracts(), false);
+            contracts.add_app(app.contracts(), false);
         }
         Participants { keys, parties, notary_key, notary, parameters, contracts }
     })

@@ -240,9 +240,10 @@ fn check_policy(
         let checked = retirement.check(tx, is_new && !is_probe);
         checked.map_err(|error| Rejection::new(tx.id(), error))?;
     }
-    // Vault queries and schemas select states by their type alone.
+    // Vault queries and schemas select states by their type alone. Contracts cannot be relied on to
+    // check this, because they usually skip the types that they do not know.
     for state in tx.outputs() {
-        if !rules.contracts.may_create(&state.contract, &state.state_type) {
+        if app_of(&state.contract.name) != app_of(&state.state_type) {
             let reason = InvalidTransaction::ForeignType {
                 contract: state.contract.name.clone(),
                 state_type: state.state_type.clone(),

@@ -1,34 +1,28 @@
 //! The contracts of a node's applications, and one run of a transaction's contracts.
 
 use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use quorate_identity::SecureHash;
 
 use super::rejection::{InvalidTransaction, Rejection};
-use crate::contract_policy::{PLATFORM_APP, app_of};
 use crate::ledger_transaction::{Contract, ContractRegistry, LedgerTransaction};
 use crate::state::ContractRef;
 
-/// The contracts of all versions of a node's applications, and the application that each is from.
+/// The contracts of all versions of a node's applications.
 #[derive(Debug, Clone, Default)]
 pub struct InstalledContracts {
     registry: Arc<ContractRegistry>,
     /// The codes that are modules. The others are built in.
     packaged: BTreeSet<SecureHash>,
-    /// The names of the contracts of each application, by application name.
-    names_by_app: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl InstalledContracts {
-    /// Adds one version of the application `app`. Add an application without contracts too, because
-    /// it still owns the state types with its name.
-    pub fn add_app(&mut self, app: &str, contracts: Vec<Arc<dyn Contract>>, is_package: bool) {
-        let names = self.names_by_app.entry(app.to_owned()).or_default();
+    /// Adds the contracts of one version of an application.
+    pub fn add_app(&mut self, contracts: Vec<Arc<dyn Contract>>, is_package: bool) {
         for contract in contracts {
-            names.insert(contract.name().to_owned());
             if is_package {
                 self.packaged.insert(contract.code());
             }
@@ -54,20 +48,6 @@ impl InstalledContracts {
 
     pub(super) fn is_built_in(&self, contract: &ContractRef) -> bool {
         self.contains(contract) && !self.packaged.contains(&contract.code)
-    }
-
-    /// Returns whether `contract` may have an output of `state_type`. Contracts cannot be relied on
-    /// to check this, because they usually skip the types that they do not know.
-    pub(super) fn may_create(&self, contract: &ContractRef, state_type: &str) -> bool {
-        let app = app_of(&contract.name);
-        let owner = app_of(state_type);
-        if app == owner {
-            return true;
-        }
-        // The names of an embedded application need no prefix, but must not use that of another.
-        let is_embedded = self.is_built_in(contract) && app != PLATFORM_APP;
-        let owners_contracts = self.names_by_app.get(owner);
-        is_embedded && owners_contracts.is_none_or(|names| names.contains(&contract.name))
     }
 }
 

@@ -87,7 +87,10 @@ pub enum InvalidTransaction {
     #[error(transparent)]
     Retired(#[from] RetirementError),
     /// An output has a state type that belongs to another application than its contract.
-    #[error("contract {contract} cannot have a state of type {state_type} of another application")]
+    #[error(
+        "contract {contract} cannot have a state of type {state_type} of another application; \
+         both names must start with the application's name and a dot"
+    )]
     ForeignType {
         /// The name of the output's contract.
         contract: String,
