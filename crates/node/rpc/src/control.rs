@@ -119,7 +119,7 @@ impl ControlClient {
 
     /// Lists all instances of the node, which needs its database.
     pub async fn instances(&self) -> Result<Vec<InstanceStatus>, ControlError> {
-        Ok(self.call(methods::FailoverHistory {}).await?.instances)
+        self.call(methods::ListInstances {}).await
     }
 
     /// Makes the active instance release its lease, and waits until it has. Describes the outcome.

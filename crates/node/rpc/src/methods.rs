@@ -884,6 +884,18 @@ methods! {
         local_only: true,
     }
 
+    /// Returns the node's instances. Unlike `FailoverHistory`, it reads only their lease rows.
+    ListInstances {
+        call: fn list_instances() -> Vec<api::InstanceStatus>,
+        name: "listInstances",
+        help: "List the node's instances",
+        read_only: true,
+        http: Get "/local/instances",
+        grpc: none,
+        policy: default,
+        local_only: true,
+    }
+
     /// Allows this standby to take the lease, and describes what happens next. Returns `CONFLICT` in
     /// any other role, and in hot-hot.
     Promote {
@@ -896,7 +908,7 @@ methods! {
         read_only: false,
         http: Post "/local/promote",
         grpc: none,
-        policy: default,
+        policy: custom,
         idempotent: false,
         local_only: true,
     }

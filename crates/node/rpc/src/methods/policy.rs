@@ -341,13 +341,19 @@ impl Call for super::HandOver {
 
 impl Call for super::SetInstancePreferred {
     fn log_subject(&self) -> Option<String> {
-        Some(self.instance.clone())
+        Some(format!("preferred={} {}", self.preferred, self.instance))
     }
 }
 
 impl Call for super::SetInstanceDrained {
     fn log_subject(&self) -> Option<String> {
-        Some(self.instance.clone())
+        Some(format!("drained={} {}", self.drained, self.instance))
+    }
+}
+
+impl Call for super::Promote {
+    fn log_subject(&self) -> Option<String> {
+        Some(format!("force={}", self.force))
     }
 }
 

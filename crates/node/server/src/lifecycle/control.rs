@@ -20,7 +20,7 @@ use quorate_rpc::api::{
     HealthCheck, InstalledApps, InstanceReport, MonitoringSnapshot, NotaryWorkerStatus, PingResult,
 };
 use quorate_rpc::control::{CONTROL_SOCKET, STARTUP_TIMEOUT, still_starting};
-use quorate_runtime::operations::{Health, ReadinessReport, describe_check};
+use quorate_runtime::operations::{FAILURE_KEY, Health, ReadinessReport, describe_check};
 use quorate_runtime::tasks::{error_chain, lock};
 use quorate_runtime::{Clock, Metrics};
 use quorate_storage::{Outage, WriteHealth};
@@ -40,13 +40,6 @@ pub const SELF_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a request about the node's instances waits for the database.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(3);
-
-pub(super) const INSTANCE_KEY: &str = InstanceReport::INSTANCE_KEY;
-pub(super) const HANDED_OVER_KEY: &str = InstanceReport::HANDED_OVER_KEY;
-pub(super) const TAKEOVER_IN_KEY: &str = InstanceReport::TAKEOVER_IN_KEY;
-
-/// The `/readyz` field that gives the reason why this instance cannot serve or take over now.
-pub(crate) const FAILURE_KEY: &str = quorate_runtime::operations::FAILURE_KEY;
 
 /// The role that `/readyz` and `quorate node status` report for a read-only node.
 pub(crate) const READ_ONLY: &str = "read-only";
@@ -297,7 +290,8 @@ impl NodeControl {
         request: impl FnOnce(&'a Instances) -> F,
     ) -> Result<T, RequestError> {
         let mut report = self.inner.report.subscribe();
-        let started = report.wait_for(|report| report.detail.contains_key(INSTANCE_KEY));
+        let started =
+            report.wait_for(|report| report.detail.contains_key(InstanceReport::INSTANCE_KEY));
         let has_started = tokio::time::timeout(STARTUP_TIMEOUT, started).await.is_ok();
         match has_started {
             true => self.with_instances(request).await,

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node_config::{DatabaseConfiguration, NodeConfiguration};
-use quorate_runtime::operations::{Health, Readiness, ReadinessReport};
+use quorate_runtime::operations::{FAILURE_KEY, Health, Readiness, ReadinessReport};
 use quorate_runtime::{Shutdown, Tasks};
 use quorate_storage::{Engine, Store};
 use tokio::time::{Instant, sleep};
 
-use super::control::{FAILURE_KEY, NodeControl};
+use super::control::NodeControl;
 use super::prepared::PreparedNode;
 use crate::error::NodeError;
 

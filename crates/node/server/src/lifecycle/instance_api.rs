@@ -163,7 +163,6 @@ impl Operations<Caller> for SocketOperations {
     fn fallback(&self, method: Method) -> RpcResult<&dyn Operations<Caller>> {
         match method {
             Method::InstalledApps
-            | Method::FailoverHistory
             | Method::HandOver
             | Method::SetInstancePreferred
             | Method::SetInstanceDrained => Ok(&self.shared),
@@ -177,6 +176,11 @@ impl Operations<Caller> for SocketOperations {
 
     async fn instance_report(&self, _: &Caller) -> RpcResult<api::InstanceReport> {
         Ok(self.control.report())
+    }
+
+    async fn list_instances(&self, _: &Caller) -> RpcResult<Vec<api::InstanceStatus>> {
+        let list = |all| self.shared.one_at_a_time(Instances::list(all));
+        Ok(self.control.with_instances(list).await?)
     }
 
     async fn promote(&self, _: &Caller, force: bool) -> RpcResult<String> {

@@ -72,6 +72,10 @@ impl Instances {
         }
     }
 
+    pub(super) async fn list(&self) -> Result<Vec<InstanceStatus>, InstancesError> {
+        Ok(self.statuses(&self.members().await?))
+    }
+
     pub(super) async fn history(&self) -> Result<api::FailoverHistory, InstancesError> {
         let members = self.members().await?;
         let timeline = lease::timeline(&self.store, &members).await?;
@@ -107,7 +111,7 @@ impl Instances {
     pub(super) async fn prefer(&self, name: &str) -> Result<(), InstancesError> {
         self.check_has_preference()?;
         let instance = self.resolve(name).await?;
-        match lease::set_preferred(&self.store, LEASE_RESOURCE, Some(&instance)).await? {
+        match lease::set_preferred(&self.store, LEASE_RESOURCE, &instance).await? {
             true => Ok(()),
             false => Err(InstancesError::Unknown(instance)),
         }

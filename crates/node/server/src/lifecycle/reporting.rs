@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node_config::Mode;
-use quorate_runtime::operations::{Health, Readiness, ReadinessReport};
+use quorate_rpc::api::InstanceReport;
+use quorate_runtime::operations::{FAILURE_KEY, Health, Readiness, ReadinessReport};
 use quorate_storage::Store;
 use tokio::time::{Instant, timeout};
 
 use super::active::{ServiceStatus, ServiceTasks};
-use super::control::{FAILURE_KEY, INSTANCE_KEY, NodeControl, QUARANTINED};
+use super::control::{NodeControl, QUARANTINED};
 use super::instance::Node;
 use super::notary::worker_status;
 use super::prepared::PreparedNode;
@@ -98,7 +99,7 @@ impl Reporter {
     pub(super) fn report(&self, ready: bool, role: &str) -> ReadinessReport {
         ReadinessReport::new(ready, role)
             .with_detail("node", self.info.legal_name.to_string())
-            .with_detail(INSTANCE_KEY, self.info.instance.clone())
+            .with_detail(InstanceReport::INSTANCE_KEY, self.info.instance.clone())
             .with_detail("mode", self.mode.to_string())
             .with_detail(PARTITIONS_KEY, 0)
     }

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_node_config::{Mode, MutualExclusion, WhenHeld};
+use quorate_rpc::api::InstanceReport;
 use quorate_runtime::Shutdown;
-use quorate_runtime::operations::ReadinessReport;
+use quorate_runtime::operations::{FAILURE_KEY, ReadinessReport};
 use quorate_storage::Fence;
 use quorate_storage::lease::{self, AcquireOutcome, Lease, Member};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::control::{FAILURE_KEY, HANDED_OVER_KEY, Promotion, TAKEOVER_IN_KEY};
+use super::control::Promotion;
 use super::database::ReplicationCheck;
 use super::membership::{Membership, Profile};
 use super::prepared::{LEASE_RESOURCE, PreparedNode};
@@ -60,10 +61,10 @@ impl ReleasedLease {
     /// over again.
     fn annotate(&self, report: ReadinessReport) -> ReadinessReport {
         let delay = self.until.saturating_duration_since(Instant::now());
-        let report = report.with_detail(TAKEOVER_IN_KEY, delay.as_millis() as u64);
+        let report = report.with_detail(InstanceReport::TAKEOVER_IN_KEY, delay.as_millis() as u64);
         match &self.failure {
             Some(failure) => report.with_detail(FAILURE_KEY, failure.message_with_code()),
-            None => report.with_detail(HANDED_OVER_KEY, true),
+            None => report.with_detail(InstanceReport::HANDED_OVER_KEY, true),
         }
     }
 }
@@ -381,7 +382,7 @@ impl<'a> Standby<'a> {
             .with_detail("generation", lease.generation)
             .with_detail("heldSince", lease.acquired_at.to_string())
             .with_detail("renewedAt", lease.renewed_at.to_string())
-            .with_detail(TAKEOVER_IN_KEY, expires_in.as_millis() as u64)
+            .with_detail(InstanceReport::TAKEOVER_IN_KEY, expires_in.as_millis() as u64)
             .with_detail("waitsForPromotion", waits_for_promotion);
         let expired = expires_in.is_zero() && self.settings.enabled;
         if waits_for_promotion && (expired || lease.released) {

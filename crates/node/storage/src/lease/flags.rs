@@ -21,13 +21,9 @@ pub async fn set_drained(
     Ok(updated.await?.is_some())
 }
 
-/// Makes `instance` the only [preferred](super::Lease::preferred) instance, or clears the
-/// preference. Returns `false` and changes nothing if the instance has no lease on `resource`.
-pub async fn set_preferred(
-    store: &Store,
-    resource: &str,
-    instance: Option<&str>,
-) -> Result<bool, Error> {
+/// Makes `instance` the only [preferred](super::Lease::preferred) instance. Returns `false` and
+/// changes nothing if the instance has no lease on `resource`.
+pub async fn set_preferred(store: &Store, resource: &str, instance: &str) -> Result<bool, Error> {
     let operation = "setting the preferred instance";
     let sql = "UPDATE leases
                SET preferred = CASE WHEN machine || ':' || base_directory = $2 THEN 1 ELSE 0 END
@@ -35,9 +31,9 @@ pub async fn set_preferred(
                RETURNING preferred";
     // The turn orders concurrent calls, which could otherwise leave two instances preferred.
     let mut connection = begin_turn(store, &[]).await?;
-    let parameters = values![resource, instance.map(str::to_owned)];
+    let parameters = values![resource, instance];
     let rows = connection.fetch(operation, sql, parameters).await?;
-    let is_known = instance.is_none() || rows.iter().any(|row| matches!(row.int(0), Ok(1)));
+    let is_known = rows.iter().any(|row| matches!(row.int(0), Ok(1)));
     if is_known {
         connection.commit().await.context(operation)?;
     }

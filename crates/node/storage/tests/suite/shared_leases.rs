@@ -322,14 +322,13 @@ async fn flags_outlive_terms_and_prevent_pruning(#[values(Sqlite, Postgres)] eng
         join(&store, machine).await;
     }
     let name = |machine| Holder::instance(&holder(machine));
-    let prefer = async |machine: Option<&'static str>| {
-        let instance = machine.map(name);
-        let known = lease::set_preferred(&store, "node", instance.as_deref()).await;
+    let prefer = async |machine: &'static str| {
+        let known = lease::set_preferred(&store, "node", &name(machine)).await;
         known.unwrap()
     };
     let drain = async |machine| lease::set_drained(&store, "node", &name(machine), true).await;
     assert!(drain("a").await.unwrap() && !drain("unknown").await.unwrap());
-    assert!(prefer(Some("c")).await && prefer(Some("b")).await && !prefer(Some("unknown")).await);
+    assert!(prefer("c").await && prefer("b").await && !prefer("unknown").await);
 
     age(&db, "true", HOUR * 25).await;
     join(&store, "a").await;
@@ -338,6 +337,6 @@ async fn flags_outlive_terms_and_prevent_pruning(#[values(Sqlite, Postgres)] eng
         Vec::from_iter(leases.map(|lease| (lease.drained, lease.preferred)))
     };
     assert_eq!(flags().await, [(true, false), (false, true)]);
-    assert!(prefer(None).await);
+    lease::clear_preferred(&store, "node", &name("b")).await.unwrap();
     assert_eq!(flags().await, [(true, false), (false, false)]);
 }
