@@ -127,7 +127,10 @@ pub enum MessageError {
     )]
     Version(u8),
     /// The bytes are not an encoded flow message.
-    #[error("cannot decode a flow message: it is not a valid envelope")]
+    #[error(
+        "cannot decode a flow message: it is not a valid envelope; check that the peer runs a \
+         compatible build"
+    )]
     Malformed(#[source] std::io::Error),
 }
 
