@@ -9,7 +9,7 @@
 //! events (a message arrived, a commit completed, a timer fired) into actions (commit this step,
 //! perform this request), which the caller carries out. The simulator therefore runs the same code
 //! as the node. Other crates make a [`StepCommit`] durable (`storage`), deliver an [`Envelope`]
-//! (`messaging`) and perform a [`HostRequest`] (`node`).
+//! (`messaging`) and perform a [`HostRequest`] (`node-flow-runner`).
 //!
 //! To write an application, start with [`Flow`], [`Responder`], [`Context`] and [`App`], and
 //! compose the flows in [`standard`]. To understand how flows are executed, start with [`Machine`].

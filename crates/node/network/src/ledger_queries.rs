@@ -1,5 +1,5 @@
 //! The peer queries with which a member gets back the transactions that it exchanged with this
-//! node. This module declares and serves them, and `recovery` sends them.
+//! node. This module declares and serves them, and `recovery` in `quorate-node-admin` sends them.
 //!
 //! An *exchange* is a distribution record as it is sent to the member that it names. A member may
 //! fetch the transactions in its exchanges, their backchains and their attachments. Each delivered

@@ -10,8 +10,8 @@
 //! Every active instance of a notary's node runs a service for the requests in its partitions. The
 //! store serialises their decisions.
 //!
-//! Message transport is in `node` and the tables are in `storage`. For a validating notary, a flow
-//! of the standard application verifies the whole transaction and then calls
+//! Message transport is in `node-network` and the tables are in `storage`. For a validating notary,
+//! a flow of the standard application verifies the whole transaction and then calls
 //! [`NotaryHandle::notarise`]. Start reading at [`Service`].
 
 mod check;

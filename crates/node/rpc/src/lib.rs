@@ -1,6 +1,6 @@
 //! The RPC API of a Quorate node, for applications and operators. This crate contains the data
-//! types, their protobuf encoding, and a client that survives failovers. The server is part of the
-//! node.
+//! types, their protobuf encoding, and a client that survives failovers. The server is in
+//! `quorate-node-api`.
 //!
 //! Start reading at [`methods`] for the list of RPC methods, at [`api`] for the data types, and at
 //! [`Client`] for making calls. Only the node's gRPC server needs [`wire`]. The operator's
