@@ -6,6 +6,9 @@
 //! There is one module per group of subcommands: `node`, `firewall`, `watchdog`, `shell`, `network`,
 //! `app`, `orderer` and `channel`. `service` has what the long-running commands share. `companion`
 //! passes `demo`, `bench` and `network dev` to the `quorate-dev` program.
+//!
+//! `build.rs` embeds the files that `quorate app new` writes: `template/`, `examples/starter`,
+//! `Cargo.lock`, and the source of the crates that applications import.
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 

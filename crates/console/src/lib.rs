@@ -6,9 +6,15 @@
 //! A handler returns a `Page`, which holds one rendered template from `templates/`. Each console's
 //! middleware then adds the navigation. All pages are in one directory and all links are relative,
 //! so the console works below any path prefix. `assets/console.js` refreshes the elements that have
-//! a `data-live` attribute.
+//! a `data-live` attribute. Embedded libraries are in `vendor/`.
 //!
 //! A *tone* is the CSS class that colours a status: `ok`, `info`, `warn`, `bad` or `neutral`.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `node` | A node's pages. `login` checks sessions and forms; `action` confirms actions. |
+//! | `orderer` | An orderer's pages, which are read-only |
+//! | `page`, `site`, `format` | Frame and errors; assets and security headers; numbers and times |
 //!
 //! Start reading at [`node::router`], and at `page` for what the two consoles share.
 

@@ -18,6 +18,10 @@
 //! | [`root`], [`signers`] | The offline root CA; the keys of the doorman and the map |
 //! | `ca_keys` | Their private keys, in a key store or an HSM |
 //!
+//! The database is never a node's. A name has at most one unrevoked key, and a revoked key is never
+//! certified again. A signer that has been replaced never signs again, even if an instance still
+//! holds it.
+//!
 //! Start reading at [`Registry`].
 
 mod ca_keys;

@@ -2,6 +2,9 @@
 //!
 //! [`Compiler`] runs cargo once for each module. [`Release`] turns the modules into a signed
 //! package and loads it as a node would. All functions block.
+//!
+//! To make builds reproducible, the compiler reads `CARGO_HOME` and removes the variables that
+//! override cargo's profiles and resolver.
 
 mod compiler;
 mod release;

@@ -53,7 +53,9 @@
 //!
 //! # Differences from a real network
 //!
-//! Transactions are verified by the node's own [verifier](quorate_ledger::verifier).
+//! Transactions are verified by the node's own [verifier](quorate_ledger::verifier). The kit has
+//! its own host, vault and notary, in memory, so a change to their behaviour in the node belongs
+//! here too.
 //!
 //! - A native application runs without the sandbox of a package: its fuel, memory and names are not
 //!   checked.

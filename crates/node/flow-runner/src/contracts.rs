@@ -4,6 +4,9 @@
 //! the network parameters. [`modules`] keeps the trusted modules that are not installed, and
 //! [`transfer`] exchanges them with peers. The parameters are read for every verification, so a
 //! flag day takes effect at once.
+//!
+//! Flows and ledger recovery run contracts only through this module. It compiles and stores a
+//! peer's module only if that module is trusted.
 
 mod modules;
 mod runner;

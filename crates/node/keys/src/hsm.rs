@@ -1,8 +1,8 @@
 //! Provides a node's private keys from its HSMs.
 //!
-//! Certificates stay in the certificates directory. Private keys are in the HSM and are found by
-//! label. An existing key is always reused and never replaced, and a missing key is generated in
-//! the HSM. [`list`] and [`generate`] implement `quorate node hsm`.
+//! Certificates stay in the certificates directory. Private keys are in the HSM, are found by
+//! label, and are never written to a file. An existing key is always reused and never replaced, and
+//! a missing key is generated in the HSM. [`list`] and [`generate`] implement `quorate node hsm`.
 
 use quorate_flow::SigningRetries;
 use quorate_hsm::{Hsm, HsmError, Options, StoredKey};

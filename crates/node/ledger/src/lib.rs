@@ -14,6 +14,10 @@
 //!
 //! A WebAssembly application gets everything except signing, notarisation and certificates. The node
 //! calls its contracts through [`contract_abi`].
+//!
+//! A notary's signature never counts as a party's consent. A transaction that needs notarisation
+//! lists its notary's key as a required signer only for a notary change, and a notary signs no
+//! transaction that does not need notarisation.
 
 #![warn(missing_docs)]
 // The private helpers of the signing functions are unused there.

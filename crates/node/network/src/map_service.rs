@@ -5,8 +5,10 @@
 //! `MapService::start_active`: `cache` stores the follower's state under the lease, and
 //! `publisher` sends the node info and acknowledgements. Start reading at `MapFollower::poll`.
 //!
-//! The connection to the service is not trusted. The database is trusted, so a stored map stays
-//! usable after it has expired or its root has been removed.
+//! The connection to the service is not trusted, so the node acts only on what the map's signature
+//! covers. It never returns to a lower serial, unless the later map's signer is revoked or its root
+//! is removed. The database is trusted, so a stored map stays usable after it has expired or its
+//! root has been removed.
 
 mod cache;
 mod follower;

@@ -8,6 +8,11 @@
 //! that added some, and a [`Checkpoint`] with all other state. The *digest* is a hash chain over
 //! the pages. Every record contains its worker's digest, so that the others can compare it.
 //!
+//! The decisions depend only on the log, and on no local clock or setting except
+//! `skipUnreadableBlocks`. One database transaction stores a block's spends, its page and the
+//! checkpoint. After each start, a worker signs nothing until another worker has shown the same
+//! digest. It stops while at least as many workers dispute its digest as share it, itself included.
+//!
 //! * `record` has the format and encryption of records.
 //! * `replica` decides the requests. It has no I/O and reads no clock. Start reading there.
 //! * `follower` applies blocks to the database, and `proposer` appends records. They share a `view`.

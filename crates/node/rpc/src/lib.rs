@@ -3,8 +3,8 @@
 //! `quorate-node-api`.
 //!
 //! Start reading at [`methods`] for the list of RPC methods, at [`api`] for the data types, and at
-//! [`Client`] for making calls. Only the node's gRPC server needs [`wire`]. The operator's
-//! local commands use [`control`].
+//! [`Client`] for making calls. Only the node's gRPC server needs [`wire`], and no other code uses
+//! the generated protobuf types. The operator's local commands use [`control`].
 
 #![warn(missing_docs)]
 

@@ -3,6 +3,10 @@
 //! The database is the source of truth for all instances and commands. The directory is only an
 //! inbox, which active instances poll. `admission` decides which of its files may be installed.
 //! Switching to the new applications between two lease terms is left to `lifecycle`.
+//!
+//! A package is stored only after it has been validated and its tables exist. The tables are
+//! backfilled only afterwards, so the previous packages can still run if the installation is
+//! interrupted.
 
 mod admission;
 mod directory;

@@ -6,6 +6,8 @@
 //! before any other work, so states that an older release recorded after the migration also get
 //! their rows. A process that acquires the node's lease without an application marks that
 //! application's tables again.
+//!
+//! A table that is marked as complete therefore has a row for every state that it maps.
 
 use quorate_ledger::TransactionState;
 use quorate_ledger::schema::SchemaError;

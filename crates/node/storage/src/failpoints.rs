@@ -1,5 +1,7 @@
 //! The failpoints around a group commit, named after what the batch contains. In a shipped build,
 //! these functions do nothing.
+//!
+//! Only a development dependency enables the failpoints.
 
 use std::sync::Arc;
 

@@ -9,6 +9,28 @@
 //! Other crates decide when to acquire a lease and how to react to its loss (`node`), what a flow's
 //! bytes mean (`flow`), and how messages are transported (`messaging`).
 //!
+//! The main modules are below. The schema is in `migrations/`.
+//!
+//! | Module | Responsibility |
+//! |---|---|
+//! | `selection` | Coin selection beyond the writer's bounded attempt |
+//! | `writer` | Group commit, retries, and commits whose outcome is unknown |
+//! | `archive` | Finds the history that no live state needs, and reads tombstones |
+//! | `seal`, `dump` | Export of a sealed notary's spent states; backup and restore |
+//! | `vacuum` | Vacuums busy PostgreSQL tables sooner than autovacuum |
+//! | `changes` | Notifies an instance of what other instances have committed |
+//! | `vault`, `filter`, `order`, `aggregate` | Vault queries and keyset pagination |
+//! | `replica` | Reads the replica of a notary cluster's worker |
+//! | `reads`, `queue_reads`, `distributions`, `instances`, `packages`, `schedules` | Other reads |
+//! | `apply` | The writes, including the notary's decisions |
+//! | `progress`, `turn`, `write_health` | The fence check; the write turn; write outages |
+//! | `rollback` | Checks positions and sets the quarantine |
+//! | `lease`, `replication` | Leases, takeover and failover history; PostgreSQL replication |
+//! | `spends` | Decides whether a request is a double spend, without I/O |
+//! | `mark`, `position` | The high-water mark file; the name of one commit |
+//! | `sql` | One interface to both engines |
+//! | `pool`, `servers` | Connections; finding the PostgreSQL primary |
+//!
 //! Start reading at [`UnitOfWork`] for what can be written, [`Store`] for what can be read,
 //! [`WriterService`] for how commits work, and the SQL migrations for the tables.
 

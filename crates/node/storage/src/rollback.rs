@@ -9,6 +9,11 @@
 //! It is ordered by the write turn. A position replaces the mark only after the mark's own commit
 //! was found in the same database.
 //!
+//! No result, message or acknowledgement may leave a node before the mark covers its commit. The
+//! writer ensures this for its results. Code that sends what it has read from the database must
+//! call `Store::advance_high_water_mark` first. Only a recovery commits to a quarantined database,
+//! but logouts from the console are still recorded.
+//!
 //! The node decides when to check and what a quarantined instance does. Start reading at
 //! [`Store::protect`] and [`Store::verify`].
 

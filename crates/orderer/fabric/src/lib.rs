@@ -11,6 +11,9 @@
 //! * [`policy`]: signature policies and their evaluation.
 //! * [`raftpb`]: conversion between etcd's Raft messages and the types of the `raft` crate.
 //! * [`wire`] and [`yaml`]: field-by-field protobuf access, and YAML parsing.
+//!
+//! The orderer's crates and tools use the generated types directly. For varints, use
+//! `prost::encoding`, and for Go's durations, `GoDuration`.
 
 pub mod block;
 pub mod config;

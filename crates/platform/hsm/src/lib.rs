@@ -5,11 +5,12 @@
 //! [`Hsm::signing_key`] returns a [`SigningKey`], so that other code need not know about the HSM.
 //!
 //! An HSM can hang, restart or be unreachable for a long time. Library calls therefore run on
-//! dedicated threads, and callers wait at most [`Options::timeout`]. After a connection error, a
-//! call is retried with a new session, and then with a reinitialised library. If that also fails,
-//! the error is [transient](HsmError::is_transient) and the next request tries again, so no restart
-//! is needed when the HSM returns. A rejected PIN is never retried, because tokens lock after a few
-//! failed logins.
+//! dedicated threads, and callers wait at most [`Options::timeout`]. At shutdown, a thread that
+//! still hangs after one second is abandoned. After a connection error, a call is retried with a
+//! new session, and then with a reinitialised library. If that also fails, the error is
+//! [transient](HsmError::is_transient) and the next request tries again, so no restart is needed
+//! when the HSM returns. A rejected PIN is never retried, because tokens lock after a few failed
+//! logins.
 //!
 //! The PIN never appears in messages or `Debug` output.
 

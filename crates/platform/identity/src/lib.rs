@@ -9,6 +9,10 @@
 //!
 //! A WebAssembly application gets only hashes, public keys, signatures, names and parties. Their
 //! cryptography then runs in the node, through `quorate-guest`.
+//!
+//! Cryptography belongs here, with four exceptions. `fabric` computes Fabric's hashes,
+//! `orderer-admin` generates and inspects certificates, `runtime` draws random numbers, and
+//! `node-api` verifies OIDC tokens.
 
 #![warn(missing_docs)]
 

@@ -4,7 +4,7 @@
 //! and name constraints) plus Corda's role hierarchy: root, doorman, node CA, and below the node CA
 //! a legal identity and a TLS certificate. The caller always states the expected role, so that a
 //! stolen TLS key cannot sign transactions. CAs without a role are allowed only between the root
-//! and the doorman or network map signer.
+//! and the doorman or network map signer. A node CA certifies only its own name.
 //!
 //! All functions are pure and take the current time as an argument. [`crate::trust`] adds
 //! revocation.

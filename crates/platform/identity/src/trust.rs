@@ -2,6 +2,8 @@
 //!
 //! [`validate_path`] applies the rules of [`crate::path`] and then the CRLs. Callers fetch, store
 //! and forward the CRLs.
+//!
+//! A revocation is bound to its issuer's key, and is never undone.
 
 #![cfg(not(target_family = "wasm"))]
 

@@ -3,6 +3,9 @@
 //! The caller counts its retries, decides when the count starts again, and sleeps on its own clock.
 //! It also adds any jitter, with [`Entropy::jitter`](crate::Entropy::jitter), so that delays are
 //! reproducible under seeded entropy.
+//!
+//! This module wraps the `backon` crate. The RPC client uses `backon` directly, and the pure `flow`
+//! crate computes its own delays.
 
 use std::time::Duration;
 

@@ -17,6 +17,8 @@
 //! * [`host`]: the host name.
 //! * [`in_use`]: waiting at startup for the ports and locks of a process that was just killed.
 //!
+//! The console log, on standard error, is the only output of this crate to the terminal.
+//!
 //! This crate does not read environment variables or command-line arguments. The binary passes both
 //! in. The exceptions are the OTLP library, which reads extra request headers from the environment,
 //! and the HTTP client library, which reads proxies and the location of the system's roots.

@@ -9,6 +9,13 @@
 //!
 //! Document each task's cancellation behaviour where it is spawned. As a rule, an idle task selects
 //! on [`Shutdown::requested`], while work in progress may finish within the timeout.
+//!
+//! Four kinds of background work have another owner:
+//!
+//! * The RPC client runs in other programs, so it has one task of its own, which stops with it.
+//! * The OTLP exporter's HTTP client drives its connection in a task that stops with the exporter.
+//! * The WAL and the HSM have dedicated threads, which stop with them.
+//! * The shell reads the terminal on a thread that ends with the process.
 
 use std::any::Any;
 use std::collections::BTreeMap;

@@ -9,6 +9,8 @@
 //! verifies the backchain in topological order, and records it only when it accepts the
 //! transaction. The receiving flow holds each attachment until a transaction that references it is
 //! recorded.
+//!
+//! No transaction is recorded before its parents, or before the whole backchain is verified.
 
 mod download;
 mod pages;

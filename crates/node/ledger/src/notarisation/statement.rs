@@ -1,7 +1,8 @@
 //! What a notary signs besides transactions: refusals, and the status of states and transactions.
 //!
-//! A node deletes a transaction or marks states as consumed on the strength of these statements.
-//! TLS alone would let a compromised firewall forge them.
+//! A node deletes a transaction or marks states as consumed on the strength of these statements. It
+//! therefore treats one as final only if the notary signed it for that request. TLS alone would let
+//! a compromised firewall forge them.
 
 use std::collections::BTreeMap;
 

@@ -7,9 +7,12 @@
 //! forwards the frames to the node. It also dials outbound connections, optionally through a proxy.
 //! Floats and bridges can serve many nodes, and several of each can be active at the same time.
 //!
-//! Neither component stores messages, acknowledgements or node keys. Only the receiving node
-//! acknowledges a message, so to a peer the failure of a float or bridge is just a broken
-//! connection.
+//! If the internal links have their own keys, the firewall holds none of the node's private keys.
+//! The node signs the firewall's TLS handshakes with peers, and nothing else for it. A link without
+//! its own keys uses a copy of the node's TLS key.
+//!
+//! Neither component stores messages or acknowledgements. Only the receiving node acknowledges a
+//! message, so to a peer the failure of a float or bridge is just a broken connection.
 //!
 //! [`Configuration`] represents `firewall.conf`, and [`Firewall`] is the service. The components
 //! communicate through the tunnel protocol.

@@ -1,8 +1,8 @@
 //! Read-only mode, in which a node only serves queries.
 //!
 //! Use it for reporting next to the active instance, against the same database or a replica, or to
-//! keep the ledger of a retired node accessible. A read-only node takes no lease, signs nothing and
-//! accepts no peer connections. It rejects every operation that would change state.
+//! keep the ledger of a retired node accessible. A read-only node takes no lease, writes and signs
+//! nothing, and accepts no peer connections. It rejects every operation that would change state.
 
 use std::time::Duration;
 

@@ -3,6 +3,10 @@
 //!
 //! An exclusive lease comes with all partitions, and a shared one claims them later. Both adopt
 //! them in the same way. `placement` decides which partitions to claim or release.
+//!
+//! An instance stops all work in a partition before it releases it. An adopter restores or lists
+//! the flows, then dispatches their messages, and only then lets their timers fire. The singleton
+//! jobs run on the owner of partition 0.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};

@@ -5,6 +5,9 @@
 //! never automatic: if the node was started on an old copy by mistake, peers must keep their
 //! messages until the latest copy is back. The exception is a worker of a notary cluster, whose
 //! database holds nothing that the channel and the clients cannot supply again (`cluster_worker`).
+//!
+//! Every recovery changes the database's incarnation, starts new queue epochs and ends the
+//! unfinished flows, so no flow resumes from a state that it may already have left.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -2,7 +2,8 @@
 //!
 //! A [`Standby`] waits until it may acquire its lease. The instance then starts its services
 //! ([`ActiveNode`]), renews the lease, and takes the steps that `placement` gives it. If it cannot
-//! renew the lease or can no longer write, it stops serving immediately and is a standby again.
+//! renew the lease or can no longer write, it stops serving immediately and is a standby again. It
+//! also steps down if it reaches none of its external brokers, unless it is a single instance.
 //!
 //! An instance that has not yet noticed the loss of its lease cannot do harm, because the store
 //! checks the lease generation (the fencing token) on every write.

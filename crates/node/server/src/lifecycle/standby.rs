@@ -1,8 +1,9 @@
 //! The standby role: polls the leases until this instance may become active.
 //!
-//! A standby accepts no peer or client connections. It renews a released lease, so that the other
-//! instances know that it could take over. An instance whose database is quarantined waits like a
-//! standby, but leaves the lease alone, unless it is a notary worker that resets its database.
+//! A standby listens on no TCP port except `operations.address`. It renews a released lease, so
+//! that the other instances know that it could take over. An instance whose database is quarantined
+//! waits like a standby, but leaves the lease alone, unless it is a notary worker that resets its
+//! database.
 
 use std::sync::Arc;
 use std::time::Duration;

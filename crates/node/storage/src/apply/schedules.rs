@@ -1,4 +1,6 @@
 //! Clears a state's schedule in the first commit of its flow, so that the flow starts exactly once.
+//!
+//! The commit is rejected if the state is consumed or its schedule is already cleared.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

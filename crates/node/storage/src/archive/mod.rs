@@ -1,10 +1,10 @@
 //! The database's part of archiving: finds the history that no live state needs, reads it, and
 //! builds the units of work that prune and import it.
 //!
-//! A pruned transaction leaves a *tombstone* in `archived_transactions`. The tombstone keeps the
-//! transaction's outputs out of the vault if a peer sends it again, and holds the proof of its
-//! spends for a notary recovery. Distribution records stay too, so that a recovering member learns
-//! what it lacks.
+//! An ancestor of a stored transaction is never pruned. A pruned transaction leaves a *tombstone*
+//! in `archived_transactions`. The tombstone keeps the transaction's outputs out of the vault if a
+//! peer sends it again, and holds the proof of its spends for a notary recovery. Distribution
+//! records stay too, so that a recovering member learns what it lacks.
 //!
 //! The caller owns the archive files. It must hold the exclusive lease from planning until pruning,
 //! while no flow is unfinished. Start reading at [`Store::plan_archive`].

@@ -16,6 +16,14 @@
 //! for it. On PostgreSQL, they terminate its session. On SQLite, which is shared only within one
 //! host, they kill its process.
 //!
+//! Every write of a node is fenced, with four exceptions:
+//!
+//! * Schema migrations precede the lease, and take a database lock instead.
+//! * A rollback check sets the quarantine flag and records the timeline without a lease.
+//! * A restore replaces the database while no instance holds a lease.
+//! * Standby heartbeats, revocations of lapsed leases, the drained and preferred flags, and logouts
+//!   from the console need no active lease.
+//!
 //! Start reading at [`Candidate`].
 
 mod active;

@@ -3,6 +3,9 @@
 //! The TLS handshake must accept certificates from both `Operations.TLS.ClientRootCAs` and
 //! `Admin.TLS.ClientRootCAs`, so a successful handshake grants nothing. The client's chain is
 //! validated against each list separately afterwards.
+//!
+//! A certificate that the admin endpoint accepts lets the console show ledger content, and grants
+//! nothing else on the operations endpoint.
 
 use std::sync::Arc;
 

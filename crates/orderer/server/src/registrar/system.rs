@@ -4,6 +4,9 @@
 //! The system channel is the channel whose configuration has consortiums. Its block comes from
 //! `General.BootstrapFile` or the participation API. Like any join block, it stays on disk until
 //! onboarding is complete, so onboarding can resume after a crash.
+//!
+//! A block that creates a channel is appended only after the new channel has its genesis block and
+//! is running.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
