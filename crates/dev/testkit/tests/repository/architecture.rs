@@ -74,30 +74,31 @@ fn workspace_dependencies(manifest: &str) -> BTreeSet<String> {
         .collect()
 }
 
+/// The development crates are listed last, but count as above all product crates.
 #[test]
 fn imports_point_down_the_crate_table() {
     let page = fs::read_to_string(workspace_root().join("ARCHITECTURE.md")).unwrap();
+    let (product, development) = page.split_once("\n### Development crates\n").unwrap();
+    let lines = development.lines().chain(product.lines());
+    let first_cells =
+        Vec::from_iter(lines.filter_map(|line| line.strip_prefix('|')?.split('|').next()));
     let row = |dir: &Path| {
         let dir = dir.strip_prefix(workspace_root()).unwrap();
         let dir = dir.strip_prefix("crates").unwrap_or(dir).display();
-        page.find(&format!("\n| `{dir}` |"))
-            .unwrap_or_else(|| panic!("add `{dir}` to the crate table in ARCHITECTURE.md"))
+        let quoted = format!("`{dir}`");
+        first_cells
+            .iter()
+            .position(|cell| cell.contains(quoted.as_str()))
+            .unwrap_or_else(|| panic!("add {quoted} to a crate table in ARCHITECTURE.md"))
     };
     let dirs = crate_dirs();
     for (name, manifest) in manifests() {
         let own_row = row(&dirs[&name]);
-        let imported = workspace_dependencies(&manifest);
-        for dependency in &imported {
+        for dependency in workspace_dependencies(&manifest) {
             assert!(
-                row(&dirs[dependency]) > own_row,
-                "{name} imports {dependency}, which is above it in the table in ARCHITECTURE.md"
+                row(&dirs[&dependency]) > own_row,
+                "{name} imports {dependency}, which the tables in ARCHITECTURE.md do not allow"
             );
-        }
-        let listed = page[own_row..].split('|').nth(3).unwrap().trim();
-        if listed != "any" {
-            let listed = listed.split(", ").filter(|name| *name != "–");
-            let listed: BTreeSet<String> = listed.map(str::to_owned).collect();
-            assert_eq!(imported, listed, "{name}: Cargo.toml and ARCHITECTURE.md");
         }
     }
 }

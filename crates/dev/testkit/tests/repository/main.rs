@@ -23,7 +23,7 @@ fn workspace_root() -> PathBuf {
 fn crate_dirs() -> BTreeMap<String, PathBuf> {
     let mut found = BTreeMap::new();
     let mut dirs = Vec::from(
-        ["crates", "apps", "examples", "tests/apps"].map(|dir| workspace_root().join(dir)),
+        ["crates", "apps", "examples", "fuzz", "tests/apps"].map(|dir| workspace_root().join(dir)),
     );
     while let Some(dir) = dirs.pop() {
         if let Ok(manifest) = fs::read_to_string(dir.join("Cargo.toml")) {
