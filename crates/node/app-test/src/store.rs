@@ -162,6 +162,10 @@ impl Store {
     ) {
         let id = transaction.id();
         let wire = transaction.wire();
+        let states = match self.in_flight.remove(&id) {
+            Some(_) => states.max(StatesToRecord::OnlyRelevant),
+            None => states,
+        };
         let mut outputs = wire.outputs_with_refs();
         outputs.retain(|output| match states {
             StatesToRecord::None => false,
@@ -176,7 +180,6 @@ impl Store {
                 self.vault.consume(state, *by, now);
             }
         }
-        self.in_flight.remove(&id);
         self.transactions.insert(id, transaction);
     }
 

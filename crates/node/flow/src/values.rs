@@ -27,7 +27,8 @@ pub use selection::{Selected, Selection, SelectionRequest, Shortage};
     BorshDeserialize,
 )]
 pub enum StatesToRecord {
-    /// Adds no outputs to the vault. The transaction is stored only as part of a backchain.
+    /// Adds no outputs to the vault. The transaction is stored only as part of a backchain. If the
+    /// node holds it as [in flight](Finality::InFlight), this acts like [`Self::OnlyRelevant`].
     None,
     /// Adds to the vault only the outputs that have one of this node's keys as a participant.
     OnlyRelevant,

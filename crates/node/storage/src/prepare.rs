@@ -36,7 +36,7 @@ pub(crate) fn may_block(unit: &UnitOfWork) -> bool {
     let mut states = 0;
     let mut bytes = 0;
     for recording in of_steps.chain(&unit.recordings) {
-        if recording.states != StatesToRecord::None && recording.finality == Finality::Final {
+        if recording.finality == Finality::Final {
             let outputs = recording.transaction.wire().outputs();
             states += outputs.len();
             bytes += outputs.iter().map(|state| state.data.len()).sum::<usize>();
@@ -107,8 +107,8 @@ pub(crate) struct PreparedRecording {
     pub(crate) inputs: Vec<StateRef>,
     pub(crate) finality: Finality,
     pub(crate) states: StatesToRecord,
-    /// The outputs to record in the vault. Empty unless the transaction is final and its states are
-    /// to be recorded.
+    /// The outputs that the vault may keep. Empty unless the transaction is final. They include the
+    /// relevant outputs whatever `states` is, because those are kept if the transaction was in flight.
     pub(crate) outputs: Vec<PreparedOutput>,
 }
 
@@ -268,7 +268,7 @@ impl PreparedRecording {
         let wire = transaction.wire();
         let mut outputs = Vec::new();
         let mut mapping_error = None;
-        if states != StatesToRecord::None && finality == Finality::Final {
+        if finality == Finality::Final {
             for state in wire.outputs_with_refs() {
                 let relevant = relevance.is_relevant(&state.state.participants);
                 if !relevant && states != StatesToRecord::AllVisible {
@@ -297,7 +297,7 @@ impl PreparedRecording {
             tracing::warn!(
                 %tx,
                 %error,
-                "a state cannot be mapped to its application table: it is in the vault, but \
+                "a state cannot be mapped to its application table: the vault can hold it, but \
                  queries on that table's columns will not find it"
             );
         }

@@ -163,6 +163,7 @@ impl Store {
     fn record(&mut self, recording: &Recording) {
         let Recording { transaction, states, finality } = recording;
         let id = transaction.id();
+        let was_in_flight = self.is_in_flight(&id);
         match finality {
             Finality::InFlight => {
                 self.transactions
@@ -195,7 +196,7 @@ impl Store {
         for output in transaction.wire().outputs_with_refs() {
             let ours = output.state.participants.iter().any(|key| self.our_keys.contains(key));
             let keep = match states {
-                StatesToRecord::None => false,
+                StatesToRecord::None => ours && was_in_flight,
                 StatesToRecord::OnlyRelevant => ours,
                 StatesToRecord::AllVisible => true,
             };

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_flow::Finality;
+use quorate_flow::{Finality, StatesToRecord};
 use quorate_ledger::vault::{Cursor, VaultUpdate};
 use quorate_ledger::{HashedTxId, SignedTransaction, StateRef, TxId};
 
@@ -238,12 +238,6 @@ fn merge<'a>(
         return Ok(None);
     }
     let is_final = recording.finality == Finality::Final;
-    // States are recorded only when the transaction is final, so an in-flight recording does not
-    // set their visibility.
-    let (status, requested_visibility) = match is_final {
-        true => (FINAL, visibility_code(recording.states)),
-        false => (IN_FLIGHT, 0),
-    };
     let existing = stored.entry(recording.tx).or_insert_with(|| TransactionRow {
         status: ABSENT,
         visibility: 0,
@@ -251,12 +245,19 @@ fn merge<'a>(
         changed: true,
     });
     let before = (existing.status, existing.visibility);
+    let (status, states) = match (is_final, existing.status) {
+        // This node has accepted the transaction. If it now returns in a backchain, nothing else
+        // would record its states: its flow may have ended, and it is no longer in flight.
+        (true, IN_FLIGHT) => (FINAL, recording.states.max(StatesToRecord::OnlyRelevant)),
+        (true, _) => (FINAL, recording.states),
+        (false, _) => (IN_FLIGHT, StatesToRecord::None),
+    };
     let bytes = if existing.status == ABSENT || existing.bytes == recording.bytes {
         recording.bytes.clone()
     } else {
         merge_signatures(recording, &existing.bytes)?
     };
-    let after = (before.0.max(status), before.1.max(requested_visibility));
+    let after = (before.0.max(status), before.1.max(visibility_code(states)));
     existing.changed |= after != before || bytes != existing.bytes;
     (existing.status, existing.visibility) = after;
     existing.bytes = bytes;
@@ -264,19 +265,21 @@ fn merge<'a>(
     if !becomes_final && after.1 == before.1 {
         return Ok(None);
     }
-    // Skip the outputs that an earlier recording has already produced.
-    let produced_before = |output: &PreparedOutput| match before.1 {
+    let is_visible = |output: &PreparedOutput, visibility: i64| match visibility {
         0 => false,
         1 => output.relevant,
         _ => true,
     };
+    // An earlier recording may have produced some of the outputs.
+    let is_new =
+        |output: &&PreparedOutput| is_visible(output, after.1) && !is_visible(output, before.1);
     let inputs: &[StateRef] = if becomes_final { &recording.inputs } else { &[] };
     let outputs = recording.outputs.iter();
     Ok(Some(VaultEffect {
         unit,
         tx: recording.tx,
         inputs,
-        outputs: outputs.filter(|output| !produced_before(output)).collect(),
+        outputs: outputs.filter(is_new).collect(),
     }))
 }
 

@@ -98,6 +98,29 @@ async fn state_is_consumed_by_unknown_transaction(#[values(Sqlite, Postgres)] en
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
+async fn in_flight_transaction_that_returns_in_a_backchain_produces_its_states(
+    #[values(Sqlite, Postgres)] engine: Engine,
+) {
+    let node = new_node(engine).await;
+    let issue = transaction(&[], [coin(5, "USD", &us())]);
+    node.record(&issue).await;
+    let payment =
+        transaction(&[output(&issue, 0)], [coin(4, "USD", &them()), coin(1, "USD", &us())]);
+    node.commit(recording(&payment, StatesToRecord::None, Finality::InFlight)).await;
+
+    // The payer's flow has ended without a result, and the payee now spends the payment.
+    node.commit(recording(&payment, StatesToRecord::None, Finality::Final)).await;
+    assert_eq!(unconsumed(&node).await, [output(&payment, 1)].into());
+    assert_eq!(node.record(&payment).await.vault_updates, []);
+
+    // This node has never accepted this transaction.
+    let unsolicited = transaction(&[], [coin(9, "USD", &us())]);
+    node.commit(recording(&unsolicited, StatesToRecord::None, Finality::Final)).await;
+    assert_eq!(unconsumed(&node).await, [output(&payment, 1)].into());
+}
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
 async fn only_final_transactions_update_vault(#[values(Sqlite, Postgres)] engine: Engine) {
     let node = new_node(engine).await;
     let issue = transaction(&[], [coin(5, "USD", &us()), coin(7, "USD", &them())]);
