@@ -284,12 +284,12 @@ pub enum SchemaError {
         /// The schema, table, column or index name that is not a valid identifier.
         name: String,
     },
-    /// A name is reserved for the node's own tables or columns.
+    /// A name is reserved for the node's own tables, indexes or columns.
     #[error("schema {schema}: the name {name} is reserved by the node")]
     Reserved {
         /// The name of the application schema in which the error was found.
         schema: String,
-        /// The table or column name that the node reserves for its own use.
+        /// The name that the node reserves for its own use.
         name: String,
     },
     /// The table name does not start with the schema name, so it could collide with another
@@ -402,7 +402,9 @@ impl MappedSchema {
         self.check_identifier(schema)?;
         self.check_identifier(self.table)?;
         // PostgreSQL would create a table `pg_class`, and then resolve the name to its own catalog.
-        if schema == "quorate" || self.table.starts_with("pg_") || NODE_TABLES.contains(&self.table)
+        if schema == "quorate"
+            || self.table.starts_with("pg_")
+            || NODE_RELATIONS.contains(&self.table)
         {
             return Err(SchemaError::Reserved {
                 schema: schema.to_owned(),
@@ -475,6 +477,13 @@ impl MappedSchema {
                         self.table
                     )));
                 }
+                let relation = format!("{}_{name}", self.table);
+                if NODE_RELATIONS.contains(&relation.as_str()) {
+                    return Err(SchemaError::Reserved {
+                        schema: self.name.to_owned(),
+                        name: relation,
+                    });
+                }
                 if table.indexes.iter().any(|index| index.name == *name) {
                     return Err(error(&format!("index {name} already exists")));
                 }
@@ -528,28 +537,36 @@ const POSTGRES_IDENTIFIER_BYTES: usize = 63;
 /// The columns that the storage layer adds to every application table.
 const NODE_COLUMNS: [&str; 2] = ["tx_id", "idx"];
 
-/// The node's own tables, whose names an application schema cannot use. A test in the storage crate
-/// compares them with its migrations.
-pub const NODE_TABLES: &[&str] = &[
+/// The node's own tables and indexes. They share one namespace with those of applications, which
+/// cannot use these names. A test in the storage crate compares them with its migrations.
+pub const NODE_RELATIONS: &[&str] = &[
     "app_packages",
     "archived_transactions",
     "archives",
     "attachments",
+    "attachments_stored",
     "backchain_staging",
     "backchain_transfers",
+    "backchain_transfers_peer",
     "client_tag_key",
     "contract_modules",
     "counters",
     "database_state",
     "distributions",
+    "distributions_peer",
     "flow_changes",
     "flows",
+    "flows_finished",
+    "flows_started",
+    "flows_unfinished",
+    "flows_unfinished_started",
     "inbound_epochs",
     "inbound_peers",
     "inbox",
     "instance_requests",
     "journal",
     "lease_history",
+    "lease_history_term",
     "leases",
     "login_key",
     "notary_history",
@@ -561,6 +578,7 @@ pub const NODE_TABLES: &[&str] = &[
     "outbox",
     "outbox_peers",
     "ownership_events",
+    "ownership_events_number",
     "partitions",
     "quorate_migrations",
     "recovered_client_tags",
@@ -568,11 +586,18 @@ pub const NODE_TABLES: &[&str] = &[
     "rpc_audit",
     "settings",
     "transactions",
+    "transactions_in_flight",
+    "vault_consumed",
     "vault_consumptions",
     "vault_due",
     "vault_locks",
+    "vault_locks_flow",
+    "vault_pool",
+    "vault_produced",
     "vault_states",
+    "vault_subpool",
     "vault_unconsumed",
+    "vault_unconsumed_order",
     "write_turn",
 ];
 
@@ -765,7 +790,11 @@ mod tests {
         let misnamed = MappedSchema { table: "cashier", ..schema(vec![table()]) };
         let error = misnamed.describe().unwrap_err();
         assert!(matches!(error, SchemaError::TableName { .. }));
-        for name in ["vault_states", "pg_class"] {
+        let mut vault = schema(vec![table(), index("pool", &["currency"])]);
+        vault.name = "vault";
+        vault.table = "vault";
+        assert!(matches!(vault.describe(), Err(SchemaError::Reserved { .. })));
+        for name in ["vault_states", "vault_pool", "pg_class"] {
             let mut node = schema(vec![table()]);
             node.name = name;
             node.table = name;

@@ -777,15 +777,19 @@ pub async fn release_lock(store: &Store) -> Result<u64, Error> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_ledger::schema::NODE_TABLES;
+    use quorate_ledger::schema::NODE_RELATIONS;
 
-    use super::core_tables;
+    use super::{core_sql, core_tables};
 
     #[test]
-    fn applications_cannot_claim_a_table_of_the_node() {
-        let mut tables = core_tables();
-        tables.push("quorate_migrations");
-        tables.sort_unstable();
-        assert_eq!(tables, NODE_TABLES);
+    fn applications_cannot_claim_a_table_or_index_of_the_node() {
+        let sql = core_sql();
+        let statements = sql.lines().filter(|line| line.starts_with("CREATE "));
+        let indexes = statements.filter_map(|line| line.split_once(" INDEX ")?.1.split(' ').next());
+        let mut relations = core_tables();
+        relations.extend(indexes);
+        relations.push("quorate_migrations");
+        relations.sort_unstable();
+        assert_eq!(relations, NODE_RELATIONS);
     }
 }
