@@ -27,6 +27,8 @@ pub mod module_query;
 pub mod notary_evidence;
 pub mod notary_queries;
 pub mod peer_queries;
+#[cfg(any(test, feature = "fuzzing"))]
+mod query_samples;
 pub mod router;
 pub mod services;
 pub mod witness;

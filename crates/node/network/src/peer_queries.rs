@@ -108,7 +108,7 @@ pub enum QueryError {
 
 /// The wire format of the result of a query.
 #[derive(BorshSerialize, BorshDeserialize)]
-enum Reply<R> {
+pub(crate) enum Reply<R> {
     Response(R),
     Refused(String),
     Unsupported,
@@ -116,12 +116,12 @@ enum Reply<R> {
 }
 
 impl<R: BorshSerialize> Reply<R> {
-    fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         borsh::to_vec(self).unwrap_or_else(|_| Reply::<()>::Unavailable.encode())
     }
 }
 
-fn decode_reply<Q: PeerQuery>(reply: &[u8]) -> Result<Q::Response, QueryError> {
+pub(crate) fn decode_reply<Q: PeerQuery>(reply: &[u8]) -> Result<Q::Response, QueryError> {
     match borsh::from_slice::<Reply<Q::Response>>(reply)? {
         Reply::Response(response) => Ok(response),
         Reply::Refused(reason) => {
@@ -134,7 +134,7 @@ fn decode_reply<Q: PeerQuery>(reply: &[u8]) -> Result<Q::Response, QueryError> {
     }
 }
 
-fn refusal(reason: &str) -> Vec<u8> {
+pub(crate) fn refusal(reason: &str) -> Vec<u8> {
     Reply::<()>::Refused(reason.chars().take(MAX_REASON_CHARS).collect()).encode()
 }
 
@@ -351,8 +351,3 @@ impl PeerClient {
         client.ask(peer, &addresses, &request, limit).await
     }
 }
-
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod cases;
-#[cfg(test)]
-mod tests;

@@ -16,13 +16,13 @@ use quorate_ledger::{
 };
 use quorate_notary::Conflict;
 
-use super::{PeerQuery, Ping, QueryError, Reply, decode_reply};
 use crate::ledger_queries::{
     CountExchanges, FetchAttachment, FetchTransactions, FindArchived, ListExchanges,
 };
 use crate::module_query::ModuleChunk;
 use crate::notary_evidence::EvidenceQuery;
 use crate::notary_queries::{GetReport, IsServing, Report, StatusQuery};
+use crate::peer_queries::{self, PeerQuery, Ping, QueryError, Reply, decode_reply};
 use crate::witness::WitnessQuery;
 
 type Decoder = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
@@ -62,7 +62,7 @@ fn refusal() -> Case {
         }
         _ => false,
     };
-    Case { sample: super::refusal("reason"), decode: Box::new(decode) }
+    Case { sample: peer_queries::refusal("reason"), decode: Box::new(decode) }
 }
 
 /// The cases. Add the request and the reply of each new [`PeerQuery`].
@@ -135,3 +135,6 @@ pub static QUERY_CASES: LazyLock<Vec<Case>> = LazyLock::new(|| {
         }),
     ]
 });
+
+#[cfg(test)]
+mod tests;

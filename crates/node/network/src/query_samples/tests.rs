@@ -5,7 +5,7 @@ use std::slice;
 use proptest::prelude::*;
 use quorate_testkit::{hostile, own_process};
 
-use super::cases::{Case, QUERY_CASES};
+use super::{Case, QUERY_CASES};
 
 #[test]
 fn every_sample_is_accepted() {
