@@ -141,6 +141,7 @@ impl Flow for MaliciousPayment {
         if self.oddity == "unknown contract" {
             let mut other = state(&good, &victim);
             other.contract = ctx.contract("mischief.Anything").await?;
+            other.state_type = "mischief.Anything.State".to_owned();
             builder = builder.add_output(other);
         }
         if self.oddity == "another command" {

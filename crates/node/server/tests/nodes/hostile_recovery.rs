@@ -13,7 +13,8 @@ use quorate_ledger::{
 use quorate_node::OfflineNode;
 use quorate_node_admin::recovery::RecoveryOptions;
 use quorate_node_network::ledger_queries::{
-    CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, ListExchanges, Ticket,
+    CountExchanges, Delivery, Exchange, FetchAttachment, FetchTransactions, FindArchived,
+    ListExchanges, Ticket,
 };
 use quorate_node_network::peer_queries::QueryRouter;
 use quorate_testkit::assert_contains;
@@ -176,6 +177,7 @@ async fn member_cannot_inject_transactions_or_stall_a_recovery() {
 
     let mut router = QueryRouter::new();
     router.register(|_, _: CountExchanges| ready(Ok(u64::MAX)));
+    router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
     router.register(move |_, query: ListExchanges| {
         ready(Ok(match query.after {
             None => Vec::from_iter((0..).zip(&ids).map(|(at, id)| exchange(at, *id))),
@@ -253,6 +255,7 @@ async fn invalid_old_segment_ends_the_recovery_of_a_long_backchain() {
     }
     let mut router = QueryRouter::new();
     router.register(|_, _: CountExchanges| ready(Ok(1)));
+    router.register(|_, _: FindArchived| ready(Ok(Vec::new())));
     router.register(move |_, query: ListExchanges| {
         ready(Ok(match query.after {
             None => vec![exchange(0, tip)],
