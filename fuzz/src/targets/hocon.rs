@@ -8,7 +8,8 @@ use quorate_runtime::hocon::{Environment, parse_str};
 
 pub(crate) fn run(input: &[u8]) -> Option<()> {
     let text = str::from_utf8(input).ok()?;
-    let environment = Environment::from_iter([("HOST", "example.com"), ("EMPTY", "")]);
+    let environment =
+        Environment::from_iter([("HOST", "example.com"), ("EMPTY", ""), ("DB_PASSWORD", "secret")]);
     let value =
         parse_str(text, "node.conf", &environment).map_err(|error| error.to_string()).ok()?;
 

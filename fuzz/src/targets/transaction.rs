@@ -84,7 +84,8 @@ fn check(selector: u8, bytes: &[u8]) -> Option<()> {
         b'q' => {
             let query: VaultQuery = json(bytes)?;
             query.validate().ok()?;
-            let _ = (query.criteria.with_default_status(), query.position());
+            let _ = query.criteria.with_default_status();
+            query.position().ok()?;
         }
         b'g' => {
             let query: AggregateQuery = json(bytes)?;

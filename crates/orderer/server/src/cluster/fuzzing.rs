@@ -16,6 +16,8 @@ pub fn step(bytes: Bytes) -> (bool, Option<Bytes>) {
         assert_eq!(Step::decode(encoded).as_ref(), Ok(&step));
     }
     match step {
+        // Protobuf skips unknown fields, so a response also decodes as an empty consensus request.
+        Step::Consensus(request) if request.payload.is_empty() => (is_response, None),
         Step::Consensus(request) => (true, Some(request.payload)),
         Step::Submit(_) | Step::Neither => (true, None),
     }
