@@ -30,6 +30,7 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: cargo deny --locked check licenses bans sources
+      - run: ./scripts/lint
       - run: ./scripts/test
       # The same features and profile as scripts/test, to reuse its build.
       - run: cargo doc --locked --no-default-features --profile test --no-deps

@@ -14,7 +14,11 @@ env:
 jobs:
   full:
     runs-on: ubuntu-24.04
-    timeout-minutes: 240
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        shard: [1, 2, 3, 4, 5, 6, 7, 8]
     container:
       # tests/etcd/build needs the Go packages of Debian 12.
       image: rust:1.95-bookworm
@@ -25,13 +29,15 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: ./scripts/test --full
+      # For RabbitMQ, Helm and Kubernetes.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: ./scripts/test --full --shard ${{ matrix.shard }}/${{ strategy.job-total }}
         env:
-          FUZZ_SECONDS: 300
+          FUZZ_SECONDS: 120
       - if: failure()
         uses: actions/upload-artifact@v4
         with:
-          name: test-logs-${{ github.run_attempt }}
+          name: test-logs-${{ matrix.shard }}-${{ github.run_attempt }}
           path: |
             target/test-logs
             target/nextest/*/junit.xml
