@@ -31,6 +31,8 @@ struct Shared {
 struct State {
     mode: Mode,
     delay: Duration,
+    /// The text at which the next connection that carries it is closed.
+    trigger: Option<&'static str>,
     sockets: Vec<Weak<TcpStream>>,
 }
 
@@ -75,6 +77,16 @@ impl Proxy {
     /// Closes all connections and discards their delayed bytes. Closes new connections at once.
     pub fn cut(&self) {
         self.set_mode(Mode::Cut);
+    }
+
+    /// Closes the next connection in which one read contains `text`, instead of forwarding that.
+    pub fn cut_once_at(&self, text: &'static str) {
+        self.shared.lock().trigger = Some(text);
+    }
+
+    /// Returns whether [`cut_once_at`](Self::cut_once_at) is still waiting for its text.
+    pub fn is_cut_pending(&self) -> bool {
+        self.shared.lock().trigger.is_some()
     }
 
     /// Keeps accepting connections but forwards nothing, not even the end of a connection, as when
@@ -158,6 +170,13 @@ impl Shared {
         thread::spawn(move || {
             let mut buffer = vec![0; CHUNK_BYTES];
             while let Ok(length @ 1..) = (&*from).read(&mut buffer) {
+                let is_reached = |text: &mut &str| {
+                    buffer[..length].windows(text.len()).any(|it| it == text.as_bytes())
+                };
+                if shared.lock().trigger.take_if(is_reached).is_some() {
+                    let _ = from.shutdown(Shutdown::Both);
+                    return;
+                }
                 let delay = is_delayed.then(|| shared.lock().delay);
                 let due = Instant::now() + delay.unwrap_or_default();
                 if sender.send((due, buffer[..length].to_vec())).is_err() {

@@ -44,7 +44,7 @@ pub async fn wait_for_databases(
     let mut last_reason = None;
     while let Err(error) = try_connect(configuration).await {
         if !matches!(&error, NodeError::Store(cause) | NodeError::NotaryStore(cause)
-            if cause.is_unavailable())
+            if cause.is_disconnected())
         {
             return Err(error);
         }

@@ -193,6 +193,11 @@ async fn startup_waits_for_server_but_not_for_unknown_database() {
     waited.unwrap();
     assert!(health.run().await.values().all(Result::is_ok));
 
+    // The server fails between the login and the first query.
+    proxy.cut_once_at("full_page_writes");
+    wait().await.unwrap();
+    assert!(!proxy.is_cut_pending());
+
     let drop_database = "DROP DATABASE \"PartyA\" WITH (FORCE)";
     server.psql("postgres", drop_database).unwrap();
     let error = tokio::time::timeout(TIMEOUT, wait()).await.unwrap();
