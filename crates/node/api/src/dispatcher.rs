@@ -242,8 +242,7 @@ impl RpcDispatcher {
     ///
     /// This function is compiled once for each method, so it leaves the work to others that are not.
     async fn call<C: Call>(&self, caller: &Caller, mut request: C) -> RpcResult<C::Response> {
-        let started_at = self.clock.now_micros();
-        let subject = request.log_subject();
+        let audit = AuditLine::new(self, caller, C::METHOD, request.log_subject());
         let outcome = async {
             let parameters = self.node.records_calls().then(|| request.audit_parameters());
             let authorised = self.authorise(caller, C::METHOD, request.access(), parameters);
@@ -258,7 +257,7 @@ impl RpcDispatcher {
             self.execute(caller, request).await
         }
         .await;
-        self.log_outcome(caller, C::METHOD, subject, started_at, outcome.as_ref().err());
+        audit.finish(outcome.as_ref().err());
         outcome
     }
 
@@ -294,14 +293,14 @@ impl RpcDispatcher {
         parameters: String,
         start: impl Future<Output = RpcResult<T>>,
     ) -> RpcResult<(T, OwnedSemaphorePermit)> {
-        let started_at = self.clock.now_micros();
+        let audit = AuditLine::new(self, caller, method, None);
         let outcome = async {
             self.require(caller, method, self.node.records_calls().then_some(parameters)).await?;
             let permit = self.admit(&self.wait_permits)?;
             Ok((start.await?, permit))
         }
         .await;
-        self.log_outcome(caller, method, None, started_at, outcome.as_ref().err());
+        audit.finish(outcome.as_ref().err());
         outcome
     }
 
@@ -433,41 +432,6 @@ impl RpcDispatcher {
         with_timeout(CALL_TIMEOUT, self.node.record_call(call)).await
     }
 
-    /// Writes the outcome of a call to the audit log and the trace.
-    fn log_outcome(
-        &self,
-        caller: &Caller,
-        method: Method,
-        subject: Option<String>,
-        started_at: i64,
-        error: Option<&RpcError>,
-    ) {
-        let subject = subject.map(|text| sanitise_for_log(&text));
-        // Watchdogs and probes poll the control socket, which would fill the audit log.
-        if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
-            log_call(caller, method.name(), subject.as_deref(), error);
-        }
-        if let Some(trace) = &caller.trace {
-            let mut attributes = vec![
-                ("rpc.system", "quorate".to_owned()),
-                ("rpc.service", caller.interface.to_owned()),
-                ("rpc.method", method.name().to_owned()),
-                ("enduser.id", caller.user.to_string()),
-            ];
-            attributes.extend(subject.map(|subject| ("rpc.about", subject)));
-            self.traces.record(Span {
-                trace_id: trace.own.trace,
-                span_id: trace.own.span,
-                parent_id: trace.parent.map(|parent| parent.span),
-                name: method.name().to_owned(),
-                kind: SpanKind::Server,
-                times: (started_at, self.clock.now_micros()),
-                attributes,
-                error: error.map(|error| error.code.to_string()),
-            });
-        }
-    }
-
     /// Creates the trace context of a call. The call joins the caller's trace if `traceparent` is
     /// valid, and otherwise starts a new trace.
     fn new_call_trace(&self, traceparent: Option<&[u8]>) -> FlowTrace {
@@ -491,6 +455,74 @@ impl RpcDispatcher {
             RpcError::new(ErrorCode::Overloaded, message).with_remedy("try again in a moment")
         })
     }
+}
+
+/// Writes the outcome of a call to the audit log and the trace, when it is dropped.
+///
+/// The server drops a call when its client disconnects, and the call may have taken effect by then.
+struct AuditLine<'a> {
+    dispatcher: &'a RpcDispatcher,
+    caller: &'a Caller,
+    method: Method,
+    subject: Option<String>,
+    started_at: i64,
+    outcome: &'static str,
+}
+
+impl<'a> AuditLine<'a> {
+    fn new(
+        dispatcher: &'a RpcDispatcher,
+        caller: &'a Caller,
+        method: Method,
+        subject: Option<String>,
+    ) -> Self {
+        let started_at = dispatcher.clock.now_micros();
+        Self { dispatcher, caller, method, subject, started_at, outcome: INTERRUPTED }
+    }
+
+    fn finish(mut self, error: Option<&RpcError>) {
+        self.outcome = outcome_of(error);
+    }
+}
+
+impl Drop for AuditLine<'_> {
+    fn drop(&mut self) {
+        let Self { dispatcher, caller, method, started_at, outcome, .. } = *self;
+        let subject = self.subject.as_deref().map(sanitise_for_log);
+        // Watchdogs and probes poll the control socket, which would fill the audit log.
+        if caller.interface != SOCKET_INTERFACE || !method.spec().read_only {
+            log_outcome(caller, method.name(), subject.as_deref(), outcome);
+        }
+        let Some(trace) = &caller.trace else {
+            return;
+        };
+        let mut attributes = vec![
+            ("rpc.system", "quorate".to_owned()),
+            ("rpc.service", caller.interface.to_owned()),
+            ("rpc.method", method.name().to_owned()),
+            ("enduser.id", caller.user.to_string()),
+        ];
+        attributes.extend(subject.map(|subject| ("rpc.about", subject)));
+        dispatcher.traces.record(Span {
+            trace_id: trace.own.trace,
+            span_id: trace.own.span,
+            parent_id: trace.parent.map(|parent| parent.span),
+            name: method.name().to_owned(),
+            kind: SpanKind::Server,
+            times: (started_at, dispatcher.clock.now_micros()),
+            attributes,
+            error: (outcome != SUCCEEDED).then(|| outcome.to_owned()),
+        });
+    }
+}
+
+/// The outcome of a call that returned no error. That of a failed call is its error code.
+const SUCCEEDED: &str = "OK";
+/// The outcome of a call that was dropped before it returned.
+const INTERRUPTED: &str = "INTERRUPTED";
+
+fn outcome_of(error: Option<&RpcError>) -> &'static str {
+    error.map_or(SUCCEEDED, |error| error.code.as_str())
 }
 
 /// The log target of audit lines, which lets operators filter or redirect them.
@@ -521,7 +553,10 @@ pub(crate) fn log_call(
     subject: Option<&str>,
     error: Option<&RpcError>,
 ) {
-    let outcome = error.map_or("OK", |error| error.code.as_str());
+    log_outcome(caller, method, subject, outcome_of(error));
+}
+
+fn log_outcome(caller: &Caller, method: &'static str, subject: Option<&str>, outcome: &str) {
     let user = sanitise_for_log(&caller.user);
     let subject = subject.unwrap_or_default();
     let origin = &caller.origin;

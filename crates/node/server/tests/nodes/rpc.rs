@@ -20,6 +20,7 @@ use quorate_rpc::wire::proto;
 use quorate_rpc::wire::proto::node_rpc_client::NodeRpcClient;
 use quorate_rpc::{Client, ClientError, ErrorCode, Password, Tls};
 use quorate_testkit::assert_contains;
+use quorate_testkit::log_capture::LogCapture;
 use quorate_testkit::poll::{until, within};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -580,6 +581,21 @@ async fn client_that_stops_reading_is_disconnected() {
     within(TIMEOUT, "all connections are closed", async || instance.connections() == 0)
         .await
         .unwrap();
+}
+
+#[tokio::test]
+async fn call_is_logged_if_its_client_disconnects() {
+    let log = LogCapture::start(|event| event.target() == "quorate::audit");
+    let shared = FakeDatabase::new();
+    let instance = Instance::start(&shared);
+    let client = connect(&[instance.rpc], "ops").await;
+    let flow = client.start_flow("test.Hold", json!({})).await.unwrap();
+    let mut queries = shared.status_queries.subscribe();
+    tokio::select! {
+        status = client.flow_status(FlowKey::Flow(flow.id().clone()), TIMEOUT) => panic!("{status:?}"),
+        _ = queries.changed() => {}
+    }
+    assert_contains(&log.wait_for("INTERRUPTED").await, "flowStatus");
 }
 
 #[tokio::test]

@@ -114,7 +114,7 @@ pub(crate) struct FakeDatabase {
     pub(crate) started: AtomicUsize,
     pub(crate) shutdown_requests: AtomicUsize,
     /// The number of flow status queries received so far.
-    status_queries: watch::Sender<usize>,
+    pub(crate) status_queries: watch::Sender<usize>,
     /// The number of flow status queries that must arrive before any of them gets a response.
     pub(crate) min_status_queries: AtomicUsize,
 }
@@ -750,7 +750,12 @@ impl Instance {
     ) -> Self {
         static INSTANCE_COUNT: AtomicU64 = AtomicU64::new(1);
         logs::init();
+        // The instance logs where the test's thread does, which may be a `LogCapture`.
+        let subscriber = tracing::dispatcher::get_default(Clone::clone);
         let runtime = tokio::runtime::Builder::new_multi_thread()
+            .on_thread_start(move || {
+                std::mem::forget(tracing::dispatcher::set_default(&subscriber))
+            })
             .worker_threads(1)
             .enable_all()
             .build()
