@@ -315,6 +315,12 @@ pub enum BootstrapError {
     /// The existing network parameters require a newer platform version than this binary has.
     #[error("the network parameters require a newer version of quorate")]
     ParametersTooNew(#[source] Box<NetworkFileError>),
+    /// Network parameters exist, but no copy of them can be used.
+    #[error(
+        "no copy of the existing network parameters can be used; restore one, run the build of \
+         quorate that wrote them, or bootstrap a new network in an empty directory"
+    )]
+    ParametersUnusable(#[source] Box<NetworkFileError>),
     /// The bootstrapper cannot generate the node info of a node.
     #[error("cannot generate the node info of the node in {}", .directory.display())]
     NodeInfo {

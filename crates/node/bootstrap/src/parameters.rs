@@ -39,6 +39,7 @@ impl ExistingParameters {
         let mut newest: Option<(SignedNetworkParameters, NetworkParameters)> = None;
         let mut diverged = false;
         let mut proposed: Option<ParametersProposal> = None;
+        let mut unusable = None;
         for directory in plan.parameters_directories() {
             let path = directory.join(PARAMETERS_UPDATE_FILE);
             if let Ok(found) = ParametersProposal::read(&path, &ca.trust(), now)
@@ -73,9 +74,14 @@ impl ExistingParameters {
                     },
                 ) => return Err(BootstrapError::ParametersTooNew(Box::new(error))),
                 Err(error) => {
-                    warnings.push(format!("{}; the file will be replaced", error_chain(&error)))
+                    warnings.push(format!("{}; the file will be replaced", error_chain(&error)));
+                    unusable.get_or_insert(error);
                 }
             }
+        }
+        // New parameters would forget the former notaries and the retired contracts.
+        if let Some(error) = unusable.filter(|_| newest.is_none()) {
+            return Err(BootstrapError::ParametersUnusable(Box::new(error)));
         }
         let epoch = newest.as_ref().map_or(0, |(_, newest)| newest.epoch);
         proposed = proposed.filter(|proposal| proposal.parameters.epoch > epoch);

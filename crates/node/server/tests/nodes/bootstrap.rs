@@ -546,6 +546,18 @@ fn corrupt_or_divergent_parameters_are_repaired() {
 }
 
 #[test]
+fn parameters_without_a_usable_copy_are_not_replaced() {
+    let fixture = NetworkDir::with_three_nodes();
+    fixture.run().unwrap();
+    for path in fixture.files().into_keys().filter(|path| path.ends_with("network-parameters")) {
+        std::fs::write(path, b"another format").unwrap();
+    }
+    let before = fixture.files();
+    fixture.assert_rejected(&["no copy of the existing network parameters"]);
+    assert_eq!(fixture.files(), before);
+}
+
+#[test]
 fn nodes_share_a_port_only_if_they_listen_on_different_loopback_addresses() {
     let fixture = NetworkDir::new();
     let put_nodes = |keys: &[&str]| {
