@@ -1,7 +1,7 @@
 //! Supplies the [verifier](quorate_ledger::verifier) with contract code, and runs that code.
 //!
 //! Code runs if it is built in, installed, or trusted for its application's name by `node.conf` or
-//! the network parameters. [`modules`] keeps the trusted modules that are not installed, and
+//! the network parameters. `modules` keeps the trusted modules that are not installed, and
 //! [`transfer`] exchanges them with peers. The parameters are read for every verification, so a
 //! flag day takes effect at once.
 //!

@@ -6,7 +6,7 @@
 //!
 //! It runs on one instance of the node, and considers the flows of all of them.
 //!
-//! [`Schedule`] decides when to ask, and [`InFlightResolver::run`] does the I/O.
+//! `Schedule` decides when to ask, and [`InFlightResolver::run`] does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;

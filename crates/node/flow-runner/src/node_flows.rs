@@ -1,7 +1,7 @@
 //! The flows of all instances of a node, as seen from one of them.
 //!
 //! Each flow runs on the instance that owns its partition. This instance reads the other flows from
-//! the database, learns of their changes through the [`SharedLog`], and controls them through
+//! the database, learns of their changes through the `SharedLog`, and controls them through
 //! [`Request`]s to their owners. An instance with an exclusive lease owns every flow, and asks only
 //! its driver.
 

@@ -2,12 +2,12 @@
 //!
 //! Any instance receives messages from any peer. A batch is written to the inbox in one commit and
 //! is then acknowledged. The owner of each message's partition dispatches it to the flows or the
-//! notary service ([`inbox`]). The owner of a peer's partition sends its queue ([`outbox`]).
+//! notary service (`inbox`). The owner of a peer's partition sends its queue (`outbox`).
 //! Messages from the node to itself (loopback) take the same path without a connection.
 //!
 //! An instance with an exclusive lease usually bypasses the inbox. The writer
 //! [buffers](Writer::buffer) the batch in memory, and the router dispatches it at once. The batch
-//! is acknowledged after the commit that consumes it or, after [`MAX_BUFFER_TIME`], stores it.
+//! is acknowledged after the commit that consumes it or, after `MAX_BUFFER_TIME`, stores it.
 //!
 //! A *settlement* deletes the outbox messages that a peer has accepted. It usually joins another
 //! commit ([`Writer::settle_later`]). A lost settlement only causes messages to be sent again.
