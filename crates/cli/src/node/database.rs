@@ -20,7 +20,9 @@ use quorate_node_config::{DatabaseConfiguration, NodeConfiguration};
 use quorate_runtime::Secret;
 use quorate_runtime::config::OnUnknownKeys;
 use quorate_storage::migrate::{self, Migration, MigrationState};
-use quorate_storage::{Engine, RpcAuditFilter, RpcAuditRecord, SpentState, Store};
+use quorate_storage::{
+    Engine, Error as StoreError, RpcAuditFilter, RpcAuditRecord, SchemaError, SpentState, Store,
+};
 use serde_json::json;
 
 use super::apps;
@@ -294,7 +296,7 @@ async fn print_status(store: &Store) -> Result<ExitCode> {
     let states = || migrations.iter().map(|migration| &migration.state);
     let pending = states().filter(|state| **state == MigrationState::Pending).count();
     if let Err(error) = migrate::check_current(store).await {
-        if pending == 0 {
+        if !matches!(error, StoreError::Schema(SchemaError::NotCurrent { .. })) {
             return Err(error.into());
         }
         show!(

@@ -92,7 +92,7 @@ pub enum NetworkMapError {
     /// The network parameters file is unreadable or invalid.
     #[error(
         "cannot use the network parameters; copy the file again from another node of the \
-         network"
+         network, or run the build of quorate that wrote it"
     )]
     Parameters(#[source] NetworkFileError),
     /// The node info directory cannot be created or read.
@@ -135,7 +135,7 @@ impl MapHandle {
         self.request(|reply| MapRequest::Import(infos, reply)).await
     }
 
-    /// Runs [`NetworkMap::add_crls`] on the map's task, and returns once it has finished.
+    /// Runs `NetworkMap::add_crls` on the map's task, and returns once it has finished.
     pub async fn add_crls(&self, crls: Vec<Crl>) {
         self.request(|reply| MapRequest::AddCrls(crls, reply)).await;
     }

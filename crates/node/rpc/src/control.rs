@@ -50,8 +50,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub enum ControlError {
     /// No valid response arrived.
     #[error(
-        "no node responds at {}; check that it is running, with this base directory and as this \
-         user",
+        "no node responds at {}; check that it is running, with this base directory, as this user \
+         and from the same build",
         .socket.display()
     )]
     Unreachable {

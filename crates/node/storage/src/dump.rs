@@ -75,7 +75,7 @@ pub enum DumpError {
     /// A table's columns differ from those that the migrations create.
     #[error(
         "the columns of the table {0} in the database or the backup are not those that Quorate \
-         creates; undo manual changes to the table"
+         creates; undo manual changes to the table, or restore the backup with the binary that made it"
     )]
     Columns(&'static str),
     /// A row exceeds the size limit of the format.
