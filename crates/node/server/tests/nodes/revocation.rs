@@ -60,7 +60,11 @@ async fn revoked_member_is_excluded_and_its_transactions_stay_valid() {
     wait_for_response(&b, "/healthz", 503, "certificate is revoked").await;
     stop_all([b, notary]).await;
 
-    // PartyB may hold the only evidence of a spend.
+    // The real service lists a revoked member only by name. It may hold the only evidence of a spend.
+    server.change(|it| {
+        it.map.node_infos.remove(&name("PartyB"));
+        it.map.former_members.insert(name("PartyB"));
+    });
     recover(&world, "Notary", false).await;
     assert_contains(&resume(&world, "Notary").await.unwrap_err(), "not asked");
     stop_all([a, c]).await;

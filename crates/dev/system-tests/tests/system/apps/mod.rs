@@ -52,7 +52,8 @@ impl Terminal {
     /// Returns whether every command succeeded, and the output.
     fn try_run(&self, script: &str) -> (bool, String) {
         let program = Path::new(crate::binary()).parent().unwrap();
-        let script = format!("trap 'jobs -p | xargs -r kill' EXIT\nexec 2>&1\n{script}");
+        // A job may have just exited, which must not fail the script.
+        let script = format!("trap 'jobs -p | xargs -r kill || true' EXIT\nexec 2>&1\n{script}");
         let output = Command::new("timeout")
             .args([TIMEOUT_SECONDS, "bash", "-euc", &script])
             .env("PATH", format!("{}:{}", program.display(), toolchain_path().display()))
