@@ -20,6 +20,7 @@ use hyper_util::service::TowerToHyperService;
 use quorate_rpc::{ErrorCode, RpcError};
 use quorate_runtime::Tasks;
 use quorate_runtime::listener::accept_loop;
+use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 
@@ -32,6 +33,9 @@ const MAX_REQUEST_BYTES: usize = 64 * 1024;
 
 /// The maximum number of concurrent connections.
 const MAX_CONNECTIONS: usize = 16;
+
+/// The maximum number of connections that wait to be accepted.
+const BACKLOG: i32 = 1024;
 
 /// The time limit for one connection, from request to response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,8 +53,13 @@ impl ControlSocket {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
-        let listener = UnixListener::bind(&path)?;
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.bind(&SockAddr::unix(&path)?)?;
+        // Before listening, because the umask may let another user connect until then.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600))?;
+        socket.listen(BACKLOG)?;
+        socket.set_nonblocking(true)?;
+        let listener = UnixListener::from_std(socket.into())?;
         Ok(Self { listener, path })
     }
 

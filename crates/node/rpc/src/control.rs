@@ -142,6 +142,9 @@ impl ControlClient {
         let after = self.poll(SUCCESSOR_TIMEOUT, has_successor).await?;
         Ok(match after.no_active_instance_notice() {
             Some(notice) => format!("this instance has released the lease, and {notice}"),
+            None if after.role == "active" => {
+                "this instance has released the lease and acquired it again".to_owned()
+            }
             None => "this instance has released the lease and is now a standby".to_owned(),
         })
     }

@@ -18,6 +18,7 @@ mod backchains;
 mod backup;
 mod bootstrap;
 mod contract_trust;
+mod control_socket;
 mod database_outages;
 mod diagnostics;
 mod forgeries;
