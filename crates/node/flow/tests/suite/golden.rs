@@ -243,6 +243,21 @@ fn envelope_of_an_unknown_version_is_refused() {
     }
 }
 
+/// Formats change in place until the first release, so the version byte of another build can match.
+#[test]
+fn envelope_with_another_layout_is_refused() {
+    // A traced `Confirm` with a further field of eight bytes after the deduplication ID.
+    let bytes = hex::decode(concat!(
+        "01130000004f3d4d652c204c3d4f73616b612c20433d4a50140000004f3d596f752c204c3d4f73616b612c20",
+        "433d4a5005050505050505050505050505050505010200000000000000",
+        "3ef1fe2117b8318ec86c8656a8a2711178e93976c45c2b789ce344738057c334",
+        "0505050505050505",
+        "000000000400000000000000014bf92f3577b34da6a3ce929d0e0e473600f067aa0ba902b7",
+    ));
+    let error = Envelope::decode(&bytes.expect("hexadecimal digits")).unwrap_err().to_string();
+    assert_contains(&error, "check that the peer runs a compatible build");
+}
+
 /// The checkpoint of a flow, as stored in the golden file.
 #[derive(Serialize, Deserialize)]
 struct StoredFlow {
