@@ -42,7 +42,8 @@
 //! net.crash_at_every_commit();
 //!
 //! let week = Duration::from_secs(7 * 86_400);
-//! let (lender, due) = (party("Bob").name, net.now() + week);
+//! let lender = party("Bob").name;
+//! let due = net.now() + week;
 //! let id = net.run("Alice", Issue { lender, amount: 100, due })?;
 //! assert_eq!(net.node("Bob").states::<Iou>()[0].id, id);
 //!

@@ -103,7 +103,7 @@ async fn shared_leases_record_partition_moves(#[values(Sqlite, Postgres)] engine
 
 #[rstest]
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_by_an_older_release_are_inferred(#[values(Sqlite, Postgres)] engine: Engine) {
+async fn changes_without_events_are_inferred(#[values(Sqlite, Postgres)] engine: Engine) {
     let db = database(engine).await;
     let store = db.store().await;
     take_lease(&store, "a").await;
