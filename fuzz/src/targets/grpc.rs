@@ -29,7 +29,6 @@ static CONVERSIONS: LazyLock<Vec<Conversion>> = LazyLock::new(|| {
         },
         accepts::<proto::FlowHandle, api::FlowHandle>,
         accepts::<proto::FlowUpdates, api::FlowUpdates>,
-        accepts::<proto::FinishedFlows, Vec<api::FinishedFlow>>,
         accepts::<proto::HospitalList, Vec<api::HospitalRecord>>,
         accepts::<proto::Checkpoints, Vec<api::Checkpoint>>,
         accepts::<proto::VaultUpdate, api::VaultUpdate>,

@@ -13,9 +13,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use quorate_identity::{Party, PublicKey, X500Name};
 use quorate_ledger::vault::{Criteria, PageRequest, StateStatus, VaultQuery};
-use quorate_rpc::api::{
-    ClientId, FlowControl, FlowId, FlowKey, NodeInfo, StartFlow, State, VaultCursor,
-};
+use quorate_rpc::api::{ClientId, FlowId, FlowKey, NodeInfo, StartFlow, State, VaultCursor};
 use quorate_rpc::methods::{self, GrpcCall, Visitor};
 use quorate_rpc::{Client, Method, TrackFrom};
 use serde::Serialize;
@@ -199,13 +197,6 @@ pub(super) async fn invoke(
             let key = FlowKey::Client(args.single::<ClientId>("clientId")?);
             to_result(client.flow_status(key, wait).await?)
         }
-        Method::RemoveClientId => {
-            to_result(client.remove_client_id(args.single("clientId")?).await?)
-        }
-        Method::RemoveClientIdAsAdmin => {
-            let id = args.single("clientId")?;
-            to_result(client.remove_client_id_as_admin(id).await?)
-        }
         Method::FinishedFlowsWithClientIds => {
             args.expect_no_more()?;
             to_result(client.finished_flows_with_client_ids().await?)
@@ -223,16 +214,6 @@ pub(super) async fn invoke(
             let mut watcher = client.watch_flows().await?;
             while sink.item(to_json(watcher.next().await?)?)? {}
             Ok(None)
-        }
-        Method::PauseAllFlows => control_flows(client, args, FlowControl::PauseAll).await,
-        Method::PauseAllHospitalizedFlows => {
-            control_flows(client, args, FlowControl::PauseAllHospitalized).await
-        }
-        Method::RetryAllPausedFlows => {
-            control_flows(client, args, FlowControl::RetryAllPaused).await
-        }
-        Method::RetryAllPausedHospitalizedFlows => {
-            control_flows(client, args, FlowControl::RetryAllPausedHospitalized).await
         }
         Method::HospitalSnapshot => {
             args.expect_no_more()?;
@@ -374,15 +355,6 @@ impl Visitor for TableCall<'_> {
             }
         }));
     }
-}
-
-async fn control_flows(
-    client: &Client,
-    arguments: &OperationArguments,
-    action: FlowControl,
-) -> Result<Option<Value>, CommandError> {
-    arguments.expect_no_more()?;
-    to_result(client.control_flows(action).await?)
 }
 
 /// Reads the state types that a vault query filters by. `None` means all types.

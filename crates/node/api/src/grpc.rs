@@ -1,7 +1,7 @@
 //! The gRPC transport, which translates between protobuf messages and the RPC dispatcher.
 //!
 //! Start reading at [`router`]. Most routes come from the method table. The handlers in this file
-//! serve the methods that stream or share an `rpc` line of `node.proto`.
+//! serve the methods that stream, and those that start or await a flow.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -94,9 +94,6 @@ fn router(server: ServerState) -> Router {
         ("Hello", unary(hello)),
         ("StartFlow", unary(start_flow)),
         ("FlowStatus", unary(flow_status)),
-        ("RemoveClientId", unary(remove_client_id)),
-        ("FinishedFlowsWithClientIds", unary(finished_flows)),
-        ("ControlFlows", unary(control_flows)),
         ("ListFlows", streaming(list_flows)),
         ("Hospital", streaming(hospital)),
         ("DumpCheckpoints", streaming(dump_checkpoints)),
@@ -294,61 +291,6 @@ async fn flow_status(
         true => abbreviate(flow),
         false => flow.into_proto(),
     })
-}
-
-async fn remove_client_id(
-    server: ServerState,
-    caller: Caller,
-    request: proto::ClientIdRequest,
-) -> Reply<proto::BoolReply> {
-    let client_id = Wire::from_proto("client_id", request.client_id)?;
-    let value = if request.as_admin {
-        let request = methods::RemoveClientIdAsAdmin { client_id };
-        server.call(&caller, request).await?
-    } else {
-        let request = methods::RemoveClientId { client_id };
-        server.call(&caller, request).await?
-    };
-    Ok(proto::BoolReply { value })
-}
-
-async fn finished_flows(
-    server: ServerState,
-    caller: Caller,
-    request: proto::FinishedFlowsRequest,
-) -> Reply<proto::FinishedFlows> {
-    let after = Wire::from_proto("client_id", request.after)?;
-    let flows = if request.as_admin {
-        let request = methods::FinishedFlowsWithClientIdsAsAdmin { after };
-        server.call(&caller, request).await?
-    } else {
-        let request = methods::FinishedFlowsWithClientIds { after };
-        server.call(&caller, request).await?
-    };
-    Ok(flows.into_proto())
-}
-
-async fn control_flows(
-    server: ServerState,
-    caller: Caller,
-    request: proto::ControlFlowsRequest,
-) -> Reply<proto::CountReply> {
-    let count = match api::FlowControl::from_proto("action", request.action)? {
-        api::FlowControl::PauseAll => server.call(&caller, methods::PauseAllFlows {}).await?,
-        api::FlowControl::PauseAllHospitalized => {
-            let request = methods::PauseAllHospitalizedFlows {};
-            server.call(&caller, request).await?
-        }
-        api::FlowControl::RetryAllPaused => {
-            let request = methods::RetryAllPausedFlows {};
-            server.call(&caller, request).await?
-        }
-        api::FlowControl::RetryAllPausedHospitalized => {
-            let request = methods::RetryAllPausedHospitalizedFlows {};
-            server.call(&caller, request).await?
-        }
-    };
-    Ok(proto::CountReply { count })
 }
 
 async fn list_flows(

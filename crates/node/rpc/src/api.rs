@@ -357,19 +357,6 @@ pub struct FinishedFlow {
     pub finished_at: Option<Timestamp>,
 }
 
-/// A bulk operation that an operator applies to flows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum FlowControl {
-    /// Pauses all flows.
-    PauseAll,
-    /// Pauses all flows that are in the flow hospital.
-    PauseAllHospitalized,
-    /// Resumes all paused flows.
-    RetryAllPaused,
-    /// Resumes all flows that were paused while in the flow hospital.
-    RetryAllPausedHospitalized,
-}
-
 /// A flow that is in the flow hospital, either under observation or waiting to retry a failed
 /// operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

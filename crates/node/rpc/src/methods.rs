@@ -14,8 +14,8 @@
 //! | `grpc` | The `rpc` line of `node.proto`, with the fields of its request message. |
 //! | `policy` | `default`, or `custom` if `methods/policy.rs` overrides parts of [`Call`]. |
 //!
-//! `grpc: custom` marks a method that streams or shares its `rpc` line with another method. Its
-//! client function and gRPC handler are written by hand. `grpc: none` goes with
+//! `grpc: custom` marks a method that streams, or that starts or awaits a flow and so has its own
+//! rules for retries. Its client function and gRPC handler are written by hand. `grpc: none` goes with
 //! [`local_only`](MethodSpec::local_only), and the client function is in [`crate::control`].
 //!
 //! Methods that Corda also has use Corda's names, so that existing `permissions` settings in
@@ -119,7 +119,7 @@ methods! {
         help: "Remove one of your client ids and its stored result",
         read_only: false,
         http: Delete "/client-ids/{clientId}",
-        grpc: custom,
+        grpc: { RemoveClientId(ClientIdRequest { client_id }) -> BoolReply },
         policy: custom,
         usage: "clientId: <id>",
     }
@@ -132,7 +132,7 @@ methods! {
         help: "Remove any user's client id and its stored result",
         read_only: false,
         http: Delete "/admin/client-ids/{clientId}",
-        grpc: custom,
+        grpc: { RemoveClientIdAsAdmin(ClientIdRequest { client_id }) -> BoolReply },
         policy: custom,
         usage: "clientId: <id>",
         admin_only: true,
@@ -149,7 +149,7 @@ methods! {
         help: "List your finished flows whose results are stored under client ids",
         read_only: true,
         http: Get "/client-ids",
-        grpc: custom,
+        grpc: { FinishedFlowsWithClientIds(FinishedFlowsRequest { after }) -> FinishedFlows },
         policy: default,
     }
 
@@ -163,7 +163,9 @@ methods! {
         help: "List all users' finished flows whose results are stored under client ids",
         read_only: true,
         http: Get "/admin/client-ids",
-        grpc: custom,
+        grpc: {
+            FinishedFlowsWithClientIdsAsAdmin(FinishedFlowsRequest { after }) -> FinishedFlows
+        },
         policy: default,
         admin_only: true,
     }
@@ -294,7 +296,7 @@ methods! {
         help: "Pause all flows",
         read_only: false,
         http: Post "/flow-control/pauseAll",
-        grpc: custom,
+        grpc: { PauseAllFlows(Empty {}) -> CountReply },
         policy: default,
         interface: FLOW_RPC_OPS,
     }
@@ -306,7 +308,7 @@ methods! {
         help: "Pause all flows in the flow hospital",
         read_only: false,
         http: Post "/flow-control/pauseAllHospitalized",
-        grpc: custom,
+        grpc: { PauseAllHospitalizedFlows(Empty {}) -> CountReply },
         policy: default,
         interface: FLOW_RPC_OPS,
     }
@@ -318,7 +320,7 @@ methods! {
         help: "Resume all paused flows",
         read_only: false,
         http: Post "/flow-control/retryAllPaused",
-        grpc: custom,
+        grpc: { RetryAllPausedFlows(Empty {}) -> CountReply },
         policy: default,
         interface: FLOW_RPC_OPS,
     }
@@ -330,7 +332,7 @@ methods! {
         help: "Resume all flows that were paused in the flow hospital",
         read_only: false,
         http: Post "/flow-control/retryAllPausedHospitalized",
-        grpc: custom,
+        grpc: { RetryAllPausedHospitalizedFlows(Empty {}) -> CountReply },
         policy: default,
         interface: FLOW_RPC_OPS,
     }

@@ -278,12 +278,6 @@ enumeration!(FlowState {
     Killed,
     Gone
 });
-enumeration!(FlowControl {
-    PauseAll,
-    PauseAllHospitalized,
-    RetryAllPaused,
-    RetryAllPausedHospitalized
-});
 message!(api::FlowHandle => FlowHandle { flow_id, client_id, reattached });
 message!(api::FlowStatus => FlowStatus {
     flow_id, class, client_id, state, progress, waiting_for, started_at, finished_at,

@@ -164,73 +164,19 @@ impl Client {
         }
     }
 
-    /// Removes one of this user's client ids and the flow result stored under it. Returns `false`
-    /// if there is no such id. A running flow keeps its client id.
-    pub async fn remove_client_id(&self, client_id: ClientId) -> Result<bool, ClientError> {
-        let call = Method::RemoveClientId.call_spec(self);
-        self.remove_client_id_call(call, client_id, false).await
-    }
-
-    /// Removes any user's client id and the flow result stored under it. Returns `false` if there
-    /// is no such id.
-    pub async fn remove_client_id_as_admin(
-        &self,
-        client_id: ClientId,
-    ) -> Result<bool, ClientError> {
-        let call = Method::RemoveClientIdAsAdmin.call_spec(self);
-        self.remove_client_id_call(call, client_id, true).await
-    }
-
-    async fn remove_client_id_call(
-        &self,
-        call: CallSpec,
-        client_id: ClientId,
-        as_admin: bool,
-    ) -> Result<bool, ClientError> {
-        let request = proto::ClientIdRequest { client_id: client_id.into(), as_admin };
-        self.call(call, request, |stub, request| async move {
-            stub.generated().remove_client_id(request).await
-        })
-        .await
-    }
-
     /// Lists this user's finished flows whose outcomes are stored under client ids, sorted by
     /// client id. Fetches all pages from the node.
     pub async fn finished_flows_with_client_ids(
         &self,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        self.list_finished_flows(Method::FinishedFlowsWithClientIds, false).await
+        collect_pages(|after| self.finished_flows(after)).await
     }
 
     /// Lists the finished flows of all users whose outcomes are stored under client ids.
     pub async fn finished_flows_with_client_ids_as_admin(
         &self,
     ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        self.list_finished_flows(Method::FinishedFlowsWithClientIdsAsAdmin, true).await
-    }
-
-    async fn list_finished_flows(
-        &self,
-        method: Method,
-        as_admin: bool,
-    ) -> Result<Vec<api::FinishedFlow>, ClientError> {
-        let mut flows: Vec<api::FinishedFlow> = Vec::new();
-        loop {
-            let last = flows.last().map(|flow| flow.client_id.clone());
-            let request =
-                proto::FinishedFlowsRequest { after: last.clone().map(String::from), as_admin };
-            let call = method.call_spec(self);
-            let page: Vec<api::FinishedFlow> = self
-                .call(call, request, |stub, request| async move {
-                    stub.generated().finished_flows_with_client_ids(request).await
-                })
-                .await?;
-            // Stop at an empty page, or at a page that makes no progress, to avoid an endless loop.
-            if page.last().map(|flow| &flow.client_id) <= last.as_ref() {
-                return Ok(flows);
-            }
-            flows.extend(page);
-        }
+        collect_pages(|after| self.finished_flows_as_admin(after)).await
     }
 
     /// Returns the current status of all flows.
@@ -239,22 +185,6 @@ impl Client {
         self.call(call, proto::Empty {}, |stub, request| async move {
             let parts = stub.generated().list_flows(request).await?;
             collect_stream(parts, |list, part| list.flows.extend(part.flows)).await
-        })
-        .await
-    }
-
-    /// Pauses or resumes flows in bulk, and returns the number of flows affected.
-    pub async fn control_flows(&self, action: api::FlowControl) -> Result<u64, ClientError> {
-        let method = match action {
-            api::FlowControl::PauseAll => Method::PauseAllFlows,
-            api::FlowControl::PauseAllHospitalized => Method::PauseAllHospitalizedFlows,
-            api::FlowControl::RetryAllPaused => Method::RetryAllPausedFlows,
-            api::FlowControl::RetryAllPausedHospitalized => Method::RetryAllPausedHospitalizedFlows,
-        };
-        let request = proto::ControlFlowsRequest { action: action.into_proto() };
-        let call = method.call_spec(self);
-        self.call(call, request, |stub, request| async move {
-            stub.generated().control_flows(request).await
         })
         .await
     }
@@ -277,6 +207,25 @@ impl Client {
             collect_stream(parts, |list, part| list.checkpoints.extend(part.checkpoints)).await
         })
         .await
+    }
+}
+
+/// Fetches every page of a list of finished flows. `page_after` takes the last client id so far.
+async fn collect_pages<F>(
+    page_after: impl Fn(Option<ClientId>) -> F,
+) -> Result<Vec<api::FinishedFlow>, ClientError>
+where
+    F: Future<Output = Result<Vec<api::FinishedFlow>, ClientError>>,
+{
+    let mut flows: Vec<api::FinishedFlow> = Vec::new();
+    loop {
+        let last = flows.last().map(|flow| flow.client_id.clone());
+        let page = page_after(last.clone()).await?;
+        // Stop at an empty page, or at a page that makes no progress, to avoid an endless loop.
+        if page.last().map(|flow| &flow.client_id) <= last.as_ref() {
+            return Ok(flows);
+        }
+        flows.extend(page);
     }
 }
 

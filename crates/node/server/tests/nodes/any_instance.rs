@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_ledger::TxId;
 use quorate_node_config::Mode;
 use quorate_node_network::map::node_info_file;
-use quorate_rpc::api::{ClientId, FlowControl, FlowId, FlowKey, FlowState, FlowStatus};
+use quorate_rpc::api::{ClientId, FlowId, FlowKey, FlowState, FlowStatus};
 use quorate_rpc::{Client, ErrorCode, TrackFrom};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -61,14 +61,13 @@ async fn flows_are_controlled_from_another_instance(spec: NodeSpec) {
     wait_for_state(&other, &remote, FlowState::Paused).await;
     assert!(other.retry_flow(remote.clone()).await.unwrap());
     wait_for_state(&other, &remote, FlowState::Suspended).await;
-    let control = async |action| other.control_flows(action).await.unwrap();
-    assert_eq!(control(FlowControl::PauseAll).await, 2);
+    assert_eq!(other.pause_all_flows().await.unwrap(), 2);
     until("both flows are paused", async || {
         let counts = other.diagnostics().await.unwrap().flows_by_state;
         counts.get(&FlowState::Paused) == Some(&2)
     })
     .await;
-    assert_eq!(control(FlowControl::RetryAllPaused).await, 2);
+    assert_eq!(other.retry_all_paused_flows().await.unwrap(), 2);
     for flow in [&remote, &local] {
         assert!(other.kill_flow(flow.clone()).await.unwrap());
         assert_eq!(status(&owner, flow, TIMEOUT).await.state, FlowState::Killed);
@@ -82,11 +81,11 @@ async fn flows_are_controlled_from_another_instance(spec: NodeSpec) {
     assert_contains(&error.unwrap(), "is unhealthy");
     let records = other.hospital().await.unwrap();
     assert_eq!((records.len(), &records), (1, &owner.hospital().await.unwrap()));
-    assert_eq!(control(FlowControl::PauseAllHospitalized).await, 1);
+    assert_eq!(other.pause_all_hospitalized_flows().await.unwrap(), 1);
     wait_for_state(&other, sick.id(), FlowState::Paused).await;
     let healthy = &world.external("PartyA").healthy;
     healthy.store(true, Ordering::SeqCst);
-    assert_eq!(control(FlowControl::RetryAllPausedHospitalized).await, 1);
+    assert_eq!(other.retry_all_paused_hospitalized_flows().await.unwrap(), 1);
     assert_eq!(sick.result(TIMEOUT).await.unwrap(), "healthy");
     stop_instances([one, two]).await;
 }

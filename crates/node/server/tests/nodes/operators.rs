@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState};
+use quorate_rpc::api::{AttachmentQuery, ClientId, FlowId, FlowKey, FlowState};
 use quorate_rpc::{Client, ClientError, ErrorCode};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -148,7 +148,6 @@ async fn flows_are_listed_paused_retried_and_killed() {
     assert!(!client.retry_flow(long.id().clone()).await.unwrap(), "the flow is already running");
 
     // A hospitalised flow fails again when retried, and completes once the cause is fixed.
-    let control = async |action| client.control_flows(action).await.unwrap();
     let hospitalised = start_flow(&client, "test.Examine", json!({})).await;
     wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
     let records = client.hospital().await.unwrap();
@@ -162,10 +161,10 @@ async fn flows_are_listed_paused_retried_and_killed() {
     })
     .await;
     wait_for_state(&client, hospitalised.id(), FlowState::Hospitalised).await;
-    assert_eq!(control(FlowControl::PauseAllHospitalized).await, 1);
+    assert_eq!(client.pause_all_hospitalized_flows().await.unwrap(), 1);
     wait_for_state(&client, hospitalised.id(), FlowState::Paused).await;
     world.external("PartyA").healthy.store(true, Ordering::SeqCst);
-    assert_eq!(control(FlowControl::RetryAllPausedHospitalized).await, 1);
+    assert_eq!(client.retry_all_paused_hospitalized_flows().await.unwrap(), 1);
     assert_eq!(hospitalised.result(TIMEOUT).await.unwrap(), "healthy");
     let checkpoints = client.dump_checkpoints().await.unwrap();
     assert!(checkpoints.iter().any(|it| it.flow_id == *long.id()));
@@ -238,7 +237,7 @@ async fn safe_start_pauses_existing_flows() {
     run_ok(&client, "test.Nap", json!({ "millis": 1 })).await;
     assert_eq!(state(&client, request_flow.id()).await, FlowState::Paused);
 
-    let continued = client.control_flows(FlowControl::RetryAllPaused).await;
+    let continued = client.retry_all_paused_flows().await;
     assert_eq!(continued.unwrap(), 1);
     assert_eq!(request_flow.result(TIMEOUT).await.unwrap(), json!(2));
     stop_all([a, b]).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_rpc::api::{ClientId, FlowControl, FlowKey, Role};
+use quorate_rpc::api::{ClientId, FlowKey, Role};
 use quorate_rpc::{Client, ErrorCode, Options, Password};
 use quorate_testkit::assert_contains;
 use quorate_testkit::poll::until;
@@ -66,7 +66,7 @@ enterpriseConfiguration {{ readOnlyMode = true }}
     let rejection = start.await.err().unwrap();
     assert_eq!(rejection.code(), Some(ErrorCode::Unimplemented), "{rejection}");
     assert_contains(&rejection, "read-only");
-    assert!(reader.control_flows(FlowControl::PauseAll).await.is_err());
+    assert!(reader.pause_all_flows().await.is_err());
     assert!(reader.upload_attachment(&[1, 2, 3]).await.is_err());
     // The P2P port is closed.
     let peers = TcpStream::connect(("127.0.0.1", p2p)).await;

@@ -15,7 +15,7 @@ use std::time::Duration;
 use fake::{FakeDatabase, Instance, TIMEOUT, client_with_short_timeout, options, party};
 use quorate_ledger::vault::{AggregateQuery, AggregateValue, PageCursor, PageRequest, VaultQuery};
 use quorate_node_api::ListenOptions;
-use quorate_rpc::api::{AttachmentQuery, ClientId, FlowControl, FlowId, FlowKey, FlowState, Role};
+use quorate_rpc::api::{AttachmentQuery, ClientId, FlowId, FlowKey, FlowState, Role};
 use quorate_rpc::wire::proto;
 use quorate_rpc::wire::proto::node_rpc_client::NodeRpcClient;
 use quorate_rpc::{Client, ClientError, ErrorCode, Password, Tls};
@@ -77,8 +77,11 @@ async fn every_operation_round_trips() {
     assert_eq!(checkpoints[0].content, json!({ "journal": [1, 2] }));
     let registered = client.registered_flows().await.unwrap();
     assert_eq!(registered[0].name, "test.Hold");
-    let paused = client.control_flows(FlowControl::RetryAllPaused).await;
-    assert_eq!(paused.unwrap(), FlowControl::RetryAllPaused as u64);
+    // The fake node returns a different count from each of these methods.
+    assert_eq!(client.pause_all_flows().await.unwrap(), 0);
+    assert_eq!(client.pause_all_hospitalized_flows().await.unwrap(), 1);
+    assert_eq!(client.retry_all_paused_flows().await.unwrap(), 2);
+    assert_eq!(client.retry_all_paused_hospitalized_flows().await.unwrap(), 3);
 
     let page = client.vault_query(VaultQuery::default()).await.unwrap();
     assert_eq!(page.states[0].state.content, Some(json!({ "n": 1 })));
@@ -369,8 +372,6 @@ async fn invalid_requests_are_rejected_with_field_name() {
     assert_invalid(stub.kill_flow(flow("x")).await, "flow_id: 'x'");
     let no_key = proto::FlowStatusRequest::default();
     assert_invalid(stub.flow_status(authenticated(no_key)).await, "key");
-    let control = proto::ControlFlowsRequest { action: 99 };
-    assert_invalid(stub.control_flows(authenticated(control)).await, "action");
     let query = |json: &str| authenticated(proto::VaultQueryRequest { query_json: json.into() });
     let response = stub.vault_query(query("{\"criterai\":1}")).await;
     assert_invalid(response, "criterai");

@@ -106,8 +106,7 @@ async fn measure(mode: Mode) {
         run_ok(&client, "test.Ask", ask(0)).await;
         let served = started.elapsed();
         // A command waits until all flows are restored. No flow has this status.
-        let retry = quorate_rpc::api::FlowControl::RetryAllPaused;
-        client.control_flows(retry).await.unwrap();
+        client.retry_all_paused_flows().await.unwrap();
         println!(
             "{mode}, {count} flows: stopped after {stopped:.2?}, new request completed after \
              {served:.2?}, all flows restored after {:.2?}",

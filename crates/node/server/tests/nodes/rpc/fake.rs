@@ -435,19 +435,19 @@ impl Operations<Caller> for FakeNode {
     }
 
     async fn pause_all_flows(&self, _: &Caller) -> RpcResult<u64> {
-        Ok(FlowControl::PauseAll as u64)
+        Ok(0)
     }
 
     async fn pause_all_hospitalized_flows(&self, _: &Caller) -> RpcResult<u64> {
-        Ok(FlowControl::PauseAllHospitalized as u64)
+        Ok(1)
     }
 
     async fn retry_all_paused_flows(&self, _: &Caller) -> RpcResult<u64> {
-        Ok(FlowControl::RetryAllPaused as u64)
+        Ok(2)
     }
 
     async fn retry_all_paused_hospitalized_flows(&self, _: &Caller) -> RpcResult<u64> {
-        Ok(FlowControl::RetryAllPausedHospitalized as u64)
+        Ok(3)
     }
 
     /// Returns one fixed record, followed by one record per started flow.
