@@ -338,9 +338,19 @@ impl<L: TestLog> Cluster<L> {
     }
 
     /// Waits until a worker signs, writes a record, and has applied all earlier decisions.
+    ///
+    /// The time to catch up depends on the log's length and on the machine, so the wait goes on
+    /// for as long as the worker's lag shrinks.
     pub(super) async fn wait_for_barrier(&self, worker: usize) {
+        let description = "the worker passes a barrier";
         let barrier = async || self.worker(worker).barrier().await;
-        poll::until("the worker passes a barrier", barrier).await;
+        let mut previous_lag = u64::MAX;
+        while let Err(timeout) = poll::within(poll::TIMEOUT, description, &barrier).await {
+            let status = self.status(worker);
+            let lag = status.log_height.saturating_sub(status.block.map_or(0, |last| last + 1));
+            assert!(lag < previous_lag, "{timeout}; worker {worker}: {status:?}");
+            previous_lag = lag;
+        }
     }
 
     pub(super) async fn wait_for_equal_digests(&self) {
