@@ -53,13 +53,15 @@ async fn check_one_cluster(seed: u64, engine: Engine) -> usize {
     load.finish(cluster).await
 }
 
-/// Uses several clusters, so that a wiped worker has a log of bounded length to apply.
-#[tokio::test]
-#[ignore = "full tier: takes minutes"]
-async fn history_on_real_orderers_is_linearizable() {
-    let mut seed = tier::seed();
+/// Checks a quarter of the million decisions. Each quarter is a test, so that they can run in
+/// different shards. It uses several clusters, so that a wiped worker has a log of bounded length to
+/// apply.
+async fn check_quarter(quarter: u64) {
+    // A quarter has two or three clusters. With this step, the quarters share no seed, and at least
+    // two of them use PostgreSQL.
+    let mut seed = tier::seed() + 3 * quarter;
     let mut decided = 0;
-    while decided < tier::scale(1, 1_000_000) {
+    while decided < tier::scale(1, 250_000) {
         let engine = match seed % 4 {
             0 => Engine::Postgres,
             _ => Engine::Sqlite,
@@ -68,4 +70,28 @@ async fn history_on_real_orderers_is_linearizable() {
         println!("{decided} decisions so far");
         seed += 1;
     }
+}
+
+#[tokio::test]
+#[ignore = "full tier: takes minutes"]
+async fn history_on_real_orderers_is_linearizable_1() {
+    check_quarter(0).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier: takes minutes"]
+async fn history_on_real_orderers_is_linearizable_2() {
+    check_quarter(1).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier: takes minutes"]
+async fn history_on_real_orderers_is_linearizable_3() {
+    check_quarter(2).await;
+}
+
+#[tokio::test]
+#[ignore = "full tier: takes minutes"]
+async fn history_on_real_orderers_is_linearizable_4() {
+    check_quarter(3).await;
 }
