@@ -23,12 +23,12 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// Ten minutes of samples.
 const MAX_SAMPLES: usize = 300;
 
-#[derive(Default)]
 pub(super) struct Activity(Mutex<VecDeque<ActivitySample>>);
 
 impl Activity {
     pub(super) fn start(prepared: &PreparedNode, control: NodeControl, tasks: &Tasks) -> Arc<Self> {
-        let activity = Arc::new(Self::default());
+        // Allocated once, because a buffer that grows for ten minutes looks like a leak.
+        let activity = Arc::new(Self(Mutex::new(VecDeque::with_capacity(MAX_SAMPLES))));
         let history = Arc::clone(&activity);
         let shutdown = tasks.shutdown().clone();
         let metrics = prepared.metrics.clone();
