@@ -18,7 +18,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        shard: [1, 2, 3, 4, 5, 6]
+        shard: [1, 2, 3, 4, 5, 6, 7, 8]
     container:
       # tests/etcd/build needs the Go packages of Debian 12.
       image: rust:1.95-bookworm
