@@ -241,6 +241,10 @@ impl RecoveredGroup {
     }
 }
 
+/// A member without a WAL cannot vote, so the others must form a quorum without it.
+const DISCARD_ADVICE: &str = "In a cluster of at least three, you can instead restart with an \
+                              empty WAL, on one orderer at a time while all others run";
+
 /// An error from the WAL. After a failed write or sync, all further writes fail.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WalError {
@@ -269,8 +273,7 @@ pub enum WalError {
     /// Data that had been durably written to the WAL is corrupt.
     #[error(
         "{file} is damaged at offset {offset}: {reason}. Durable data was lost; this is not \
-         an interrupted write. Restore the file, or restart with an empty WAL so that this \
-         member recovers from the others"
+         an interrupted write. Restore the file. {DISCARD_ADVICE}"
     )]
     Corrupt {
         /// The path of the corrupt WAL segment file.
@@ -283,8 +286,7 @@ pub enum WalError {
     /// A segment has a format version that this binary cannot read.
     #[error(
         "{file} has log format version {version}, but this program reads only version {}. Run the \
-         binary that wrote it, or restart with an empty WAL so that this member recovers from the \
-         others",
+         binary that wrote it. {DISCARD_ADVICE}",
         record::VERSION
     )]
     UnsupportedVersion {
@@ -296,8 +298,7 @@ pub enum WalError {
     /// All WAL records are valid, but part of a Raft group's state is missing.
     #[error(
         "group {group} is incomplete in the {segments} segments of the WAL: {reason}. \
-         Restore the missing files, or restart with an empty WAL so that this member recovers \
-         from the others"
+         Restore the missing files. {DISCARD_ADVICE}"
     )]
     Inconsistent {
         /// The id of the Raft group whose state in the WAL is incomplete.

@@ -172,8 +172,8 @@ fn other_format_versions_are_rejected() {
             fs::write(&path, &bytes).unwrap();
             let expected = format!(
                 "{} has log format version {version}, but this program reads only version 1. Run \
-                 the binary that wrote it, or restart with an empty WAL so that this member \
-                 recovers from the others",
+                 the binary that wrote it. In a cluster of at least three, you can instead restart \
+                 with an empty WAL, on one orderer at a time while all others run",
                 path.display()
             );
             assert_eq!(open(dir.path()).err().unwrap().to_string(), expected);
