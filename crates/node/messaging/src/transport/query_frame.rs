@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::BoxStream;
 
 /// The protocol header of a query connection. The last byte is the version.
-pub(crate) const QUERY_HEADER: [u8; 8] = *b"QUERY\0\0\x01";
+pub(crate) const QUERY_HEADER: [u8; 8] = *b"QUORATE\x01";
 /// Maximum size in bytes of a query's request.
 pub const MAX_QUERY_BYTES: usize = 256 * 1024;
 

@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::support::{NOW, Party, TIMEOUT, assert_closed, free_address, localhost};
 
-const HEADER: &[u8] = b"QUERY\0\0\x01";
+const HEADER: &[u8] = b"QUORATE\x01";
 
 /// Asks `to` for a response of `size` bytes, and returns the size received.
 pub(crate) async fn ask(
@@ -39,7 +39,7 @@ pub(crate) async fn assert_bad_frames_are_rejected(keys: &NodeKeys, to: &Party, 
     let inputs = [
         ([HEADER, &oversized[..]].concat(), false),
         ([HEADER, &b"\0\0\0\x08abc"[..]].concat(), true),
-        (b"QUERY\0\0\x02".to_vec(), false),
+        (b"QUORATE\x02".to_vec(), false),
     ];
     for (input, ends) in inputs {
         let config = TlsParty::from_node_keys(keys).client_config(None, Arc::new(|| NOW));
