@@ -354,8 +354,8 @@ impl NodeControl {
             return Err(RequestError::NotStandby(self.role()));
         }
         let (promotion, message) = if force {
-            let message =
-                "this instance takes over now; the previously active instance can no longer write";
+            let message = "this instance takes over as soon as it can write to the database. The \
+                           active instance can write until then; check with `quorate node status`";
             (Promotion::Force, message)
         } else {
             let message = "this instance takes over as soon as the lease expires or is released";
