@@ -15,7 +15,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse as _, Response};
 use axum::{Extension, Router};
 use hyper::server::conn::http1;
-use hyper_util::rt::TokioIo;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use quorate_rpc::{ErrorCode, RpcError};
 use quorate_runtime::Tasks;
@@ -36,6 +36,9 @@ const MAX_CONNECTIONS: usize = 16;
 
 /// The maximum number of connections that wait to be accepted.
 const BACKLOG: i32 = 1024;
+
+/// The time limit for a request's headers, so that idle clients cannot occupy all connections.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The time limit for one connection, from request to response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,6 +96,8 @@ impl ControlSocket {
 
 async fn serve_connection(stream: UnixStream, router: Router) {
     let exchange = http1::Builder::new()
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
         .keep_alive(false)
         .max_buf_size(MAX_REQUEST_BYTES)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));

@@ -78,7 +78,8 @@ impl WebServer {
         let shutdown = owner.shutdown().clone();
         let state = ServerState { dispatcher, shutdown };
         let console = self.console.map(|console| console.routes(Some(state.clone())));
-        let router = router(state, Router::new()).merge(console.unwrap_or_default());
+        let status_page = Router::new().route("/", get(page));
+        let router = router(state, status_page).merge(console.unwrap_or_default());
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         self.port.serve(&owner, move |stream, connection| {
@@ -88,7 +89,7 @@ impl WebServer {
     }
 }
 
-/// Returns the routes of the web port, and those of the local-only methods.
+/// Returns the routes of all methods, including the local-only ones.
 pub(crate) fn local_router(web: ServerState) -> Router {
     let mut routes = ApiRoutes(Router::new());
     methods::visit_local_only(&mut routes);
@@ -100,7 +101,6 @@ fn router(web: ServerState, additional: Router<ServerState>) -> Router {
     methods::visit_all(&mut routes);
     let ApiRoutes(router) = routes;
     router
-        .route("/", get(page))
         .route("/openapi.json", get(description))
         .route(&format!("{}/hello", openapi::PREFIX), get(hello))
         .fallback(not_found)

@@ -193,6 +193,7 @@ async fn control_socket_and_web_port_serve_different_methods() {
         ("GET /api/v1/apps HTTP/1.1", "200 OK"),
         ("GET /api/v1/flows HTTP/1.1", "the control socket does not serve"),
         ("POST /api/v1/local/ping HTTP/1.1\r\nContent-Length: 65537", "TOO_LARGE"),
+        ("GET / HTTP/1.1", "404 Not Found"),
         ("not HTTP", "400 Bad Request"),
     ] {
         let response = raw_control_request(&a, &format!("{request}\r\n\r\n")).await;
