@@ -11,7 +11,6 @@ mod versions;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_flow::standard::finalise;
 use quorate_flow::{Context, FlowError, LockTarget, Selection, SelectionRequest, Shortage};
 use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::vault::{Cmp, Criteria};
@@ -212,30 +211,12 @@ impl Coins {
         self.states.iter().any(|coin| coin.reference.tx == parent)
     }
 
-    /// Removes the outputs of `parent` from the selection, and moves them to new states of this
-    /// node that coin selection avoids.
-    ///
-    /// The move cancels a failed payment. Its recipient holds a signed transaction that consumes
-    /// these states, and could otherwise have it notarised in addition to the next attempt.
+    /// Removes the outputs of `parent` from the selection, and makes coin selection avoid them.
+    /// They stay locked, so this flow cannot select them again.
     pub(crate) async fn set_aside(&mut self, ctx: &Context, parent: TxId) -> Result<(), FlowError> {
-        let me = ctx.me();
-        let notary = &self.notary;
-        let code = self.output_code(ctx).await?;
-        let mut builder = TransactionBuilder::new(notary.clone())
-            .add_command(cash::move_command([me.owning_key]));
-        for coin in self.states.iter().filter(|coin| coin.reference.tx == parent) {
-            let output = TransactionState::new(&coin.cash, code, notary.clone());
-            builder = builder.add_input(coin.reference).add_output(output);
-        }
-        let signed = build_and_sign(ctx, builder).await?;
-        let outputs = signed.wire().outputs_with_refs().into_iter();
-        let moved: Vec<StateRef> = outputs.map(|state| state.reference).collect();
-        ctx.avoid_states(moved.clone()).await?;
-        finalise(ctx, &signed, &[]).await?;
-        // The lock keeps this flow from selecting the new states as a last resort.
-        Self::lock_exact(ctx, notary, moved).await?;
-        self.states.retain(|coin| coin.reference.tx != parent);
-        Ok(())
+        let removed = self.states.extract_if(.., |coin| coin.reference.tx == parent);
+        let removed: Vec<StateRef> = removed.map(|coin| coin.reference).collect();
+        ctx.avoid_states(removed).await
     }
 
     /// Soft-locks more cash if the selected states do not cover `amount`. It does not wait for
@@ -475,7 +456,7 @@ pub(crate) async fn contract_code<S: ContractState>(
 }
 
 /// Builds a transaction with the current network parameters and a salt from the flow's entropy, and
-/// signs it with this node's identity key.
+/// signs it with this node's identity key, which is also its submitter.
 pub(crate) async fn build_and_sign(
     ctx: &Context,
     builder: TransactionBuilder,
@@ -485,6 +466,7 @@ pub(crate) async fn build_and_sign(
         Some(hash) => builder.parameters(hash),
         None => builder,
     };
+    let builder = builder.submitter(ctx.me().owning_key);
     let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
     ctx.progress("Signing the transaction.");
     let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;

@@ -169,7 +169,7 @@ impl Flow for Payment {
                 }
                 result => result?,
             }
-            // Rejected cash is moved only now, so that it stays as it is if there is no other cash.
+            // Rejected cash is avoided only if there is other cash.
             if let Some((mut rejected, parent)) = rejected {
                 rejected.set_aside(&ctx, parent).await?;
             }

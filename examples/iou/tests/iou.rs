@@ -198,6 +198,7 @@ impl Flow for Propose {
         let builder = TransactionBuilder::new(party("Notary"))
             .add_output(state)
             .add_command(Command::new(ISSUE, self.0.participants()));
+        let builder = builder.submitter(ctx.me().owning_key);
         let wire = builder.build(ctx.entropy().await?).unwrap();
         let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
         let signed = SignedTransaction::new(wire, signatures).unwrap();

@@ -82,6 +82,7 @@ impl Flow for Write {
         let wire = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&note, code, notary))
             .add_command(Command::new(WRITE, note.participants()))
+            .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let signatures = ctx.sign(wire.id(), note.participants()).await?;

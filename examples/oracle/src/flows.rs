@@ -82,6 +82,7 @@ async fn build(ctx: &Context, state: &Conversion) -> Result<WireTransaction, Flo
         .add_output(TransactionState::new(state, code, notary.identity))
         .add_command(Command::new(CONVERT, [state.owner.owning_key.clone()]))
         .add_command(Command::new(ATTEST, [state.oracle.owning_key.clone()]).with_data(&state.rate))
+        .submitter(ctx.me().owning_key)
         .build(ctx.entropy().await?)
         .map_err(failed)
 }

@@ -142,6 +142,7 @@ impl Responder for KeepResponder {
 /// Builds a transaction and signs it with this party's key.
 async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
     let wire = builder
+        .submitter(ctx.me().owning_key)
         .build(ctx.entropy().await?)
         .map_err(|error| FlowError::failed(error.to_string()))?;
     let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;

@@ -136,6 +136,7 @@ impl Flow for Make {
         let wire = TransactionBuilder::new(notary.clone())
             .add_output(TransactionState::new(&promise, code, notary))
             .add_command(Command::new(MAKE, promise.participants()))
+            .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
 
@@ -194,6 +195,7 @@ impl Flow for Keep {
         let wire = TransactionBuilder::new(states[0].state.notary.clone())
             .add_input(&states[0])
             .add_command(Command::new(KEEP, [me.clone()]))
+            .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let signed = SignedTransaction::new(wire.clone(), ctx.sign(wire.id(), vec![me]).await?)

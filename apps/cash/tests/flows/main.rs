@@ -264,10 +264,10 @@ fn notary_rejects_double_spend() {
     assert_eq!(balance(&net, "Alice"), "");
 }
 
-fn recover(net: &mut MockNetwork, name: &str, force: bool) -> Vec<FinalityOutcome> {
+fn recover(net: &mut MockNetwork, name: &str) -> Vec<FinalityOutcome> {
     // Recovery leaves recent transactions to their flows.
     net.advance(Duration::from_secs(600));
-    let results = net.run(name, parse::<RecoverFinality>(json!({ "force": force })));
+    let results = net.run(name, parse::<RecoverFinality>(json!({})));
     results.unwrap().iter().map(|entry| entry.outcome).collect()
 }
 
@@ -281,7 +281,7 @@ fn killed_self_payment_is_recovered() {
     net.kill(&flow);
     net.settle();
     assert_eq!(in_flight(&net, "Alice"), 1);
-    assert_eq!(recover(&mut net, "Alice", false), [FinalityOutcome::Final]);
+    assert_eq!(recover(&mut net, "Alice"), [FinalityOutcome::Final]);
     assert_eq!(balance(&net, "Alice"), "10.00 GBP");
     assert_eq!(in_flight(&net, "Alice"), 0);
     assert_eq!(net.node("Alice").unconsumed().len(), 1);
@@ -301,37 +301,32 @@ fn killed_payment_is_recovered() {
         });
         net.kill(&flow);
         net.settle();
-        if !signed {
-            // Recovery does not notarise on Alice's behalf by default. All parties have signed, so
-            // an operator may force it.
-            assert_eq!(recover(&mut net, "Bob", false), [FinalityOutcome::InFlight]);
-            assert_eq!((net.spent().len(), in_flight(&net, "Bob")), (0, 1));
-            assert_eq!(recover(&mut net, "Bob", true), [FinalityOutcome::Final]);
-        }
-        // If the notary had signed, Bob's flow has recovered the transaction by itself.
-        assert_eq!(balance(&net, "Bob"), "10.00 GBP");
-        assert_eq!(
-            balance(&net, "Alice"),
-            "10.00 GBP",
-            "Alice has not recovered the transaction yet"
-        );
-        assert_eq!(recover(&mut net, "Alice", false), [FinalityOutcome::Final]);
-        assert_eq!(balance(&net, "Alice"), "");
+        let (outcome, alice, bob) = match signed {
+            true => (FinalityOutcome::Final, "", "10.00 GBP"),
+            false => (FinalityOutcome::Void, "10.00 GBP", ""),
+        };
+        // Bob's flow has asked the notary by itself.
+        assert_eq!(balance(&net, "Bob"), bob);
+        assert_eq!(balance(&net, "Alice"), "10.00 GBP", "Alice has not recovered it yet");
+        assert_eq!(recover(&mut net, "Alice"), [outcome]);
+        assert_eq!(balance(&net, "Alice"), alice);
         assert_eq!((in_flight(&net, "Alice"), in_flight(&net, "Bob")), (0, 0));
     }
 }
 
-/// An IOU issuance is not notarised, so no notary could report its outcome.
+/// The lender has signed, so only the notary can rule out that the IOU appears later.
 #[test]
-fn killed_iou_issue_is_recorded_by_both() {
+fn killed_iou_issue_is_cancelled() {
     let mut net = net();
     let arguments = json!({ "amount": 50, "currency": "GBP", "lender": name("Bob") });
     let flow = net.start("Alice", parse::<IssueIou>(arguments));
     net.run_until(|net| in_flight(net, "Bob") == 1);
     net.kill(&flow);
     net.settle();
+    assert_eq!(recover(&mut net, "Alice"), [FinalityOutcome::Void]);
     for organisation in ["Alice", "Bob"] {
-        assert_eq!(ious(net.node(organisation)).len(), 1, "{organisation}");
+        assert_eq!(in_flight(&net, organisation), 0);
+        assert_eq!(ious(net.node(organisation)).len(), 0, "{organisation}");
     }
 }
 

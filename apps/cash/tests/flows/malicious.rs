@@ -71,6 +71,7 @@ impl Contract for AnythingGoes {
 }
 
 async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransaction, FlowError> {
+    let builder = builder.submitter(ctx.me().owning_key);
     let wire = builder.build(ctx.entropy().await?).unwrap();
     let signatures = ctx.sign(wire.id(), vec![ctx.me().owning_key]).await?;
     Ok(SignedTransaction::new(wire, signatures).unwrap())
@@ -546,7 +547,9 @@ impl Flow for MaliciousNotaryChange {
         let mut notaries = ctx.notaries().await?.into_iter();
         let other = notaries.find(|notary| notary.identity != state.state.notary);
         let salt = ctx.entropy().await?;
-        let wire = notary_change::build(&[state], &other.unwrap().identity, salt).unwrap();
+        let wire =
+            notary_change::build(&[state], &other.unwrap().identity, ctx.me().owning_key, salt)
+                .unwrap();
         let session = ctx.session_for(&self.owner, ChangeNotary::NAME).await?;
         collect_signatures(&ctx, &SignedTransaction::unsigned(wire), &[session]).await?;
         Ok(())

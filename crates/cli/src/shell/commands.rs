@@ -95,13 +95,13 @@ pub(super) const COMMANDS: [(&str, &str, &str); 29] = [
     ("flow hospital", "", "List the hospitalised flows and their errors"),
     (
         "flow recoverFinalityByTxnId",
-        "[--force-recover] <transaction id>",
-        "Recover the outcome of an in-flight transaction",
+        "<transaction id>",
+        "Cancel an in-flight transaction, or record it if it is notarised",
     ),
     (
         "flow recoverAllFinality",
-        "[--force-recover]",
-        "Recover all transactions that have been in flight for a long time",
+        "",
+        "Do that for all transactions that have been in flight for ten minutes",
     ),
     ("flow checkNotary", "<legal name>", "Check a notary by having it sign a dummy transaction"),
     ("checkpoints dump", "", "Print all checkpoints in readable form"),
@@ -188,15 +188,6 @@ fn single_argument<'a>(text: &'a str, description: &str) -> Result<&'a str, Comm
         (_, extra) => Err(CommandError::Usage(format!(
             "unexpected argument '{extra}': the command takes only {description}"
         ))),
-    }
-}
-
-/// Returns whether the shell argument `text` starts with `--force-recover`, and the text after that
-/// flag.
-fn parse_force_flag(text: &str) -> (bool, &str) {
-    match split_word(text) {
-        ("--force-recover", rest) => (true, rest),
-        _ => (false, text),
     }
 }
 
@@ -386,15 +377,13 @@ impl ShellSession {
         match command {
             "start" => self.start(rest, sink).await,
             "recoverFinalityByTxnId" => {
-                let (force, rest) = parse_force_flag(rest);
                 let id = single_argument(rest, "a transaction id")?;
-                let arguments = json!({ "transaction": id, "force": force });
+                let arguments = json!({ "transaction": id });
                 self.run_flow("quorate.RecoverFinality", arguments, sink).await
             }
             "recoverAllFinality" => {
-                let (force, rest) = parse_force_flag(rest);
                 expect_no_arguments(rest)?;
-                self.run_flow("quorate.RecoverFinality", json!({ "force": force }), sink).await
+                self.run_flow("quorate.RecoverFinality", json!({}), sink).await
             }
             "checkNotary" => {
                 let name = rest.trim().trim_matches('"');

@@ -156,6 +156,7 @@ impl Flow for Set {
             builder = builder.add_output(TransactionState::new(&reminder, code, notary.clone()));
         }
         let wire = builder
+            .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;

@@ -99,6 +99,7 @@ impl Flow for SendInvoice {
             builder = builder.parameters(hash);
         }
         let wire = builder
+            .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let signatures = ctx.sign(wire.id(), signers).await?;

@@ -6,8 +6,8 @@ use quorate_flow::standard::NOTARISE;
 use quorate_flow::{Envelope, SessionMessage};
 use quorate_identity::Party;
 use quorate_ledger::{
-    ConsumingTx, NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest,
-    SignedRefusal, StateRef, Timestamp, TxId, sign_transaction,
+    ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError,
+    RequestDigest, SignedRefusal, StateRef, Timestamp, TxId, sign_transaction,
 };
 
 use crate::parties::{key, party};
@@ -16,11 +16,17 @@ pub(crate) struct Notary {
     pub(crate) identity: Party,
     spent: BTreeMap<StateRef, TxId>,
     signed: BTreeSet<TxId>,
+    cancelled: BTreeSet<TxId>,
 }
 
 impl Notary {
     pub(crate) fn new(organisation: &str) -> Self {
-        Self { identity: party(organisation), spent: BTreeMap::new(), signed: BTreeSet::new() }
+        Self {
+            identity: party(organisation),
+            spent: BTreeMap::new(),
+            signed: BTreeSet::new(),
+            cancelled: BTreeSet::new(),
+        }
     }
 
     pub(crate) fn spent(&self) -> impl Iterator<Item = StateRef> {
@@ -67,22 +73,13 @@ impl Notary {
         now: Timestamp,
     ) -> Result<TxId, NotaryError> {
         let payload = &message.payload;
-        let signature = &message.request_signature;
         let tx = payload.id();
-        let request = payload.request();
-        let complete = payload.check_complete();
-        complete.map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
-        if payload.notary() != Some(&self.identity) {
-            let wanted = payload.notary().cloned();
-            let asked = self.identity.clone();
-            return Err(NotaryError::WrongNotary { wanted, asked });
-        }
-        if signature.by != requester.owning_key || request.verify(signature).is_err() {
-            let reason = format!("it is not a signature of {}", requester.name);
-            return Err(NotaryError::RequestSignatureInvalid(reason));
-        }
+        let request = message.validate(&self.identity, requester)?;
         if self.signed.contains(&tx) {
             return Ok(tx);
+        }
+        if matches!(payload, NotarisationPayload::Cancellation { .. }) {
+            self.cancelled.insert(tx);
         }
         let conflict = |state: &StateRef| {
             let as_reference = request.references().contains(state);
@@ -93,6 +90,9 @@ impl Notary {
         let consumed = BTreeMap::from_iter(states.filter_map(conflict));
         if !consumed.is_empty() {
             return Err(NotaryError::Conflict { tx, consumed });
+        }
+        if self.cancelled.contains(&tx) {
+            return Err(NotaryError::Cancelled);
         }
         if let Some(window) = payload.time_window().filter(|it| !it.contains(now)) {
             return Err(NotaryError::TimeWindowInvalid { window, now });

@@ -1,7 +1,7 @@
 //! Resolves in-flight transactions whose flow was killed, has failed or waits for a silent peer.
 //!
-//! The resolver only asks the notary what it has committed. It never requests notarisation, because
-//! the initiator may have abandoned the transaction on purpose. Recording a transaction is
+//! The resolver asks the notary what it has committed, and cancels the transactions that are
+//! abandoned or have expired. It never requests notarisation. Recording a transaction is
 //! idempotent, so it does not matter if a flow records the same outcome.
 //!
 //! It runs on one instance of the node, and considers the flows of all of them.
@@ -14,12 +14,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prometheus::IntGauge;
-use quorate_flow::standard::EXPIRY_GRACE_PERIOD;
+use quorate_flow::standard::RecoverFinality;
 use quorate_flow::{Finality, Recording, StatesToRecord};
 use quorate_identity::{Party, X500Name};
-use quorate_ledger::{
-    HashedTxId, SignaturesError, StateRef, Timestamp, TransactionSignature, TxId,
-};
+use quorate_ledger::{SignaturesError, StateRef, Timestamp, TransactionSignature, TxId};
 use quorate_node_network::map::NetworkSnapshot;
 use quorate_node_network::peer_queries::PeerClient;
 use quorate_runtime::Clock;
@@ -31,6 +29,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use super::host::FlowHost;
 use super::node_flows::NodeFlows;
 use super::notary_status::{NotaryStatus, ask_notary};
+use super::system::run_flow;
 
 /// The interval between rounds. Each round reads one page of transaction ids.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,7 +38,7 @@ const PAGE_SIZE: u32 = 5_000;
 /// The maximum number of transactions that one round asks about.
 const MAX_TRANSACTIONS_PER_ROUND: usize = 256;
 
-/// A round takes no further transaction once it has this many input states to ask about.
+/// A round takes no further transaction once it has this many states to ask about.
 const MAX_STATES_PER_ROUND: usize = 5_000;
 
 /// The maximum number of transactions with a backoff. Any others are due in every round.
@@ -54,6 +53,16 @@ const FLOW_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// between attempts to reconnect.
 const QUEUED_REQUEST_PERIOD: Duration = Duration::from_secs(120);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
+
+/// How long the notary must have been responding before a transaction is cancelled. A request that
+/// was queued during an outage can arrive meanwhile.
+const CANCELLATION_DELAY: Duration = Duration::from_secs(10);
+
+/// Each cancellation takes one of the slots for system flows, which health checks need too.
+const MAX_CONCURRENT_CANCELLATIONS: usize = 16;
+
+/// How long after the end of its time window a transaction is cancelled. It allows for clock skew.
+const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
 
 /// The age from which an in-flight transaction counts as overdue in the metrics.
 const OVERDUE_AFTER: Duration = Duration::from_secs(600);
@@ -83,8 +92,10 @@ pub struct InFlightResolver {
 /// The parts of an in-flight transaction that decide its outcome.
 struct Question {
     tx: TxId,
-    inputs: Vec<StateRef>,
-    has_expired: bool,
+    /// The states that must be unspent.
+    states: Vec<StateRef>,
+    /// Whether the transaction is abandoned or has expired.
+    should_cancel: bool,
 }
 
 enum Verdict {
@@ -99,14 +110,7 @@ impl Question {
         if let Some(signature) = status.signatures.get(&self.tx) {
             return Some(Verdict::Committed(Some(signature.clone())));
         }
-        let own = HashedTxId::of(&self.tx);
-        let mut inputs = self.inputs.iter();
-        let is_void = match inputs.find_map(|input| status.spent.get(input)) {
-            // A transaction spends all its inputs or none, so one of them is enough to decide.
-            Some(consumer) => *consumer != own,
-            None => self.has_expired,
-        };
-        is_void.then_some(Verdict::Void)
+        status.rules_out(self.tx, &self.states).then_some(Verdict::Void)
     }
 }
 
@@ -174,12 +178,10 @@ impl InFlightResolver {
                 continue;
             };
             let until = wire.time_window().and_then(|window| window.until());
-            let question = Question {
-                tx,
-                inputs: wire.inputs().to_vec(),
-                has_expired: until.is_some_and(|until| until + EXPIRY_GRACE_PERIOD < now),
-            };
-            states += question.inputs.len();
+            let has_expired = until.is_some_and(|until| until + EXPIRY_GRACE_PERIOD < now);
+            let should_cancel = has_expired || self.store.is_abandoned(tx).await?;
+            let question = Question { tx, states: wire.required_unspent(), should_cancel };
+            states += question.states.len();
             let same_notary = questions.entry(notary.name.clone()).or_default();
             same_notary.push((notary.clone(), question));
             if states >= MAX_STATES_PER_ROUND {
@@ -192,21 +194,30 @@ impl InFlightResolver {
         let groups: Vec<_> = groups.flat_map(|group| group.chunk_by(|a, b| a.0 == b.0)).collect();
         let mut asking = Vec::new();
         for group in &groups {
-            let inputs = group.iter().flat_map(|(_, it)| it.inputs.iter().copied());
-            let inputs: Vec<StateRef> = inputs.collect();
+            let states = Vec::from_iter(group.iter().flat_map(|(_, it)| &it.states).copied());
             let ids: Vec<TxId> = group.iter().map(|(_, it)| it.tx).collect();
             let peers = &self.peers;
             let network = &network;
             let notary = &group[0].0;
-            asking.push(async move { ask_notary(peers, network, notary, &inputs, &ids).await });
+            asking.push(async move { ask_notary(peers, network, notary, &states, &ids).await });
         }
         let responses = join_all(asking).await;
+        let mut to_cancel = Vec::new();
         for (group, response) in groups.iter().zip(responses) {
             let notary = &group[0].0.name;
             match response {
                 Ok(status) => {
                     unreachable.remove(notary);
-                    verdicts.extend(group.iter().map(|(_, it)| (it.tx, it.verdict(&status))));
+                    for (_, question) in *group {
+                        let verdict = question.verdict(&status);
+                        if verdict.is_none()
+                            && question.should_cancel
+                            && schedule.may_cancel(question.tx, Instant::now())
+                        {
+                            to_cancel.push(question.tx);
+                        }
+                        verdicts.push((question.tx, verdict));
+                    }
                 }
                 Err(error) => {
                     if unreachable.insert(notary.clone()) {
@@ -230,7 +241,28 @@ impl InFlightResolver {
                     "cannot record the outcome of an in-flight transaction");
             }
         }
+        // A failed cancellation is repeated when its transaction is next due.
+        for chunk in to_cancel.chunks(MAX_CONCURRENT_CANCELLATIONS) {
+            let decided = join_all(chunk.iter().map(|tx| self.cancel(*tx))).await;
+            if !decided.contains(&true) {
+                break;
+            }
+        }
         Ok(())
+    }
+
+    /// Cancels a transaction, and returns whether it is now void or final.
+    async fn cancel(&self, tx: TxId) -> bool {
+        let flow = RecoverFinality { transaction: Some(tx) };
+        let error = match run_flow(&self.flows, &self.clock, &flow).await {
+            Ok(results) => results.into_iter().find_map(|result| result.error),
+            Err(error) => Some(error_chain(&error)),
+        };
+        match &error {
+            None => tracing::info!(transaction = %tx, "settled an abandoned transaction"),
+            Some(error) => tracing::warn!(transaction = %tx, error, "cannot cancel a transaction"),
+        }
+        error.is_none()
     }
 
     async fn record(&self, tx: TxId, verdict: Verdict) -> Result<(), ResolveError> {
@@ -341,6 +373,13 @@ impl Schedule {
             let backoff = waited.saturating_sub(QUEUED_REQUEST_PERIOD) / 4;
             entry.due = now + backoff.min(MAX_BACKOFF);
         }
+    }
+
+    /// Returns true if a queued request for the transaction has had time to reach the notary.
+    fn may_cancel(&self, tx: TxId, now: Instant) -> bool {
+        self.entries.get(&tx).is_none_or(|entry| {
+            entry.unresolved_since.is_some_and(|since| since + CANCELLATION_DELAY <= now)
+        })
     }
 
     /// Forgets the transactions that a complete pass over the database no longer found.

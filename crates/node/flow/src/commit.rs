@@ -184,7 +184,7 @@ pub enum FlowOutcome {
     },
     /// An operator killed the flow.
     Killed,
-    /// The flow was ended although its work may have taken effect. Its status is
+    /// The flow failed or was killed although its work may have taken effect. Its status is
     /// [`FlowStatus::Killed`].
     Unknown(UnknownOutcome),
 }

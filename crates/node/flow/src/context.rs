@@ -15,10 +15,9 @@ use quorate_ledger::{
 };
 
 use crate::availability::Backoff;
-use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord, TimelineKind};
+use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
-use crate::in_doubt::Stage;
 use crate::journal::{
     FailoverWait, HostRequest, LockQuery, LockTarget, Reply, Request, Selection, SelectionRequest,
     SignaturePolicy,
@@ -35,6 +34,7 @@ macro_rules! expect_reply {
     };
 }
 
+mod stages;
 pub(crate) mod supervisor;
 mod transfers;
 
@@ -222,47 +222,6 @@ impl Context {
             .collect();
         let request = Request::Record { recordings, attachments };
         self.perform(request).await
-    }
-
-    /// Notes in the flow's next checkpoint that transaction `id` has reached at least `stage`.
-    /// Recording the transaction as final or void updates the note.
-    pub(crate) fn reach_stage(&self, id: TxId, stage: Stage) {
-        let mut state = self.state.lock();
-        if !state.sessions().header().transactions.contains_key(&id) {
-            state.add_event(TimelineKind::Transaction, id.to_string());
-        }
-        let stages = &mut state.sessions().header_mut().transactions;
-        let reached = stages.entry(id).or_insert(stage);
-        *reached = stage.max(*reached);
-    }
-
-    /// Updates the stages of those `transactions` that [`Self::reach_stage`] has noted.
-    fn settle_stages(&self, transactions: &[SignedTransaction], finality: Finality) {
-        let mut state = self.state.lock();
-        let stages = &mut state.sessions().header_mut().transactions;
-        for id in transactions.iter().map(SignedTransaction::id) {
-            match (finality, stages.get_mut(&id)) {
-                (Finality::Final, Some(stage)) => *stage = Stage::Final,
-                (Finality::Void, Some(Stage::Proposed | Stage::InDoubt)) => {
-                    stages.remove(&id);
-                }
-                _ => {}
-            }
-        }
-    }
-
-    /// Records a transaction as in flight, in the commit that sends this node's signature to a
-    /// peer. The peer can then have it notarised alone, and the node must be able to find that out.
-    pub(crate) fn keep_signed(&self, transaction: &SignedTransaction, stage: Stage) {
-        if !transaction.wire().needs_notary() {
-            return;
-        }
-        self.reach_stage(transaction.id(), stage);
-        self.state.lock().record_unjournalled(Recording {
-            transaction: transaction.without_unrequired_signatures(),
-            states: StatesToRecord::None,
-            finality: Finality::InFlight,
-        });
     }
 
     /// Signs the transaction `id` with each key in `by`. This node must hold all of the keys.
@@ -571,6 +530,11 @@ impl Session {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Like [`Self::with_timeout`], unless the application has already set a timeout.
+    pub(crate) fn with_default_timeout(&self, timeout: Duration) -> Self {
+        self.with_timeout(self.timeout.unwrap_or(timeout))
     }
 
     /// Waits for the next message from the peer and returns its raw bytes.

@@ -108,6 +108,15 @@ pub enum FlowError {
         /// The error that the notary returned.
         error: NotaryError,
     },
+    /// A transaction may be notarised, now or later. The flow must not repeat its work, and should
+    /// return this error. The node resolves the transaction in the background.
+    #[error("cannot complete or cancel transaction {tx}: {reason}")]
+    InDoubt {
+        /// The ID of the transaction.
+        tx: TxId,
+        /// Why the transaction was not completed, and why it was not cancelled.
+        reason: String,
+    },
     /// The vault does not have enough unconsumed, unlocked states. If `available` is at least
     /// `wanted`, the amount is spread over more states than the request allows.
     ///
@@ -160,6 +169,7 @@ impl FlowError {
             | Self::TimedOut { peer: subject, .. }
             | Self::Malformed { peer: subject, .. } => subject == peer,
             Self::Internal(_)
+            | Self::InDoubt { .. }
             | Self::TooLarge { .. }
             | Self::Insufficient { .. }
             | Self::Unknown { .. }

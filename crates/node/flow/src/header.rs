@@ -7,7 +7,7 @@ use quorate_identity::{Party, SecureHash, X500Name};
 use quorate_ledger::{Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
-use crate::commit::FlowOutcome;
+use crate::commit::{FlowOutcome, StepCommit};
 use crate::ids::{ClientTag, SessionId};
 use crate::in_doubt::{Commitments, Stage, UnknownOutcome};
 use crate::journal::{ENTRY_VERSION, FormatError, decode_versioned};
@@ -87,6 +87,12 @@ impl FlowHeader {
         Commitments::from_stages(&self.transactions)
     }
 
+    /// Returns true if reporting the flow's error as a failure could contradict the ledger. A merge
+    /// of coins before a rejected payment does not.
+    pub(crate) fn contradicts_failure(&self) -> bool {
+        self.transactions.values().any(|stage| matches!(stage, Stage::InDoubt | Stage::Final))
+    }
+
     /// Returns the peers of all sessions, open or closed.
     pub(crate) fn parties(&self) -> BTreeSet<X500Name> {
         self.sessions.values().map(|it| it.peer.clone()).collect()
@@ -158,6 +164,19 @@ pub(crate) struct HospitalRecord {
     pub(crate) reason: String,
     pub(crate) since: Timestamp,
     pub(crate) visits: u32,
+}
+
+impl StepCommit {
+    /// Returns the transactions that this step leaves undecided by ending its flow without a
+    /// result. The node cancels them.
+    pub fn abandoned(&self) -> Vec<TxId> {
+        if matches!(self.outcome, None | Some(FlowOutcome::Completed { .. })) {
+            return Vec::new();
+        }
+        let stages =
+            FlowHeader::decode(&self.checkpoint).into_iter().flat_map(|it| it.transactions);
+        stages.filter(|(_, stage)| *stage < Stage::Final).map(|(id, _)| id).collect()
+    }
 }
 
 impl FlowOutcome {

@@ -1,4 +1,4 @@
-//! What is known about a flow's transactions when the flow is ended before it finishes.
+//! What is known about a flow's transactions when the flow fails or is killed.
 //!
 //! Ending a flow does not withdraw its notarisation request. A client that took such a flow for
 //! failed would pay twice, so the flow's result is an [`UnknownOutcome`].
@@ -12,11 +12,13 @@ use serde::{Deserialize, Serialize};
 /// How far a flow has taken one of its transactions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum Stage {
-    /// The transaction is recorded as in flight, and this flow has yet to request notarisation.
+    /// Only this node may submit the transaction, and this flow has yet to do so.
     Proposed,
-    /// Notarisation was requested, or is up to the peer that initiated the flow.
+    /// Notarisation was requested, or another member can request it.
     InDoubt,
     Final,
+    /// The transaction is final, and concerns no other party.
+    FinalAlone,
 }
 
 /// The transactions of a flow that take effect, or may do so, even if the flow is killed.
@@ -30,11 +32,11 @@ pub struct Commitments {
 
 impl Commitments {
     pub(crate) fn from_stages(stages: &BTreeMap<TxId, Stage>) -> Self {
-        let at = |wanted| {
-            let matching = stages.iter().filter(|(_, stage)| **stage == wanted);
+        let at = |wanted: &[Stage]| {
+            let matching = stages.iter().filter(|(_, stage)| wanted.contains(stage));
             matching.map(|(id, _)| *id).collect()
         };
-        Self { in_doubt: at(Stage::InDoubt), finalised: at(Stage::Final) }
+        Self { in_doubt: at(&[Stage::InDoubt]), finalised: at(&[Stage::Final, Stage::FinalAlone]) }
     }
 
     /// Returns true if no transaction is in doubt or final.

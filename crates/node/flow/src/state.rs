@@ -15,13 +15,16 @@ use std::time::Duration;
 use std::{future, iter, mem};
 
 use quorate_identity::{SecureHash, X500Name};
-use quorate_ledger::{Attachment, AttachmentId, ContractRef, StateRef, Timestamp};
+use quorate_ledger::{
+    Attachment, AttachmentId, ContractRef, SignedTransaction, StateRef, Timestamp, TxId,
+};
 
 use crate::availability::{Availability, Backoff};
 use crate::commit::{Distribution, InboxId, Recording, StepCommit, TimelineEvent, TimelineKind};
 use crate::error::FlowError;
 use crate::header::FlowHeader;
 use crate::ids::{FlowId, SessionId};
+use crate::in_doubt::Stage;
 use crate::journal::{Entry, HostRequest, Reply, Request, encode_entry};
 use crate::message::SessionMessage;
 use crate::network::NetworkView;
@@ -71,6 +74,7 @@ impl SharedState {
             restored_deadline: sessions.header().deadline,
             sessions,
             received_attachments: BTreeMap::new(),
+            undecided: BTreeMap::new(),
             pending: None,
             reply: None,
             misuse: None,
@@ -202,6 +206,7 @@ pub(crate) struct FlowState {
     restored_deadline: Option<(u32, Timestamp)>,
     sessions: SessionTable,
     received_attachments: BTreeMap<AttachmentId, Attachment>,
+    undecided: BTreeMap<TxId, (SignedTransaction, Stage)>,
     pending: Option<PendingOperation>,
     reply: Option<Reply>,
     /// The error message, if the flow's code broke a rule of flow execution such as determinism.
@@ -238,6 +243,12 @@ impl FlowState {
     /// replay rebuilds this map.
     pub(crate) fn received_attachments(&mut self) -> &mut BTreeMap<AttachmentId, Attachment> {
         &mut self.received_attachments
+    }
+
+    /// Returns the flow's transactions that are neither final nor void. A replay rebuilds this map,
+    /// so a flow may branch on it. The stages in the header are ahead of a replay.
+    pub(crate) fn undecided(&mut self) -> &mut BTreeMap<TxId, (SignedTransaction, Stage)> {
+        &mut self.undecided
     }
 
     pub(crate) fn network(&self) -> &NetworkView {

@@ -1,6 +1,6 @@
 //! Provides [`TransactionBuilder`], which assembles and validates a transaction.
 
-use quorate_identity::{Party, SecureHash};
+use quorate_identity::{Party, PublicKey, SecureHash};
 
 use crate::{
     reference::{AttachmentId, StateRef},
@@ -38,6 +38,7 @@ use crate::{
 ///     .add_input(input)
 ///     .add_output(deed)
 ///     .add_command(Command::new("deeds.Transfer", [alice.public().clone()]))
+///     .submitter(alice.public().clone())
 ///     .build([0x5a; 32])?; // In production, use 32 fresh random bytes.
 ///
 /// let signed = SignedTransaction::unsigned(wire).sign(&alice)?;
@@ -115,6 +116,17 @@ impl TransactionBuilder {
         self
     }
 
+    /// Names the only key that may request notarisation. A flow names its own node's key, and can
+    /// then fail or be killed without the notary until it has sent its request.
+    ///
+    /// A transaction with a submitter needs the notary. The submitter is therefore left out if it
+    /// is the only signer of a transaction that would otherwise need none.
+    #[must_use]
+    pub fn submitter(mut self, key: PublicKey) -> Self {
+        self.parts.submitter = Some(key);
+        self
+    }
+
     /// Validates and builds the transaction.
     ///
     /// `salt` keeps the hidden components of a tear-off secret, so it must be cryptographically
@@ -123,7 +135,14 @@ impl TransactionBuilder {
     /// # Errors
     /// Returns the first structural rule that the transaction violates.
     pub fn build(self, salt: [u8; 32]) -> Result<WireTransaction, BuildError> {
-        WireTransaction::new(TransactionParts { salt, ..self.parts })
+        let mut parts = TransactionParts { salt, ..self.parts };
+        if let Some(submitter) = parts.submitter.take() {
+            let mut signers = parts.commands.iter().flat_map(|command| &command.signers);
+            if parts.needs_notary() || signers.any(|signer| *signer != submitter) {
+                parts.submitter = Some(submitter);
+            }
+        }
+        WireTransaction::new(parts)
     }
 }
 

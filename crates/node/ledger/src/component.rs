@@ -1,13 +1,13 @@
 //! The components of a transaction, their groups, and the computation of the transaction ID.
 //!
-//! A transaction consists of nine component groups, numbered as in Corda. Each component is hashed
-//! with a nonce derived from the transaction's salt, so a hidden component cannot be guessed from
-//! its hash. The leaves of each group form a Merkle tree. The nine group roots form another tree,
+//! A transaction consists of ten component groups: Corda's nine, and the submitter. Each component
+//! is hashed with a nonce derived from the transaction's salt, so a hidden one cannot be guessed
+//! from its hash. The leaves of each group form a Merkle tree. The group roots form another tree,
 //! whose root is the transaction ID. Integers in hashes are big-endian.
 //!
 //! ```text
 //! nonce = SHA-256d(salt ‖ group: u32 ‖ index: u32)     leaf = SHA-256d(nonce ‖ component)
-//! group = Merkle root of leaves, ALL_ONES if none      id   = Merkle root of groups 0..=8
+//! group = Merkle root of leaves, ALL_ONES if none      id   = Merkle root of groups 0..=9
 //! ```
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -23,10 +23,10 @@ use crate::{
 };
 
 /// The number of component groups in a transaction.
-pub const GROUP_COUNT: usize = 9;
+pub const GROUP_COUNT: usize = 10;
 
-/// The component groups of a transaction, numbered as in Corda. The numbers are hashed into the
-/// transaction ID.
+/// The component groups of a transaction. The first nine are numbered as in Corda. The numbers are
+/// hashed into the transaction ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, BorshSerialize, BorshDeserialize)]
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
@@ -49,6 +49,8 @@ pub enum ComponentGroup {
     References = 7,
     /// The hash of the network parameters, if any.
     Parameters = 8,
+    /// The only key that may request notarisation, if any.
+    Submitter = 9,
 }
 
 impl ComponentGroup {
@@ -63,9 +65,10 @@ impl ComponentGroup {
         Self::Signers,
         Self::References,
         Self::Parameters,
+        Self::Submitter,
     ];
 
-    /// Returns the component group's number, which is the same as in Corda.
+    /// Returns the component group's number.
     pub const fn number(self) -> usize {
         self as usize
     }
@@ -78,7 +81,7 @@ impl ComponentGroup {
             Self::Commands | Self::Signers => limits::MAX_COMMANDS,
             Self::Attachments => limits::MAX_ATTACHMENTS,
             Self::References => limits::MAX_REFERENCES,
-            Self::Notary | Self::TimeWindow | Self::Parameters => 1,
+            Self::Notary | Self::TimeWindow | Self::Parameters | Self::Submitter => 1,
         }
     }
 
@@ -93,6 +96,7 @@ impl ComponentGroup {
             Self::Signers => "signers of a command",
             Self::References => "reference input",
             Self::Parameters => "network parameters hash",
+            Self::Submitter => "submitter",
         }
     }
 }
@@ -127,6 +131,8 @@ pub enum Component {
     Reference(StateRef),
     /// The hash of the network parameters under which the transaction was built.
     Parameters(SecureHash),
+    /// The only key that may request notarisation.
+    Submitter(PublicKey),
 }
 
 impl Component {
@@ -142,6 +148,7 @@ impl Component {
             Self::Signers(_) => ComponentGroup::Signers,
             Self::Reference(_) => ComponentGroup::References,
             Self::Parameters(_) => ComponentGroup::Parameters,
+            Self::Submitter(_) => ComponentGroup::Submitter,
         }
     }
 
@@ -163,6 +170,7 @@ impl Component {
             ComponentGroup::Signers => Self::Signers(read(group, bytes)?),
             ComponentGroup::References => Self::Reference(read(group, bytes)?),
             ComponentGroup::Parameters => Self::Parameters(read(group, bytes)?),
+            ComponentGroup::Submitter => Self::Submitter(read(group, bytes)?),
         })
     }
 }

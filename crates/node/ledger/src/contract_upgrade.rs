@@ -128,6 +128,7 @@ pub fn build(
     states: &[(StateAndRef, UpgradedState)],
     code: SecureHash,
     now: Timestamp,
+    submitter: PublicKey,
     salt: [u8; 32],
 ) -> Result<WireTransaction, BuildError> {
     let (first, _) = states.first().ok_or(BuildError::Empty)?;
@@ -139,7 +140,7 @@ pub fn build(
         let output = new.output(&old.state, code);
         builder = builder.add_input(old).add_output(output);
     }
-    builder.build(salt)
+    builder.submitter(submitter).build(salt)
 }
 
 /// Checks the rules that do not need the input states, and returns the new contract.

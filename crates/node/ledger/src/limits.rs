@@ -141,10 +141,10 @@ pub const MAX_MAP_POLL_MILLIS: u32 = 86_400_000;
 /// Maximum length of a host name, in bytes.
 pub const MAX_HOST_BYTES: usize = 253;
 
-/// Maximum number of components in a transaction. The `+ 3` counts the notary, the time window and
-/// the network parameters hash.
+/// Maximum number of components in a transaction. The `+ 4` counts the notary, the time window,
+/// the network parameters hash and the submitter.
 pub(crate) const MAX_COMPONENTS: usize =
-    MAX_INPUTS + MAX_REFERENCES + MAX_OUTPUTS + 2 * MAX_COMMANDS + MAX_ATTACHMENTS + 3;
+    MAX_INPUTS + MAX_REFERENCES + MAX_OUTPUTS + 2 * MAX_COMMANDS + MAX_ATTACHMENTS + 4;
 
 // A value fits in a message as base64 inside JSON inside an envelope.
 const _: () =

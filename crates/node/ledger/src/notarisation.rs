@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use quorate_identity::{
-    KeyPair, Party, PublicKey, Signature, SignatureError, SigningError, SigningKey,
+    KeyPair, Party, PublicKey, SecureHash, Signature, SignatureError, SigningError, SigningKey,
 };
 use serde::{Deserialize, Serialize};
 
@@ -75,6 +75,14 @@ impl NotarisationRequest {
         let inputs = wire.inputs().iter();
         let references = wire.references().iter();
         Self::new(inputs.copied(), references.copied(), wire.id())
+    }
+
+    /// Creates the request that cancels transaction `tx` by spending its
+    /// [marker](StateRef::cancellation_marker).
+    pub fn for_cancellation(tx: TxId) -> Self {
+        // The preimage is shorter than a Merkle node, so no transaction has this ID.
+        let spender = SecureHash::sha256_parts(&[b"quorate cancellation", tx.as_bytes()]);
+        Self::new([StateRef::cancellation_marker(tx)], [], TxId::new(spender))
     }
 
     /// Returns the input states to mark as consumed, in ascending order.
@@ -154,11 +162,19 @@ pub enum NotarisationPayload {
         /// The transactions that produced the input and reference states, in topological order.
         dependencies: Vec<SignedTransaction>,
     },
+    /// Asks either kind of notary never to commit a transaction. The response is
+    /// [`NotaryError::Cancelled`], or the signature if the transaction is already committed.
+    Cancellation {
+        /// The ID of the transaction. Knowing it is the authority to cancel.
+        tx: TxId,
+        /// The notary of the transaction.
+        notary: Party,
+    },
 }
 
 impl NotarisationPayload {
     /// Builds the tear-off for a non-validating notary, which reveals the inputs, reference states,
-    /// time window, notary and network parameters hash.
+    /// time window, notary, network parameters hash and submitter.
     ///
     /// # Errors
     /// Returns an error if the transaction has none of these components, in which case it needs no
@@ -175,6 +191,7 @@ impl NotarisationPayload {
                 NotarisationRequest::new(filtered.inputs(), filtered.references(), filtered.id())
             }
             Self::Full { tx, .. } => NotarisationRequest::for_transaction(tx.wire()),
+            Self::Cancellation { tx, .. } => NotarisationRequest::for_cancellation(*tx),
         }
     }
 
@@ -183,6 +200,7 @@ impl NotarisationPayload {
         match self {
             Self::Filtered(filtered) => filtered.id(),
             Self::Full { tx, .. } => tx.id(),
+            Self::Cancellation { tx, .. } => *tx,
         }
     }
 
@@ -191,6 +209,7 @@ impl NotarisationPayload {
         match self {
             Self::Filtered(filtered) => filtered.notary(),
             Self::Full { tx, .. } => tx.wire().notary(),
+            Self::Cancellation { notary, .. } => Some(notary),
         }
     }
 
@@ -199,6 +218,15 @@ impl NotarisationPayload {
         match self {
             Self::Filtered(filtered) => filtered.time_window(),
             Self::Full { tx, .. } => tx.wire().time_window(),
+            Self::Cancellation { .. } => None,
+        }
+    }
+
+    fn submitter(&self) -> Option<&PublicKey> {
+        match self {
+            Self::Filtered(filtered) => filtered.submitter(),
+            Self::Full { tx, .. } => tx.wire().submitter(),
+            Self::Cancellation { .. } => None,
         }
     }
 
@@ -210,18 +238,19 @@ impl NotarisationPayload {
                 filtered.verify()?;
                 VISIBLE_TO_NOTARY.iter().try_for_each(|&group| filtered.check_all_visible(group))
             }
-            Self::Full { .. } => Ok(()),
+            Self::Full { .. } | Self::Cancellation { .. } => Ok(()),
         }
     }
 }
 
 /// The component groups that must be fully visible to a non-validating notary.
-const VISIBLE_TO_NOTARY: [ComponentGroup; 5] = [
+const VISIBLE_TO_NOTARY: [ComponentGroup; 6] = [
     ComponentGroup::Inputs,
     ComponentGroup::Notary,
     ComponentGroup::TimeWindow,
     ComponentGroup::References,
     ComponentGroup::Parameters,
+    ComponentGroup::Submitter,
 ];
 
 /// The message that a requester sends to a notary: the transaction data and a signature over the
@@ -239,6 +268,56 @@ impl NotarisationMessage {
     pub fn new(payload: NotarisationPayload, requester: &KeyPair) -> Self {
         let request_signature = payload.request().sign(requester);
         Self { payload, request_signature }
+    }
+
+    /// Checks everything that `notary` can check without its database, its clock or contracts, and
+    /// returns the statement that `requester` has signed.
+    ///
+    /// # Errors
+    /// Returns the notary's refusal.
+    pub fn validate(
+        &self,
+        notary: &Party,
+        requester: &Party,
+    ) -> Result<NotarisationRequest, NotaryError> {
+        let payload = &self.payload;
+        payload
+            .check_complete()
+            .map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
+        if payload.notary() != Some(notary) {
+            return Err(NotaryError::WrongNotary {
+                wanted: payload.notary().cloned(),
+                asked: notary.clone(),
+            });
+        }
+        let signature = &self.request_signature;
+        if signature.by != requester.owning_key {
+            let reason = format!("the signing key does not belong to {}", requester.name);
+            return Err(NotaryError::RequestSignatureInvalid(reason));
+        }
+        if payload.submitter().is_some_and(|submitter| *submitter != signature.by) {
+            let reason = format!("{} is not the submitter of the transaction", requester.name);
+            return Err(NotaryError::RequestSignatureInvalid(reason));
+        }
+        let request = payload.request();
+        request
+            .verify(signature)
+            .map_err(|error| NotaryError::RequestSignatureInvalid(error.to_string()))?;
+        if matches!(payload, NotarisationPayload::Cancellation { .. }) {
+            return Ok(request);
+        }
+        if request.inputs.iter().chain(&request.references).any(StateRef::is_cancellation_marker) {
+            let reason = "the transaction uses a state that no transaction can produce";
+            return Err(NotaryError::TransactionInvalid(reason.to_owned()));
+        }
+        let has_states = !request.inputs.is_empty() || !request.references.is_empty();
+        if !has_states && payload.time_window().is_none() && payload.submitter().is_none() {
+            // The signature could be misused as the consent of a party with the same key.
+            let reason = "the transaction has no inputs, references, time window or submitter, \
+                          and needs no notary";
+            return Err(NotaryError::TransactionInvalid(reason.to_owned()));
+        }
+        Ok(request)
     }
 
     /// Returns the versioned canonical encoding of the message.

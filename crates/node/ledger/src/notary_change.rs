@@ -9,7 +9,7 @@
 //! This module only builds such transactions. [`WireTransaction`] checks their structure, and
 //! [`LedgerTransaction::verify`](crate::LedgerTransaction::verify) checks the other rules.
 
-use quorate_identity::Party;
+use quorate_identity::{Party, PublicKey};
 
 use crate::{
     builder::TransactionBuilder,
@@ -25,6 +25,7 @@ use crate::{
 pub fn build(
     states: &[StateAndRef],
     to: &Party,
+    submitter: PublicKey,
     salt: [u8; 32],
 ) -> Result<WireTransaction, BuildError> {
     let from = &states.first().ok_or(BuildError::Empty)?.state.notary;
@@ -40,5 +41,5 @@ pub fn build(
         state.notary = to.clone();
         builder = builder.add_input(*reference).add_output(state);
     }
-    builder.build(salt)
+    builder.submitter(submitter).build(salt)
 }

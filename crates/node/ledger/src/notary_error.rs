@@ -94,9 +94,22 @@ pub enum NotaryError {
     /// A notary failure that no other variant covers. Retrying the request may succeed.
     #[error("the notary cannot process the request: {0}")]
     General(String),
+    /// A party has cancelled the transaction. This error is permanent.
+    #[error("one of its parties has cancelled it")]
+    Cancelled,
 }
 
 impl NotaryError {
+    /// Returns the error for transaction `tx`, of whose states `consumed` are spent. They may
+    /// include its [cancellation marker](StateRef::cancellation_marker).
+    pub fn for_spent_states(tx: TxId, mut consumed: BTreeMap<StateRef, ConsumingTx>) -> Self {
+        let is_cancelled = consumed.remove(&StateRef::cancellation_marker(tx)).is_some();
+        match is_cancelled && consumed.is_empty() {
+            true => Self::Cancelled,
+            false => Self::Conflict { tx, consumed },
+        }
+    }
+
     /// Cuts the error's text to [`MAX_REASON_BYTES`].
     pub(crate) fn truncate(&mut self) {
         if let Self::TransactionInvalid(reason)
@@ -108,16 +121,9 @@ impl NotaryError {
     }
 
     /// Returns true if the error proves that no node of the notary can ever notarise the
-    /// transaction.
+    /// transaction, whoever submits it. Any other error concerns one request to one worker.
     pub fn is_final(&self) -> bool {
-        match self {
-            Self::Conflict { .. }
-            | Self::TransactionInvalid(_)
-            | Self::RequestSignatureInvalid(_)
-            | Self::WrongNotary { .. } => true,
-            // Another notary node may have accepted the request within the time window.
-            Self::TimeWindowInvalid { .. } | Self::Overloaded { .. } | Self::General(_) => false,
-        }
+        matches!(self, Self::Conflict { .. } | Self::Cancelled)
     }
 
     /// Returns true if retrying the same request later may succeed.

@@ -130,6 +130,18 @@ impl StateRef {
     pub const fn new(tx: TxId, index: u32) -> Self {
         Self { tx, index }
     }
+
+    /// Returns the state that a notary spends to cancel transaction `tx`. No transaction has that
+    /// many outputs. The notary treats the marker as a reference state of `tx`.
+    pub const fn cancellation_marker(tx: TxId) -> Self {
+        Self::new(tx, u32::MAX)
+    }
+
+    /// Returns true if this is the [cancellation marker](Self::cancellation_marker) of its
+    /// transaction.
+    pub const fn is_cancellation_marker(&self) -> bool {
+        self.index == u32::MAX
+    }
 }
 
 impl fmt::Display for StateRef {

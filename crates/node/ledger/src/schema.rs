@@ -595,6 +595,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "vault_pool",
     "vault_produced",
     "vault_states",
+    "void_transactions",
     "vault_subpool",
     "vault_unconsumed",
     "vault_unconsumed_order",

@@ -302,6 +302,14 @@ impl FilteredTransaction {
         }
     }
 
+    /// Returns the submitter, if the transaction has one and it is visible.
+    pub fn submitter(&self) -> Option<&PublicKey> {
+        match self.visible_in(ComponentGroup::Submitter).next() {
+            Some((_, Component::Submitter(key))) => Some(key),
+            _ => None,
+        }
+    }
+
     /// Returns the network parameters hash, if the transaction has one and it is visible.
     pub fn parameters(&self) -> Option<SecureHash> {
         match self.visible_in(ComponentGroup::Parameters).next() {

@@ -90,6 +90,7 @@ pub(crate) struct TransactionParts {
     pub(crate) time_window: Option<TimeWindow>,
     pub(crate) references: Vec<StateRef>,
     pub(crate) parameters: Option<SecureHash>,
+    pub(crate) submitter: Option<PublicKey>,
 }
 
 /// The error returned when a transaction violates a structural rule, which is a rule that can be
@@ -124,8 +125,8 @@ pub enum BuildError {
          contracts can already read inputs"
     )]
     InputAndReference(StateRef),
-    /// The transaction has inputs, reference states or a time window, but no notary.
-    #[error("a transaction with inputs, references or a time window needs a notary")]
+    /// The transaction has inputs, reference states, a time window or a submitter, but no notary.
+    #[error("a transaction with a submitter, inputs, references or a time window needs a notary")]
     NoNotary,
     /// An output has a different notary from the transaction.
     #[error(
@@ -329,8 +330,19 @@ impl WireTransaction {
         values_of(self.outputs())
     }
 
-    /// Returns true if the transaction must be notarised, because it has inputs, reference states
-    /// or a time window.
+    /// Returns the only key that may request notarisation. `None` lets every member request it.
+    pub fn submitter(&self) -> Option<&PublicKey> {
+        self.parts.submitter.as_ref()
+    }
+
+    /// Returns the states that must be unspent when the notary commits the transaction: its inputs,
+    /// its reference states and its [cancellation marker](StateRef::cancellation_marker).
+    pub fn required_unspent(&self) -> Vec<StateRef> {
+        [self.inputs(), self.references(), &[StateRef::cancellation_marker(self.id)]].concat()
+    }
+
+    /// Returns true if the transaction must be notarised, because it has inputs, reference states,
+    /// a time window or a submitter.
     pub fn needs_notary(&self) -> bool {
         self.parts.needs_notary()
     }
@@ -369,6 +381,7 @@ impl WireTransaction {
             .chain(signers.map(Component::Signers))
             .chain(parts.references.iter().copied().map(Component::Reference))
             .chain(parts.parameters.map(Component::Parameters))
+            .chain(parts.submitter.clone().map(Component::Submitter))
     }
 
     pub(crate) fn encode_groups(&self) -> EncodedGroups {
@@ -416,8 +429,11 @@ impl fmt::Debug for WireTransaction {
 }
 
 impl TransactionParts {
-    fn needs_notary(&self) -> bool {
-        !self.inputs.is_empty() || !self.references.is_empty() || self.time_window.is_some()
+    pub(crate) fn needs_notary(&self) -> bool {
+        !self.inputs.is_empty()
+            || !self.references.is_empty()
+            || self.time_window.is_some()
+            || self.submitter.is_some()
     }
 
     fn required_signers(&self) -> BTreeSet<PublicKey> {
@@ -551,6 +567,7 @@ impl TransactionParts {
             encoded(commands().map(|command| &command.signers)),
             encoded(&self.references),
             encoded(self.parameters),
+            encoded(&self.submitter),
         ]
     }
 
@@ -570,6 +587,7 @@ impl TransactionParts {
                     Component::Signers(keys) => signers.push(keys),
                     Component::Reference(reference) => parts.references.push(reference),
                     Component::Parameters(hash) => parts.parameters = Some(hash),
+                    Component::Submitter(key) => parts.submitter = Some(key),
                 }
             }
         }

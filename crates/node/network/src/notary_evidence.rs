@@ -4,6 +4,9 @@
 //! notary saw when it signed them. It responds only to that notary's own workers. The notary trusts
 //! its own signatures and nothing else, so a member can withhold a spend but cannot invent one.
 //! When a transaction is archived, its tear-off stays in the database.
+//!
+//! A member also returns the ids of its void transactions. They need no proof, because every member
+//! that knows an id may cancel it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,6 +59,8 @@ impl PeerQuery for EvidenceQuery {
 pub struct EvidencePage {
     /// May be empty even if more pages follow.
     items: Vec<Evidence>,
+    /// The transactions of this notary that the member has recorded as void.
+    pub cancelled: Vec<TxId>,
     /// The start of the next page, or `None` if this is the last.
     pub next: Option<Cursor>,
 }
@@ -65,7 +70,7 @@ impl EvidencePage {
     /// `query`.
     pub fn verify(&self, query: &EvidenceQuery) -> Option<BTreeMap<TxId, Vec<StateRef>>> {
         let advances = self.next.is_none_or(|next| next > query.from);
-        if !advances || self.items.len() > MAX_PAGE_TRANSACTIONS {
+        if !advances || self.items.len() + self.cancelled.len() > MAX_PAGE_TRANSACTIONS {
             return None;
         }
         let spends = self.items.iter().map(|(tear_off, signature)| {
@@ -120,6 +125,8 @@ pub async fn read_page(
     let limit = MAX_PAGE_TRANSACTIONS as u32 + 1;
     let mut listed = store.final_transactions_from(&from, limit).await?;
     listed.extend(store.tombstones_from(&from, limit).await?);
+    let void = store.void_transactions_from(&query.notary.name, &from, limit).await?;
+    listed.extend(void.iter().map(|id| (*id, 0)));
     // The sort is stable, so an archived transaction that is stored again keeps its stored size.
     listed.sort_by_key(|(id, _)| *id);
     listed.dedup_by_key(|(id, _)| *id);
@@ -132,8 +139,11 @@ pub async fn read_page(
         }
         ids.push(*id);
     }
-    let mut page =
-        EvidencePage { items: Vec::new(), next: listed.get(ids.len()).map(|(id, _)| cursor(id)) };
+    let mut page = EvidencePage {
+        items: Vec::new(),
+        cancelled: Vec::new(),
+        next: listed.get(ids.len()).map(|(id, _)| cursor(id)),
+    };
     let mut page_bytes = canonical::encode(&page).len();
     let stored = store.transactions(&ids).await?;
     let archived = store.archived_evidence(&ids).await?;
@@ -142,16 +152,21 @@ pub async fn read_page(
             Some(bytes) => Some(decode_evidence(id, bytes)?),
             None => stored.get(id).and_then(|it| evidence(&it.transaction)),
         };
-        let Some(item) = item.filter(|(tear_off, _)| tear_off.notary() == Some(&query.notary))
-        else {
-            continue;
+        let item = item.filter(|(tear_off, _)| tear_off.notary() == Some(&query.notary));
+        page_bytes += match &item {
+            Some(item) => canonical::encode(item).len(),
+            None if void.contains(id) => id.as_bytes().len(),
+            None => continue,
         };
-        page_bytes += canonical::encode(&item).len();
-        if page_bytes > max_bytes.min(MAX_PAGE_BYTES) && !page.items.is_empty() {
+        let is_first = page.items.is_empty() && page.cancelled.is_empty();
+        if page_bytes > max_bytes.min(MAX_PAGE_BYTES) && !is_first {
             page.next = Some(cursor(id));
             break;
         }
-        page.items.push(item);
+        match item {
+            Some(item) => page.items.push(item),
+            None => page.cancelled.push(*id),
+        }
     }
     Ok(page)
 }
@@ -172,11 +187,11 @@ fn decode_evidence(id: &TxId, bytes: &[u8]) -> Result<Evidence, quorate_storage:
     })
 }
 
-/// Returns the evidence that the notary signed `transaction`, or `None` if the transaction has no
-/// inputs or lacks that signature.
+/// Returns the evidence that the notary signed `transaction`, or `None` if the transaction needs or
+/// has no such signature. A notary that forgot a transaction without inputs would cancel it.
 fn evidence(transaction: &SignedTransaction) -> Option<Evidence> {
     let wire = transaction.wire();
-    let notary = wire.notary().filter(|_| !wire.inputs().is_empty())?;
+    let notary = wire.notary().filter(|_| wire.needs_notary())?;
     let mut signatures = transaction.signatures().iter();
     let signature = signatures.find(|signature| signature.by == notary.owning_key)?;
     let visible = [ComponentGroup::Inputs, ComponentGroup::Notary];

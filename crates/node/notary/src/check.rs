@@ -2,7 +2,7 @@
 
 use quorate_identity::Party;
 use quorate_ledger::{
-    NotarisationMessage, NotarisationPayload, NotaryError, TimeWindow, Timestamp, TxId,
+    NotarisationMessage, NotarisationPayload, NotaryError, StateRef, TimeWindow, Timestamp, TxId,
 };
 use quorate_storage::NotaryEntry;
 
@@ -11,6 +11,9 @@ use quorate_storage::NotaryEntry;
 pub(crate) struct ValidatedRequest {
     entry: NotaryEntry,
     pub(crate) window: Option<TimeWindow>,
+    /// For a cancellation, the spend of the transaction's marker. It is decided first, and `entry`
+    /// then only looks the transaction up.
+    pub(crate) cancellation: Option<NotaryEntry>,
 }
 
 impl ValidatedRequest {
@@ -20,7 +23,8 @@ impl ValidatedRequest {
 
     /// Returns the number of input and reference states in the request.
     pub(crate) fn state_count(&self) -> usize {
-        self.entry.inputs.len() + self.entry.references.len()
+        let states = self.entry.inputs.iter().chain(&self.entry.references);
+        states.filter(|state| !state.is_cancellation_marker()).count()
     }
 
     /// Returns the request in the form that the store commits, checking its time window at `now`.
@@ -53,39 +57,22 @@ pub(crate) fn validate_request(
     if validating && matches!(payload, NotarisationPayload::Filtered(_)) {
         return Err(full_transaction_required());
     }
-    payload.check_complete().map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
-    if payload.notary() != Some(notary) {
-        return Err(NotaryError::WrongNotary {
-            wanted: payload.notary().cloned(),
-            asked: notary.clone(),
-        });
+    let request = message.validate(notary, requester)?;
+    let tx = payload.id();
+    let mut entry = NotaryEntry {
+        tx: request.tx(),
+        inputs: request.inputs().iter().copied().collect(),
+        references: request.references().iter().copied().collect(),
+        requester: requester.name.clone(),
+        request_signature: message.request_signature.signature.as_bytes().to_vec(),
+        within_time_window: true,
+    };
+    let mut cancellation = None;
+    if matches!(payload, NotarisationPayload::Cancellation { .. }) {
+        cancellation = Some(entry.clone());
+        entry.tx = tx;
+        entry.inputs.clear();
     }
-    let signature = &message.request_signature;
-    if signature.by != requester.owning_key {
-        let reason = format!("the signing key does not belong to {}", requester.name);
-        return Err(NotaryError::RequestSignatureInvalid(reason));
-    }
-    let request = payload.request();
-    request
-        .verify(signature)
-        .map_err(|error| NotaryError::RequestSignatureInvalid(error.to_string()))?;
-    let window = payload.time_window();
-    if request.inputs().is_empty() && request.references().is_empty() && window.is_none() {
-        // The transaction needs no notarisation, and the signature could be misused as the consent
-        // of a party with the same key.
-        let reason =
-            "the transaction has no inputs, references or time window, and needs no notary";
-        return Err(NotaryError::TransactionInvalid(reason.to_owned()));
-    }
-    Ok(ValidatedRequest {
-        window,
-        entry: NotaryEntry {
-            tx: request.tx(),
-            inputs: request.inputs().iter().copied().collect(),
-            references: request.references().iter().copied().collect(),
-            requester: requester.name.clone(),
-            request_signature: signature.signature.as_bytes().to_vec(),
-            within_time_window: false,
-        },
-    })
+    entry.references.push(StateRef::cancellation_marker(tx));
+    Ok(ValidatedRequest { entry, window: payload.time_window(), cancellation })
 }

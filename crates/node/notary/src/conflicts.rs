@@ -39,9 +39,9 @@ impl RecentConflicts {
 
     pub(crate) fn record(&self, at: Timestamp, entries: &[NotaryEntry], results: &[NotaryResult]) {
         for (entry, result) in entries.iter().zip(results) {
-            if let NotaryResult::Conflict(states) = result
-                && let Some(state) = states.keys().next()
-            {
+            let NotaryResult::Conflict(states) = result else { continue };
+            let mut states = states.keys().filter(|state| !state.is_cancellation_marker());
+            if let Some(state) = states.next() {
                 let mut conflicts = lock(&self.0);
                 conflicts.truncate(MAX_RECENT_CONFLICTS - 1);
                 conflicts.push_front(Conflict {
@@ -49,7 +49,7 @@ impl RecentConflicts {
                     requester: entry.requester.clone(),
                     tx: entry.tx,
                     state: *state,
-                    state_count: states.len() as u64,
+                    state_count: 1 + states.count() as u64,
                 });
             }
         }

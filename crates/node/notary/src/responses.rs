@@ -145,7 +145,7 @@ impl BatchResponder {
                 None => undecided(),
             },
             (NotaryResult::Conflict(consumed), _) => {
-                NotaryError::Conflict { tx: *tx, consumed: consumed.clone() }
+                NotaryError::for_spent_states(*tx, consumed.clone())
             }
             // A cluster decides with the log's time, which can be ahead of this worker's. A refusal
             // would then name a time inside the window.

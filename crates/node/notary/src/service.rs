@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use quorate_flow::InboxId;
 use quorate_identity::{Party, SigningError, X500Name};
 use quorate_ledger::{
-    NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest, Timestamp,
+    NotarisationMessage, NotarisationPayload, NotarisationResponse, NotaryError, RequestDigest,
+    StateRef, Timestamp,
 };
 use quorate_runtime::tasks::{self, TaskFailure, error_chain};
 use quorate_runtime::{Clock, Shutdown, Tasks};
@@ -302,7 +303,7 @@ impl Service {
     }
 
     /// Decodes and validates a request that came directly from a peer. No flow has verified its
-    /// transaction, so a validating notary rejects it.
+    /// transaction, so a validating notary accepts only a cancellation.
     fn decode_and_validate(
         &self,
         sender: &X500Name,
@@ -311,10 +312,13 @@ impl Service {
         let Some(bytes) = request else {
             return Err(NotaryError::General("the request is empty".to_owned()));
         };
-        if self.options.validating {
+        let message = NotarisationMessage::decode(bytes);
+        let payload = message.as_ref().map(|message| &message.payload);
+        let is_cancellation = matches!(payload, Ok(NotarisationPayload::Cancellation { .. }));
+        if !is_cancellation && self.options.validating {
             return Err(full_transaction_required());
         }
-        if (self.is_listed_as_validating)() {
+        if !is_cancellation && (self.is_listed_as_validating)() {
             // The refusal is not final: the request may have been signed under earlier parameters.
             return Err(NotaryError::General(
                 "the network parameters list this notary as validating, so it needs the whole \
@@ -327,8 +331,8 @@ impl Service {
                 "{sender} is not in the notary's network map; send its node info to the notary"
             ))
         })?;
-        let message = NotarisationMessage::decode(bytes)
-            .map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
+        let message =
+            message.map_err(|error| NotaryError::TransactionInvalid(error.to_string()))?;
         self.validate(&requester, &message)
     }
 
@@ -408,21 +412,28 @@ impl Service {
         let mut entries: Vec<NotaryEntry> = Vec::new();
         let mut transactions = Vec::new();
         let mut conditions = Vec::new();
+        // The indices of the entries that belong to no cancellation.
+        let mut notarisations = Vec::new();
         let mut consumed = Vec::new();
         let mut sessions = Vec::new();
         let mut callers = Vec::new();
         for (index, request) in requests.iter().enumerate() {
             let status = match &request.validation {
                 Ok(checked) => {
+                    if let Some(cancellation) = &checked.cancellation {
+                        transactions.push((cancellation.tx, None));
+                        conditions.push(Conditions { window: None, is_valid: true });
+                        entries.push(cancellation.clone());
+                    } else {
+                        notarisations.push(entries.len());
+                    }
+                    let is_valid = request.invalid.is_none() && checked.cancellation.is_none();
                     let mut entry = checked.entry_at(now);
                     // Outside its time window, only an already committed transaction succeeds.
-                    entry.within_time_window &= request.invalid.is_none();
+                    entry.within_time_window &= is_valid;
                     let index = entries.len();
                     transactions.push((entry.tx, checked.window));
-                    conditions.push(Conditions {
-                        window: checked.window,
-                        is_valid: request.invalid.is_none(),
-                    });
+                    conditions.push(Conditions { window: checked.window, is_valid });
                     entries.push(entry);
                     match request.invalid.clone() {
                         None => RequestStatus::InBatch(index),
@@ -464,7 +475,7 @@ impl Service {
             Ok(committed) => committed,
             Err(rejection) => return Ok(Err(rejection)),
         };
-        self.record_metrics(requests, &results);
+        self.record_metrics(requests, notarisations.iter().filter_map(|index| results.get(*index)));
         self.conflicts.record(now, &entries, &results);
         sink(queued);
         if callers.is_empty() {
@@ -534,10 +545,20 @@ impl Service {
         }
     }
 
-    fn record_metrics(&self, requests: &[RequestData], results: &[NotaryResult]) {
+    fn record_metrics<'a>(
+        &self,
+        requests: &[RequestData],
+        results: impl Iterator<Item = &'a NotaryResult>,
+    ) {
         for result in results {
             match result {
                 NotaryResult::Committed => self.metrics.commits.inc(),
+                // A request that arrives after its cancellation is not an attempted double spend.
+                NotaryResult::Conflict(states)
+                    if states.keys().all(StateRef::is_cancellation_marker) =>
+                {
+                    self.metrics.rejections.inc();
+                }
                 NotaryResult::Conflict(_) => self.metrics.conflicts.inc(),
                 NotaryResult::OutsideTimeWindow => self.metrics.rejections.inc(),
                 NotaryResult::Undecided => self.metrics.overloads.inc(),

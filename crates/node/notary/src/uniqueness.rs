@@ -33,7 +33,7 @@ pub struct Batch {
 pub struct Conditions {
     /// The period in which the transaction may be notarised.
     pub window: Option<TimeWindow>,
-    /// False if a validating notary has found the transaction invalid.
+    /// False if a validating notary has found the transaction invalid, or if the request cancels it.
     pub is_valid: bool,
 }
 

@@ -126,6 +126,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) consumed_in: Vec<(InboxId, PartitionSet)>,
     pub(crate) outgoing: Vec<Outgoing>,
     pub(crate) recordings: Vec<PreparedRecording>,
+    /// See [`quorate_flow::StepCommit::abandoned`].
+    pub(crate) abandoned: Vec<TxId>,
     pub(crate) distributions: Vec<quorate_flow::Distribution>,
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
     pub(crate) unscheduled: Vec<StateRef>,
@@ -194,6 +196,7 @@ impl PreparedUnit {
         let mut outgoing = Vec::new();
         let mut recordings = Vec::new();
         for step in unit.steps {
+            prepared.abandoned.extend(step.abandoned());
             prepared.consumed.extend(step.consumed);
             outgoing.extend(step.outgoing);
             recordings.extend(step.recordings);

@@ -257,6 +257,29 @@ impl Store {
         self.fetch_all(operation, sql, parameters, decode).await
     }
 
+    /// Returns whether a transaction is in flight although its flow has ended without a result.
+    pub async fn is_abandoned(&self, tx: TxId) -> Result<bool, Error> {
+        let sql =
+            "SELECT tx_id FROM transactions WHERE tx_id = $1 AND status < 1 AND abandoned = 1";
+        let decode = |row: &Row| row.tx_id(0);
+        let found = self.fetch_all("reading a transaction", sql, values![&tx], decode).await?;
+        Ok(!found.is_empty())
+    }
+
+    /// Returns up to `limit` transactions of `notary` that were recorded as void, ordered by id.
+    /// The first id is the lowest that is not less than `from`.
+    pub async fn void_transactions_from(
+        &self,
+        notary: &X500Name,
+        from: &[u8],
+        limit: u32,
+    ) -> Result<Vec<TxId>, Error> {
+        let sql = "SELECT tx_id FROM void_transactions
+                   WHERE notary = $1 AND tx_id >= $2 ORDER BY tx_id LIMIT $3";
+        let decode = |row: &Row| row.tx_id(0);
+        self.fetch_all("listing void transactions", sql, values![notary, from, limit], decode).await
+    }
+
     /// Resolves state references to the outputs of stored final transactions, including states that
     /// belong to other nodes. Unknown references are omitted.
     pub async fn states(

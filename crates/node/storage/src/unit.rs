@@ -396,6 +396,9 @@ pub struct SignedSpends {
     pub is_proof: bool,
     /// The inputs of each transaction.
     pub spends: BTreeMap<TxId, Vec<StateRef>>,
+    /// The transactions that the node has recorded as void. They are cancelled again, which does
+    /// not affect one that is committed.
+    pub cancelled: Vec<TxId>,
 }
 
 /// A message that has been added to a peer's outbox.

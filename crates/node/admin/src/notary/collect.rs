@@ -8,7 +8,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use quorate_identity::X500Name;
 use quorate_ledger::{StateRef, TxId};
 use quorate_node::{OfflineNode, SpentStates};
-use quorate_node_network::notary_evidence::{Cursor, EvidenceQuery, read_page};
+use quorate_node_network::notary_evidence::{Cursor, EvidencePage, EvidenceQuery, read_page};
 use quorate_node_network::peer_queries::QueryError;
 use quorate_runtime::tasks::error_chain;
 use quorate_storage::{NotaryRepair, SignedSpends, UnitOfWork, Writer};
@@ -30,8 +30,8 @@ const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ATTEMPTS: u32 = 3;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
-/// The verified inputs of a page's transactions, and the start of the next page.
-type Page = (BTreeMap<TxId, Vec<StateRef>>, Option<Cursor>);
+/// The verified inputs of a page's transactions, and the page itself.
+type Page = (BTreeMap<TxId, Vec<StateRef>>, EvidencePage);
 
 #[derive(Debug, thiserror::Error)]
 enum PageError {
@@ -90,15 +90,16 @@ impl<'a> Collector<'a> {
             let Some(from) = member.next else { break };
             let mut unit = UnitOfWork::new();
             match self.fetch_with_retries(&member.name, from).await {
-                Ok((spends, next)) => {
+                Ok((spends, page)) => {
                     self.compare(&spends, &mut member).await?;
-                    member.next = next;
+                    member.next = page.next;
                     member.failure = None;
                     unit.notary_repair = Some(NotaryRepair::Import(SignedSpends {
                         member: member.name.clone(),
                         // A validating notary also stores what it has signed but never sent.
                         is_proof: !self.is_own(&member.name),
                         spends,
+                        cancelled: page.cancelled,
                     }));
                 }
                 Err(error) => member.failure = Some(error_chain(&error)),
@@ -172,6 +173,6 @@ impl<'a> Collector<'a> {
             let asking = self.node.peers().ask(member, query.clone(), PAGE_TIMEOUT);
             asking.await?
         };
-        Ok((page.verify(&query).ok_or(PageError::Invalid)?, page.next))
+        Ok((page.verify(&query).ok_or(PageError::Invalid)?, page))
     }
 }

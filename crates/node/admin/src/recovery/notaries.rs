@@ -186,5 +186,5 @@ impl Comparison<'_> {
 }
 
 fn used_states(transaction: &SignedTransaction) -> Vec<StateRef> {
-    [transaction.wire().inputs(), transaction.wire().references()].concat()
+    transaction.wire().required_unspent()
 }

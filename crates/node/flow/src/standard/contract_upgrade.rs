@@ -172,7 +172,9 @@ impl Upgrader {
         let mut sessions = Vec::new();
         match self.upgrade(ctx, code, batch, &mut sessions).await {
             Ok(outputs) => self.result.upgraded.extend(outputs),
-            Err(error @ FlowError::NeedsOperator(_)) => return Err(error),
+            Err(error @ (FlowError::NeedsOperator(_) | FlowError::InDoubt { .. })) => {
+                return Err(error);
+            }
             Err(error) => {
                 if let FlowError::TimedOut { peer, .. } = &error {
                     self.unresponsive.insert(peer.clone(), error.clone());
@@ -201,7 +203,7 @@ impl Upgrader {
     ) -> Result<Vec<StateRef>, FlowError> {
         let me = ctx.me().owning_key;
         let now = ctx.now().await?;
-        let wire = contract_upgrade::build(batch, code, now, ctx.entropy().await?)
+        let wire = contract_upgrade::build(batch, code, now, me.clone(), ctx.entropy().await?)
             .map_err(|error| FlowError::internal(error.to_string()))?;
         let mut others = wire.commands()[0].signers.clone();
         others.retain(|key| *key != me);

@@ -6,8 +6,11 @@
 //!
 //! A transaction that needs no notary is final once all required parties have signed. The initiator
 //! records it before sending it to the other parties.
+//!
+//! Every failure passes through [`settle`], so that it agrees with the notary.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId, canonical};
@@ -18,12 +21,15 @@ use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept_keeping, offer, receive_and_verify};
-use crate::standard::notarise::notarise;
-use crate::standard::recovery::resolve_in_flight;
-use crate::standard::signatures::add_signatures;
+use crate::standard::cancellation::settle;
+use crate::standard::notarise::{add_signatures, notarise};
 
 /// The empty payload that is sent instead of the notary's signatures when finalisation is aborted.
 const ABORT_MESSAGE: &[u8] = &[];
+
+/// How long a signer waits for each of the submitter's messages before it cancels the transaction.
+/// The submitter could otherwise keep the signer's states locked, and decide at any later time.
+const SUBMITTER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Verifies, notarises and records a transaction, and distributes it to the peers of `sessions`,
 /// which must run [`receive_finality`].
@@ -33,75 +39,82 @@ const ABORT_MESSAGE: &[u8] = &[];
 /// would own a state that it has never received.
 ///
 /// # Errors
-/// Returns an error if verification or notarisation fails, or if a peer rejects the transaction. A
-/// rejected transaction is not notarised. If it needs no notary, it is final regardless: it stays
-/// recorded and is sent to the remaining peers.
+/// Returns an error if verification or notarisation fails, or if a peer rejects the transaction. It
+/// can then never be notarised, unless the error is [`FlowError::InDoubt`]. If the transaction
+/// names no [submitter](quorate_ledger::TransactionBuilder::submitter), even a rejection waits for
+/// the notary to confirm that.
+///
+/// A transaction that needs no notary is final despite a rejection. It stays recorded and is sent
+/// to the remaining peers.
 pub async fn finalise(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
 ) -> Result<SignedTransaction, FlowError> {
-    check_participants_have_sessions(ctx, transaction, sessions).await?;
-    ctx.verify(transaction, SignaturePolicy::AllButNotary).await?;
-    let notary_needed = transaction.wire().needs_notary();
-    if notary_needed {
-        // Record this even if there are no peers. It is the only trace of the transaction if the
-        // flow is killed during notarisation.
-        record_in_flight(ctx, transaction).await?;
-    } else {
-        record_final(ctx, transaction).await?;
+    let id = transaction.id();
+    let states = StatesToRecord::OnlyRelevant;
+    if let Err(error) = check_finalisable(ctx, transaction, sessions).await {
+        return settle(ctx, id, states, error).await;
     }
-    let stage = match notary_needed {
-        true => Stage::Proposed,
-        false => Stage::Final,
-    };
-    ctx.reach_stage(transaction.id(), stage);
-    if !sessions.is_empty() {
-        ctx.progress("Sending the transaction to its participants.");
-    }
-    if !notary_needed {
+    let Some(notary) = transaction.wire().notary().filter(|_| transaction.wire().needs_notary())
+    else {
+        record_final(ctx, transaction, sessions).await?;
         distribute_final(ctx, transaction, sessions).await?;
         return Ok(transaction.clone());
-    }
-    let distributed = distribute_in_flight(ctx, transaction, sessions).await;
-    let notary_contacted = distributed.is_ok();
-    let notarised = match distributed {
-        Ok(()) => {
-            ctx.progress("Requesting the notary's signature.");
-            notarise(ctx, transaction).await
-        }
-        Err(rejection) => Err(rejection),
     };
-    let signatures = match notarised {
-        Ok(signatures) => signatures,
-        Err(error) => {
-            // Abort only if the transaction cannot be notarised. Without a definitive rejection,
-            // the notary may have signed it or may still do so.
-            let is_definitive = match &error {
-                FlowError::NeedsOperator(_) => false,
-                FlowError::Notary { error, .. } => error.is_final(),
-                _ => !notary_contacted,
-            };
-            if is_definitive {
-                abort(ctx, transaction, sessions).await?;
-            }
-            if let FlowError::Notary { error: NotaryError::Conflict { consumed, .. }, .. } = &error
-            {
-                // Otherwise a vault restored from an old backup would keep selecting the same
-                // consumed states.
-                let consumers =
-                    consumed.iter().map(|(state, by)| (*state, by.tx_hash.placeholder()));
-                ctx.mark_consumed(consumers.collect()).await?;
-            }
-            return Err(error);
-        }
+    let result = match distribute_and_notarise(ctx, transaction, sessions).await {
+        Ok(notarised) => Ok(notarised),
+        Err(error) => settle(ctx, id, states, error).await,
     };
-    let transaction = add_signatures(transaction, signatures.clone())?;
-    record_final(ctx, &transaction).await?;
+    let message = match &result {
+        Ok(notarised) => {
+            let signatures = notarised.signatures().iter().filter(|it| it.by == notary.owning_key);
+            canonical::encode(&Vec::from_iter(signatures))
+        }
+        Err(FlowError::NeedsOperator(_)) => return result,
+        Err(_) => ABORT_MESSAGE.to_vec(),
+    };
     for session in sessions {
-        send_notary_signatures(session, &signatures).await;
+        // A failed peer cannot change the outcome, and must not keep it from the other peers.
+        let _ = session.send_bytes(message.clone()).await;
     }
-    Ok(transaction)
+    if let Err(FlowError::Notary { error: NotaryError::Conflict { consumed, .. }, .. }) = &result {
+        // Otherwise a vault restored from an old backup would keep selecting the same states.
+        let consumers = consumed.iter().map(|(state, by)| (*state, by.tx_hash.placeholder()));
+        ctx.mark_consumed(consumers.collect()).await?;
+    }
+    result
+}
+
+async fn check_finalisable(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    sessions: &[Session],
+) -> Result<(), FlowError> {
+    if transaction.wire().submitter().is_some_and(|key| *key != ctx.me().owning_key) {
+        return Err(FlowError::internal(format!(
+            "transaction {} names another submitter, and only that party can finalise it",
+            transaction.id()
+        )));
+    }
+    check_participants_have_sessions(ctx, transaction, sessions).await?;
+    ctx.verify(transaction, SignaturePolicy::AllButNotary).await
+}
+
+async fn distribute_and_notarise(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    sessions: &[Session],
+) -> Result<SignedTransaction, FlowError> {
+    // Record this even if there are no peers. It is the only trace of the transaction if the flow is
+    // killed during notarisation.
+    record_in_flight(ctx, transaction).await?;
+    ctx.note_shared(transaction);
+    distribute_in_flight(ctx, transaction, sessions).await?;
+    ctx.progress("Requesting the notary's signature.");
+    let notarised = add_signatures(transaction, notarise(ctx, transaction).await?)?;
+    record_final(ctx, &notarised, sessions).await?;
+    Ok(notarised)
 }
 
 async fn check_participants_have_sessions(
@@ -135,18 +148,22 @@ async fn check_participants_have_sessions(
     Ok(())
 }
 
-async fn record_final(ctx: &Context, transaction: &SignedTransaction) -> Result<(), FlowError> {
+async fn record_final(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    sessions: &[Session],
+) -> Result<(), FlowError> {
     ctx.progress("Recording the transaction.");
-    let transactions = vec![transaction.clone()];
-    let states = StatesToRecord::OnlyRelevant;
-    ctx.record(transactions, states, Finality::Final).await
-}
-
-/// Notifies a peer that the transaction is final by sending it the notary's signatures. Send errors
-/// are ignored, because a failed peer cannot undo finality and must not prevent the other peers
-/// from being notified.
-async fn send_notary_signatures(session: &Session, signatures: &[TransactionSignature]) {
-    let _ = session.send_bytes(canonical::encode(signatures)).await;
+    ctx.record(vec![transaction.clone()], StatesToRecord::OnlyRelevant, Finality::Final).await?;
+    let me = ctx.me().owning_key;
+    let wire = transaction.wire();
+    let participants = wire.outputs().iter().flat_map(|output| &output.participants);
+    let signers = wire.commands().iter().flat_map(|command| &command.signers);
+    match sessions.is_empty() && participants.chain(signers).all(|key| *key == me) {
+        true => ctx.reach_stage(transaction, Stage::FinalAlone),
+        false => ctx.reach_stage(transaction, Stage::Final),
+    }
+    Ok(())
 }
 
 /// Sends a transaction that is final without notarisation to all peers. A rejection by one peer
@@ -156,6 +173,9 @@ async fn distribute_final(
     transaction: &SignedTransaction,
     sessions: &[Session],
 ) -> Result<(), FlowError> {
+    if !sessions.is_empty() {
+        ctx.progress("Sending the transaction to its participants.");
+    }
     let mut offers = Vec::with_capacity(sessions.len());
     for session in sessions {
         offers.push(offer(ctx, session, transaction).await);
@@ -170,7 +190,9 @@ async fn distribute_final(
             Err(error) => Err(error),
         };
         if result.is_ok() {
-            send_notary_signatures(session, &[]).await;
+            let no_signatures: &[TransactionSignature] = &[];
+            // The peer has the complete transaction even if its flow has failed since.
+            let _ = session.send_bytes(canonical::encode(no_signatures)).await;
         }
         accepted = accepted.and(result);
     }
@@ -190,6 +212,9 @@ async fn distribute_in_flight(
     transaction: &SignedTransaction,
     sessions: &[Session],
 ) -> Result<(), FlowError> {
+    if !sessions.is_empty() {
+        ctx.progress("Sending the transaction to its participants.");
+    }
     let mut offers = Vec::with_capacity(sessions.len());
     for session in sessions {
         offers.push(offer(ctx, session, transaction).await?);
@@ -208,38 +233,38 @@ async fn distribute_in_flight(
     Ok(())
 }
 
-/// Aborts a transaction that will never be notarised, by notifying the peers and deleting the
-/// in-flight record.
-async fn abort(
-    ctx: &Context,
-    transaction: &SignedTransaction,
-    sessions: &[Session],
-) -> Result<(), FlowError> {
-    for session in sessions {
-        // A peer that rejected the transaction has already ended its session.
-        let _ = session.send_bytes(ABORT_MESSAGE.to_vec()).await;
-    }
-    let transactions = vec![transaction.clone()];
-    ctx.record(transactions, StatesToRecord::None, Finality::Void).await
-}
-
 /// The counterpart of [`finalise`]. Receives and verifies a transaction, records it as in flight,
 /// and records it as final once the notary has signed it.
 ///
 /// If `expected` is set, any other transaction is rejected. `states` selects which outputs are
 /// added to the vault.
+///
+/// If the peer fails or aborts, this function cancels the transaction at the notary, and succeeds
+/// if it is already notarised. If this flow has signed `expected`, it does the same after the
+/// session's timeout, which is 15 minutes by default.
+///
+/// A peer can send one transaction in several sessions. Use the transaction's ID as the idempotency
+/// key of any work that follows.
+///
+/// # Errors
+/// After any error but [`FlowError::InDoubt`], this flow has not accepted the transaction, or it can
+/// never be notarised.
 pub async fn receive_finality(
     ctx: &Context,
     session: &Session,
     expected: Option<TxId>,
     states: StatesToRecord,
 ) -> Result<SignedTransaction, FlowError> {
-    let check_id = |transaction: SignedTransaction| {
-        let is_unexpected = expected.is_some_and(|expected| expected != transaction.id());
-        let error = session.malformed("the agreed transaction", "received a different transaction");
-        std::future::ready(if is_unexpected { Err(error) } else { Ok(()) })
+    let session = match expected.and_then(|id| ctx.undecided(id)) {
+        Some(_) => session.with_default_timeout(SUBMITTER_TIMEOUT),
+        None => session.clone(),
     };
-    receive_finality_if(ctx, session, states, check_id).await
+    let accept_any = |_| std::future::ready(Ok(()));
+    match (receive_in_flight(ctx, &session, expected, accept_any).await, expected) {
+        (Ok(transaction), _) => accept_and_record(ctx, &session, &transaction, states).await,
+        (Err(error), Some(id)) => settle(ctx, id, states, error).await,
+        (Err(error), None) => Err(error),
+    }
 }
 
 /// Like [`receive_finality`], but for a transaction that was not agreed in advance. `check`
@@ -257,62 +282,72 @@ where
     C: FnOnce(SignedTransaction) -> F + Send,
     F: Future<Output = Result<(), FlowError>> + Send,
 {
-    let received = receive_and_verify(ctx, session, |_| SignaturePolicy::AllButNotary).await?;
+    let transaction = receive_in_flight(ctx, session, None, check).await?;
+    accept_and_record(ctx, session, &transaction, states).await
+}
+
+/// Receives, verifies and checks a transaction, and records it as in flight.
+async fn receive_in_flight<F: Future<Output = Result<(), FlowError>>>(
+    ctx: &Context,
+    session: &Session,
+    expected: Option<TxId>,
+    check: impl FnOnce(SignedTransaction) -> F,
+) -> Result<SignedTransaction, FlowError> {
+    let received =
+        receive_and_verify(ctx, session, expected, |_| SignaturePolicy::AllButNotary).await?;
     let transaction = received.transaction.clone();
     check(transaction.clone()).await?;
     received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
     record_in_flight(ctx, &transaction).await?;
-    ctx.reach_stage(transaction.id(), Stage::InDoubt);
-    accept_keeping(session, states).await?;
-    ctx.progress("Waiting for the notarised transaction.");
-    let bytes = match session.receive_bytes().await {
-        Ok(bytes) => bytes,
-        // The initiator's flow has ended, but the notary may already have signed. Ask the notary.
-        Err(session_error) => {
-            return match resolve_in_flight(ctx, &transaction, states).await {
-                Ok((_, Some(transaction))) => Ok(transaction),
-                Err(error @ FlowError::NeedsOperator(_)) => Err(error),
-                Ok((_, None)) | Err(_) => Err(session_error),
-            };
-        }
-    };
-    if bytes == ABORT_MESSAGE {
-        // A signer could lose assets if the abort were false, so confirm it with the notary.
-        let me = ctx.me().owning_key;
-        if transaction.required_signers().contains(&me) {
-            match resolve_in_flight(ctx, &transaction, states).await {
-                Ok((_, Some(transaction))) => return Ok(transaction),
-                Err(error @ FlowError::NeedsOperator(_)) => return Err(error),
-                Ok((_, None)) | Err(_) => {}
-            }
-        } else {
-            ctx.record(vec![transaction], StatesToRecord::None, Finality::Void).await?;
-        }
-        // The initiator's final message is an error with the reason for the abort. Return it.
-        session.receive_bytes().await?;
-        return Err(session.malformed("the reason for the abort", "received another payload"));
-    }
-    let signatures: Vec<TransactionSignature> = borsh::from_slice(&bytes)
-        .map_err(|error| invalid_signatures_error(session, &transaction, error))?;
-    let transaction = transaction
-        .with_signatures(signatures)
-        .and_then(|signed| signed.verify_required_signatures().map(|()| signed))
-        .map_err(|error| invalid_signatures_error(session, &transaction, error))?;
-    ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
+    ctx.reach_stage(&transaction, Stage::InDoubt);
     Ok(transaction)
 }
 
-/// Builds the error for invalid notary signatures. It hospitalises the flow instead of failing it,
-/// because the transaction may already be notarised.
-fn invalid_signatures_error(
+async fn accept_and_record(
+    ctx: &Context,
     session: &Session,
     transaction: &SignedTransaction,
-    error: impl std::fmt::Display,
-) -> FlowError {
-    let peer = session.counterparty();
+    states: StatesToRecord,
+) -> Result<SignedTransaction, FlowError> {
     let id = transaction.id();
-    FlowError::NeedsOperator(format!(
-        "{peer} sent invalid signatures for transaction {id} ({error}); the transaction may be \
-         notarised, so request it from {peer} before killing this flow"
-    ))
+    match accept_and_wait(ctx, session, transaction, states).await {
+        Ok(Some(notarised)) => {
+            ctx.record(vec![notarised.clone()], states, Finality::Final).await?;
+            Ok(notarised)
+        }
+        Ok(None) => {
+            let peer = session.counterparty().clone();
+            let message = format!("transaction {id} was aborted");
+            match settle(ctx, id, states, FlowError::Counterparty { peer, message }).await {
+                // The initiator's last message is normally an error with the reason for the abort.
+                Err(aborted @ FlowError::Counterparty { .. }) => {
+                    Err(session.receive_bytes().await.err().unwrap_or(aborted))
+                }
+                result => result,
+            }
+        }
+        Err(error) => settle(ctx, id, states, error).await,
+    }
+}
+
+/// Accepts a transaction, and returns it with the notary's signature, or `None` if the peer aborts.
+async fn accept_and_wait(
+    ctx: &Context,
+    session: &Session,
+    transaction: &SignedTransaction,
+    states: StatesToRecord,
+) -> Result<Option<SignedTransaction>, FlowError> {
+    const EXPECTED: &str = "the notary's signature";
+    accept_keeping(session, states).await?;
+    ctx.progress("Waiting for the notarised transaction.");
+    let bytes = session.receive_bytes().await?;
+    if bytes == ABORT_MESSAGE {
+        return Ok(None);
+    }
+    let signatures: Vec<TransactionSignature> =
+        borsh::from_slice(&bytes).map_err(|error| session.malformed(EXPECTED, error))?;
+    transaction
+        .with_signatures(signatures)
+        .and_then(|signed| signed.verify_required_signatures().map(|()| Some(signed)))
+        .map_err(|error| session.malformed(EXPECTED, error))
 }

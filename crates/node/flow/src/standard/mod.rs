@@ -19,6 +19,7 @@
 //! [`UpgradeContract`]. The other functions and flows exist only in a native build.
 
 mod backchain;
+mod cancellation;
 mod contract_upgrade;
 mod finality;
 mod identities;
@@ -49,7 +50,7 @@ pub use identities::{
 pub use notarise::{NOTARISE, VALIDATING_NOTARISE, notarise};
 pub use notary_check::{CheckNotary, NotaryCheckResult};
 pub use portable::{ChangeNotary, ReceivedTransaction, UpgradeContract, UpgradeResult, parties_of};
-pub use recovery::{EXPIRY_GRACE_PERIOD, FinalityOutcome, RecoverFinality, RecoveryResult};
+pub use recovery::{FinalityOutcome, RecoverFinality, RecoveryResult};
 pub use self_check::SelfCheck;
 pub use signatures::{collect_signatures, sign_transaction, sign_transaction_if};
 

@@ -1,12 +1,11 @@
 //! The client side of notarisation, and the responder flow of a validating notary.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_identity::{Party, X500Name};
 use quorate_ledger::{
     NotarisationMessage, NotarisationPayload, NotarisationRequest, NotarisationResponse,
-    NotaryError, RequestDigest, RequestSignature, SignedTransaction, TransactionSignature,
+    NotaryError, RequestDigest, SignedTransaction, TransactionSignature,
 };
 
 use crate::api::Responder;
@@ -17,10 +16,9 @@ use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{ServedBackchain, accept, resolve_backchain};
-use crate::standard::signatures::add_signatures;
 
-/// The flow name used to address a non-validating notary. The protocol is a single request with a
-/// tear-off and a single response.
+/// The flow name used to address a non-validating notary, and to cancel at any notary. The protocol
+/// is a single request and a single response.
 pub const NOTARISE: &str = "quorate.Notarise";
 
 /// The flow name used to address a validating notary, which fetches and verifies the transaction's
@@ -37,46 +35,60 @@ const MAX_EARLIER_SESSIONS: usize = 8;
 /// There is no overall timeout, because the request is durable and idempotent. If several nodes
 /// provide the notary service, the flow fails over from one to the next as soon as a node is
 /// unavailable, and otherwise according to [`FlowTimeout`](crate::FlowTimeout).
+///
+/// # Errors
+/// Returns the notary's refusal. Unless that is [final](NotaryError::is_final), the transaction
+/// stays in doubt. [`finalise`](super::finalise) also cancels it then.
 pub async fn notarise(
     ctx: &Context,
     transaction: &SignedTransaction,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
-    ctx.reach_stage(transaction.id(), Stage::InDoubt);
-    request_until_decided(ctx, transaction, None).await
+    let validating = is_validating(ctx, notary_of(transaction)?).await?;
+    let message = notarisation_message(ctx, transaction, validating).await?;
+    ctx.reach_stage(transaction, Stage::InDoubt);
+    let result = request_until_decided(ctx, transaction, &message, None).await;
+    if matches!(&result, Err(FlowError::Notary { error, .. }) if error.is_final()) {
+        ctx.record(vec![transaction.clone()], StatesToRecord::None, Finality::Void).await?;
+    }
+    result
 }
 
-/// Like [`notarise`], but fails with [`FlowError::TimedOut`] if the notary does not respond within
-/// `timeout`. The notary may still sign the transaction afterwards.
-pub(super) async fn notarise_within(
+/// Asks the notary never to commit a transaction. Returns its signatures if it already has. Fails
+/// with [`FlowError::TimedOut`] if it does not respond within `timeout`.
+pub(super) async fn request_cancellation(
     ctx: &Context,
     transaction: &SignedTransaction,
-    timeout: Duration,
-) -> Result<Vec<TransactionSignature>, FlowError> {
-    request_until_decided(ctx, transaction, Some(timeout)).await
+    timeout: Option<Duration>,
+) -> Result<Option<Vec<TransactionSignature>>, FlowError> {
+    let notary = notary_of(transaction)?.clone();
+    let payload = NotarisationPayload::Cancellation { tx: transaction.id(), notary };
+    let message = sign_payload(ctx, payload).await?;
+    match request_until_decided(ctx, transaction, &message, timeout).await {
+        Err(FlowError::Notary { error: NotaryError::Cancelled, .. }) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+fn notary_of(transaction: &SignedTransaction) -> Result<&Party, FlowError> {
+    transaction.wire().notary().ok_or_else(|| {
+        FlowError::failed(format!("transaction {} does not specify a notary", transaction.id()))
+    })
 }
 
 async fn request_until_decided(
     ctx: &Context,
     transaction: &SignedTransaction,
+    message: &NotarisationMessage,
     timeout: Option<Duration>,
 ) -> Result<Vec<TransactionSignature>, FlowError> {
-    let wire = transaction.wire();
     let id = transaction.id();
-    let notary = wire
-        .notary()
-        .cloned()
-        .ok_or_else(|| FlowError::failed(format!("transaction {id} does not specify a notary")))?;
-    let validating = is_validating(ctx, &notary).await?;
-    let request = NotarisationRequest::for_transaction(wire);
-    let signature = ctx.sign_notarisation(request).await?;
+    let notary = notary_of(transaction)?;
+    let validating = flow_for(message) == VALIDATING_NOTARISE;
     let mut attempt = 0;
     let mut refusals = 0;
-    let mut workers = BTreeSet::new();
     let mut earlier: Vec<Session> = Vec::new();
     loop {
-        let (session, digest) =
-            send_request(ctx, transaction, &signature, &notary.name, validating).await?;
-        workers.insert(session.counterparty().clone());
+        let (session, digest) = send_request(ctx, message, &notary.name).await?;
         let session = match timeout {
             Some(timeout) => session.with_timeout(timeout),
             None => {
@@ -110,7 +122,7 @@ async fn request_until_decided(
             }
             result => result?,
         };
-        match verify_response(&session, &bytes, transaction, &notary, &digest)? {
+        match verify_response(&session, &bytes, transaction, notary, &digest)? {
             Ok(signatures) => return Ok(signatures),
             Err(NotaryError::Overloaded { retry_after_millis }) => {
                 session.close().await?;
@@ -118,19 +130,6 @@ async fn request_until_decided(
                 let backoff = Backoff::new(notary.name.clone(), requested, refusals);
                 ctx.back_off(backoff).await?;
                 refusals = refusals.saturating_add(1);
-            }
-            // Only a conflict binds all workers. After any other refusal, a worker that received
-            // the request earlier may still sign, so the transaction stays in flight until a probe
-            // shows its outcome. A worker that reported an overload may have logged the request.
-            Err(error)
-                if (attempt > 0 || workers.len() > 1)
-                    && error.is_final()
-                    && !matches!(error, NotaryError::Conflict { .. }) =>
-            {
-                let error = NotaryError::General(format!(
-                    "one worker refused it, but another has not responded and may sign ({error})"
-                ));
-                return Err(FlowError::Notary { tx: id, error });
             }
             Err(error) => return Err(FlowError::Notary { tx: id, error }),
         }
@@ -149,30 +148,48 @@ pub(super) async fn is_validating(ctx: &Context, notary: &Party) -> Result<bool,
     })
 }
 
-/// Opens a session to `to`, which is a notary or one of its nodes, and sends a notarisation
-/// request. Also returns the digest that the signature of a refusal must cover.
-pub(super) async fn send_request(
+/// Builds and signs the request to notarise `transaction`.
+pub(super) async fn notarisation_message(
     ctx: &Context,
     transaction: &SignedTransaction,
-    signature: &RequestSignature,
-    to: &X500Name,
     validating: bool,
-) -> Result<(Session, RequestDigest), FlowError> {
-    let (flow, payload) = if validating {
-        let tx = transaction.clone();
-        let dependencies = Vec::new();
-        (VALIDATING_NOTARISE, NotarisationPayload::Full { tx, dependencies })
+) -> Result<NotarisationMessage, FlowError> {
+    let payload = if validating {
+        NotarisationPayload::Full { tx: transaction.clone(), dependencies: Vec::new() }
     } else {
-        let tear_off = NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
+        NotarisationPayload::filtered(transaction.wire()).map_err(|error| {
             FlowError::failed(format!(
                 "cannot build the tear-off of transaction {}: {error}",
                 transaction.id()
             ))
-        })?;
-        (NOTARISE, tear_off)
+        })?
     };
-    let message = NotarisationMessage { payload, request_signature: signature.clone() };
-    let session = ctx.session_for(to, flow).await?;
+    sign_payload(ctx, payload).await
+}
+
+async fn sign_payload(
+    ctx: &Context,
+    payload: NotarisationPayload,
+) -> Result<NotarisationMessage, FlowError> {
+    let request_signature = ctx.sign_notarisation(payload.request()).await?;
+    Ok(NotarisationMessage { payload, request_signature })
+}
+
+fn flow_for(message: &NotarisationMessage) -> &'static str {
+    match message.payload {
+        NotarisationPayload::Full { .. } => VALIDATING_NOTARISE,
+        NotarisationPayload::Filtered(_) | NotarisationPayload::Cancellation { .. } => NOTARISE,
+    }
+}
+
+/// Opens a session to `to`, which is a notary or one of its nodes, and sends a request. Also returns
+/// the digest that the signature of a refusal must cover.
+pub(super) async fn send_request(
+    ctx: &Context,
+    message: &NotarisationMessage,
+    to: &X500Name,
+) -> Result<(Session, RequestDigest), FlowError> {
+    let session = ctx.session_for(to, flow_for(message)).await?;
     let bytes = message.encode();
     let digest = RequestDigest::new(&ctx.me().name, &bytes);
     session.send_bytes(bytes).await?;
@@ -245,6 +262,17 @@ async fn await_response(
         ServedBackchain::new(transaction).serve(ctx, session).await?;
     }
     session.receive_bytes().await
+}
+
+/// Returns a copy of `transaction` with `signatures` added.
+pub(super) fn add_signatures(
+    transaction: &SignedTransaction,
+    signatures: Vec<TransactionSignature>,
+) -> Result<SignedTransaction, FlowError> {
+    transaction.with_signatures(signatures).map_err(|error| FlowError::Verification {
+        tx: transaction.id(),
+        reason: error.to_string(),
+    })
 }
 
 /// The responder flow of a validating notary. It verifies the transaction and its backchain, and

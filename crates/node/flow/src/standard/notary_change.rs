@@ -13,7 +13,8 @@ use crate::error::FlowError;
 use crate::journal::LockTarget;
 use crate::standard::ChangeNotary;
 use crate::standard::finality::{finalise, receive_finality};
-use crate::standard::signatures::{add_signatures, collect_signatures, sign_transaction};
+use crate::standard::notarise::add_signatures;
+use crate::standard::signatures::{collect_signatures, sign_transaction};
 
 /// Maximum number of states in one notary change.
 const MAX_STATES: usize = 500;
@@ -38,7 +39,7 @@ impl Flow for ChangeNotary {
         let states =
             ctx.lock_states(Criteria::All, LockTarget::References(self.states), count).await?;
         let salt = ctx.entropy().await?;
-        let wire = notary_change::build(&states, &new_notary.identity, salt)
+        let wire = notary_change::build(&states, &new_notary.identity, ctx.me().owning_key, salt)
             .map_err(|error| FlowError::failed(error.to_string()))?;
         let me = ctx.me();
         let unsigned = SignedTransaction::unsigned(wire);

@@ -3,14 +3,16 @@
 use std::time::Duration;
 
 use quorate_identity::X500Name;
-use quorate_ledger::{NotarisationRequest, TimeWindow, TransactionBuilder};
+use quorate_ledger::{TimeWindow, TransactionBuilder};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::Flow;
 use crate::context::Context;
 use crate::error::FlowError;
-use crate::standard::notarise::{is_validating, send_request, verify_response};
+use crate::standard::notarise::{
+    is_validating, notarisation_message, send_request, verify_response,
+};
 use crate::standard::recovery::build_probe;
 
 /// The maximum accepted clock skew between this node and the notary.
@@ -57,10 +59,8 @@ impl Flow for CheckNotary {
         let window = TimeWindow::around(started_at, CLOCK_TOLERANCE);
         let transaction = TransactionBuilder::new(notary.clone()).time_window(window);
         let transaction = build_probe(&ctx, transaction, &notary).await?;
-        let signature = NotarisationRequest::for_transaction(transaction.wire());
-        let signature = ctx.sign_notarisation(signature).await?;
-        let (session, digest) =
-            send_request(&ctx, &transaction, &signature, &node, validating).await?;
+        let message = notarisation_message(&ctx, &transaction, validating).await?;
+        let (session, digest) = send_request(&ctx, &message, &node).await?;
         let timeout = self.timeout_seconds.map_or(DEFAULT_TIMEOUT, Duration::from_secs);
         if validating {
             // A validating notary first accepts the transaction, which has no backchain.

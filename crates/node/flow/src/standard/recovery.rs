@@ -1,34 +1,26 @@
 //! Recovers in-flight transactions (recorded but not final) whose initiator never reported the
 //! outcome, for example because an operator killed its flow.
 //!
-//! The node sends the notary a probe transaction that uses the in-flight transaction's inputs as
-//! reference states. If the inputs are consumed, the notary's rejection names the consuming
-//! transaction. If that is the in-flight transaction, the node requests the notary's signature
-//! again. Unless forced, recovery therefore never notarises a transaction that its initiator did
-//! not submit.
+//! The node cancels such a transaction. The notary either confirms that, or returns its signature.
+//! Recovery therefore never notarises a transaction that its initiator did not submit.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_identity::{KeyPair, Party, SecureHash, X500Name};
 use quorate_ledger::{
-    Command, Contract, ContractRef, ContractViolation, HashedTxId, LedgerTransaction, NotaryError,
-    SignedTransaction, TimeWindow, TransactionBuilder, TransactionState, TxId, sign_transaction,
+    Command, Contract, ContractRef, ContractViolation, LedgerTransaction, SignedTransaction,
+    TransactionBuilder, TransactionState, TxId, sign_transaction,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::api::Flow;
-use crate::commit::{Finality, StatesToRecord};
+use crate::commit::StatesToRecord;
 use crate::context::Context;
 use crate::error::FlowError;
-use crate::journal::SignaturePolicy;
-use crate::standard::notarise::notarise_within;
-use crate::standard::signatures::add_signatures;
-
-/// How long after the end of its time window an unnotarised transaction is considered impossible to
-/// notarise. The margin allows for delayed requests and clock skew.
-pub const EXPIRY_GRACE_PERIOD: Duration = Duration::from_secs(3600);
+use crate::standard::cancellation::cancel;
+use crate::standard::notarise::add_signatures;
 
 /// How long the recovery of an unfinalised transaction waits for the notary. It can be repeated.
 const NOTARY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -97,82 +89,7 @@ pub(super) async fn build_probe(
     add_signatures(&unsigned, vec![signature])
 }
 
-/// Determines whether a recorded but not final transaction was notarised, and records the outcome.
-/// Also returns the transaction if it is final.
-pub(super) async fn resolve_in_flight(
-    ctx: &Context,
-    transaction: &SignedTransaction,
-    states: StatesToRecord,
-) -> Result<(FinalityOutcome, Option<SignedTransaction>), FlowError> {
-    let outcome = query_outcome(ctx, transaction).await?;
-    let mut transaction = transaction.clone();
-    match outcome {
-        FinalityOutcome::Final => {
-            if transaction.wire().needs_notary() {
-                let signatures = notarise_within(ctx, &transaction, NOTARY_TIMEOUT).await?;
-                transaction = add_signatures(&transaction, signatures)?;
-            }
-            // A signer's copy may lack the signatures of the parties that signed after it.
-            if let Err(error) = transaction.verify_required_signatures() {
-                let tx = transaction.id();
-                let reason = error.to_string();
-                return Err(FlowError::Verification { tx, reason });
-            }
-            ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
-            Ok((outcome, Some(transaction)))
-        }
-        FinalityOutcome::Void => {
-            ctx.record(vec![transaction], StatesToRecord::None, Finality::Void).await?;
-            Ok((outcome, None))
-        }
-        FinalityOutcome::InFlight => Ok((outcome, None)),
-    }
-}
-
-/// Asks the notary whether a transaction that is recorded but not final has been notarised.
-async fn query_outcome(
-    ctx: &Context,
-    transaction: &SignedTransaction,
-) -> Result<FinalityOutcome, FlowError> {
-    let wire = transaction.wire();
-    if !wire.needs_notary() {
-        // The transaction has all its signatures, so it is already final.
-        return Ok(FinalityOutcome::Final);
-    }
-    let Some(notary) = wire.notary().filter(|_| !wire.inputs().is_empty()) else {
-        // The notary cannot be probed for a transaction without inputs.
-        return outcome_by_time_window(ctx, wire.time_window()).await;
-    };
-    let mut builder = TransactionBuilder::new(notary.clone());
-    for input in wire.inputs() {
-        builder = builder.add_reference(*input);
-    }
-    let probe_transaction = build_probe(ctx, builder, notary).await?;
-    match notarise_within(ctx, &probe_transaction, NOTARY_TIMEOUT).await {
-        Ok(_) => outcome_by_time_window(ctx, wire.time_window()).await,
-        Err(FlowError::Notary { error: NotaryError::Conflict { consumed, .. }, .. }) => {
-            match consumed.values().all(|by| by.tx_hash == HashedTxId::of(&transaction.id())) {
-                true => Ok(FinalityOutcome::Final),
-                false => Ok(FinalityOutcome::Void),
-            }
-        }
-        Err(error) => Err(error),
-    }
-}
-
-async fn outcome_by_time_window(
-    ctx: &Context,
-    window: Option<TimeWindow>,
-) -> Result<FinalityOutcome, FlowError> {
-    let until = window.and_then(|window| window.until());
-    let now = ctx.now().await?;
-    match until {
-        Some(until) if until + EXPIRY_GRACE_PERIOD < now => Ok(FinalityOutcome::Void),
-        _ => Ok(FinalityOutcome::InFlight),
-    }
-}
-
-/// A flow that finds and records whether transactions that are not final were notarised.
+/// A flow that cancels in-flight transactions, or records them as final if they are notarised.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct RecoverFinality {
@@ -180,10 +97,6 @@ pub struct RecoverFinality {
     /// at least ten minutes ago and are still not final.
     #[serde(default)]
     pub transaction: Option<TxId>,
-    /// If true, recovery also notarises transactions never submitted to the notary. All other
-    /// parties have signed them, but the initiator may have abandoned them deliberately.
-    #[serde(default)]
-    pub force: bool,
 }
 
 /// The result of recovering one transaction that was recorded but not final.
@@ -234,8 +147,11 @@ impl Flow for RecoverFinality {
                 continue;
             }
             ctx.progress(&format!("Recovering transaction {id}."));
-            let (outcome, error) = match self.recover(&ctx, &transaction).await {
-                Ok(outcome) => (outcome, None),
+            let states = StatesToRecord::OnlyRelevant;
+            let cancelled = cancel(&ctx, &transaction, states, Some(NOTARY_TIMEOUT)).await;
+            let (outcome, error) = match cancelled {
+                Ok(Some(_)) => (FinalityOutcome::Final, None),
+                Ok(None) => (FinalityOutcome::Void, None),
                 Err(error @ FlowError::NeedsOperator(_)) => return Err(error),
                 Err(error) => {
                     if matches!(error, FlowError::TimedOut { .. }) {
@@ -247,24 +163,5 @@ impl Flow for RecoverFinality {
             recovered.push(RecoveryResult { transaction: id, outcome, error });
         }
         Ok(recovered)
-    }
-}
-
-impl RecoverFinality {
-    async fn recover(
-        &self,
-        ctx: &Context,
-        transaction: &SignedTransaction,
-    ) -> Result<FinalityOutcome, FlowError> {
-        let states = StatesToRecord::OnlyRelevant;
-        let (outcome, _) = resolve_in_flight(ctx, transaction, states).await?;
-        if outcome != FinalityOutcome::InFlight || !self.force {
-            return Ok(outcome);
-        }
-        ctx.verify(transaction, SignaturePolicy::AllButNotary).await?;
-        let signatures = notarise_within(ctx, transaction, NOTARY_TIMEOUT).await?;
-        let transaction = add_signatures(transaction, signatures)?;
-        ctx.record(vec![transaction], states, Finality::Final).await?;
-        Ok(FinalityOutcome::Final)
     }
 }

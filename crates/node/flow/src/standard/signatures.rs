@@ -8,15 +8,25 @@ use crate::error::FlowError;
 use crate::in_doubt::Stage;
 use crate::journal::SignaturePolicy;
 use crate::standard::backchain::{accept, offer, receive_and_verify};
+use crate::standard::cancellation::settle;
+use crate::standard::notarise::add_signatures;
 
 /// Maximum number of signatures that one party may return.
 const MAX_SIGNATURES: usize = 100;
+
+/// Without a notary, a signer could never be sure that its signature will not be used.
+const NO_SUBMITTER: &str = "a transaction with several signers needs a notary; name its submitter \
+                            with `TransactionBuilder::submitter`";
 
 /// Collects signatures from the peers of `sessions`, which must run [`sign_transaction`], and
 /// returns the transaction with those signatures added.
 ///
 /// The caller must sign the transaction first. A peer that is also the transaction's notary, which
 /// is possible only in a notary change, agrees without signing and signs later during notarisation.
+///
+/// # Errors
+/// Fails if a peer refuses to sign, or if the transaction needs no notary. The transaction is then
+/// void, unless the error is [`FlowError::InDoubt`]. To try again, build a new one.
 pub async fn collect_signatures(
     ctx: &Context,
     transaction: &SignedTransaction,
@@ -24,9 +34,24 @@ pub async fn collect_signatures(
 ) -> Result<SignedTransaction, FlowError> {
     ctx.progress("Collecting signatures from counterparties.");
     // Without a peer, the signature stays on this node, and the recording would only cost a commit.
-    if !sessions.is_empty() {
-        ctx.keep_signed(transaction, Stage::Proposed);
+    if sessions.is_empty() {
+        return Ok(transaction.clone());
     }
+    if !transaction.wire().needs_notary() {
+        return Err(FlowError::internal(NO_SUBMITTER));
+    }
+    ctx.keep_signed(transaction);
+    match request_signatures(ctx, transaction, sessions).await {
+        Ok(collected) => Ok(collected),
+        Err(error) => settle(ctx, transaction.id(), StatesToRecord::OnlyRelevant, error).await,
+    }
+}
+
+async fn request_signatures(
+    ctx: &Context,
+    transaction: &SignedTransaction,
+    sessions: &[Session],
+) -> Result<SignedTransaction, FlowError> {
     let mut offers = Vec::with_capacity(sessions.len());
     for session in sessions {
         offers.push(offer(ctx, session, transaction).await?);
@@ -56,9 +81,10 @@ pub async fn collect_signatures(
 /// The counterpart of [`collect_signatures`]. Receives and verifies a transaction, and signs it
 /// with this node's identity key if `check` accepts it.
 ///
-/// Returns the signed transaction, which is not yet final. If it needs a notary, it is recorded as
-/// in flight, so that the node finds out if the initiator has it notarised and disappears. If this
-/// node is that notary, it adds no signature at this stage.
+/// Returns the signed transaction, which is not yet final: pass its ID to
+/// [`receive_finality`](super::receive_finality). It is recorded as in flight, so that the node finds
+/// out if the initiator has it notarised and disappears. If this node is the notary, it adds no
+/// signature at this stage.
 pub async fn sign_transaction(
     ctx: &Context,
     session: &Session,
@@ -79,7 +105,7 @@ where
     F: Future<Output = Result<(), FlowError>> + Send,
 {
     // Signatures may still be missing, but those that are present must be valid.
-    let received = receive_and_verify(ctx, session, |transaction| {
+    let received = receive_and_verify(ctx, session, None, |transaction| {
         SignaturePolicy::AllBut(transaction.missing_signers().into_iter().collect())
     })
     .await?;
@@ -95,11 +121,13 @@ where
         let reason = "the transaction does not require this node's signature";
         return Err(session.malformed("a transaction to sign", reason));
     }
+    if !transaction.wire().needs_notary() {
+        return Err(session.malformed("a transaction to sign", NO_SUBMITTER));
+    }
     check(transaction.clone()).await?;
     received.record_receipt(ctx, session, StatesToRecord::OnlyRelevant).await?;
     accept(session).await?;
-    let wire = transaction.wire();
-    let notary = wire.notary().filter(|_| wire.needs_notary());
+    let notary = transaction.wire().notary();
     let signatures = if notary.is_some_and(|notary| notary.owning_key == me.owning_key) {
         // A signature by the notary's key would count as notarisation without a double-spend check.
         Vec::new()
@@ -108,18 +136,11 @@ where
     };
     let encoded = canonical::encode(&signatures);
     let signed = add_signatures(&transaction, signatures)?;
-    ctx.keep_signed(&signed, Stage::InDoubt);
-    session.send_bytes(encoded).await?;
-    Ok(signed)
-}
-
-/// Returns a copy of `transaction` with `signatures` added.
-pub(super) fn add_signatures(
-    transaction: &SignedTransaction,
-    signatures: Vec<TransactionSignature>,
-) -> Result<SignedTransaction, FlowError> {
-    transaction.with_signatures(signatures).map_err(|error| FlowError::Verification {
-        tx: transaction.id(),
-        reason: error.to_string(),
-    })
+    ctx.keep_signed(&signed);
+    // In a session with this node itself, another flow submits the transaction.
+    ctx.reach_stage(&signed, Stage::InDoubt);
+    match session.send_bytes(encoded).await {
+        Ok(()) => Ok(signed),
+        Err(error) => settle(ctx, signed.id(), StatesToRecord::OnlyRelevant, error).await,
+    }
 }

@@ -90,11 +90,19 @@ fn total_amount(states: &[StateAndRef]) -> Result<i64, FlowError> {
     states.iter().try_fold(0, |sum, state| Ok(sum + coin(state)?.amount))
 }
 
+/// The member that may request notarisation.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(crate) enum Submitter {
+    Initiator,
+    Any,
+}
+
 /// Builds a transaction and signs it with our key.
 async fn build_and_sign(
     ctx: &Context,
     inputs: &[StateAndRef],
     outputs: &[(PublicKey, i64)],
+    submitter: Submitter,
 ) -> Result<SignedTransaction, FlowError> {
     let code = ctx.contract(Coin::CONTRACT).await?.code;
     let notary = ctx.notaries().await?.remove(0).identity;
@@ -121,6 +129,9 @@ async fn build_and_sign(
     if inputs.is_empty() && total % 8 == 0 {
         // This is too large for an offer or a journal, so a receiver requests and stages it.
         command.data = vec![0; 132 * 1024];
+    }
+    if submitter == Submitter::Initiator {
+        builder = builder.submitter(me.clone());
     }
     let wire = builder.add_command(command).build(ctx.entropy().await?).map_err(failed)?;
     let unsigned = SignedTransaction::unsigned(wire);
@@ -157,7 +168,7 @@ impl Flow for Issue {
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let me = ctx.me().owning_key;
-        let tx = build_and_sign(&ctx, &[], &[(me, self.amount)]).await?;
+        let tx = build_and_sign(&ctx, &[], &[(me, self.amount)], Submitter::Initiator).await?;
         let id = finalise(&ctx, &tx, &[]).await?.id();
         // The step that records the coin also locks it.
         let target = LockTarget::References(vec![StateRef::new(id, 0)]);
@@ -178,6 +189,7 @@ pub(crate) struct Pay {
     pub(crate) amount: i64,
     /// Selects coins without soft-locking them, so that other flows may spend them concurrently.
     pub(crate) skip_locking: bool,
+    pub(crate) submitter: Submitter,
 }
 
 impl Flow for Pay {
@@ -185,6 +197,16 @@ impl Flow for Pay {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
+        let (tx, sessions) = self.propose(&ctx).await?;
+        Ok(finalise(&ctx, &tx, &sessions).await?.id())
+    }
+}
+
+/// A transaction that lacks only the notary's signature, and the sessions with its parties.
+pub(crate) type Proposal = (SignedTransaction, Vec<Session>);
+
+impl Pay {
+    pub(crate) async fn propose(&self, ctx: &Context) -> Result<Proposal, FlowError> {
         ctx.progress("taking coins");
         let total = self.amount * self.to.len() as i64;
         let coins = if self.skip_locking {
@@ -202,7 +224,7 @@ impl Flow for Pay {
             }
             coins
         } else {
-            lock_coins(&ctx, total).await?
+            lock_coins(ctx, total).await?
         };
         ctx.progress("paying");
         let mut outputs = Vec::new();
@@ -212,8 +234,7 @@ impl Flow for Pay {
             sessions.push(ctx.session(name).await?);
         }
         let outputs = with_change(outputs, ctx.me().owning_key, total_amount(&coins)? - total);
-        let tx = build_and_sign(&ctx, &coins, &outputs).await?;
-        Ok(finalise(&ctx, &tx, &sessions).await?.id())
+        Ok((build_and_sign(ctx, &coins, &outputs, self.submitter).await?, sessions))
     }
 }
 
@@ -241,12 +262,23 @@ impl Flow for Swap {
     type Output = TxId;
 
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
-        let mine = lock_coins(&ctx, self.give).await?;
+        let (tx, sessions) = self.propose(&ctx, Submitter::Initiator).await?;
+        Ok(finalise(&ctx, &tx, &sessions).await?.id())
+    }
+}
+
+impl Swap {
+    pub(crate) async fn propose(
+        &self,
+        ctx: &Context,
+        submitter: Submitter,
+    ) -> Result<Proposal, FlowError> {
+        let mine = lock_coins(ctx, self.give).await?;
         let session = ctx.session(&self.with).await?;
         let theirs: Vec<StateAndRef> = session.send_and_receive(&self.take).await?;
         let producers: BTreeSet<TxId> = theirs.iter().map(|state| state.reference.tx).collect();
         for _ in producers {
-            let received = receive_transaction(&ctx, &session, SignaturePolicy::All).await?;
+            let received = receive_transaction(ctx, &session, SignaturePolicy::All).await?;
             let transactions = vec![received.transaction];
             ctx.record(transactions, StatesToRecord::None, Finality::Final).await?;
         }
@@ -256,11 +288,29 @@ impl Flow for Swap {
         let outputs = with_change(outputs, me, total_amount(&mine)? - self.give);
         let outputs = with_change(outputs, them, total_amount(&theirs)? - self.take);
         let inputs = [mine, theirs].concat();
-        let tx = build_and_sign(&ctx, &inputs, &outputs).await?;
-        let sessions = [session];
-        let tx = collect_signatures(&ctx, &tx, &sessions).await?;
-        Ok(finalise(&ctx, &tx, &sessions).await?.id())
+        let tx = build_and_sign(ctx, &inputs, &outputs, submitter).await?;
+        let sessions = vec![session];
+        Ok((collect_signatures(ctx, &tx, &sessions).await?, sessions))
     }
+}
+
+/// Locks the coins for the responder's side of a swap, and sends them with their transactions.
+pub(crate) async fn offer_coins(
+    ctx: &Context,
+    session: &Session,
+) -> Result<Vec<StateAndRef>, FlowError> {
+    let requested: i64 = session.receive().await?;
+    let coins = match lock_coins(ctx, requested).await {
+        // Converts the error, because `Insufficient` is not disclosed to the counterparty.
+        Err(FlowError::Insufficient { .. }) => return Err(failed("not enough")),
+        taken => taken?,
+    };
+    session.send(&coins).await?;
+    let producers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
+    for tx in ctx.transactions(producers.into_iter().collect()).await? {
+        send_transaction(ctx, session, &tx).await?;
+    }
+    Ok(coins)
 }
 
 struct SwapResponder;
@@ -269,17 +319,7 @@ impl Responder for SwapResponder {
     const INITIATED_BY: &'static str = Swap::NAME;
 
     async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
-        let requested: i64 = session.receive().await?;
-        let coins = match lock_coins(&ctx, requested).await {
-            // Converts the error, because `Insufficient` is not disclosed to the counterparty.
-            Err(FlowError::Insufficient { .. }) => return Err(failed("not enough")),
-            taken => taken?,
-        };
-        session.send(&coins).await?;
-        let producers: BTreeSet<TxId> = coins.iter().map(|state| state.reference.tx).collect();
-        for tx in ctx.transactions(producers.into_iter().collect()).await? {
-            send_transaction(&ctx, &session, &tx).await?;
-        }
+        let coins = offer_coins(&ctx, &session).await?;
         let tx = sign_transaction(&ctx, &session, |tx| {
             let inputs = tx.wire().inputs();
             if coins.iter().all(|coin| inputs.contains(&coin.reference)) {
@@ -295,6 +335,18 @@ impl Responder for SwapResponder {
     }
 }
 
+/// Finalises any valid transaction for the peer, as a careless application might.
+pub(crate) struct Relay;
+
+impl Responder for Relay {
+    const INITIATED_BY: &'static str = "sim.Relay";
+
+    async fn call(ctx: Context, session: Session) -> Result<(), FlowError> {
+        let received = receive_transaction(&ctx, &session, SignaturePolicy::AllButNotary).await?;
+        finalise(&ctx, &received.transaction, &[session]).await.map(drop)
+    }
+}
+
 /// Tries to spend the same coins twice, which the notary must detect.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Cheat {}
@@ -306,8 +358,8 @@ impl Flow for Cheat {
     async fn call(self, ctx: Context) -> Result<TxId, FlowError> {
         let coins = lock_coins(&ctx, 1).await?;
         let outputs = [(ctx.me().owning_key, total_amount(&coins)?)];
-        let first = build_and_sign(&ctx, &coins, &outputs).await?;
-        let second = build_and_sign(&ctx, &coins, &outputs).await?;
+        let first = build_and_sign(&ctx, &coins, &outputs, Submitter::Initiator).await?;
+        let second = build_and_sign(&ctx, &coins, &outputs, Submitter::Initiator).await?;
         let id = finalise(&ctx, &first, &[]).await?.id();
         match finalise(&ctx, &second, &[]).await {
             Err(FlowError::Notary { .. }) => Ok(id),
@@ -509,6 +561,7 @@ impl App for SimulatedApp {
             .responder::<PayResponder>()
             .flow::<Swap>()
             .responder::<SwapResponder>()
+            .responder::<Relay>()
             .flow::<Cheat>()
             .flow::<Chores>()
             .flow::<Subchore>()

@@ -12,8 +12,8 @@ use quorate_ledger::verifier::{
     InstalledContracts, MemoryStore, Request, Rules, Source, verify_in_memory,
 };
 use quorate_ledger::{
-    Attachment, ConsumingTx, NotarisationMessage, NotarisationResponse, NotaryError, RequestDigest,
-    SignedRefusal, StateRef, Timestamp, sign_transaction,
+    Attachment, ConsumingTx, NotarisationMessage, NotarisationPayload, NotarisationResponse,
+    NotaryError, RequestDigest, SignedRefusal, StateRef, Timestamp, sign_transaction,
 };
 
 use crate::app::SimulatedApp;
@@ -193,23 +193,27 @@ pub(crate) fn notarise(
     requester: &Party,
     message: &NotarisationMessage,
 ) -> NotarisationResponse {
-    let request = message.payload.request();
-    let signature = &message.request_signature;
-    if signature.by != requester.owning_key || request.verify(signature).is_err() {
-        let reason = "not signed by the requester".to_owned();
-        return refuse(requester, message, NotaryError::RequestSignatureInvalid(reason));
+    let request = match message.validate(&participants().notary, requester) {
+        Ok(request) => request,
+        Err(error) => return refuse(requester, message, error),
+    };
+    let tx = message.payload.id();
+    let sign =
+        || NotarisationResponse::Signed(vec![sign_transaction(&participants().notary_key, &tx)]);
+    if store.spent.values().any(|by| *by == tx) {
+        return sign();
     }
-    if let Err(error) = message.payload.check_complete() {
-        let reason = error.to_string();
-        return refuse(requester, message, NotaryError::TransactionInvalid(reason));
+    if matches!(message.payload, NotarisationPayload::Cancellation { .. }) {
+        store.cancelled.insert(tx);
     }
-    let tx = request.tx();
+    if store.cancelled.contains(&tx) {
+        return refuse(requester, message, NotaryError::Cancelled);
+    }
     let consumed: BTreeMap<StateRef, ConsumingTx> = request
         .inputs()
         .iter()
         .chain(request.references())
         .filter_map(|input| Some((*input, *store.spent.get(input)?)))
-        .filter(|(_, by)| *by != tx)
         .map(|(input, tx)| {
             let as_reference = false;
             (input, ConsumingTx::new(tx, as_reference))
@@ -221,7 +225,7 @@ pub(crate) fn notarise(
     for input in request.inputs() {
         store.spent.insert(*input, tx);
     }
-    NotarisationResponse::Signed(vec![sign_transaction(&participants().notary_key, &tx)])
+    sign()
 }
 
 fn refuse(

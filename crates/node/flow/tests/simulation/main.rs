@@ -2,7 +2,8 @@
 //! loss, duplication, operator commands and moves of partitions between a node's instances.
 //!
 //! A failure prints the command that replays its seed with a trace. Start reading with the flows in
-//! `app`, then `world` (events and faults), then `oracle` (invariants).
+//! `app`, then `world` (events and faults), then `oracle` (invariants). `hostile` has the workload
+//! and the invariants for a network with a hostile member.
 
 #![allow(
     clippy::panic,
@@ -13,6 +14,8 @@
 
 mod app;
 mod host;
+mod hostile;
+mod hostile_app;
 mod oracle;
 mod store;
 #[path = "../../../app-test/src/staging.rs"]
@@ -26,13 +29,13 @@ use quorate_testkit::tier;
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 
-use crate::app::{Chat, ChatMode, Cheat, Chores, Issue, Pay, Swap};
+use crate::app::{Chat, ChatMode, Cheat, Chores, Issue, Pay, Submitter, Swap};
 use crate::oracle::RunStats;
 use crate::world::World;
 
 /// Generates a workload from the seed, runs it and checks the invariants.
 fn simulate(seed: u64, trace: bool) -> RunStats {
-    let mut world = World::new(seed, trace);
+    let mut world = World::new(seed, trace, None);
     let skip_locking = world.rng().random_bool(0.2);
     let nodes = 3;
     for node in 0..nodes {
@@ -52,6 +55,7 @@ fn simulate(seed: u64, trace: bool) -> RunStats {
                 }
                 let pay = Pay {
                     to,
+                    submitter: Submitter::Initiator,
                     amount: world.rng().random_range(1..=70),
                     skip_locking: skip_locking && world.rng().random_bool(0.5),
                 };

@@ -81,7 +81,7 @@ pub(crate) fn check(world: &World, skip_locking: bool) -> RunStats {
     stats
 }
 
-fn check_no_leftovers(world: &World) {
+pub(crate) fn check_no_leftovers(world: &World) {
     for (i, node) in world.nodes.iter().enumerate() {
         let mut adopted = PartitionSet::EMPTY;
         for instance in &node.instances {

@@ -55,6 +55,12 @@ pub(crate) struct Store {
     pub(crate) vault: BTreeMap<StateRef, VaultRow>,
     /// On the notary only: the transaction that spent each state.
     pub(crate) spent: BTreeMap<StateRef, TxId>,
+    /// On the notary only: the transactions that it will never commit.
+    pub(crate) cancelled: BTreeSet<TxId>,
+    /// The transactions that each flow has signed or accepted, even if they were deleted since.
+    pub(crate) agreed: BTreeMap<FlowId, BTreeSet<TxId>>,
+    /// The transactions that the node's resolver cancels if they are still in flight.
+    pub(crate) abandoned: BTreeSet<TxId>,
     pub(crate) our_keys: BTreeSet<PublicKey>,
 }
 
@@ -94,7 +100,11 @@ impl Store {
         self.staging.apply(step);
         for recording in &step.recordings {
             self.record(recording);
+            if recording.finality == Finality::InFlight {
+                self.agreed.entry(flow).or_default().insert(recording.transaction.id());
+            }
         }
+        self.abandoned.extend(step.abandoned());
         for (state, sequence) in &step.locked {
             let row = self.vault.get_mut(state).expect("the step produces the state");
             assert_eq!(row.lock.replace((flow, *sequence)), None, "lock of {state}");
@@ -138,6 +148,7 @@ impl Store {
             self.finished.insert(flow, FinishedFlow { start, outcome });
         }
         self.inbox.clear();
+        self.abandoned.extend(self.in_flight(None).iter().map(SignedTransaction::id));
         let started = std::mem::take(&mut self.staging).started;
         self.staging.started = started;
         self.vault.values_mut().for_each(|row| row.lock = None);
@@ -166,9 +177,9 @@ impl Store {
         let was_in_flight = self.is_in_flight(&id);
         match finality {
             Finality::InFlight => {
-                self.transactions
-                    .entry(id)
-                    .or_insert_with(|| (transaction.clone(), Finality::InFlight));
+                let new = || (transaction.clone(), Finality::InFlight);
+                let (stored, _) = self.transactions.entry(id).or_insert_with(new);
+                *stored = stored.with_signatures(transaction.signatures().to_vec()).unwrap();
                 return;
             }
             Finality::Void => {

@@ -30,6 +30,7 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::app::SimulatedApp;
 use crate::host::{self, Effects, participants};
+use crate::hostile_app::HostileApp;
 use crate::store::Store;
 
 const NODES: usize = 3;
@@ -148,7 +149,8 @@ pub(crate) struct World {
     faults: Faults,
     kills: bool,
     faults_stopped: bool,
-    notary_node: usize,
+    pub(crate) notary_node: usize,
+    hostile: Option<usize>,
     validating: bool,
     limits: Limits,
     /// Whether events are printed.
@@ -166,12 +168,12 @@ pub(crate) struct World {
     pub(crate) lost_races: u32,
 }
 
-fn registry() -> Arc<FlowRegistry> {
-    static REGISTRY: OnceLock<Arc<FlowRegistry>> = OnceLock::new();
-    Arc::clone(REGISTRY.get_or_init(|| {
+fn registry(is_hostile: bool) -> Arc<FlowRegistry> {
+    static REGISTRIES: [OnceLock<Arc<FlowRegistry>>; 2] = [const { OnceLock::new() }; 2];
+    Arc::clone(REGISTRIES[usize::from(is_hostile)].get_or_init(|| {
         let mut registry = FlowRegistry::new();
-        let apps: [&dyn App; 2] = [&StandardApp, &SimulatedApp];
-        for app in apps {
+        let app: &dyn App = if is_hostile { &HostileApp } else { &SimulatedApp };
+        for app in [&StandardApp as &dyn App, app] {
             registry.install(app).expect("flow names are unique");
         }
         Arc::new(registry)
@@ -179,7 +181,8 @@ fn registry() -> Arc<FlowRegistry> {
 }
 
 impl World {
-    pub(crate) fn new(seed: u64, trace: bool) -> Self {
+    /// Creates a network in which the node `hostile`, if any, runs [`HostileApp`].
+    pub(crate) fn new(seed: u64, trace: bool, hostile: Option<usize>) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let pick = |rng: &mut Xoshiro256PlusPlus, choices: &[u64]| *choices.choose(rng).unwrap();
         let faults = Faults {
@@ -195,9 +198,9 @@ impl World {
             release: pick(&mut rng, &[0, 20, 100]),
             releases: 40,
         };
-        let kills = rng.random_bool(0.1);
+        let kills = rng.random_bool(if hostile.is_some() { 0.5 } else { 0.1 });
         let validating = rng.random_bool(0.3);
-        let flows = if validating || rng.random_bool(0.8) { 1_000 } else { 3 };
+        let flows = if validating || hostile.is_some() || rng.random_bool(0.8) { 1_000 } else { 3 };
         let limits = Limits {
             flows,
             waiting_bytes: pick(&mut rng, &[0, 6_000, LARGE, LARGE, LARGE, LARGE]) as usize,
@@ -231,6 +234,7 @@ impl World {
             faults,
             kills,
             faults_stopped: false,
+            hostile,
             validating,
             limits,
             trace,
@@ -316,7 +320,7 @@ impl World {
         }
     }
 
-    fn run_to_quiescence(&mut self) {
+    pub(crate) fn run_to_quiescence(&mut self) {
         while let Some(((at, _), event)) = self.queue.pop_first() {
             self.now = at;
             self.events += 1;
@@ -560,8 +564,13 @@ impl World {
             generation: u64::from(self.instance(on).incarnation),
         };
         let retries = RetryPolicy { attempts: 4, ..RetryPolicy::default() };
-        let mut machine =
-            Machine::new(registry(), Arc::new(network_view), owner, self.limits.clone(), retries);
+        let mut machine = Machine::new(
+            registry(self.hostile == Some(node)),
+            Arc::new(network_view),
+            owner,
+            self.limits.clone(),
+            retries,
+        );
         machine.set_draining(self.nodes[node].draining);
         machine.release(PartitionSet::ALL);
         self.instance_mut(on).machine = Some(machine);
@@ -804,8 +813,7 @@ impl World {
             return;
         }
         let envelope = store.inbox[&id].clone();
-        let for_notary = !self.validating
-            && envelope.recipient == participants().notary.name
+        let for_notary = envelope.recipient == participants().notary.name
             && matches!(&envelope.body, SessionMessage::Initiate { flow, .. } if flow == NOTARISE);
         if for_notary {
             let wait = self.rng.random_range(100..=5_000);
@@ -820,7 +828,7 @@ impl World {
         self.feed(on, event);
     }
 
-    /// Acts as the non-validating notary: consumes the request, decides and queues the response in
+    /// Acts as the notary service: consumes the request, decides and queues the response in
     /// one commit.
     fn handle_notary_request(&mut self, on: InstanceId, inbox: &InboxId) {
         self.check_owner(on, self.nodes[on.node].store.waiting_partitions(inbox));

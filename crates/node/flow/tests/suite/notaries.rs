@@ -187,7 +187,8 @@ fn only_the_notarys_refusal_of_this_request_is_final() {
         (signed_refusal("Notary", "Other", invalid()), 0, "signature"),
         (altered, 0, "signature"),
         (signed_refusal("Notary", "Me", unrelated), 0, "none of the"),
-        (genuine, 1, "may sign"),
+        (NotarisationResponse::Refused(NotaryError::Cancelled), 1, "signature"),
+        (signed_refusal("Notary", "Other", NotaryError::Cancelled), 1, "signature"),
     ] {
         let result = result_of(&response, failovers);
         let is_inconclusive = result.contains("error: General") && result.contains(reason);
@@ -358,17 +359,14 @@ fn recovery_of_the_notary_ends_and_restarts_the_backoff() {
 /// A worker of a cluster also reports an overload if its request is in the log but not yet decided.
 #[test]
 fn refusal_after_another_workers_overload_is_not_final() {
-    let refusal = signed_refusal("Notary", "Me", NotaryError::TransactionInvalid("no".into()));
-    for (workers, expected) in
-        [(&WORKERS[..], "may sign"), (&WORKERS[..1], "error: TransactionInvalid")]
-    {
-        let (mut harness, flow) = start_notarisation(workers);
-        report_overload(&mut harness);
-        let mut harness = harness.restarted();
-        set_notary_workers(&mut harness, workers);
-        harness.run_restore(flow);
-        expire_timeout(&mut harness);
-        respond(&mut harness, &refusal);
-        assert_contains(&harness.result(flow).concat(), expected);
-    }
+    let invalid = NotaryError::TransactionInvalid("no".into());
+    assert!(!invalid.is_final());
+    let (mut harness, flow) = start_notarisation(&WORKERS);
+    report_overload(&mut harness);
+    let mut harness = harness.restarted();
+    set_notary_workers(&mut harness, &WORKERS);
+    harness.run_restore(flow);
+    expire_timeout(&mut harness);
+    respond(&mut harness, &signed_refusal("Notary", "Me", invalid));
+    assert_contains(&harness.result(flow).concat(), "error: TransactionInvalid");
 }

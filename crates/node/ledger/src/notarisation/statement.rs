@@ -96,6 +96,19 @@ pub struct NotaryStatus {
     pub signatures: BTreeMap<TxId, TransactionSignature>,
 }
 
+impl NotaryStatus {
+    /// Returns true if transaction `tx` can never be notarised, because another transaction or a
+    /// cancellation has spent one of the states that it
+    /// [requires](crate::WireTransaction::required_unspent).
+    ///
+    /// The notary must have looked up `tx` after `required`. A committed transaction stays
+    /// committed when its reference states or its marker are spent later.
+    pub fn rules_out(&self, tx: TxId, required: &[StateRef]) -> bool {
+        let mut consumers = required.iter().filter_map(|state| self.spent.get(state));
+        !self.signatures.contains_key(&tx) && consumers.any(|by| *by != HashedTxId::of(&tx))
+    }
+}
+
 /// A [`NotaryStatus`] with the notary's signature over it and over the request.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedNotaryStatus {

@@ -132,7 +132,13 @@ fn inputs_of_another_notary_are_rejected() {
 fn notary_change_alters_only_the_notary() {
     let issued = issue(100);
     let from = issued.output(0).unwrap();
-    let wire = notary_change::build(std::slice::from_ref(&from), &party("Other"), [5; 32]).unwrap();
+    let wire = notary_change::build(
+        std::slice::from_ref(&from),
+        &party("Other"),
+        party("Alice").owning_key,
+        [5; 32],
+    )
+    .unwrap();
     assert!(wire.is_notary_change());
     assert_eq!(wire.notary(), Some(&party("Notary")));
     assert_eq!(wire.outputs()[0], moved(from.state.clone()));
@@ -157,10 +163,28 @@ fn notary_change_alters_only_the_notary() {
     }
     let unchanged = change(coin(100, "Alice"), "Alice");
     assert!(matches!(unchanged, Err(BuildError::NotaryChange(_))));
-    assert!(notary_change::build(&[], &party("Other"), [0; 32]).is_err());
-    assert!(notary_change::build(std::slice::from_ref(&from), &party("Notary"), [0; 32]).is_err());
+    assert!(
+        notary_change::build(&[], &party("Other"), party("Alice").owning_key, [0; 32]).is_err()
+    );
+    assert!(
+        notary_change::build(
+            std::slice::from_ref(&from),
+            &party("Notary"),
+            party("Alice").owning_key,
+            [0; 32]
+        )
+        .is_err()
+    );
     let other = StateAndRef::new(moved(coin(1, "Bob")), StateRef::new(issued.id(), 9));
-    assert!(notary_change::build(&[from.clone(), other], &party("Third"), [0; 32]).is_err());
+    assert!(
+        notary_change::build(
+            &[from.clone(), other],
+            &party("Third"),
+            party("Alice").owning_key,
+            [0; 32]
+        )
+        .is_err()
+    );
 
     // A notary change command cannot be combined with other commands to bypass contract
     // verification.

@@ -153,7 +153,7 @@ fn notary_cannot_be_a_command_signer() {
     assert!(!issued.needs_notary());
     // The notary can move its own states to another notary and spend them there.
     let states = issued.outputs_with_refs();
-    notary_change::build(&states, &party("Other"), [0; 32]).unwrap();
+    notary_change::build(&states, &party("Other"), party("Alice").owning_key, [0; 32]).unwrap();
 }
 
 #[test]

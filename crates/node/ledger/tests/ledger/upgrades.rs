@@ -69,7 +69,13 @@ fn upgrade_at(seconds: i64) -> LedgerTransaction {
     let old = issue(5).output(0).unwrap();
     let new = Version2.upgrade(&old.state).unwrap();
     let now = Timestamp::from_seconds(seconds);
-    let wire = contract_upgrade::build(&[(old, new)], Version2.code(), now, [1; 32]);
+    let wire = contract_upgrade::build(
+        &[(old, new)],
+        Version2.code(),
+        now,
+        party("Alice").owning_key,
+        [1; 32],
+    );
     resolve(wire.unwrap(), &coin(5, "Alice"))
 }
 

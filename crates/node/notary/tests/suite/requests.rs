@@ -242,3 +242,21 @@ async fn notary_listed_as_validating_refuses_unverified_requests() {
     service.listed_as_validating.send_replace(false);
     assert_signs(service.notarise(&wire).await, &wire);
 }
+
+#[rstest]
+#[tokio::test(flavor = "multi_thread")]
+async fn first_of_request_and_cancellation_wins(#[values(Sqlite, Postgres)] engine: Engine) {
+    let db = database(engine).await;
+    let cancelled = spend(&["1"]).build();
+    let committed = spend(&["1", "2"]).build();
+    for _restart in 0..2 {
+        let service = TestNotary::open(&db, Options::default()).await;
+        let cancel = |wire| service.exchange("PartyB", Some(cancellation(wire, "PartyB").encode()));
+        assert_eq!(rejection(cancel(&cancelled).await), NotaryError::Cancelled);
+        assert!(rejection(service.notarise(&cancelled).await).is_final());
+        assert_signs(service.notarise(&committed).await, &committed);
+        assert_signs(cancel(&committed).await, &committed);
+        assert_eq!(service.metric("quorate_notary_commits_total"), 1.0);
+        service.close().await;
+    }
+}

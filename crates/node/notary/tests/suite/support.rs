@@ -521,7 +521,9 @@ pub(crate) fn signature(response: NotarisationResponse) -> TransactionSignature 
 pub(crate) fn rejection(response: NotarisationResponse) -> NotaryError {
     match response {
         NotarisationResponse::Refused(error) => {
-            assert!(!error.is_final(), "a final refusal is not signed: {error}");
+            let asks_for_retry =
+                matches!(error, NotaryError::General(_) | NotaryError::Overloaded { .. });
+            assert!(asks_for_retry, "a refusal is not signed: {error}");
             error
         }
         NotarisationResponse::SignedRefusal(refusal) => refusal.error,
@@ -549,4 +551,13 @@ pub(crate) fn conflict(response: NotarisationResponse) -> Vec<(StateRef, HashedT
         }
         other => panic!("{other}"),
     }
+}
+
+/// Returns the request with which `requester` cancels a transaction.
+pub(crate) fn cancellation(wire: &WireTransaction, requester: &str) -> NotarisationMessage {
+    let notary = wire.notary().unwrap().clone();
+    NotarisationMessage::new(
+        NotarisationPayload::Cancellation { tx: wire.id(), notary },
+        &key(requester),
+    )
 }

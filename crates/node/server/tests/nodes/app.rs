@@ -379,6 +379,7 @@ async fn sign(ctx: &Context, builder: TransactionBuilder) -> Result<SignedTransa
         Some(hash) => builder.parameters(hash),
         None => builder,
     };
+    let builder = builder.submitter(ctx.me().owning_key);
     let wire = builder.build(ctx.entropy().await?).map_err(failed)?;
     sign_wire(ctx, wire).await
 }
@@ -539,6 +540,7 @@ async fn change_notary(
     states: &[StateAndRef],
     to: &Party,
 ) -> Result<SignedTransaction, FlowError> {
-    let wire = notary_change::build(states, to, ctx.entropy().await?).map_err(failed)?;
+    let wire = notary_change::build(states, to, ctx.me().owning_key, ctx.entropy().await?)
+        .map_err(failed)?;
     sign_wire(ctx, wire).await
 }

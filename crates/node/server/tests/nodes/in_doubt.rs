@@ -120,6 +120,7 @@ impl Flow for BuyAndVanish {
             .add_command(iou::transfer_command(&iou))
             .add_command(cash::move_command(movers))
             .parameters(ctx.network_parameters().await?.unwrap())
+            .submitter(ctx.me().owning_key)
             .build(ctx.entropy().await?)
             .unwrap();
         let signatures = ctx.sign(wire.id(), vec![me.owning_key]).await?;

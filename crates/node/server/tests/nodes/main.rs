@@ -23,6 +23,7 @@ mod database_outages;
 mod diagnostics;
 mod forgeries;
 mod hostile_members;
+mod hostile_payee;
 mod hostile_recovery;
 mod hot_notary;
 mod hsm;

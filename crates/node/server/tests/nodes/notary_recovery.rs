@@ -61,7 +61,7 @@ pub(crate) async fn resume_without_some_members(world: &TestNetwork) {
 }
 
 /// Deletes the files in `directory` whose names start with `prefix`.
-fn delete(directory: &Path, prefix: &str) {
+pub(crate) fn delete(directory: &Path, prefix: &str) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let entry = entry.unwrap();
         if entry.file_name().to_string_lossy().starts_with(prefix) {
@@ -266,7 +266,7 @@ struct EvidenceQuery(Party, u128);
 
 impl PeerQuery for EvidenceQuery {
     const NAME: &'static str = "notary-evidence";
-    type Response = (Vec<Evidence>, Option<u128>);
+    type Response = (Vec<Evidence>, Vec<TxId>, Option<u128>);
 }
 
 type Evidence = (FilteredTransaction, TransactionSignature);
@@ -329,7 +329,9 @@ impl LostPayment {
     /// Runs a recovery in which PartyB returns this page. Returns whether PartyB is complete.
     async fn recover_with(&self, items: Vec<Evidence>, next: Option<u128>) -> bool {
         let mut router = QueryRouter::new();
-        router.register(move |_, _: EvidenceQuery| std::future::ready(Ok((items.clone(), next))));
+        router.register(move |_, _: EvidenceQuery| {
+            std::future::ready(Ok((items.clone(), Vec::new(), next)))
+        });
         self.member.serve(router);
         let report = recover(&self.world, "Notary", false).await;
         let member = report.members.iter().find(|it| it.name == name("PartyB"));
@@ -396,6 +398,7 @@ async fn overridden_inputs_stay_spent_while_a_member_is_missing() {
     decision.notary_repair = Some(NotaryRepair::Import(SignedSpends {
         member: name("PartyA"),
         is_proof: false,
+        cancelled: Vec::new(),
         spends: [(rival, vec![lost.coin, other_input])].into(),
     }));
     commit(&lost.store, decision).await;

@@ -274,6 +274,7 @@ pub(crate) async fn apply(
     flushed.map_err(|error| flows::classify_error(error, units))?;
     inbox_deletion.check(batch)?;
     steps.check(batch)?;
+    recordings::abandon(batch, units).await?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
     let locked = lock_states(batch, units, requests, &mut committed).await?;
@@ -381,6 +382,10 @@ async fn lift_quarantine(
     if units.iter().any(|unit| unit.lift_quarantine) {
         let sql = "UPDATE database_state SET quarantine = NULL";
         let operation = "lifting the quarantine";
+        batch.connection.execute(operation, sql, values![]).await?;
+        // A recovery ends all flows, and fetches in-flight transactions whose flows it has lost.
+        let sql = "UPDATE transactions SET abandoned = 1 WHERE status = 0
+                   AND NOT EXISTS (SELECT 1 FROM flows WHERE finished_at IS NULL)";
         batch.connection.execute(operation, sql, values![]).await?;
     }
     Ok(())

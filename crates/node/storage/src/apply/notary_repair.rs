@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_ledger::{StateRef, TxId};
+use quorate_ledger::{NotarisationRequest, StateRef, TxId};
 
 use super::{Batch, BatchError};
 use crate::prepare::PreparedUnit;
@@ -105,6 +105,12 @@ async fn import(batch: &mut Batch<'_>, page: &SignedSpends) -> Result<(), BatchE
         }
         let no_signature: &[u8] = &[];
         transactions.extend(values![tx, &page.member, no_signature, page.is_proof]);
+    }
+    for tx in BTreeSet::from_iter(&page.cancelled) {
+        let spender = NotarisationRequest::for_cancellation(*tx).tx();
+        written.insert(StateRef::cancellation_marker(*tx), spender);
+        let no_signature: &[u8] = &[];
+        transactions.extend(values![&spender, &page.member, no_signature, false]);
     }
     let states = written.iter();
     let states = states.flat_map(|(state, tx)| values![&state.tx, state.index, tx]);

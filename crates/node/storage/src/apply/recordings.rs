@@ -70,6 +70,11 @@ batch!(INSERT_STATES, 1, [
 
 batch!(FORGET_TRANSACTIONS, 0, [tx: Bytes],
     "DELETE FROM transactions WHERE status < 1 AND tx_id IN (SELECT d.tx FROM {rows})");
+batch!(WRITE_VOID, 0, [notary: Text, tx: Bytes],
+    "INSERT INTO void_transactions (notary, tx_id)
+     SELECT d.notary, d.tx FROM {rows} WHERE true ON CONFLICT (notary, tx_id) DO NOTHING");
+batch!(ABANDON, 0, [tx: Bytes],
+    "UPDATE transactions SET abandoned = 1 FROM {rows} WHERE tx_id = d.tx AND status < 1");
 
 /// The status code for a ledger transaction that is not in the database or is about to be deleted.
 const ABSENT: i64 = -1;
@@ -181,6 +186,16 @@ pub(super) async fn apply(
     Ok(())
 }
 
+/// Marks the in-flight transactions of flows that have ended without a result. The same step may
+/// record them, so the deferred writes must have run.
+pub(super) async fn abandon(
+    batch: &mut Batch<'_>,
+    units: &[Arc<PreparedUnit>],
+) -> Result<(), Error> {
+    let ids: BTreeSet<TxId> = units.iter().flat_map(|unit| &unit.abandoned).copied().collect();
+    batch.write("abandoning transactions", &ABANDON, &[], id_rows(&ids)).await.map(drop)
+}
+
 /// Stores the ledger transactions in the units of work and returns their effects on the vault.
 async fn store_transactions<'a>(
     batch: &mut Batch<'_>,
@@ -203,7 +218,13 @@ async fn store_transactions<'a>(
         stored.insert(row.tx_id(0)?, existing);
     }
     let mut effects = Vec::new();
+    let mut void_rows = Vec::new();
     for (unit, recording) in recordings {
+        if recording.finality == Finality::Void
+            && let Some(notary) = recording.transaction.wire().notary()
+        {
+            void_rows.extend(values![&notary.name, &recording.tx]);
+        }
         let effect = merge(unit, recording, &mut stored);
         effects.extend(effect.map_err(|rejection| BatchError::Unit(unit, rejection))?);
     }
@@ -218,6 +239,7 @@ async fn store_transactions<'a>(
     }
     let scalars = [batch.now(), int(batch.fence.generation())?.into()];
     batch.defer_write(&WRITE_TRANSACTIONS, &scalars, rows);
+    batch.write(operation, &WRITE_VOID, &[], void_rows).await?;
     batch.write(operation, &FORGET_TRANSACTIONS, &[], voided).await?;
     Ok(effects)
 }
@@ -437,6 +459,8 @@ pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
         &READ_TRANSACTIONS,
         &WRITE_TRANSACTIONS,
         &FORGET_TRANSACTIONS,
+        &WRITE_VOID,
+        &ABANDON,
         &READ_CONSUMPTIONS,
         &WRITE_CONSUMPTIONS,
         &CONSUME,

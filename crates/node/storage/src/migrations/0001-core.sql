@@ -147,16 +147,25 @@ INSERT INTO counters (name, value) VALUES ('vault', 0), ('flow_changes', {now});
 
 -- status: 0 in flight, 1 final.
 -- visibility: which outputs the vault keeps: 0 none, 1 relevant, 2 all.
+-- abandoned: 1 if its flow has ended without a result, so that the node cancels it while in flight.
 CREATE TABLE transactions (
     tx_id {bytes} NOT NULL PRIMARY KEY,
     bytes {bytes} NOT NULL,
     status BIGINT NOT NULL,
     visibility BIGINT NOT NULL,
     recorded_at BIGINT NOT NULL,
-    generation BIGINT NOT NULL
+    generation BIGINT NOT NULL,
+    abandoned BIGINT NOT NULL DEFAULT 0
 );
 -- Finds the in-flight transactions without scanning the final ones.
 CREATE INDEX transactions_in_flight ON transactions (recorded_at) WHERE status = 0;
+
+-- The transactions that can never be notarised. Their notary cancels them again after a rollback.
+CREATE TABLE void_transactions (
+    notary {text} NOT NULL,
+    tx_id {bytes} NOT NULL,
+    PRIMARY KEY (notary, tx_id)
+);
 
 -- Distribution records: the transactions that were exchanged with each peer.
 -- seq: orders a peer's records. sent: 1 if this node sent the transaction, 0 if it received it.

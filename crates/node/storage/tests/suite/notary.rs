@@ -158,6 +158,7 @@ async fn signed_transactions_override_later_decisions(#[values(Sqlite, Postgres)
         NotaryRepair::Import(SignedSpends {
             member: them().name,
             is_proof,
+            cancelled: Vec::new(),
             spends: [(tx(name), entry(name, inputs, &[]).inputs)].into(),
         })
     };

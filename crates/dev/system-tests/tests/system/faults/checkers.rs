@@ -40,7 +40,8 @@ const CORRUPTIONS: [(&str, &str, &str); 8] = [
     ),
     (
         "Notary",
-        "DELETE FROM notary_states WHERE tx_id = (SELECT MAX(tx_id) FROM notary_states)",
+        "DELETE FROM notary_states
+         WHERE tx_id = (SELECT MAX(tx_id) FROM notary_states WHERE idx < 4294967295)",
         "of one side only",
     ),
     (

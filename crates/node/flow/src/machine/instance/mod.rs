@@ -359,7 +359,7 @@ impl FlowInstance {
     fn finish(&mut self, result: Result<String, FlowError>, env: &mut Environment) {
         let mut commitments = Commitments::default();
         if let Some(mut state) = self.body.state() {
-            if state.guest().is_aborted {
+            if state.guest().is_aborted || state.sessions().header().contradicts_failure() {
                 commitments = state.sessions().header().commitments();
             }
             state.sessions().close_all(|peer| match &result {

@@ -37,7 +37,7 @@ pub async fn receive_transaction(
     session: &Session,
     signatures: SignaturePolicy,
 ) -> Result<ReceivedTransaction, FlowError> {
-    let received = receive_and_verify(ctx, session, |_| signatures).await?;
+    let received = receive_and_verify(ctx, session, None, |_| signatures).await?;
     let transaction = received.transaction.clone();
     received.record_receipt(ctx, session, StatesToRecord::None).await?;
     accept(session).await?;
@@ -45,15 +45,28 @@ pub async fn receive_transaction(
 }
 
 /// Receives a transaction, fetches its backchain and verifies both, without recording or accepting
-/// anything.
+/// anything. If `expected` is set, any other transaction is rejected.
 pub(in crate::standard) async fn receive_and_verify(
     ctx: &Context,
     session: &Session,
+    expected: Option<TxId>,
     signatures: impl FnOnce(&SignedTransaction) -> SignaturePolicy,
 ) -> Result<ResolvedOffer, FlowError> {
     let ExchangeMessage::Offer(transaction, ancestors) = receive_message(session).await? else {
         return Err(session.malformed("a transaction", WRONG_TYPE));
     };
+    if expected.is_some_and(|expected| expected != transaction.id()) {
+        return Err(session.malformed("the agreed transaction", "received a different transaction"));
+    }
+    let me = ctx.me();
+    if transaction.wire().submitter() == Some(&me.owning_key)
+        && *session.counterparty() != me.name
+        && transaction.verify_required_signatures().is_err()
+    {
+        // The peer may be replaying a transaction that this node has reported as failed.
+        let reason = "it is not final, and names the receiver as its submitter";
+        return Err(session.malformed("a transaction", reason));
+    }
     let mut received = resolve_backchain(ctx, session, transaction, ancestors).await?;
     let policy = signatures(&received.transaction);
     received.verify(ctx, session, policy).await?;

@@ -86,3 +86,18 @@ async fn worker_halts_after_an_unfinished_restore() {
     cluster.start(0).await;
     cluster.wait_for_halt(0, "is unfinished").await;
 }
+
+#[tokio::test]
+async fn cancellation_binds_every_worker() {
+    let cluster = Cluster::serving(2).await;
+    let cancelled = spend(&["a"]).build();
+    let response = cluster.client.send(0, cancellation(&cancelled, "PartyA")).await;
+    assert_eq!(rejection(response.unwrap()), quorate_ledger::NotaryError::Cancelled);
+    let response = cluster.client.send(1, request(&cancelled, "PartyA")).await;
+    assert_eq!(rejection(response.unwrap()), quorate_ledger::NotaryError::Cancelled);
+
+    let committed = spend(&["a", "b"]).build();
+    cluster.assert_signs(1, &committed).await;
+    let response = cluster.client.send(0, cancellation(&committed, "PartyA")).await;
+    assert_signs(response.unwrap(), &committed);
+}

@@ -287,7 +287,8 @@ impl NodeDatabase {
 
     /// Returns the states that the notary recorded as spent, each with its consuming transaction.
     async fn notarised(&mut self) -> Result<BTreeMap<StateRef, TxId>> {
-        let sql = "SELECT tx_id, idx, consumed_by FROM notary_states";
+        // The last index belongs to cancellation markers.
+        let sql = "SELECT tx_id, idx, consumed_by FROM notary_states WHERE idx < 4294967295";
         let rows = self.rows(sql).await?;
         rows.iter().map(|row| Ok((reference(row)?, TxId::from(hash(row, 2)?)))).collect()
     }

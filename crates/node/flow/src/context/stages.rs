@@ -1,0 +1,71 @@
+//! Tracks how far a flow has taken its transactions, which decides what its failure means.
+
+use quorate_ledger::{SignedTransaction, TxId};
+
+use super::Context;
+use crate::commit::{Finality, Recording, StatesToRecord, TimelineKind};
+use crate::in_doubt::Stage;
+
+impl Context {
+    /// Notes in the flow's next checkpoint that `transaction` has reached at least `stage`.
+    /// Recording the transaction as final or void updates the note.
+    pub(crate) fn reach_stage(&self, transaction: &SignedTransaction, stage: Stage) {
+        let id = transaction.id();
+        let mut state = self.state.lock();
+        if !state.sessions().header().transactions.contains_key(&id) {
+            state.add_event(TimelineKind::Transaction, id.to_string());
+        }
+        let reached = state.sessions().header_mut().transactions.entry(id).or_insert(stage);
+        *reached = stage.max(*reached);
+        if stage < Stage::Final {
+            let earlier = state.undecided().get(&id).map_or(stage, |(_, earlier)| *earlier);
+            state.undecided().insert(id, (transaction.clone(), stage.max(earlier)));
+        }
+    }
+
+    /// Notes that a peer is about to get this node's signature or acceptance of `transaction`.
+    pub(crate) fn note_shared(&self, transaction: &SignedTransaction) {
+        let wire = transaction.wire();
+        let is_submitter = wire.submitter() == Some(&self.me().owning_key);
+        let is_notarised = wire.notary().is_some_and(|it| transaction.is_signed_by(&it.owning_key));
+        match is_submitter && !is_notarised {
+            true => self.reach_stage(transaction, Stage::Proposed),
+            false => self.reach_stage(transaction, Stage::InDoubt),
+        }
+    }
+
+    /// Returns the flow's latest copy of a transaction and its stage, unless it is final or void.
+    pub(crate) fn undecided(&self, id: TxId) -> Option<(SignedTransaction, Stage)> {
+        self.state.lock().undecided().get(&id).cloned()
+    }
+
+    /// Updates the stages of those `transactions` that [`Self::reach_stage`] has noted.
+    pub(super) fn settle_stages(&self, transactions: &[SignedTransaction], finality: Finality) {
+        if finality == Finality::InFlight {
+            return;
+        }
+        let mut state = self.state.lock();
+        for id in transactions.iter().map(SignedTransaction::id) {
+            state.undecided().remove(&id);
+            let stages = &mut state.sessions().header_mut().transactions;
+            match (finality, stages.get_mut(&id)) {
+                (Finality::Final, Some(stage)) => *stage = Stage::Final,
+                (Finality::Void, Some(Stage::Proposed | Stage::InDoubt)) => {
+                    stages.remove(&id);
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Records a transaction as in flight, in the commit that sends this node's signature to a
+    /// peer. The node can then find out its outcome without the peer.
+    pub(crate) fn keep_signed(&self, transaction: &SignedTransaction) {
+        self.note_shared(transaction);
+        self.state.lock().record_unjournalled(Recording {
+            transaction: transaction.without_unrequired_signatures(),
+            states: StatesToRecord::None,
+            finality: Finality::InFlight,
+        });
+    }
+}
