@@ -1,6 +1,5 @@
 //! The flows. The borrower issues an IOU, and the lender makes all later changes.
 
-use std::collections::BTreeSet;
 use std::marker::PhantomData;
 
 use quorate_flow::standard::{
@@ -196,10 +195,12 @@ fn replace(ctx: &Context, input: &StateAndRef, iou: &Iou, command: &str) -> Tran
 async fn publish(ctx: &Context, builder: TransactionBuilder, iou: &Iou) -> Result<TxId, FlowError> {
     let signed = sign(ctx, builder).await?;
     let mut sessions = Vec::new();
-    for name in BTreeSet::from([&iou.borrower.name, &iou.lender.name]) {
-        if *name != ctx.me().name {
-            sessions.push(ctx.session(name).await?);
-        }
+    if iou.lender != ctx.me() {
+        sessions.push(ctx.session(&iou.lender.name).await?);
+    }
+    // The borrower does not sign, and must not be able to block an update by staying offline.
+    if iou.borrower != ctx.me() && iou.borrower != iou.lender {
+        sessions.push(ctx.session(&iou.borrower.name).await?.informed());
     }
     Ok(finalise(ctx, &signed, &sessions).await?.id())
 }

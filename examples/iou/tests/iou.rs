@@ -153,6 +153,17 @@ fn unpaid_iou_becomes_overdue() {
 }
 
 #[test]
+fn absent_borrower_cannot_avoid_being_overdue() {
+    let (mut net, _) = network();
+    net.stop("Alice");
+    net.advance(WEEK + 2 * CLOCK_TOLERANCE);
+    assert!(net.node("Bob").states::<Iou>()[0].overdue);
+    net.restart("Alice");
+    net.advance(WEEK);
+    assert!(net.node("Alice").states::<Iou>()[0].overdue);
+}
+
+#[test]
 fn lender_catches_up_after_an_outage() {
     let (mut net, _) = network();
     net.stop("Bob");

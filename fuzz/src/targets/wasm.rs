@@ -127,7 +127,7 @@ fn contract(output: &[u8]) {
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
     let bob = party("Bob");
     let open = Call::OpenSession(bob.name.clone(), scripted::FLOW.to_owned());
-    let session = SessionHandle { index: 0, timeout: None };
+    let session = SessionHandle { index: 0, timeout: None, is_informed: false };
     let transaction = signed_transaction();
     let flows = [
         vec![

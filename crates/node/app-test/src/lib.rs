@@ -72,6 +72,7 @@
 #![allow(clippy::panic)] // A panic is how a test fails.
 
 mod contracts;
+mod deliveries;
 mod host;
 mod ledger;
 mod network;

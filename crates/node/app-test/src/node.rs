@@ -305,7 +305,9 @@ impl MockNode {
         let machine = &self.process().machine;
         let class = &start.class;
         let checked = match start.origin {
-            Origin::Scheduled { .. } => machine.check_scheduled_start(class, &start.arguments),
+            Origin::Scheduled { .. } | Origin::Service => {
+                machine.check_scheduled_start(class, &start.arguments)
+            }
             _ => machine.check_start(class, &start.arguments),
         };
         if let Err(error) = checked {
@@ -331,7 +333,9 @@ impl MockNode {
         let process = self.process.as_ref()?;
         let schedule = self.next_schedule();
         let timeouts = process.waiting.iter().map(|request| request.deadline);
-        let timers = timeouts.chain(process.machine.next_wakeup());
+        let timers = timeouts
+            .chain(process.machine.next_wakeup())
+            .chain(self.next_delivery().map(|it| it.started_at));
         timers.chain(schedule.map(|(_, it)| it.due_at)).min()
     }
 
@@ -344,9 +348,16 @@ impl MockNode {
             .map(|(state, schedule)| (state, schedule.clone()))
     }
 
-    /// Fires the timers that are due, and starts one scheduled flow that is due.
+    fn next_delivery(&self) -> Option<FlowStart> {
+        self.store.deliveries.next(|tx| self.store.transactions.contains_key(tx))
+    }
+
+    /// Fires the timers that are due, and starts one delivery and one scheduled flow that are due.
     pub(crate) fn wake(&mut self, env: &mut Environment) {
         self.handle(Event::Tick, env);
+        if let Some(delivery) = self.next_delivery().filter(|it| it.started_at <= env.now()) {
+            self.start(delivery, env);
+        }
         if let Some((state, schedule)) = self.next_schedule()
             && schedule.due_at <= env.now()
         {

@@ -13,6 +13,7 @@ use quorate_ledger::verifier::MemoryStore;
 use quorate_ledger::{Attachment, AttachmentId, SignedTransaction, StateRef, Timestamp, TxId};
 use serde_json::Value;
 
+use crate::deliveries::Deliveries;
 use crate::staging::StagingArea;
 use crate::vault::Vault;
 
@@ -51,6 +52,7 @@ pub(crate) struct Store {
     pub(crate) in_flight: BTreeMap<TxId, (SignedTransaction, Timestamp)>,
     pub(crate) attachments: BTreeMap<AttachmentId, Attachment>,
     pub(crate) staging: StagingArea,
+    pub(crate) deliveries: Deliveries,
     pub(crate) flows: BTreeMap<FlowId, Checkpoint>,
     pub(crate) finished: Vec<FinishedFlow>,
     pub(crate) inbox: BTreeMap<InboxId, Envelope>,
@@ -70,6 +72,7 @@ impl Store {
         now: Timestamp,
     ) -> Vec<Envelope> {
         self.staging.apply(&step);
+        self.deliveries.apply(&step, now);
         let flow = self.flows.entry(step.flow).or_insert_with(|| Checkpoint {
             flow: step.flow,
             start: step.start.expect("a flow's first commit has its start"),

@@ -472,7 +472,7 @@ impl FlowDriver {
         let reply = request.reply;
         let machine = &self.context.machine;
         let checked = match start.origin {
-            Origin::Scheduled { .. } => {
+            Origin::Scheduled { .. } | Origin::Service => {
                 machine.check_scheduled_start(&start.class, &start.arguments)
             }
             _ => machine.check_start(&start.class, &start.arguments),

@@ -11,6 +11,7 @@
 //! * [`in_flight`] asks the notary about transactions that are in doubt, with the query in
 //!   [`notary_status`]. [`notary_availability`] detects unavailable notary workers.
 //! * [`scheduler`] is a singleton job that polls the vault for scheduled states that are due.
+//! * [`deliveries`] is a singleton job that sends final transactions to informed parties.
 //! * [`http`] makes each configured HTTP endpoint a side effect.
 //! * [`monitor`] reports flows that are stuck.
 //!
@@ -20,6 +21,7 @@ pub mod applications;
 pub mod catalog;
 pub(crate) mod change_log;
 pub mod contracts;
+pub mod deliveries;
 pub mod dispatch;
 pub mod driver;
 pub mod host;

@@ -145,6 +145,14 @@ impl FlowMetrics {
     }
 }
 
+/// Registers the gauge of informed parties that do not accept their deliveries.
+pub fn failing_deliveries_gauge(metrics: &Metrics) -> IntGauge {
+    metrics.gauge(
+        "quorate_deliveries_failing_parties",
+        "Informed parties that are still owed transactions after a failed attempt to deliver.",
+    )
+}
+
 /// Registers the gauge of transactions that have been in flight (not finalised) for too long.
 pub fn overdue_transactions_gauge(metrics: &Metrics) -> IntGauge {
     metrics.gauge(

@@ -202,6 +202,8 @@ pub struct SessionHandle {
     pub index: u32,
     /// The timeout of each receive.
     pub timeout: Option<Micros>,
+    /// Whether `Session::informed` has marked the session.
+    pub is_informed: bool,
 }
 
 /// A duration in microseconds. Longer durations saturate.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use borsh::{BorshDeserialize, BorshSerialize};
-use quorate_identity::X500Name;
+use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{Attachment, SignedTransaction, StateRef, Timestamp, TxId};
 use serde::{Deserialize, Serialize};
 
@@ -160,6 +160,19 @@ pub struct Distribution {
     pub client_tag: Option<ClientTag>,
 }
 
+/// A transaction that this node owes to an [informed](crate::Session::informed) party once it is
+/// final. As a flow, it makes one attempt to deliver the transaction.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Delivery {
+    /// The ID of the transaction.
+    pub tx: TxId,
+    /// The identity key of the party.
+    pub recipient: PublicKey,
+    /// The name of the flow whose responder the party runs.
+    pub flow: String,
+}
+
 /// Identifies a message in the inbox by its sender and its sequence number in the sender's queue.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct InboxId {
@@ -248,6 +261,8 @@ pub struct StepCommit {
     pub locked: BTreeMap<StateRef, u32>,
     /// The exchanges of transactions with peers that the flow completed in this step.
     pub distributions: Vec<Distribution>,
+    /// The deliveries that the node owes from now on, unless their transactions become void.
+    pub deliveries: Vec<Delivery>,
     /// The attachments that peers have sent and that the recorded transactions reference.
     pub attachments: Vec<Attachment>,
     /// The data that the flow staged for a backchain transfer in this step.

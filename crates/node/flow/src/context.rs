@@ -15,7 +15,7 @@ use quorate_ledger::{
 };
 
 use crate::availability::Backoff;
-use crate::commit::{Direction, Distribution, Finality, Recording, StatesToRecord};
+use crate::commit::{Delivery, Direction, Distribution, Finality, Recording, StatesToRecord};
 use crate::error::FlowError;
 use crate::ids::{ClientTag, FlowId, SessionId};
 use crate::journal::{
@@ -57,6 +57,7 @@ pub struct Session {
     service: Option<ServiceFailover>,
     /// How long each receive on this session waits for a message. `None` waits indefinitely.
     timeout: Option<Duration>,
+    is_informed: bool,
 }
 
 /// The state that lets a session fail over between the nodes of a service, such as a notary.
@@ -222,6 +223,11 @@ impl Context {
             .collect();
         let request = Request::Record { recordings, attachments };
         self.perform(request).await
+    }
+
+    /// Makes the node owe `deliveries` from the flow's next checkpoint on.
+    pub(crate) fn record_deliveries(&self, deliveries: Vec<Delivery>) {
+        self.state.lock().record_deliveries(deliveries);
     }
 
     /// Signs the transaction `id` with each key in `by`. This node must hold all of the keys.
@@ -437,7 +443,7 @@ impl Context {
 
     /// Creates a [`Session`] handle for an existing session of this flow.
     pub(crate) fn attach_session(&self, id: SessionId, peer: X500Name) -> Session {
-        Session { ctx: self.clone(), id, peer, service: None, timeout: None }
+        Session { ctx: self.clone(), id, peer, service: None, timeout: None, is_informed: false }
     }
 
     async fn host_request(&self, request: HostRequest) -> Result<Reply, FlowError> {
@@ -530,6 +536,36 @@ impl Session {
     #[must_use]
     pub fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout: Some(timeout), ..self.clone() }
+    }
+
+    /// Returns a copy of this session whose peer [`finalise`](crate::standard::finalise) only
+    /// informs. The peer cannot reject or delay the transaction, and the flow does not wait for it.
+    ///
+    /// Once the transaction is final, the node offers it to a new run of the session's responder
+    /// until the peer accepts. Nothing is sent in this session, so that responder must begin with
+    /// [`receive_finality`](crate::standard::receive_finality).
+    #[must_use]
+    pub fn informed(&self) -> Self {
+        Self { is_informed: true, ..self.clone() }
+    }
+
+    pub(crate) fn is_informed(&self) -> bool {
+        self.is_informed
+    }
+
+    /// Returns the delivery of transaction `tx` to this session's responder.
+    pub(crate) async fn delivery(&self, tx: TxId) -> Result<Delivery, FlowError> {
+        let recipient = self.ctx.party(&self.peer).await?.owning_key;
+        let mut state = self.ctx.state.lock();
+        match state.sessions().header().sessions.get(&self.id) {
+            Some(session) if session.initiator => {
+                Ok(Delivery { tx, recipient, flow: session.flow.clone() })
+            }
+            _ => Err(FlowError::internal(format!(
+                "cannot inform {} through a session that it has opened; open a new one",
+                self.peer
+            ))),
+        }
     }
 
     /// Like [`Self::with_timeout`], unless the application has already set a timeout.

@@ -80,7 +80,7 @@ fn describe(app: &impl App, registry: &FlowRegistry) -> Description {
 }
 
 fn create(registry: &FlowRegistry, mut start: Start) -> FlowFuture {
-    let handle = SessionHandle { index: 0, timeout: None };
+    let handle = SessionHandle { index: 0, timeout: None, is_informed: false };
     let input = match start.initiator.take() {
         Some(peer) => FlowInput::Session(Session { handle, peer }),
         None => FlowInput::Arguments(std::mem::take(&mut start.arguments)),

@@ -86,8 +86,8 @@ pub use values::{
 #[cfg(not(target_family = "wasm"))]
 pub use {
     commit::{
-        Checkpoint, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus, InboxId, Origin,
-        Recording, StepCommit, TimelineEvent, TimelineKind,
+        Checkpoint, Delivery, Direction, Distribution, FlowOutcome, FlowStart, FlowStatus, InboxId,
+        Origin, Recording, StepCommit, TimelineEvent, TimelineKind,
     },
     context::supervisor::Supervisor,
     header::{API_VERSION, pinned_package},

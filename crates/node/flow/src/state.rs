@@ -20,7 +20,9 @@ use quorate_ledger::{
 };
 
 use crate::availability::{Availability, Backoff};
-use crate::commit::{Distribution, InboxId, Recording, StepCommit, TimelineEvent, TimelineKind};
+use crate::commit::{
+    Delivery, Distribution, InboxId, Recording, StepCommit, TimelineEvent, TimelineKind,
+};
 use crate::error::FlowError;
 use crate::header::FlowHeader;
 use crate::ids::{FlowId, SessionId};
@@ -167,6 +169,7 @@ struct StepOutput {
     entries: Vec<(u32, Vec<u8>)>,
     recordings: Vec<Recording>,
     distributions: Vec<Distribution>,
+    deliveries: Vec<Delivery>,
     attachments: Vec<Attachment>,
     staged: Option<StagedWrites>,
     progress: Option<String>,
@@ -299,6 +302,13 @@ impl FlowState {
     pub(crate) fn record_distribution(&mut self, distribution: Distribution) {
         if self.replay.is_empty() {
             self.output.distributions.push(distribution);
+        }
+    }
+
+    /// Adds deliveries to the current step, like [`Self::record_distribution`].
+    pub(crate) fn record_deliveries(&mut self, deliveries: Vec<Delivery>) {
+        if self.replay.is_empty() {
+            self.output.deliveries.extend(deliveries);
         }
     }
 
@@ -480,6 +490,7 @@ impl FlowState {
         step.entries = output.entries;
         step.recordings = output.recordings;
         step.distributions = output.distributions;
+        step.deliveries = output.deliveries;
         step.attachments = output.attachments;
         step.staged = output.staged;
         step.progress = output.progress;

@@ -121,7 +121,7 @@ impl NotaryError {
     }
 
     /// Returns true if the error proves that no node of the notary can ever notarise the
-    /// transaction, whoever submits it. Any other error concerns one request to one worker.
+    /// transaction, whichever member submits it. Any other error concerns one request to one worker.
     pub fn is_final(&self) -> bool {
         matches!(self, Self::Conflict { .. } | Self::Cancelled)
     }

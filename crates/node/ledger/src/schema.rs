@@ -552,6 +552,7 @@ pub const NODE_RELATIONS: &[&str] = &[
     "contract_modules",
     "counters",
     "database_state",
+    "deliveries",
     "distributions",
     "distributions_peer",
     "flow_changes",

@@ -25,7 +25,8 @@ pub(crate) fn reset_active_gauges(metrics: &Metrics) {
 
 /// Resets the gauges of the jobs that run on only one instance, after they have moved to another.
 pub(crate) fn reset_singleton_gauges(metrics: &Metrics) {
-    const PREFIXES: [&str; 4] = [
+    const PREFIXES: [&str; 5] = [
+        "quorate_deliveries_",
         "quorate_maintenance_",
         "quorate_notary_check_",
         "quorate_scheduled_",

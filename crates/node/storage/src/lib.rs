@@ -21,7 +21,7 @@
 //! | `changes` | Notifies an instance of what other instances have committed |
 //! | `vault`, `filter`, `order`, `aggregate` | Vault queries and keyset pagination |
 //! | `replica` | Reads the replica of a notary cluster's worker |
-//! | `reads`, `queue_reads`, `distributions`, `instances`, `packages`, `schedules` | Other reads |
+//! | `reads`, `queue_reads`, `deliveries`, `distributions`, `instances`, `packages`, `schedules` | Other reads |
 //! | `apply` | The writes, including the notary's decisions |
 //! | `progress`, `turn`, `write_health` | The fence check; the write turn; write outages |
 //! | `rollback` | Checks positions and sets the quarantine |
@@ -45,6 +45,7 @@ mod changes;
 mod client_tags;
 mod columns;
 mod database;
+mod deliveries;
 mod distributions;
 mod dump;
 mod error;

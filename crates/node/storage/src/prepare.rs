@@ -128,6 +128,8 @@ pub(crate) struct PreparedUnit {
     pub(crate) recordings: Vec<PreparedRecording>,
     /// See [`quorate_flow::StepCommit::abandoned`].
     pub(crate) abandoned: Vec<TxId>,
+    pub(crate) deliveries: Vec<quorate_flow::Delivery>,
+    pub(crate) delivery_attempt: Option<(quorate_flow::Delivery, Option<std::time::Duration>)>,
     pub(crate) distributions: Vec<quorate_flow::Distribution>,
     pub(crate) consumed_elsewhere: Vec<(StateRef, TxId)>,
     pub(crate) unscheduled: Vec<StateRef>,
@@ -168,6 +170,7 @@ impl PreparedUnit {
             consumed_elsewhere: unit.consumed_elsewhere,
             unscheduled: unit.unscheduled,
             distributions: unit.distributions,
+            delivery_attempt: unit.delivery_attempt,
             settled: unit.settled,
             unlocked: unit.unlocked,
             forgotten: unit.forgotten,
@@ -201,6 +204,7 @@ impl PreparedUnit {
             outgoing.extend(step.outgoing);
             recordings.extend(step.recordings);
             prepared.distributions.extend(step.distributions);
+            prepared.deliveries.extend(step.deliveries);
             for attachment in step.attachments {
                 prepared.attachments.push(NewAttachment {
                     id: attachment.id(),

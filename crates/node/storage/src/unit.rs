@@ -65,6 +65,9 @@ pub struct UnitOfWork {
     pub recordings: Vec<Recording>,
     /// Distribution records to write, other than those that flows write.
     pub distributions: Vec<quorate_flow::Distribution>,
+    /// An attempted delivery, with the delay before the next attempt. Without a delay, the recipient
+    /// has accepted it, and it is deleted.
+    pub delivery_attempt: Option<(quorate_flow::Delivery, Option<Duration>)>,
     /// States to mark as consumed, each with its consuming transaction, which this node may never
     /// receive.
     pub consumed_elsewhere: Vec<(StateRef, TxId)>,

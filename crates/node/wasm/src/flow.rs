@@ -344,17 +344,17 @@ impl GuestFlow<'_> {
         let timeout = None;
         let chosen = session.counterparty().clone();
         self.sessions.push(session);
-        Ok((SessionHandle { index, timeout }, chosen))
+        Ok((SessionHandle { index, timeout, is_informed: false }, chosen))
     }
 
     fn session(&self, handle: SessionHandle) -> Result<Session, FlowError> {
-        match (self.sessions.get(handle.index as usize), handle.timeout) {
-            (None, _) => Err(self.forbid("use a session that it has not opened")),
-            (Some(session), None) => Ok(session.clone()),
-            (Some(session), Some(Micros(micros))) => {
-                Ok(session.with_timeout(Duration::from_micros(micros)))
-            }
+        let Some(mut session) = self.sessions.get(handle.index as usize).cloned() else {
+            return Err(self.forbid("use a session that it has not opened"));
+        };
+        if let Some(Micros(micros)) = handle.timeout {
+            session = session.with_timeout(Duration::from_micros(micros));
         }
+        Ok(if handle.is_informed { session.informed() } else { session })
     }
 
     fn sessions(&self, handles: &[SessionHandle]) -> Result<Vec<Session>, FlowError> {

@@ -256,6 +256,13 @@ impl Session {
         session
     }
 
+    #[must_use]
+    pub fn informed(&self) -> Self {
+        let mut session = self.clone();
+        session.handle.is_informed = true;
+        session
+    }
+
     pub async fn send_bytes(&self, payload: Vec<u8>) -> Result<(), FlowError> {
         call(Call::Send(self.handle, payload)).await
     }
@@ -268,9 +275,8 @@ impl Session {
         &self,
         timeout: Option<Duration>,
     ) -> Result<Vec<u8>, FlowError> {
-        let index = self.handle.index;
         let timeout = timeout.map(Into::into);
-        call(Call::Receive(SessionHandle { index, timeout })).await
+        call(Call::Receive(SessionHandle { timeout, ..self.handle })).await
     }
 
     pub async fn close(&self) -> Result<(), FlowError> {

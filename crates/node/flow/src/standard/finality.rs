@@ -7,6 +7,8 @@
 //! A transaction that needs no notary is final once all required parties have signed. The initiator
 //! records it before sending it to the other parties.
 //!
+//! Parties that are only informed take no part in this. The node delivers to them afterwards.
+//!
 //! Every failure passes through [`settle`], so that it agrees with the notary.
 
 use std::collections::BTreeSet;
@@ -15,7 +17,7 @@ use std::time::Duration;
 use quorate_identity::{PublicKey, X500Name};
 use quorate_ledger::{NotaryError, SignedTransaction, TransactionSignature, TxId, canonical};
 
-use crate::commit::{Direction, Finality, StatesToRecord};
+use crate::commit::{Delivery, Direction, Finality, StatesToRecord};
 use crate::context::{Context, Session};
 use crate::error::FlowError;
 use crate::in_doubt::Stage;
@@ -32,7 +34,8 @@ const ABORT_MESSAGE: &[u8] = &[];
 const SUBMITTER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Verifies, notarises and records a transaction, and distributes it to the peers of `sessions`,
-/// which must run [`receive_finality`].
+/// which must run [`receive_finality`]. Each peer must accept the transaction before it is
+/// notarised, unless its session is marked as [informed](Session::informed).
 ///
 /// The transaction must carry all required signatures except the notary's. Every output participant
 /// known to this node must be either this node or a peer in `sessions`. Otherwise that participant
@@ -53,17 +56,20 @@ pub async fn finalise(
 ) -> Result<SignedTransaction, FlowError> {
     let id = transaction.id();
     let states = StatesToRecord::OnlyRelevant;
-    if let Err(error) = check_finalisable(ctx, transaction, sessions).await {
-        return settle(ctx, id, states, error).await;
+    match check_finalisable(ctx, transaction, sessions).await {
+        Ok(deliveries) => ctx.record_deliveries(deliveries),
+        Err(error) => return settle(ctx, id, states, error).await,
     }
+    let accepting: Vec<Session> = sessions.iter().filter(|it| !it.is_informed()).cloned().collect();
+    let stage = final_stage(ctx, transaction, sessions);
     let Some(notary) = transaction.wire().notary().filter(|_| transaction.wire().needs_notary())
     else {
-        record_final(ctx, transaction, sessions).await?;
-        distribute_final(ctx, transaction, sessions).await?;
+        record_final(ctx, transaction, stage).await?;
+        distribute_final(ctx, transaction, &accepting).await?;
         return Ok(transaction.clone());
     };
-    let result = match distribute_and_notarise(ctx, transaction, sessions).await {
-        Ok(notarised) => Ok(notarised),
+    let result = match distribute_and_notarise(ctx, transaction, &accepting).await {
+        Ok(notarised) => record_final(ctx, &notarised, stage).await.map(|()| notarised),
         Err(error) => settle(ctx, id, states, error).await,
     };
     let message = match &result {
@@ -74,7 +80,7 @@ pub async fn finalise(
         Err(FlowError::NeedsOperator(_)) => return result,
         Err(_) => ABORT_MESSAGE.to_vec(),
     };
-    for session in sessions {
+    for session in &accepting {
         // A failed peer cannot change the outcome, and must not keep it from the other peers.
         let _ = session.send_bytes(message.clone()).await;
     }
@@ -86,11 +92,12 @@ pub async fn finalise(
     result
 }
 
+/// Checks the arguments of [`finalise`], and returns the deliveries to the informed parties.
 async fn check_finalisable(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
-) -> Result<(), FlowError> {
+) -> Result<Vec<Delivery>, FlowError> {
     if transaction.wire().submitter().is_some_and(|key| *key != ctx.me().owning_key) {
         return Err(FlowError::internal(format!(
             "transaction {} names another submitter, and only that party can finalise it",
@@ -98,7 +105,22 @@ async fn check_finalisable(
         )));
     }
     check_participants_have_sessions(ctx, transaction, sessions).await?;
-    ctx.verify(transaction, SignaturePolicy::AllButNotary).await
+    ctx.verify(transaction, SignaturePolicy::AllButNotary).await?;
+    let mut deliveries = Vec::new();
+    for session in sessions {
+        if session.is_informed() {
+            deliveries.push(session.delivery(transaction.id()).await?);
+        }
+    }
+    let signers = transaction.wire().commands().iter().flat_map(|command| &command.signers);
+    let signers: BTreeSet<&PublicKey> = signers.collect();
+    if deliveries.iter().any(|delivery| signers.contains(&delivery.recipient)) {
+        // Its responder waits for the outcome in the session in which it signed.
+        return Err(FlowError::internal(
+            "a party that signs a transaction cannot be only informed",
+        ));
+    }
+    Ok(deliveries)
 }
 
 async fn distribute_and_notarise(
@@ -112,9 +134,7 @@ async fn distribute_and_notarise(
     ctx.note_shared(transaction);
     distribute_in_flight(ctx, transaction, sessions).await?;
     ctx.progress("Requesting the notary's signature.");
-    let notarised = add_signatures(transaction, notarise(ctx, transaction).await?)?;
-    record_final(ctx, &notarised, sessions).await?;
-    Ok(notarised)
+    add_signatures(transaction, notarise(ctx, transaction).await?)
 }
 
 async fn check_participants_have_sessions(
@@ -151,24 +171,28 @@ async fn check_participants_have_sessions(
 async fn record_final(
     ctx: &Context,
     transaction: &SignedTransaction,
-    sessions: &[Session],
+    stage: Stage,
 ) -> Result<(), FlowError> {
     ctx.progress("Recording the transaction.");
     ctx.record(vec![transaction.clone()], StatesToRecord::OnlyRelevant, Finality::Final).await?;
+    ctx.reach_stage(transaction, stage);
+    Ok(())
+}
+
+fn final_stage(ctx: &Context, transaction: &SignedTransaction, sessions: &[Session]) -> Stage {
     let me = ctx.me().owning_key;
     let wire = transaction.wire();
     let participants = wire.outputs().iter().flat_map(|output| &output.participants);
     let signers = wire.commands().iter().flat_map(|command| &command.signers);
     match sessions.is_empty() && participants.chain(signers).all(|key| *key == me) {
-        true => ctx.reach_stage(transaction, Stage::FinalAlone),
-        false => ctx.reach_stage(transaction, Stage::Final),
+        true => Stage::FinalAlone,
+        false => Stage::Final,
     }
-    Ok(())
 }
 
-/// Sends a transaction that is final without notarisation to all peers. A rejection by one peer
+/// Sends a transaction that is already final to all peers. A rejection by one peer
 /// does not affect the others. Returns the first error.
-async fn distribute_final(
+pub(super) async fn distribute_final(
     ctx: &Context,
     transaction: &SignedTransaction,
     sessions: &[Session],
@@ -309,6 +333,13 @@ async fn accept_and_record(
     transaction: &SignedTransaction,
     states: StatesToRecord,
 ) -> Result<SignedTransaction, FlowError> {
+    if transaction.missing_signers().is_empty() && transaction.verify_required_signatures().is_ok()
+    {
+        // The sender may forget its delivery once it has the acceptance, so commit both together.
+        ctx.record(vec![transaction.clone()], states, Finality::Final).await?;
+        let _ = accept_and_wait(ctx, session, transaction, states).await;
+        return Ok(transaction.clone());
+    }
     let id = transaction.id();
     match accept_and_wait(ctx, session, transaction, states).await {
         Ok(Some(notarised)) => {

@@ -21,6 +21,7 @@
 mod backchain;
 mod cancellation;
 mod contract_upgrade;
+mod delivery;
 mod finality;
 mod identities;
 mod notarise;
@@ -36,6 +37,7 @@ use std::sync::Arc;
 use quorate_ledger::Contract;
 
 use crate::api::Flow;
+use crate::commit::Delivery;
 use crate::registry::{App, FlowRegistry};
 
 pub use backchain::{
@@ -83,6 +85,7 @@ impl App for StandardApp {
             .flow_with_schema::<SelfCheck>()
             .flow_with_schema::<RecoverFinality>()
             .flow_with_schema::<CheckNotary>()
+            .flow::<Delivery>()
             .responder::<self_check::Echo>()
             .responder::<notary_change::ChangeNotaryResponder>()
             .responder::<contract_upgrade::UpgradeContractResponder>()

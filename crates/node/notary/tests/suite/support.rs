@@ -554,7 +554,7 @@ pub(crate) fn conflict(response: NotarisationResponse) -> Vec<(StateRef, HashedT
 }
 
 /// Returns the request with which `requester` cancels a transaction.
-pub(crate) fn cancellation(wire: &WireTransaction, requester: &str) -> NotarisationMessage {
+pub(crate) fn cancellation(wire: &WireTransaction, requester: &'static str) -> NotarisationMessage {
     let notary = wire.notary().unwrap().clone();
     NotarisationMessage::new(
         NotarisationPayload::Cancellation { tx: wire.id(), notary },

@@ -372,6 +372,7 @@ fn last_step(flow: Checkpoint) -> StepCommit {
         locked: std::collections::BTreeMap::new(),
         staged: None,
         distributions: Vec::new(),
+        deliveries: Vec::new(),
         attachments: Vec::new(),
     }
 }

@@ -11,13 +11,14 @@ use quorate_flow::{Limits, Machine, NetworkView, Owner, RetryPolicy};
 use quorate_identity::{NodeKeys, SigningKey, X500Name};
 use quorate_messaging::Handle as Messaging;
 use quorate_node_flow_runner::contracts::transfer;
+use quorate_node_flow_runner::deliveries::DeliveryService;
 use quorate_node_flow_runner::dispatch::InboxDispatcher;
 use quorate_node_flow_runner::driver::{self, DriverContext, DriverHandle, FlowDriver};
 use quorate_node_flow_runner::host::FlowHost;
 use quorate_node_flow_runner::in_flight::InFlightResolver;
 use quorate_node_flow_runner::metrics::{
-    FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, overdue_transactions_gauge,
-    scheduling_delay_gauge,
+    FlowMetrics, FlowMonitorMetrics, NotaryCheckMetrics, failing_deliveries_gauge,
+    overdue_transactions_gauge, scheduling_delay_gauge,
 };
 use quorate_node_flow_runner::monitor::FlowMonitor;
 use quorate_node_flow_runner::node_flows::NodeFlows;
@@ -475,6 +476,7 @@ impl<'a> Startup<'a> {
         self.start_maintenance(&jobs);
         self.start_system_flows(&operations.node_flows, &jobs);
         self.start_resolver(operations, &jobs);
+        self.start_deliveries(operations, &jobs);
         self.start_scheduler(&operations.flows, &jobs);
         jobs
     }
@@ -571,6 +573,22 @@ impl<'a> Startup<'a> {
         let shutdown = jobs.shutdown().clone();
         jobs.spawn_essential("scheduler", async move {
             shutdown.run(scheduler.run()).await;
+        });
+    }
+
+    fn start_deliveries(&self, operations: &ActiveOperations, jobs: &Tasks) {
+        let service = DeliveryService {
+            store: self.prepared.store.clone(),
+            writer: self.writer.clone(),
+            flows: Arc::clone(&operations.node_flows),
+            peers: self.peers.clone(),
+            network: self.prepared.network.clone(),
+            clock: self.prepared.clock.clone(),
+            failing_parties: failing_deliveries_gauge(&self.prepared.metrics),
+        };
+        let shutdown = jobs.shutdown().clone();
+        jobs.spawn_essential("deliveries", async move {
+            shutdown.run(service.run()).await;
         });
     }
 

@@ -29,6 +29,7 @@ mod hot_notary;
 mod hsm;
 mod in_doubt;
 mod inbox_bypass;
+mod informed;
 mod instances;
 mod leases;
 mod ledger_recovery;

@@ -15,6 +15,7 @@
 
 mod archive;
 mod cleanup;
+mod deliveries;
 mod distributions;
 mod flows;
 mod instances;
@@ -275,6 +276,7 @@ pub(crate) async fn apply(
     inbox_deletion.check(batch)?;
     steps.check(batch)?;
     recordings::abandon(batch, units).await?;
+    deliveries::apply(batch, units).await?;
     flows::delete_results(batch, units, &mut committed).await?;
     cleanup::apply(batch, units, &mut committed).await?;
     let locked = lock_states(batch, units, requests, &mut committed).await?;
@@ -489,6 +491,7 @@ mod tests {
             archive::statements(),
             crate::archive::statements(),
             cleanup::statements(),
+            deliveries::statements(),
             distributions::statements(),
             crate::distributions::statements(),
             flows::statements(),

@@ -122,7 +122,7 @@ impl Store {
     /// Finds the transactions that can be archived. It keeps the following ones and their
     /// backchains, which include reference states:
     ///
-    /// * Those that are in flight or lack a required signature.
+    /// * Those that are in flight, lack a required signature, or are owed to an informed party.
     /// * Those that were recorded, or first exchanged with some peer, at or after `cutoff`.
     /// * Those with a vault state that is unconsumed, was consumed at or after `cutoff`, or was
     ///   consumed by a transaction that this node has never had.
@@ -244,7 +244,8 @@ impl ArchivePlan {
                      (SELECT 1 FROM transactions c WHERE c.tx_id = v.consumed_by AND c.status > 0),
                      0) > 0),
                 t.status, t.recorded_at,
-                (SELECT MAX(r.seq) FROM distributions r WHERE r.tx_id = t.tx_id)
+                (SELECT MAX(r.seq) FROM distributions r WHERE r.tx_id = t.tx_id),
+                (SELECT COUNT(*) FROM deliveries o WHERE o.tx_id = t.tx_id)
             FROM transactions t WHERE t.tx_id > $1 ORDER BY t.tx_id LIMIT $2";
         let cutoff = self.cutoff.as_micros();
         let parameters = values![after, MAX_BATCH_ITEMS, cutoff];
@@ -253,11 +254,12 @@ impl ArchivePlan {
             let archivable_states = row.int(3)?;
             let exchanged_at = row.opt_int(6)?.map(|seq| seq / POSITIONS_PER_MICROSECOND);
             let is_recent = row.int(5)? >= cutoff || exchanged_at >= Some(cutoff);
+            let is_owed = row.int(7)? > 0;
             Ok(ListedTransaction {
                 id: row.tx_id(0)?,
                 size: row.count(1)?,
                 states,
-                is_pinned: row.int(4)? == 0 || is_recent || archivable_states < states,
+                is_pinned: row.int(4)? == 0 || is_owed || is_recent || archivable_states < states,
             })
         };
         let rows = self.store.fetch_rows(READING, sql, parameters).await?;

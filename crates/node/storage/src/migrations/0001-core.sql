@@ -167,6 +167,18 @@ CREATE TABLE void_transactions (
     PRIMARY KEY (notary, tx_id)
 );
 
+-- The transactions that informed parties have yet to accept. Only final ones are delivered.
+-- recipient: the party's identity key. flow: selects its responder. due_at: the next attempt.
+CREATE TABLE deliveries (
+    tx_id {bytes} NOT NULL,
+    recipient {text} NOT NULL,
+    flow {text} NOT NULL,
+    failures BIGINT NOT NULL,
+    due_at BIGINT NOT NULL,
+    PRIMARY KEY (tx_id, recipient)
+);
+CREATE INDEX deliveries_due ON deliveries (recipient, due_at);
+
 -- Distribution records: the transactions that were exchanged with each peer.
 -- seq: orders a peer's records. sent: 1 if this node sent the transaction, 0 if it received it.
 -- visibility: which outputs the peer's vault keeps, coded as in transactions.

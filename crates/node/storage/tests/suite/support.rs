@@ -401,6 +401,7 @@ pub(crate) fn step(flow: FlowId) -> StepCommit {
         locked: std::collections::BTreeMap::new(),
         staged: None,
         distributions: Vec::new(),
+        deliveries: Vec::new(),
         attachments: Vec::new(),
         outcome: None,
     }

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 
 use scripted::{FLOW, Script};
 
-const FIRST: SessionHandle = SessionHandle { index: 0, timeout: None };
+const FIRST: SessionHandle = SessionHandle { index: 0, timeout: None, is_informed: false };
 const SLEEP: Call = Call::Sleep(Micros(1_000_000));
 const LOOP: &str = "(loop (br 0))";
 /// Uses fuel much faster than an ordinary loop.

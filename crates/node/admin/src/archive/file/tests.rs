@@ -97,7 +97,7 @@ fn format_is_unchanged() {
     let bytes = file(&samples());
     let expected = [Record::Attachment(attachment()), record(transaction())];
     assert_eq!(decode(&bytes).unwrap(), expected);
-    let golden = "769FB02E966D19CB726B7197367B3AAAD445F77183D28A66AA475C686F856955";
+    let golden = "F790494A0198199E22138CE127A27D08E880F91F48A06B786B5A18A17B2BE2CD";
     assert_eq!(SecureHash::sha256(&bytes).to_string(), golden);
 }
 

@@ -421,6 +421,7 @@ impl FlowInstance {
             recordings: Vec::new(),
             locked: BTreeMap::new(),
             distributions: Vec::new(),
+            deliveries: Vec::new(),
             attachments: Vec::new(),
             staged: None,
             outcome: None,

@@ -12,7 +12,7 @@ use quorate_testkit::poll;
 
 use super::fixture::Cluster;
 use crate::history::Decision;
-use crate::support::{database, request, spend};
+use crate::support::{assert_signs, cancellation, database, rejection, request, spend};
 
 #[tokio::test]
 async fn decision_that_the_database_did_not_store_is_not_signed() {

@@ -1,0 +1,60 @@
+//! Adds, postpones and deletes deliveries. A batch without any costs no round trip.
+
+use std::sync::Arc;
+
+use quorate_flow::Finality;
+
+use super::Batch;
+use crate::error::Error;
+use crate::prepare::PreparedUnit;
+use crate::sql::{batch, values};
+
+const OPERATION: &str = "writing deliveries";
+
+batch!(ADD, 1, [tx: Bytes, party: Text, responder: Text],
+    "INSERT INTO deliveries (tx_id, recipient, flow, failures, due_at)
+     SELECT d.tx, d.party, d.responder, 0, $1 FROM {rows} WHERE true
+     ON CONFLICT (tx_id, recipient) DO NOTHING");
+batch!(DELETE_VOID, 0, [tx: Bytes],
+    "DELETE FROM deliveries WHERE tx_id IN (SELECT d.tx FROM {rows}
+         WHERE NOT EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = d.tx))");
+
+/// Applies the changes. The deferred writes of the transactions must have run.
+pub(super) async fn apply(batch: &mut Batch<'_>, units: &[Arc<PreparedUnit>]) -> Result<(), Error> {
+    let mut added = Vec::new();
+    let mut void = Vec::new();
+    for unit in units {
+        for delivery in &unit.deliveries {
+            added.extend(values![
+                &delivery.tx,
+                delivery.recipient.to_string(),
+                delivery.flow.as_str()
+            ]);
+        }
+        for recording in unit.recordings.iter().filter(|it| it.finality == Finality::Void) {
+            void.extend(values![&recording.tx]);
+        }
+    }
+    batch.write(OPERATION, &ADD, &[batch.now()], added).await?;
+    batch.write(OPERATION, &DELETE_VOID, &[], void).await?;
+    for unit in units {
+        let Some((delivery, retry_delay)) = &unit.delivery_attempt else { continue };
+        let mut parameters = values![&delivery.tx, delivery.recipient.to_string()];
+        let sql = match retry_delay {
+            None => "DELETE FROM deliveries WHERE tx_id = $1 AND recipient = $2",
+            Some(delay) => {
+                parameters.extend(values![(batch.now + *delay).as_micros()]);
+                "UPDATE deliveries SET failures = failures + 1, due_at = $3
+                 WHERE tx_id = $1 AND recipient = $2"
+            }
+        };
+        batch.connection.execute(OPERATION, sql, parameters).await?;
+    }
+    Ok(())
+}
+
+/// Returns this module's multi-row SQL statements, so that tests can check their query plans.
+#[cfg(test)]
+pub(super) fn statements() -> Vec<&'static crate::sql::BatchStatement> {
+    vec![&ADD, &DELETE_VOID]
+}

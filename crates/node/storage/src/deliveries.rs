@@ -1,0 +1,47 @@
+//! Reads the deliveries that the node owes to informed parties.
+
+use quorate_flow::Delivery;
+use quorate_identity::PublicKey;
+
+use crate::Store;
+use crate::error::Error;
+use crate::sql::{Row, values};
+
+const OPERATION: &str = "reading deliveries";
+
+impl Store {
+    /// Returns the keys of all parties to which a delivery is owed.
+    pub async fn delivery_recipients(&self) -> Result<Vec<PublicKey>, Error> {
+        // One index lookup per party, because an absent one can be owed millions of deliveries.
+        let sql =
+            "SELECT recipient FROM deliveries WHERE recipient > $1 ORDER BY recipient LIMIT 1";
+        let mut recipients = Vec::new();
+        let mut last = String::new();
+        while let Some(row) = self.fetch_rows(OPERATION, sql, values![last.as_str()]).await?.pop() {
+            last = row.text(0)?;
+            let key = last.parse::<PublicKey>();
+            recipients.push(key.map_err(|error| Error::corrupt("recipient of a delivery", error))?);
+        }
+        Ok(recipients)
+    }
+
+    /// Returns up to `limit` deliveries of final transactions to `recipient` that are due, earliest
+    /// first. Each comes with its number of failed attempts.
+    pub async fn due_deliveries(
+        &self,
+        recipient: &PublicKey,
+        limit: u32,
+    ) -> Result<Vec<(Delivery, u32)>, Error> {
+        let sql = "SELECT d.tx_id, d.flow, d.failures FROM deliveries d
+                   WHERE d.recipient = $1 AND d.due_at <= {now}
+                     AND EXISTS (SELECT 1 FROM transactions t WHERE t.tx_id = d.tx_id AND t.status = 1)
+                   ORDER BY d.due_at LIMIT $2";
+        let decode = |row: &Row| {
+            let delivery =
+                Delivery { tx: row.tx_id(0)?, recipient: recipient.clone(), flow: row.text(1)? };
+            Ok((delivery, u32::try_from(row.count(2)?).unwrap_or(u32::MAX)))
+        };
+        let rows = self.fetch_rows(OPERATION, sql, values![recipient.to_string(), limit]).await?;
+        rows.iter().map(decode).collect()
+    }
+}
