@@ -150,13 +150,13 @@ pub enum BootstrapError {
     },
     /// A worker would not start from the spent states of the notary that its cluster replaces.
     #[error(
-        "{worker} replaces a database notary and needs its spent states; set \
+        "{worker} must start from its notary's initial spent states; set \
          notary.ordering.initialDigest = \"{digest}\" in its node.conf"
     )]
     InitialDigestMismatch {
         /// The legal name of the worker.
         worker: X500Name,
-        /// The initial digest that `quorate notary migrate` recorded.
+        /// The initial digest that `quorate notary migrate` recorded, or zero for a new notary.
         digest: SecureHash,
     },
     /// A notary service has the same legal name as a node.

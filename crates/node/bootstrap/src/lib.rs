@@ -153,11 +153,12 @@ pub fn bootstrap(
         ));
     }
     let mut nodes = Vec::with_capacity(plan.nodes.len());
+    let missing_digests = migration::missing_digests(&plan, &services);
     let mut generator =
         KeyGenerator { plan: &plan, ca: &ca, services, identities: BTreeMap::new(), now };
     for node in &plan.nodes {
         let mut configuration = install_configuration(node)?;
-        if let Some(&digest) = plan.missing_digests.get(node.name()) {
+        if let Some(&digest) = missing_digests.get(node.name()) {
             migration::add_initial_digest(node, digest, &options.load)?;
             configuration = ConfigurationChange::InitialDigestAdded;
         }

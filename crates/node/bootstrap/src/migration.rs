@@ -2,7 +2,8 @@
 //!
 //! The old notary's nodes are *retired*: they supply the key, and their node infos are revoked.
 //! Workers with that key but without its spent states would sign double spends, so they first get
-//! the `initialDigest` in a retired node's seal file, which makes them wait for those states.
+//! the `initialDigest` in a retired node's seal file, which makes them wait for those states. Workers
+//! with a new key get the digest of no spent states, which is zero.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -13,6 +14,30 @@ use quorate_node_config::{FILE_NAME, LoadOptions, NodeConfiguration};
 use super::authority::NetworkCa;
 use super::plan::{NetworkPlan, PlannedNode};
 use super::{BootstrapError, ExistingKeys};
+
+/// Returns the initial digest of each worker that lacks one, as far as it is known. `services` has
+/// the notary keys that existed before this run.
+pub(crate) fn missing_digests(
+    plan: &NetworkPlan,
+    services: &BTreeMap<X500Name, Identity>,
+) -> BTreeMap<X500Name, SecureHash> {
+    let is_new_key = |service: &X500Name| {
+        let mut workers = plan.nodes.iter().filter(|node| node.service_name() == Some(service));
+        // An HSM may have held the key before this run.
+        !services.contains_key(service)
+            && workers.all(|node| node.configuration.crypto_services.identity.is_none())
+    };
+    let mut digests = plan.missing_digests.clone();
+    for node in &plan.nodes {
+        let ordering = node.configuration.notary_ordering();
+        if ordering.is_some_and(|it| it.initial_digest.is_none())
+            && node.service_name().is_some_and(is_new_key)
+        {
+            digests.entry(node.name().clone()).or_insert(SecureHash::ZERO);
+        }
+    }
+    digests
+}
 
 /// Appends the initial digest to a worker's installed `node.conf`. Call it before the worker gets
 /// the notary's key.
@@ -27,7 +52,7 @@ pub(crate) fn add_initial_digest(
     let permissions = fs::metadata(&path).map_err(io_error("read"))?.permissions();
     let mut text = fs::read_to_string(&path).map_err(io_error("read"))?;
     text += &format!(
-        "\n# The worker signs only with the migrated spent states. Never remove this setting.\n\
+        "\n# The spent states from before the channel; zero for a new notary. Never change it.\n\
          notary.ordering.initialDigest = \"{digest}\"\n"
     );
     // Nothing can be appended to a file that is enclosed in braces, so try the result first.

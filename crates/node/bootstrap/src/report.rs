@@ -62,7 +62,7 @@ pub enum ConfigurationChange {
     Installed,
     /// The configuration replaced an existing one, which was renamed to `node.conf.previous`.
     Replaced,
-    /// The bootstrapper appended `notary.ordering.initialDigest` for a migrated notary's worker.
+    /// The bootstrapper appended `notary.ordering.initialDigest` for a notary cluster's worker.
     InitialDigestAdded,
 }
 

@@ -34,7 +34,8 @@ pub struct OrderingConfiguration {
     pub tls_private_key: PathBuf,
     /// The file with the keys that encrypt records, one per line. The first key encrypts.
     pub record_keys: PathBuf,
-    /// The digest of the spent states that were migrated from the database provider.
+    /// The digest of the spent states that were migrated from the database provider, or zero if
+    /// the notary's key is new. A worker does not start without it.
     pub initial_digest: Option<SecureHash>,
     /// The blocks whose unreadable records the worker skips instead of halting.
     pub skip_unreadable_blocks: BTreeSet<u64>,

@@ -230,6 +230,15 @@ pub enum NodeError {
          set notary.ordering.initialDigest"
     )]
     NotaryNotMigrated,
+    /// A cluster's worker cannot know whether its key has signed before the channel existed.
+    #[error(
+        "notary.ordering.initialDigest is missing, so this worker may lack earlier spent states \
+         and sign double spends; copy the setting from another worker, or use the digest that \
+         `quorate notary migrate` printed. Only if the notary's key was created for this cluster, \
+         set it to \"{}\"",
+        quorate_identity::SecureHash::ZERO
+    )]
+    NoInitialDigest,
     /// Another instance holds the lease, and this instance is configured to exit instead of
     /// waiting.
     #[error(
@@ -385,7 +394,9 @@ impl NodeError {
             Self::NotaryNotServing(_) => FailureReason::transient("notary-not-serving"),
             Self::NotaryNotInitialised { .. } => FailureReason::transient("notary-not-initialised"),
             Self::NotarySealed => FailureReason::permanent("notary-sealed"),
-            Self::NotaryNotMigrated => FailureReason::permanent("notary-database"),
+            Self::NotaryNotMigrated | Self::NoInitialDigest => {
+                FailureReason::permanent("notary-database")
+            }
             Self::RestoreIncomplete { .. } => FailureReason::permanent("restore-incomplete"),
             Self::InstanceMismatch { .. } => FailureReason::permanent("instance-mismatch"),
             Self::IdentityMismatch { .. } => FailureReason::permanent("other-identity"),

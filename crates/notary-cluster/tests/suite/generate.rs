@@ -13,7 +13,7 @@ use quorate_fabric::envelope;
 use quorate_fabric::msp::LocalMsp;
 use quorate_fabric::proto::common::{Block, ChannelHeader, HeaderType};
 use quorate_identity::mutual_tls::{ClientTls, Credentials, Roots};
-use quorate_identity::{SealingKey, UnixTime};
+use quorate_identity::{SealingKey, SecureHash, UnixTime};
 use quorate_node_bootstrap::{BootstrapError, BootstrapOptions, BootstrapReport, bootstrap};
 use quorate_node_config::{LoadOptions, NodeConfiguration};
 use quorate_notary::cluster::MAX_RECORD_BYTES;
@@ -110,9 +110,24 @@ fn bootstrapper_gives_all_workers_one_notary_key() {
         let ordering = configuration.notary_ordering().unwrap();
         let orderers = ["a.example:7050", "b.example:7050", "10.0.0.3:7050"];
         assert_eq!(ordering.orderers, orderers);
+        assert_eq!(ordering.initial_digest, Some(SecureHash::ZERO));
         ordering.load_record_keys(&notary.identity).unwrap();
     }
     assert_eq!(key_ids(&directory), key_ids(&machines[0].worker_directory));
+}
+
+#[test]
+fn bootstrapper_does_not_declare_an_existing_key_new() {
+    let network = tempdir().unwrap();
+    let machines = generate(&plan(&["a", "b", "c"]), network.path()).unwrap();
+    let generated = files(network.path());
+    run_bootstrapper(network.path()).unwrap();
+    for (path, content) in generated {
+        fs::write(path, content).unwrap();
+    }
+    run_bootstrapper(network.path()).unwrap();
+    let configuration = load(&machines[0].worker_directory);
+    assert_eq!(configuration.notary_ordering().unwrap().initial_digest, None);
 }
 
 #[test]

@@ -14,8 +14,9 @@ use quorate_notary_cluster::generate::{
 };
 
 const DOORMAN_HINT: &str = "If the network has a doorman, do not run the bootstrapper or copy node \
-    infos. Add networkServices to each worker's node.conf, and run `quorate node \
-    initial-registration` on its machine. All workers but the first need --notary-key.";
+    infos. Add networkServices and notary.ordering.initialDigest to each worker's node.conf, and \
+    run `quorate node initial-registration` on its machine. All workers but the first need \
+    --notary-key.";
 
 #[derive(Subcommand)]
 pub(super) enum Command {

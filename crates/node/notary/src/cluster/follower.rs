@@ -158,7 +158,7 @@ impl<'a> Follower<'a> {
             ));
         }
         let found = checkpoint.initial_digest();
-        match shared.options.initial_digest {
+        match shared.options.initial_digest.filter(|digest| *digest != HistoryHead::EMPTY.digest) {
             Some(expected) if expected != found => {
                 return Err(halted(format!(
                     "its database lacks the spent states from before the migration (initial digest \

@@ -95,6 +95,16 @@ pub enum NotServing {
         /// The number of pages that this worker has.
         found: u64,
     },
+    /// The history is empty, and the members have not been asked for earlier signatures yet.
+    #[error("the worker is asking the members whether the notary's key has signed before")]
+    AskingMembers,
+    /// The history is empty, but this member holds a transaction that the notary has signed.
+    #[error(
+        "the notary's key has signed before: {0} holds such a transaction, but the channel has no \
+         spent states; after a migration, correct notary.ordering.initialDigest and restore the \
+         snapshot, and otherwise bring back the orderers' latest data"
+    )]
+    SignedBefore(X500Name),
     /// The worker has stopped following the log, until an operator fixes the cause and restarts it.
     #[error("the worker has halted: {0}")]
     Halted(String),
@@ -284,6 +294,8 @@ pub(super) struct Shared {
     pub(super) metrics: WorkerMetrics,
     /// Outlives a reset of the view.
     required: Mutex<RequiredHistory>,
+    /// Why the worker must not sign with an empty history. Outlives a reset of the view too.
+    empty_history: Mutex<Option<NotServing>>,
     view: watch::Sender<View>,
     status: watch::Sender<WorkerStatus>,
 }
@@ -296,6 +308,7 @@ impl Shared {
             options,
             context,
             required: Mutex::default(),
+            empty_history: Mutex::default(),
             view: watch::Sender::default(),
             status: watch::Sender::new(View::default().status(0, RequiredHistory::default())),
         }
@@ -327,6 +340,10 @@ impl Shared {
         });
     }
 
+    pub(super) fn refuse_empty_history(&self, reason: Option<NotServing>) {
+        self.update(|_| *lock(&self.empty_history) = reason);
+    }
+
     /// Changes the view, and publishes the resulting status.
     pub(super) fn update(&self, change: impl FnOnce(&mut View)) {
         self.view.send_modify(|view| {
@@ -337,7 +354,11 @@ impl Shared {
             }
             view.read_problem = self.context.log.read_problem();
             let required = *lock(&self.required);
-            self.publish(view.status(height, required));
+            let mut status = view.status(height, required);
+            if status.not_serving.is_none() && status.history.pages == 0 {
+                status.not_serving = lock(&self.empty_history).clone();
+            }
+            self.publish(status);
         });
     }
 
@@ -367,7 +388,10 @@ fn log_change(status: &WorkerStatus) {
     match &status.not_serving {
         None => tracing::info!(block, "the notary worker is signing"),
         Some(
-            reason @ (NotServing::CatchingUp | NotServing::Unconfirmed | NotServing::Stopping),
+            reason @ (NotServing::CatchingUp
+            | NotServing::Unconfirmed
+            | NotServing::AskingMembers
+            | NotServing::Stopping),
         ) => {
             tracing::info!(block, %reason, "{STOPPED}");
         }

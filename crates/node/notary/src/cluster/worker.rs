@@ -57,6 +57,11 @@ impl Worker {
         self.shared.require_pages(pages);
     }
 
+    /// Sets or clears a reason for which the worker does not sign while its history is empty.
+    pub fn refuse_empty_history(&self, reason: Option<NotServing>) {
+        self.shared.refuse_empty_history(reason);
+    }
+
     /// Returns once the database contains every decision that any worker made before the call.
     /// Cancellation-safe.
     ///

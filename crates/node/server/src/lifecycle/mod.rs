@@ -23,6 +23,7 @@ mod instance;
 mod instance_api;
 mod instances;
 mod key_health;
+mod key_survey;
 mod membership;
 mod network_cache;
 mod notary;

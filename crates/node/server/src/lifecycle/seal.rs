@@ -53,22 +53,23 @@ impl SealFile {
     }
 }
 
-/// Fails if the base directory shows a sealed database notary, or a former database notary that is
-/// now configured as a cluster's worker without `initialDigest`. Either could sign double spends.
+/// Fails for a sealed database notary, for a former database notary that is now a cluster's worker
+/// without its spent states, and for any worker without `initialDigest`. Each could sign double
+/// spends.
 pub fn check_not_migrated(configuration: &NodeConfiguration) -> Result<(), NodeError> {
     let Some(notary) = &configuration.notary else {
         return Ok(());
     };
     let directory = &configuration.base_directory;
-    let is_sealed = SealFile::of(directory).exists();
-    match &notary.ordering {
-        None if is_sealed => Err(NodeError::NotarySealed),
-        Some(ordering)
-            if ordering.initial_digest.is_none()
-                && (is_sealed || directory.join(NOTARY_MARK).exists()) =>
-        {
-            Err(NodeError::NotaryNotMigrated)
-        }
-        _ => Ok(()),
+    let seal = SealFile::of(directory);
+    let Some(ordering) = &notary.ordering else {
+        return if seal.exists() { Err(NodeError::NotarySealed) } else { Ok(()) };
+    };
+    let had_database = seal.exists() || directory.join(NOTARY_MARK).exists();
+    let may_have_spends = had_database && seal.digest() != Some(SecureHash::ZERO);
+    let starts_empty = ordering.initial_digest.is_none_or(|digest| digest == SecureHash::ZERO);
+    if may_have_spends && starts_empty {
+        return Err(NodeError::NotaryNotMigrated);
     }
+    ordering.initial_digest.map(drop).ok_or(NodeError::NoInitialDigest)
 }

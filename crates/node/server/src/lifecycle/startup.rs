@@ -49,6 +49,7 @@ use quorate_storage::{CommitError, Fence, Relevance, UnitOfWork, Writer, WriterE
 use tokio::sync::watch;
 
 use super::database::ReplicationCheck;
+use super::key_survey::KeySurvey;
 use super::notary::enforce_sole_provider;
 use super::overview::ReportServer;
 use super::prepared::{PreparedNode, unrecorded_identities};
@@ -416,6 +417,17 @@ impl<'a> Startup<'a> {
         let messaging = in_use::retry_bind(bind).await?;
         let messaging = messaging.with_queries(queries.clone()).start(self.core);
         self.peers.connect(messaging.queries(), &queries);
+        if let Some(((worker, ordering), spent)) = cluster.zip(prepared.spent_states())
+            && ordering.accept_loss_up_to_page == 0
+        {
+            let survey = KeySurvey {
+                worker: worker.clone(),
+                notary: spent.notary.party(),
+                peers: self.peers.clone(),
+                network: prepared.network.clone(),
+            };
+            survey.start(witnesses.cleared(), self.core);
+        }
         let needs_survey = prepared.configuration.notary.is_some() || !prepared.store.had_mark();
         let peers = self.peers.clone();
         witnesses.start(peers, needs_survey, &messaging, self.core).await?;

@@ -7,11 +7,13 @@ use quorate_node::seal::SEAL_FILE;
 use quorate_node_admin::notary::{self, MigrationError};
 use quorate_node_bootstrap::{BootstrapError, BootstrapOptions, bootstrap};
 use quorate_runtime::{Clock, Entropy};
+use quorate_testkit::poll::until;
 use quorate_testkit::ports::free_port;
 use quorate_testkit::{assert_contains, directory};
 
 use crate::notary_cluster::{assert_spent, memory_log};
 use crate::notary_recovery::command;
+use crate::rollback::replace_database;
 use crate::world::*;
 
 const WORKERS: [&str; 2] = ["One", "Two"];
@@ -127,6 +129,61 @@ async fn migrate_and_pay(world: &TestNetwork, notary: &str, old: &[&'static str]
 async fn cluster_continues_a_notary_that_signed_as_its_legal_identity() {
     let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
     migrate_and_pay(&world, "Notary", &["Notary"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workers_with_an_old_key_and_no_spent_states_do_not_sign() {
+    let world = TestNetwork::new(vec![node_spec("PartyA"), node_spec("Notary").notary()]).await;
+    let [a, notary] = world.start_all(["PartyA", "Notary"]).await;
+    let client = a.client().await;
+    let coin = StateRef::new(issue(&client, "10").await, 0);
+    pay(&client, "1", "PartyA").await.unwrap();
+    generate(&world, "Notary");
+    let digest = migrate(&world, "snapshot").await.unwrap();
+    notary.stopped().await.unwrap();
+    a.stop().await;
+    try_bootstrap(&world).await.unwrap();
+    let a = world.start("PartyA").await;
+
+    let log = memory_log();
+    let start = async |worker: &'static str, digest| {
+        let mut configuration = load_configuration(&world.directory(worker));
+        configuration.notary.as_mut().unwrap().ordering.as_mut().unwrap().initial_digest = digest;
+        let apps = world.apps("Notary");
+        let log = Some(log.clone());
+        let started = TestNetwork::launch_with_log(worker, configuration, apps, "1.2.3", log);
+        started.await.unwrap().wait_until_active().await
+    };
+    let forgotten = start("One", None).await.err();
+    assert!(matches!(forgotten, Some(NodeError::NoInitialDigest)), "{forgotten:?}");
+
+    // The operator wrongly declares the key to be new.
+    let zero = Some(SecureHash::ZERO);
+    let workers = [start("One", zero).await.unwrap(), start("Two", zero).await.unwrap()];
+    for worker in &workers {
+        until("the worker has found its key's signature", async || {
+            let status = worker.socket.notary_worker_status().await.unwrap();
+            !status.serving && status.reason.unwrap().contains("O=PartyA")
+        })
+        .await;
+    }
+    stop_all(workers).await;
+
+    // The same channel serves once the mistake is corrected.
+    let empty = tempfile::tempdir().unwrap();
+    let mut workers = Vec::new();
+    for worker in WORKERS {
+        replace_database(empty.path(), &world.directory(worker));
+        command(&world, "Notary", async |mut node| {
+            node.configuration = load_configuration(&world.directory(worker));
+            let file = world.directory("snapshot");
+            notary::snapshot::restore(node, &file, &|_, _, _| {}).await.unwrap();
+        })
+        .await;
+        workers.push(start(worker, Some(digest)).await.unwrap());
+    }
+    assert_spent(&a.client().await, coin).await;
+    stop_all(workers.into_iter().chain([a])).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
